@@ -2,12 +2,11 @@
 //!
 //! A plugin never writes anything itself. Upstream: the default admission plugins of kube-apiserver.
 
-mod access;
 pub(crate) mod allocate;
-mod budget;
 mod certificates;
 mod definition;
 mod devices;
+mod disruption_budget;
 pub(crate) mod dynamic;
 mod growth;
 mod ingress;
@@ -23,6 +22,7 @@ mod pod_security;
 mod policy_params;
 mod priority;
 mod quota;
+mod rbac_escalation;
 mod resize;
 mod runtime_class;
 mod service_account;
@@ -84,7 +84,7 @@ impl Admission<'_> {
 
     /// Replaces another object in the same transaction, provided that it is still as the snapshot has it.
     fn update_with<K: Kind + Object>(&mut self, other: &K) -> Result<(), ApiError> {
-        let key = K::row().key(&self.target.namespace, other.meta().name());
+        let key = K::resource_type().key(&self.target.namespace, other.meta().name());
         let entry = self.snapshot.entry(&key);
         let expect = entry
             .as_ref()
@@ -116,14 +116,18 @@ impl Admission<'_> {
 
     /// Whether this is a write of `group/resource` itself, not of a subresource.
     pub(crate) fn is(&self, group: &str, resource: &str) -> bool {
-        self.target.row.group == group
-            && self.target.row.plural == resource
+        self.target.resource_type.group == group
+            && self.target.resource_type.plural == resource
             && self.target.subresource.is_empty()
     }
 
     /// `pods "x" is forbidden: why`.
     pub(crate) fn forbidden(&self, why: impl std::fmt::Display) -> ApiError {
-        let Target { row, name, .. } = self.target;
-        ApiError::forbidden_because(&row.group, &row.plural, name, why)
+        let Target {
+            resource_type,
+            name,
+            ..
+        } = self.target;
+        ApiError::forbidden_because(&resource_type.group, &resource_type.plural, name, why)
     }
 }

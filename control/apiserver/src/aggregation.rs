@@ -1,18 +1,18 @@
 //! API groups that other servers serve, registered by APIService objects. Upstream: k8s.io/kube-aggregator.
 //!
 //! `proxy` passes requests on, `backend` finds the way, `availability` checks each backend and keeps what it serves, and
-//! `discovery` merges that with our own. `stock` lists what they hold, for `emptying` a namespace and collecting `garbage`.
+//! `discovery` merges that with our own. `resources` lists their objects, for `namespace_deletion` and `garbage` collection.
 
-pub(crate) mod answered;
 pub(crate) mod availability;
 mod backend;
+pub(crate) mod computed;
 pub(crate) mod discovery;
-mod emptying;
 mod garbage;
 pub(crate) mod leader;
+mod namespace_deletion;
 mod owners;
 pub(crate) mod proxy;
-mod stock;
+mod resources;
 
 use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_registry::aggregation::{group_version, service};
@@ -25,10 +25,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// What the backends that answer told this server last, by the name of their APIService.
-pub(crate) type Backends = Mutex<BTreeMap<String, Served>>;
+pub(crate) type Backends = Mutex<BTreeMap<String, BackendDiscovery>>;
 
+/// The discovery and OpenAPI documents of one extension server.
 #[derive(Clone)]
-pub(crate) struct Served {
+pub(crate) struct BackendDiscovery {
     resources: Arc<[Value]>,
     openapi: Option<Document>,
     swagger: Option<Extension>,
@@ -37,10 +38,9 @@ pub(crate) struct Served {
 /// Stored kinds come first: only what the catalog lacks can be served elsewhere.
 fn is_remote(snapshot: &Snapshot, api: &APIService) -> bool {
     service(api).is_some()
-        && !snapshot
-            .catalog()
-            .rows()
-            .any(|row| (&*row.group, &*row.version) == group_version(api))
+        && !snapshot.catalog().resource_types().any(|resource_type| {
+            (&*resource_type.group, &*resource_type.version) == group_version(api)
+        })
 }
 
 pub(crate) fn remote(snapshot: &Snapshot, group: &str, version: &str) -> Option<Arc<APIService>> {

@@ -1,8 +1,8 @@
 //! Puts an API server together, and the ways in: a socket, a call, and the verbs for this process.
 
 use crate::admission::dynamic;
-use crate::aggregation::answered::Groups;
 use crate::aggregation::availability;
+use crate::aggregation::computed::Groups;
 use crate::authentication::issuers::Authentication;
 use crate::authentication::refresh;
 use crate::authentication::settings::AuthenticationError;
@@ -54,7 +54,7 @@ impl ApiServer {
         };
         Ok(Arc::new(Self {
             audit,
-            answered: Groups::new(config.answered),
+            computed: Groups::new(config.computed),
             leader: config.leader,
             ui: config.ui,
             admission: config.admission,

@@ -1,6 +1,6 @@
 //! What an API server is told at its start, and why that may not work.
 
-use crate::aggregation::answered::AnsweredApi;
+use crate::aggregation::computed::ComputedApi;
 use crate::aggregation::leader::Leader;
 use crate::authentication::settings::{AuthenticationError, AuthenticationSettings};
 use crate::filters::audit::AuditLog;
@@ -32,7 +32,7 @@ pub struct Config {
     /// Where each request is recorded; nowhere by default.
     pub audit: Option<AuditLog>,
     /// Groups whose objects are worked out on request.
-    pub answered: Vec<Arc<dyn AnsweredApi>>,
+    pub computed: Vec<Arc<dyn ComputedApi>>,
     /// Who answers for those.
     pub leader: Leader,
     pub admission: AdmissionSettings,

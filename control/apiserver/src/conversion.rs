@@ -21,12 +21,12 @@ const TIMEOUT_SECONDS: u64 = 30;
 const BATCH_BYTES: usize = 1 << 20;
 
 /// The rules of a kind whose CRD has a conversion webhook.
-pub(crate) fn rules(row: &ResourceType) -> Option<&Rules> {
-    custom::rules(row).filter(|rules| rules.conversion_webhook().is_some())
+pub(crate) fn rules(resource_type: &ResourceType) -> Option<&Rules> {
+    custom::rules(resource_type).filter(|rules| rules.conversion_webhook().is_some())
 }
 
-pub(crate) fn applies(row: &ResourceType) -> bool {
-    rules(row).is_some()
+pub(crate) fn applies(resource_type: &ResourceType) -> bool {
+    rules(resource_type).is_some()
 }
 
 /// The version, without its group, that a stored object is in.
@@ -36,27 +36,31 @@ pub(crate) fn version_of(json: &[u8]) -> String {
 }
 
 /// The row of the version that an object is stored in, if that version is served.
-pub(crate) fn stored_row(
+pub(crate) fn stored_type(
     api: &ApiServer,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     json: &[u8],
 ) -> Option<ResourceTypeRef> {
     let catalog = api.store.snapshot().catalog();
     catalog
-        .by_resource(&row.group, &version_of(json), &row.plural)
+        .by_resource(
+            &resource_type.group,
+            &version_of(json),
+            &resource_type.plural,
+        )
         .cloned()
 }
 
-/// A stored object in the version of `row`, pruned and defaulted.
+/// A stored object in the version of `resource_type`, pruned and defaulted.
 pub(crate) async fn read(
     api: &ApiServer,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     json: Bytes,
 ) -> Result<Bytes, ApiError> {
-    if !applies(row) {
+    if !applies(resource_type) {
         return Ok(json);
     }
-    Ok(read_all(api, row, vec![json])
+    Ok(read_all(api, resource_type, vec![json])
         .await?
         .pop()
         .unwrap_or_default())
@@ -65,10 +69,10 @@ pub(crate) async fn read(
 /// As [`read`], with many objects in one review.
 pub(crate) async fn read_all(
     api: &ApiServer,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     stored: Vec<Bytes>,
 ) -> Result<Vec<Bytes>, ApiError> {
-    let Some(rules) = rules(row) else {
+    let Some(rules) = rules(resource_type) else {
         return Ok(stored);
     };
     let (mut done, mut rest) = (
@@ -79,14 +83,22 @@ pub(crate) async fn read_all(
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(mut json) = rest.next_if(|_| bytes < BATCH_BYTES) {
             // The webhook sees the defaults of the version that it converts from.
-            if let Some(own) = stored_row(api, row, &json).filter(|own| own.version != row.version)
+            if let Some(own) = stored_type(api, resource_type, &json)
+                .filter(|own| own.version != resource_type.version)
             {
                 json = shape::versioned(&own, json, Revision(0))?;
             }
             bytes += json.len();
             batch.push(serde_json::from_slice(&json).map_err(ApiError::internal)?);
         }
-        for object in Box::pin(convert(api, row, batch, &row.api_version())).await? {
+        for object in Box::pin(convert(
+            api,
+            resource_type,
+            batch,
+            &resource_type.api_version(),
+        ))
+        .await?
+        {
             done.push(
                 rules
                     .shown(object.to_string().as_bytes())
@@ -98,33 +110,35 @@ pub(crate) async fn read_all(
     Ok(done)
 }
 
-/// An object in the version of `row` as it is stored: converted, and pruned by the storage version's schema.
+/// An object in the version of `resource_type` as it is stored: converted, and pruned by the storage version's schema.
 pub(crate) async fn for_storage(
     api: &ApiServer,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     object: Encoded,
 ) -> Result<Encoded, ApiError> {
-    let (Some(rules), Some(made)) = (rules(row).filter(|_| !row.is_storage_version()), &row.made)
-    else {
+    let (Some(rules), Some(made)) = (
+        rules(resource_type).filter(|_| !resource_type.is_storage_version()),
+        &resource_type.made,
+    ) else {
         return Ok(object);
     };
     let object = serde_json::from_slice(&object.json).map_err(ApiError::internal)?;
-    let wanted = format!("{}/{}", row.group, made.storage_version());
-    let converted = Box::pin(convert(api, row, vec![object], &wanted))
+    let wanted = format!("{}/{}", resource_type.group, made.storage_version());
+    let converted = Box::pin(convert(api, resource_type, vec![object], &wanted))
         .await?
         .pop()
         .unwrap_or_default();
     let converted = rules
         .decode_verbatim(converted.to_string().as_bytes())
         .map_err(ApiError::internal)?;
-    Encoded::new(caravel_registry::resource(row).encode_stored(&*converted))
+    Encoded::new(caravel_registry::resource(resource_type).encode_stored(&*converted))
         .map_err(ApiError::internal)
 }
 
-/// `objects` in `api_version`, in the same order. `row` is any version of their kind.
+/// `objects` in `api_version`, in the same order. `resource_type` is any version of their kind.
 pub(crate) async fn convert(
     api: &ApiServer,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     mut objects: Vec<Value>,
     api_version: &str,
 ) -> Result<Vec<Value>, ApiError> {
@@ -139,9 +153,9 @@ pub(crate) async fn convert(
         return Ok(objects);
     };
     let started = Instant::now();
-    let result = call(api, row, &mut others, api_version).await;
+    let result = call(api, resource_type, &mut others, api_version).await;
     api.dynamic_metrics.conversion(
-        &row.group_resource(),
+        &resource_type.group_resource(),
         split_api_version(api_version).1,
         result.is_ok(),
         started.elapsed(),
@@ -149,7 +163,7 @@ pub(crate) async fn convert(
     result.map_err(|why| {
         ApiError::internal(format!(
             "conversion webhook for {from}, Kind={} failed: {why}",
-            row.kind
+            resource_type.kind
         ))
     })?;
     Ok(objects)
@@ -157,11 +171,11 @@ pub(crate) async fn convert(
 
 async fn call(
     api: &ApiServer,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     objects: &mut [&mut Value],
     api_version: &str,
 ) -> Result<(), String> {
-    let webhook = rules(row)
+    let webhook = rules(resource_type)
         .and_then(Rules::conversion_webhook)
         .ok_or("no webhook is configured")?;
     let client = Client::new(&of_conversion(

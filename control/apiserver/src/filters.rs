@@ -1,7 +1,7 @@
 //! The filter chain that each request passes before its handler. The order is in `stack`.
 
 pub(crate) mod audit;
+pub(crate) mod authorization;
 pub(crate) mod flow;
-pub(crate) mod rights;
 pub(crate) mod stack;
 pub(crate) mod views;

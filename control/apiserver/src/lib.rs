@@ -20,8 +20,10 @@ mod request;
 mod server;
 mod write;
 
-pub use aggregation::answered::{Answer, AnsweredApi, Asked, Item, Offered};
-pub use aggregation::leader::{Leader, Leads};
+pub use aggregation::computed::{
+    ApiResource, ComputedApi, ComputedRequest, ComputedResponse, Item,
+};
+pub use aggregation::leader::{Leader, LeaderLocation};
 pub use authentication::jwks::KeySet;
 pub use authentication::jwt::Token as IdToken;
 pub use authentication::settings::{AuthenticationError, AuthenticationSettings};

@@ -2,7 +2,7 @@
 
 use crate::admission::dynamic::{configuration, metrics};
 use crate::aggregation::Backends;
-use crate::aggregation::answered::Groups;
+use crate::aggregation::computed::Groups;
 use crate::aggregation::leader::Leader;
 use crate::authentication::issuers::Authentication;
 use crate::authentication::limit::Limits;
@@ -42,7 +42,7 @@ pub struct ApiServer {
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) advertise: String,
     pub(crate) audit: Option<audit::Log>,
-    pub(crate) answered: Groups,
+    pub(crate) computed: Groups,
     pub(crate) leader: Leader,
     pub(crate) ui: crate::endpoints::ui::Ui,
     pub(crate) admission: AdmissionSettings,

@@ -157,15 +157,15 @@ impl Writer<'_> {
         let old = old.map(Object::to_value);
         let writer = ManagedWriter {
             manager: &self.options.manager,
-            api_version: &target.row.api_version(),
+            api_version: &target.resource_type.api_version(),
             subresource: target.subresource,
-            status_apart: target.row.subresource("status").is_some(),
+            status_apart: target.resource_type.subresource("status").is_some(),
             now,
         };
         track_update(
             old.as_ref(),
             &mut new,
-            caravel_registry::types(&target.row),
+            caravel_registry::types(&target.resource_type),
             &writer,
         );
         object.meta_mut().managed_fields = managed_fields(&new)?;
@@ -185,13 +185,13 @@ impl Writer<'_> {
             .map(|now| self.track(target, object, old, now))
             .transpose()?;
         let json = match value {
-            Some(value) if target.row.is_storage_version() => {
+            Some(value) if target.resource_type.is_storage_version() => {
                 serde_json::to_vec(&value).map_err(ApiError::internal)?
             }
-            _ if conversion::applies(&target.row) => object.to_vec(),
+            _ if conversion::applies(&target.resource_type) => object.to_vec(),
             _ => target.resource().encode_stored(object),
         };
-        let json = match target.row.made {
+        let json = match target.resource_type.made {
             None => caravel_protobuf::complete_for_storage(json),
             Some(_) => json,
         };

@@ -186,8 +186,8 @@ fn covers(held: &PolicyRule, atom: &PolicyRule) -> bool {
 
 /// Joins the verbs of parts that speak of the same thing.
 fn compact(atoms: Vec<PolicyRule>) -> Vec<PolicyRule> {
-    type Words = Option<Vec<String>>;
-    let mut joined: BTreeMap<(Words, Words, Words), Vec<String>> = BTreeMap::new();
+    type RuleField = Option<Vec<String>>;
+    let mut joined: BTreeMap<(RuleField, RuleField, RuleField), Vec<String>> = BTreeMap::new();
     let mut compacted = Vec::new();
     for atom in atoms {
         if atom.non_resource_urls.is_some() {

@@ -45,8 +45,8 @@ pub fn user_terms(user: &UserInfo) -> impl Iterator<Item = String> {
     std::iter::once(format!("user {}", user.name)).chain(groups)
 }
 
-/// One step of [`visit_rules`]: a rule with the words that name its source, or a role that is missing.
-pub enum Found<'a> {
+/// One step of [`visit_rules`]: a rule with a description of its source, or a missing role.
+pub enum VisitedRule<'a> {
     Rule {
         rule: &'a PolicyRule,
         source: &'a dyn Fn() -> String,
@@ -62,12 +62,12 @@ pub fn authorize<V: RbacView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
         request.namespace,
         view,
         &mut |found| match found {
-            Found::Rule { rule, source } if rule_allows(request, rule) => {
+            VisitedRule::Rule { rule, source } if rule_allows(request, rule) => {
                 allowed = Some(format!("RBAC: allowed by {}", source()));
                 ControlFlow::Break(())
             }
-            Found::Rule { .. } => ControlFlow::Continue(()),
-            Found::Missing(error) => {
+            VisitedRule::Rule { .. } => ControlFlow::Continue(()),
+            VisitedRule::Missing(error) => {
                 if !missing.contains(&error) {
                     missing.push(error);
                 }
@@ -92,8 +92,8 @@ pub fn rules_for<V: RbacView + ?Sized>(
     let (mut rules, mut missing) = (Vec::new(), Vec::new());
     visit_rules(user, namespace, view, &mut |found| {
         match found {
-            Found::Rule { rule, .. } => rules.push(rule.clone()),
-            Found::Missing(error) => missing.push(error),
+            VisitedRule::Rule { rule, .. } => rules.push(rule.clone()),
+            VisitedRule::Missing(error) => missing.push(error),
         }
         ControlFlow::Continue(())
     });
@@ -104,7 +104,7 @@ pub fn visit_rules<V: RbacView + ?Sized>(
     user: &UserInfo,
     namespace: &str,
     view: &V,
-    visit: &mut dyn FnMut(Found<'_>) -> ControlFlow<()>,
+    visit: &mut dyn FnMut(VisitedRule<'_>) -> ControlFlow<()>,
 ) {
     for binding in view.cluster_role_bindings(user) {
         let Some(subject) = binding
@@ -165,8 +165,8 @@ pub fn role_rules<V: RbacView + ?Sized>(
     let mut missing = None;
     let _ = visit_role(role, namespace, view, &String::new, &mut |found| {
         match found {
-            Found::Rule { rule, .. } => rules.push(rule.clone()),
-            Found::Missing(error) => missing = Some(error),
+            VisitedRule::Rule { rule, .. } => rules.push(rule.clone()),
+            VisitedRule::Missing(error) => missing = Some(error),
         }
         ControlFlow::Continue(())
     });
@@ -178,29 +178,29 @@ fn visit_role<V: RbacView + ?Sized>(
     namespace: &str,
     view: &V,
     source: &dyn Fn() -> String,
-    visit: &mut dyn FnMut(Found<'_>) -> ControlFlow<()>,
+    visit: &mut dyn FnMut(VisitedRule<'_>) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
     let mut each = |rules: &[PolicyRule]| {
         rules
             .iter()
-            .try_for_each(|rule| visit(Found::Rule { rule, source }))
+            .try_for_each(|rule| visit(VisitedRule::Rule { rule, source }))
     };
     match role.kind.as_str() {
         "ClusterRole" => match view.cluster_role(&role.name) {
             Some(found) => each(found.rules.as_deref().unwrap_or_default()),
-            None => visit(Found::Missing(format!(
+            None => visit(VisitedRule::Missing(format!(
                 "clusterrole.{GROUP} {:?} not found",
                 role.name
             ))),
         },
         "Role" if !namespace.is_empty() => match view.role(namespace, &role.name) {
             Some(found) => each(found.rules.as_deref().unwrap_or_default()),
-            None => visit(Found::Missing(format!(
+            None => visit(VisitedRule::Missing(format!(
                 "role.{GROUP} {:?} not found",
                 role.name
             ))),
         },
-        other => visit(Found::Missing(format!(
+        other => visit(VisitedRule::Missing(format!(
             "unsupported role reference kind: {other:?}"
         ))),
     }

@@ -46,10 +46,14 @@ fn reconcile(
     let answered = &context.settings.answered;
     let mut plan = Plan::nothing();
     let existing: Vec<_> = cluster.small::<APIService>(None).collect();
-    let stored = catalog.rows().map(|row| {
+    let stored = catalog.resource_types().map(|resource_type| {
         (
-            (row.group.as_str(), row.version.as_str()),
-            if row.made.is_some() { 1000 } else { 17000 },
+            (resource_type.group.as_str(), resource_type.version.as_str()),
+            if resource_type.made.is_some() {
+                1000
+            } else {
+                17000
+            },
         )
     });
     let mut missing: BTreeMap<(&str, &str), i32> = stored.collect();
@@ -64,7 +68,7 @@ fn reconcile(
                 .as_ref()
                 .and_then(|revision| revision.parse().ok());
             plan.push(Action::Delete {
-                row: <APIService as caravel_api::Kind>::row().into(),
+                resource_type: <APIService as caravel_api::Kind>::resource_type().into(),
                 name: name_of(&**api),
                 how: Deletion {
                     revision,

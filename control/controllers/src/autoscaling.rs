@@ -6,12 +6,12 @@
 
 pub mod api;
 pub mod decide;
+mod graph_data;
 mod history;
 mod limits;
 mod measure;
 mod memory;
 mod observe;
-mod plotted;
 mod pods;
 mod replicas;
 pub mod runner;

@@ -89,7 +89,7 @@ impl Cluster {
     /// As [`Cluster::lookup`], for a kind that is known only at run time. A `name` always comes with the same `terms`.
     pub fn search<'a, F>(
         &'a self,
-        row: &ResourceType,
+        resource_type: &ResourceType,
         name: &str,
         terms: &F,
         term: &str,
@@ -97,7 +97,8 @@ impl Cluster {
     where
         F: Fn(&Arc<Entry>) -> Vec<String> + Clone + Send + Sync + 'static,
     {
-        self.0.search(&row.prefix(None), name, terms, term)
+        self.0
+            .search(&resource_type.prefix(None), name, terms, term)
     }
 
     /// The objects of a namespace that `selector` matches, in key order.
@@ -106,7 +107,8 @@ impl Cluster {
         namespace: &str,
         selector: &'s Selector,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's, K> {
-        self.0.select(&K::row().prefix(Some(namespace)), selector)
+        self.0
+            .select(&K::resource_type().prefix(Some(namespace)), selector)
     }
 
     /// As [`Cluster::select`], among the objects without a controller.
@@ -116,18 +118,25 @@ impl Cluster {
         selector: &'s Selector,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, 's, K> {
         self.0
-            .select_orphans(&K::row().prefix(Some(namespace)), selector)
+            .select_orphans(&K::resource_type().prefix(Some(namespace)), selector)
     }
 
     /// The objects of all kinds that have an owner reference to this group and kind.
     pub fn owned_by_kind(&self, group: &str, kind: &str) -> Vec<&Arc<Entry>> {
         let term = format!("{group}/{kind}");
         let catalog = self.catalog();
-        let search = |row: &ResourceType| {
-            self.0
-                .search(&row.prefix(None), "owner kind", &owner_kinds, &term)
+        let search = |resource_type: &ResourceType| {
+            self.0.search(
+                &resource_type.prefix(None),
+                "owner kind",
+                &owner_kinds,
+                &term,
+            )
         };
-        catalog.stored().flat_map(|row| search(row)).collect()
+        catalog
+            .stored()
+            .flat_map(|resource_type| search(resource_type))
+            .collect()
     }
 
     pub fn view<V: View>(&self) -> Arc<V> {
@@ -135,10 +144,10 @@ impl Cluster {
     }
 
     /// How many objects of a kind there are, in one namespace or all.
-    pub fn count_of(&self, row: &ResourceType, namespace: Option<&str>) -> usize {
+    pub fn count_of(&self, resource_type: &ResourceType, namespace: Option<&str>) -> usize {
         match namespace {
-            Some(namespace) => self.0.count_in(row, namespace),
-            None => self.0.count(&row.prefix(None)),
+            Some(namespace) => self.0.count_in(resource_type, namespace),
+            None => self.0.count(&resource_type.prefix(None)),
         }
     }
 
@@ -147,12 +156,12 @@ impl Cluster {
         &self,
         namespace: Option<&str>,
     ) -> impl Iterator<Item = Arc<K>> + use<'_, K> {
-        decoded(self.0.list(&K::row().prefix(namespace)))
+        decoded(self.0.list(&K::resource_type().prefix(namespace)))
     }
 
     /// The names of all `K` in a namespace, for the wake after a change of the namespace itself.
     pub(crate) fn names_to_wake<K: Kind>(&self, namespace: &str) -> Vec<ObjectName> {
-        let entries = self.0.list(&K::row().prefix(Some(namespace)));
+        let entries = self.0.list(&K::resource_type().prefix(Some(namespace)));
         entries.map(|entry| entry.key.object()).collect()
     }
 

@@ -86,13 +86,13 @@ fn with_status(
     name: &ObjectName,
     change: impl FnOnce(&mut Value),
 ) -> Option<Action> {
-    let row = CustomResourceDefinition::row();
-    let entry = cluster.entry(&row.key("", &name.name))?;
+    let resource_type = CustomResourceDefinition::resource_type();
+    let entry = cluster.entry(&resource_type.key("", &name.name))?;
     let mut object: Value = serde_json::from_slice(&entry.json).ok()?;
     let before = object["status"].clone();
     change(&mut object["status"]);
     (object["status"] != before).then(|| Action::UpdateStatus {
-        row: row.into(),
+        resource_type: resource_type.into(),
         name: name.clone(),
         object,
     })

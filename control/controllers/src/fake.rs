@@ -37,10 +37,10 @@ impl FakeExecutor {
             object["apiVersion"].as_str().unwrap_or_default(),
             object["kind"].as_str().unwrap_or_default(),
         );
-        let row = caravel_api::kinds::by_api_version(api_version, kind)
+        let resource_type = caravel_api::kinds::by_api_version(api_version, kind)
             .ok_or_else(|| ApiError::bad_request(format!("no kind {api_version} {kind}")))?;
         let metadata = &object["metadata"];
-        let key = row.key(
+        let key = resource_type.key(
             metadata["namespace"].as_str().unwrap_or_default(),
             metadata["name"].as_str().unwrap_or_default(),
         );
@@ -50,7 +50,7 @@ impl FakeExecutor {
                 expect: Expect::Any,
                 object: encode(object)?,
             },
-            row,
+            resource_type,
             "",
         )
         .await
@@ -59,35 +59,40 @@ impl FakeExecutor {
     async fn commit(
         &self,
         change: Change,
-        row: &ResourceType,
+        resource_type: &ResourceType,
         name: &str,
     ) -> Result<Revision, ApiError> {
         match self.store.commit(Txn::new().with(change.clone())).await {
             Ok(committed) => Ok(committed.revision),
             Err(CommitError::Conflict(..)) if change.expect() == Expect::Absent => {
-                Err(ApiError::already_exists(row, name))
+                Err(ApiError::already_exists(resource_type, name))
             }
-            Err(CommitError::Conflict(..)) => Err(ApiError::stale(row, name)),
+            Err(CommitError::Conflict(..)) => Err(ApiError::stale(resource_type, name)),
             Err(other) => Err(ApiError::unavailable(other.to_string())),
         }
     }
 
-    fn entry(&self, key: &Key, row: &ResourceType, name: &str) -> Result<Arc<Entry>, ApiError> {
+    fn entry(
+        &self,
+        key: &Key,
+        resource_type: &ResourceType,
+        name: &str,
+    ) -> Result<Arc<Entry>, ApiError> {
         self.store
             .snapshot()
             .entry(key)
-            .ok_or_else(|| ApiError::not_found(row, name))
+            .ok_or_else(|| ApiError::not_found(resource_type, name))
     }
 
     async fn replace(
         &self,
-        row: &ResourceType,
+        resource_type: &ResourceType,
         name: &ObjectName,
         mut object: Value,
         status_only: bool,
     ) -> Result<Applied, ApiError> {
-        let key = row.key(&name.namespace, &name.name);
-        let entry = self.entry(&key, row, &name.name)?;
+        let key = resource_type.key(&name.namespace, &name.name);
+        let entry = self.entry(&key, resource_type, &name.name)?;
         let old = decode(&entry.json)?;
         let expect = match object["metadata"]["resourceVersion"]
             .as_str()
@@ -108,7 +113,7 @@ impl FakeExecutor {
                 object["metadata"]["annotations"] = annotations;
             }
         } else {
-            if row.subresource("status").is_some() {
+            if resource_type.subresource("status").is_some() {
                 object["status"] = old["status"].clone();
             }
             if object["spec"] != old["spec"] && entry.meta.generation > 0 {
@@ -117,7 +122,7 @@ impl FakeExecutor {
             if entry.meta.is_terminating() && is_free(&object) {
                 let change = Change::Delete { key, expect };
                 return Ok(Applied {
-                    revision: self.commit(change, row, &name.name).await?,
+                    revision: self.commit(change, resource_type, &name.name).await?,
                     name: name.name.clone(),
                 });
             }
@@ -129,25 +134,29 @@ impl FakeExecutor {
             object: encode(&object)?,
         };
         Ok(Applied {
-            revision: self.commit(change, row, &name.name).await?,
+            revision: self.commit(change, resource_type, &name.name).await?,
             name: name.name.clone(),
         })
     }
 
     async fn delete(
         &self,
-        row: &ResourceType,
+        resource_type: &ResourceType,
         name: &ObjectName,
         how: &Deletion,
     ) -> Result<Applied, ApiError> {
-        let key = row.key(&name.namespace, &name.name);
-        let entry = self.entry(&key, row, &name.name)?;
+        let key = resource_type.key(&name.namespace, &name.name);
+        let entry = self.entry(&key, resource_type, &name.name)?;
         if (!how.uid.is_empty() && how.uid != entry.meta.uid)
             || how
                 .revision
                 .is_some_and(|revision| revision != entry.revision)
         {
-            return Err(ApiError::conflict(row, &name.name, "Precondition failed"));
+            return Err(ApiError::conflict(
+                resource_type,
+                &name.name,
+                "Precondition failed",
+            ));
         }
         let mut object = decode(&entry.json)?;
         let finalizer = match how.propagation {
@@ -174,7 +183,7 @@ impl FakeExecutor {
             }
         } else {
             object["metadata"]["deletionTimestamp"] = time::rfc3339(time::now()).into();
-            if row.kind == "Namespace" {
+            if resource_type.kind == "Namespace" {
                 object["status"]["phase"] = "Terminating".into();
             }
             Change::Put {
@@ -184,7 +193,7 @@ impl FakeExecutor {
             }
         };
         Ok(Applied {
-            revision: self.commit(change, row, &name.name).await?,
+            revision: self.commit(change, resource_type, &name.name).await?,
             name: name.name.clone(),
         })
     }
@@ -231,7 +240,7 @@ impl Executor for FakeExecutor {
         match action {
             Action::Deferred(deferred) => self.apply(epoch, identity, deferred.build()).await,
             Action::Create {
-                row,
+                resource_type,
                 namespace,
                 mut object,
                 ..
@@ -246,57 +255,77 @@ impl Executor for FakeExecutor {
                 metadata["creationTimestamp"] = time::rfc3339(time::now()).into();
                 metadata["generation"] = 1.into();
                 let change = Change::Put {
-                    key: row.key(&namespace, &name),
+                    key: resource_type.key(&namespace, &name),
                     expect: Expect::Absent,
                     object: encode(&object)?,
                 };
                 Ok(Applied {
-                    revision: self.commit(change, &row, &name).await?,
+                    revision: self.commit(change, &resource_type, &name).await?,
                     name,
                 })
             }
-            Action::Update { row, name, object } => self.replace(&row, &name, object, false).await,
-            Action::UpdateStatus { row, name, object } => {
-                self.replace(&row, &name, object, true).await
-            }
+            Action::Update {
+                resource_type,
+                name,
+                object,
+            } => self.replace(&resource_type, &name, object, false).await,
+            Action::UpdateStatus {
+                resource_type,
+                name,
+                object,
+            } => self.replace(&resource_type, &name, object, true).await,
             Action::Approve { name, object } => {
-                let row = caravel_api::kinds::by_kind(
+                let resource_type = caravel_api::kinds::by_kind(
                     "certificates.k8s.io",
                     "v1",
                     "CertificateSigningRequest",
                 )
                 .ok_or_else(ApiError::no_such_resource)?;
-                self.replace(row, &name, object, true).await
+                self.replace(resource_type, &name, object, true).await
             }
             Action::Rewrite { .. } => Err(ApiError::not_implemented(
                 "the fake store has no storage versions",
             )),
             Action::Finalize { namespace, object } => {
-                let row = caravel_api::kinds::by_kind("", "v1", "Namespace")
+                let resource_type = caravel_api::kinds::by_kind("", "v1", "Namespace")
                     .ok_or_else(ApiError::no_such_resource)?;
-                self.replace(row, &ObjectName::cluster(namespace), object, false)
-                    .await
+                self.replace(
+                    resource_type,
+                    &ObjectName::cluster(namespace),
+                    object,
+                    false,
+                )
+                .await
             }
-            Action::Delete { row, name, how, .. } => self.delete(&row, &name, &how).await,
+            Action::Delete {
+                resource_type,
+                name,
+                how,
+                ..
+            } => self.delete(&resource_type, &name, &how).await,
             Action::Bind { pod, node, .. } => {
-                let row = caravel_api::kinds::by_kind("", "v1", "Pod")
+                let resource_type = caravel_api::kinds::by_kind("", "v1", "Pod")
                     .ok_or_else(ApiError::no_such_resource)?;
                 let mut object = decode(
                     &self
-                        .entry(&row.key(&pod.namespace, &pod.name), row, &pod.name)?
+                        .entry(
+                            &resource_type.key(&pod.namespace, &pod.name),
+                            resource_type,
+                            &pod.name,
+                        )?
                         .json,
                 )?;
                 object["spec"]["nodeName"] = node.as_str().into();
-                self.replace(row, &pod, object, false).await
+                self.replace(resource_type, &pod, object, false).await
             }
             Action::Provision { mut volume, .. } => {
                 let directory = volume["spec"]["local"]["path"].take();
                 let path = format!("/volumes/{}", directory.as_str().unwrap_or_default());
                 volume["spec"]["local"]["path"] = path.into();
-                let row = caravel_api::kinds::by_kind("", "v1", "PersistentVolume")
+                let resource_type = caravel_api::kinds::by_kind("", "v1", "PersistentVolume")
                     .ok_or_else(ApiError::no_such_resource)?;
                 let create = Action::Create {
-                    row: row.into(),
+                    resource_type: resource_type.into(),
                     namespace: String::new(),
                     object: volume,
                     note: None,

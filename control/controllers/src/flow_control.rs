@@ -79,7 +79,7 @@ fn restore<K: Kind>(
 fn dangling(cluster: &Cluster, schema: &FlowSchema, now: Timestamp) -> Option<Action> {
     let level = &schema.spec.priority_level_configuration.name;
     let (status, reason, end) =
-        match cluster.entry(&PriorityLevelConfiguration::row().key("", level)) {
+        match cluster.entry(&PriorityLevelConfiguration::resource_type().key("", level)) {
             Some(_) => ("False", "Found", "and it exists"),
             None => ("True", "NotFound", "but there is no such object"),
         };

@@ -1,12 +1,12 @@
 //! Node controllers: health, taint eviction, pod garbage collection and pod CIDR allocation.
 
 pub mod cidr;
-mod disruption;
 pub mod health;
 pub mod pod_gc;
 mod pod_status;
 pub mod taint_eviction;
 pub mod terminated_pods;
+mod zone_rate_limit;
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub(crate) fn pods_on<'a>(
     cluster: &'a Cluster,
     node: &str,
 ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
-    let pods = Pod::row().prefix(None);
+    let pods = Pod::resource_type().prefix(None);
     cluster
         .on_node(node)
         .filter(move |entry| pods.contains(&entry.key))

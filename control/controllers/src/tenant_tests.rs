@@ -9,8 +9,11 @@ use crate::engine::deferred::BURST;
 use crate::testing::{cluster, decide, decide_deferred};
 use crate::{Action, CONTROLLERS, Controller, Executor, Outcomes, Settings};
 
-fn row(name: &str) -> &'static Controller {
-    CONTROLLERS.iter().find(|row| row.name == name).unwrap()
+fn controller_named(name: &str) -> &'static Controller {
+    CONTROLLERS
+        .iter()
+        .find(|controller| controller.name == name)
+        .unwrap()
 }
 
 fn object(kind: &str, namespace: &str, name: &str, spec: Value) -> Value {
@@ -89,7 +92,7 @@ async fn huge_counts_make_small_plans_of_deferred_creates() {
             decide_deferred(
                 0,
                 &last,
-                row(controller),
+                controller_named(controller),
                 &store.snapshot(),
                 "a/w",
                 &settings,
@@ -124,7 +127,12 @@ async fn the_largest_deployment_does_not_overflow() {
         json!({"replicas": i32::MAX, "strategy": strategy}),
     );
     let snapshot = cluster(&texts(&[deployment])).await.0.snapshot();
-    let plan = decide(row("deployment"), &snapshot, "a/w", &Settings::default());
+    let plan = decide(
+        controller_named("deployment"),
+        &snapshot,
+        "a/w",
+        &Settings::default(),
+    );
     assert!(
         plan.to_string().starts_with("create replicaset a/w-"),
         "{plan}"
@@ -176,7 +184,13 @@ async fn owner_references_from_another_namespace_change_no_plan() {
             ("garbage", "a-ConfigMap-orphan"),
         ]
         .map(|(controller, key)| {
-            decide(row(controller), &snapshot, key, &Settings::default()).to_string()
+            decide(
+                controller_named(controller),
+                &snapshot,
+                key,
+                &Settings::default(),
+            )
+            .to_string()
         })
     };
     let alone = plans(&victims).await;
@@ -214,7 +228,12 @@ async fn a_budget_does_not_read_the_scale_of_another_namespace() {
         json!({"maxUnavailable": 1, "selector": {}}),
     );
     let snapshot = cluster(&texts(&[set, pod, budget])).await.0.snapshot();
-    let plan = decide(row("disruption"), &snapshot, "b/w", &Settings::default());
+    let plan = decide(
+        controller_named("disruption"),
+        &snapshot,
+        "b/w",
+        &Settings::default(),
+    );
     assert!(
         plan.to_string().contains("found no controllers for pod"),
         "{plan}"

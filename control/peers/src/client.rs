@@ -5,7 +5,7 @@
 use crate::call::{forwarded, late, malformed, refuses, rpc, streaming};
 use crate::commits::together;
 use crate::connections::{CONNECT, Connection, Connections, Lane, PING};
-use crate::heard::Heard;
+use crate::reports::PeerReports;
 use crate::{Caller, PeerTls};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -53,7 +53,8 @@ pub(crate) const MESSAGE: usize = 72 << 20;
 /// Connections that may break during one snapshot.
 const BREAKS: usize = 5;
 
-struct Me {
+/// The identity that this server presents to its peers.
+struct LocalIdentity {
     caller: Caller,
     tls: PeerTls,
 }
@@ -61,9 +62,9 @@ struct Me {
 /// What a server sends to its peers with.
 #[derive(Default)]
 pub struct GrpcTransport {
-    me: Mutex<Option<Arc<Me>>>,
+    me: Mutex<Option<Arc<LocalIdentity>>>,
     connections: Connections,
-    heard: Arc<Heard>,
+    heard: Arc<PeerReports>,
     /// Runs the connections to and from peers. Without one, each runs where it is first used.
     runtime: Option<Handle>,
 }
@@ -97,7 +98,7 @@ impl GrpcTransport {
             to: 0,
         };
         let mut me = self.me.lock();
-        *me = Some(Arc::new(Me { caller, tls }));
+        *me = Some(Arc::new(LocalIdentity { caller, tls }));
         self.connections.clear();
     }
 

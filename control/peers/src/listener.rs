@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::Server;
 
-/// The running port. Ends when dropped.
-pub struct Served {
+/// The running peer listener. It stops when dropped.
+pub struct PeerServer {
     tasks: JoinSet<()>,
     looks: LeaderProbes,
     stop: CancellationToken,
@@ -69,13 +69,13 @@ impl LeaderProbes {
     }
 }
 
-impl Drop for Served {
+impl Drop for PeerServer {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-impl Served {
+impl PeerServer {
     #[must_use]
     pub fn certificate(&self) -> PortCertificate {
         self.certificate.clone()
@@ -104,7 +104,7 @@ pub fn serve(
     tls: &PeerTls,
     store: &Store,
     transport: Arc<GrpcTransport>,
-) -> Result<Served, TlsError> {
+) -> Result<PeerServer, TlsError> {
     let _runtime = transport.enter();
     let (certificate, acceptor) = watch::channel(Acceptor::new(tls)?);
     let incoming = Arc::new(Incoming::default());
@@ -148,7 +148,7 @@ pub fn serve(
             incoming.expire();
         }
     });
-    Ok(Served {
+    Ok(PeerServer {
         tasks,
         looks,
         stop,

@@ -68,8 +68,8 @@ pub struct Membership {
     transport: Arc<GrpcTransport>,
 }
 
-/// Changes made by this server, if it leads.
-pub(crate) struct Here<'a>(&'a Membership);
+/// Membership changes that this server makes as the leader.
+pub(crate) struct LocalMembership<'a>(&'a Membership);
 
 impl Membership {
     #[must_use]
@@ -89,8 +89,8 @@ impl Membership {
         &self.transport
     }
 
-    pub(crate) fn here(&self) -> Here<'_> {
-        Here(self)
+    pub(crate) fn here(&self) -> LocalMembership<'_> {
+        LocalMembership(self)
     }
 
     /// Adds a server as a learner, and as a voter once it has caught up.
@@ -204,7 +204,7 @@ fn not_admitted(error: MemberError) -> MembershipError {
     }
 }
 
-impl Here<'_> {
+impl LocalMembership<'_> {
     fn leads(&self) -> Result<(), MembershipError> {
         let store = &self.0.store;
         match store.leadership().borrow().as_ref() {

@@ -3,10 +3,10 @@
 use crate::Caller;
 use crate::call::{malformed, stopped};
 use crate::client::{MESSAGE, parts};
-use crate::heard::REMOVED;
 use crate::incoming::{Incoming, PartError, Transfer};
 use crate::leader_stream::LeaderStreams;
 use crate::membership::{Membership, MembershipError};
+use crate::reports::REMOVED;
 use crate::roster::Member;
 use caravel_rpc::peer::v1::change_request::Change;
 use caravel_rpc::peer::v1::peer_server::{Peer as PeerRpc, PeerServer};
@@ -333,7 +333,7 @@ impl PeerRpc for PeerService {
     ) -> Result<Response<ObserveResponse>, Status> {
         self.check(&request)?;
         let store = self.membership.store();
-        let (status, sealing) = (store.status(), store.sealing());
+        let (status, encryption) = (store.status(), store.encryption_status());
         let known = status.leads.then(|| store.members().list());
         let replicas = known.unwrap_or_default().into_iter();
         Ok(Response::new(ObserveResponse {
@@ -345,9 +345,9 @@ impl PeerRpc for PeerService {
                     silent_ms: replica.silent_ms(status.led),
                 })
                 .collect(),
-            key: sealing.key,
-            resealing: sealing.is_resealing(),
-            holds: sealing.holds,
+            key: encryption.key,
+            resealing: encryption.is_reencrypting(),
+            holds: encryption.holds,
             supports: status.supports.0,
             level: status.level.0,
             trusted_cas: self.membership.transport().trusted_cas(),

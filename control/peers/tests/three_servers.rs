@@ -4,7 +4,7 @@ use caravel_api::{Encoded, Key};
 use caravel_auth::Authority;
 use caravel_auth::authority::DEFAULT_ISSUER;
 use caravel_peers::membership::Membership;
-use caravel_peers::{GrpcTransport, Member, PeerTls, Served, roster, serve};
+use caravel_peers::{GrpcTransport, Member, PeerServer, PeerTls, roster, serve};
 use caravel_rpc::peer::v1::AdmitRequest;
 use caravel_store::{Level, Store, StoreConfig, Target, Transport as _, Txn};
 use caravel_threads::DedicatedThread;
@@ -24,7 +24,7 @@ struct Server {
     store: Store,
     transport: Arc<GrpcTransport>,
     address: String,
-    served: Served,
+    served: PeerServer,
     tls: PeerTls,
     raft: DedicatedThread,
     _dir: tempfile::TempDir,

@@ -19,7 +19,7 @@ use crate::strategy::{Grace, Strategy};
 #[allow(clippy::wrong_self_convention)]
 pub trait Resource: Send + Sync {
     /// Are these the rules of that row?
-    fn serves(&self, row: &ResourceType) -> bool;
+    fn serves(&self, resource_type: &ResourceType) -> bool;
     /// From a request's JSON body in this row's version. Normalised, not defaulted.
     fn decode(&self, body: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
     /// As [`decode`](Self::decode), from a value (a patch's result).
@@ -88,8 +88,8 @@ fn of_mut<K: Strategy>(object: &mut dyn Object) -> &mut K {
 }
 
 impl<K: Strategy> Resource for Typed<K> {
-    fn serves(&self, row: &ResourceType) -> bool {
-        K::row() == row
+    fn serves(&self, resource_type: &ResourceType) -> bool {
+        K::resource_type() == resource_type
     }
 
     fn decode(&self, body: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
@@ -141,7 +141,11 @@ impl<K: Strategy> Resource for Typed<K> {
 
     fn validate(&self, object: &dyn Object) -> FieldErrors {
         let object = of::<K>(object);
-        let mut errors = meta::validate(object.metadata(), K::NAME, K::row().is_namespaced());
+        let mut errors = meta::validate(
+            object.metadata(),
+            K::NAME,
+            K::resource_type().is_namespaced(),
+        );
         errors.extend(finalizers::<K>(object.metadata()));
         errors.extend(object.validate());
         errors
@@ -201,7 +205,7 @@ impl<K: Strategy> Resource for Typed<K> {
     fn field(&self, object: &dyn Object, path: &str) -> Option<String> {
         match path {
             "metadata.name" => Some(object.meta().name().to_owned()),
-            "metadata.namespace" if K::row().is_namespaced() => {
+            "metadata.namespace" if K::resource_type().is_namespaced() => {
                 Some(object.meta().namespace().to_owned())
             }
             _ => of::<K>(object).field(path),
@@ -211,7 +215,7 @@ impl<K: Strategy> Resource for Typed<K> {
     fn selectable(&self, path: &str) -> bool {
         match path {
             "metadata.name" => true,
-            "metadata.namespace" => K::row().is_namespaced(),
+            "metadata.namespace" => K::resource_type().is_namespaced(),
             _ => K::FIELDS.contains(&path),
         }
     }

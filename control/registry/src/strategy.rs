@@ -128,7 +128,7 @@ pub trait Strategy: Kind {
 
     /// Is there a `status` subresource?
     fn has_status() -> bool {
-        Self::row().subresource("status").is_some()
+        Self::resource_type().subresource("status").is_some()
     }
 
     /// This object from the JSON that is stored (which is in the storage version).

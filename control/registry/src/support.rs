@@ -82,12 +82,16 @@ impl NewlyEnforced {
     }
 
     /// The path of each such field in an object of this kind, and its new effect.
-    pub fn in_object(&self, row: &ResourceType, object: &Value) -> Vec<(String, &'static str)> {
+    pub fn in_object(
+        &self,
+        resource_type: &ResourceType,
+        object: &Value,
+    ) -> Vec<(String, &'static str)> {
         let mut found = UnsupportedFields(Vec::new());
         walk(
             &self.0,
             object,
-            crate::decoding::fields::types(row),
+            crate::decoding::fields::types(resource_type),
             &At::Root,
             &mut found,
         );
@@ -96,8 +100,8 @@ impl NewlyEnforced {
 }
 
 /// Where objects of this kind hold a pod or its template, as a JSON pointer.
-pub fn pod_in(row: &ResourceType) -> Option<&'static str> {
-    match (row.group.as_str(), row.kind.as_str()) {
+pub fn pod_in(resource_type: &ResourceType) -> Option<&'static str> {
+    match (resource_type.group.as_str(), resource_type.kind.as_str()) {
         ("", "Pod") => Some(""),
         ("", "PodTemplate") => Some("/template"),
         ("batch", "CronJob") => Some("/spec/jobTemplate/spec/template"),
@@ -111,13 +115,13 @@ pub fn pod_in(row: &ResourceType) -> Option<&'static str> {
 }
 
 /// The unsupported fields of an object of this kind.
-pub fn unsupported(row: &ResourceType, object: &Value) -> Vec<Unsupported> {
+pub fn unsupported(resource_type: &ResourceType, object: &Value) -> Vec<Unsupported> {
     let mut found = UnsupportedFields(Vec::new());
-    if pod_in(row).is_some() {
+    if pod_in(resource_type).is_some() {
         walk(
             &RULES,
             object,
-            crate::decoding::fields::types(row),
+            crate::decoding::fields::types(resource_type),
             &At::Root,
             &mut found,
         );
@@ -221,13 +225,16 @@ mod tests {
     fn the_api_warns_of_every_row_and_nodes_block_the_same_rows() {
         let mut tried = 0;
         for rule in rules(SUPPORT, &["ignored", "blocks"]) {
-            let Some(spec) = using(&rule, crate::types(Pod::row()).child("spec").unwrap()) else {
+            let Some(spec) = using(
+                &rule,
+                crate::types(Pod::resource_type()).child("spec").unwrap(),
+            ) else {
                 continue;
             };
-            let pod = crate::resource(Pod::row())
+            let pod = crate::resource(Pod::resource_type())
                 .from_value(json!({"spec": spec}))
                 .unwrap();
-            let found = unsupported(Pod::row(), &pod.to_value());
+            let found = unsupported(Pod::resource_type(), &pod.to_value());
             assert_eq!(
                 Vec::from_iter(found.iter().map(|it| it.blocks)),
                 [rule.blocks],

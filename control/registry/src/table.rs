@@ -33,20 +33,21 @@ static PARTS: &[&[&dyn Resource]] = &[
 ///
 /// # Panics
 /// For a row that is not stored (reviews): use [`resource_for`] where that may be.
-pub fn resource(row: &ResourceType) -> &dyn Resource {
-    resource_for(row).expect("every stored kind has a strategy; a test compares the two tables")
+pub fn resource(resource_type: &ResourceType) -> &dyn Resource {
+    resource_for(resource_type)
+        .expect("every stored kind has a strategy; a test compares the two tables")
 }
 
 /// As [`resource`], `None` for kinds that are not stored.
-pub fn resource_for(row: &ResourceType) -> Option<&dyn Resource> {
-    if let Some(rules) = extension::custom::rules(row) {
+pub fn resource_for(resource_type: &ResourceType) -> Option<&dyn Resource> {
+    if let Some(rules) = extension::custom::rules(resource_type) {
         return Some(rules);
     }
-    let row = row.typed_row();
+    let resource_type = resource_type.typed_version();
     PARTS
         .iter()
         .flat_map(|part| part.iter().copied())
-        .find(|resource| resource.serves(row))
+        .find(|resource| resource.serves(resource_type))
 }
 
 #[cfg(test)]
@@ -55,13 +56,13 @@ mod tests {
 
     #[test]
     fn every_stored_kind_has_a_strategy() {
-        for row in caravel_api::KINDS {
+        for resource_type in caravel_api::KINDS {
             assert_eq!(
-                resource_for(row).is_some(),
-                row.is_stored(),
+                resource_for(resource_type).is_some(),
+                resource_type.is_stored(),
                 "{} {}",
-                row.api_version(),
-                row.kind
+                resource_type.api_version(),
+                resource_type.kind
             );
         }
     }

@@ -14,7 +14,12 @@ pub enum Write {
 }
 
 fn rules(kind: &str) -> &'static dyn Resource {
-    crate::resource(KINDS.iter().find(|row| row.kind == kind).unwrap())
+    crate::resource(
+        KINDS
+            .iter()
+            .find(|resource_type| resource_type.kind == kind)
+            .unwrap(),
+    )
 }
 
 /// The object, decoded and defaulted.

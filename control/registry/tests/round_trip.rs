@@ -313,14 +313,14 @@ fn all_samples() -> Vec<(&'static str, &'static str, Value)> {
     .concat()
 }
 
-fn row(api_version: &str, kind: &str) -> &'static dyn Resource {
+fn resource_type(api_version: &str, kind: &str) -> &'static dyn Resource {
     resource(caravel_api::kinds::by_api_version(api_version, kind).unwrap())
 }
 
 #[test]
 fn every_kind_reads_back_as_it_was_written() {
     for (api_version, kind, sample) in all_samples() {
-        let rules = row(api_version, kind);
+        let rules = resource_type(api_version, kind);
         let mut first = rules
             .from_value(sample)
             .unwrap_or_else(|error| panic!("{kind}: {error}"));
@@ -361,14 +361,19 @@ fn every_kind_reads_back_as_it_was_written() {
 
 #[test]
 fn every_kind_has_a_sample() {
-    let typed = |row: &&caravel_api::ResourceType| row.is_stored() && row.conversion.is_none();
-    for row in caravel_api::KINDS.iter().copied().filter(typed) {
+    let typed = |resource_type: &&caravel_api::ResourceType| {
+        resource_type.is_stored() && resource_type.conversion.is_none()
+    };
+    for resource_type in caravel_api::KINDS.iter().copied().filter(typed) {
         assert!(
-            all_samples().iter().any(
-                |(api_version, kind, _)| *api_version == row.api_version() && *kind == row.kind
-            ),
+            all_samples()
+                .iter()
+                .any(
+                    |(api_version, kind, _)| *api_version == resource_type.api_version()
+                        && *kind == resource_type.kind
+                ),
             "{}",
-            row.kind
+            resource_type.kind
         );
     }
 }

@@ -39,15 +39,15 @@ impl Unfit {
     }
 }
 
-/// What the extenders said of the nodes they were offered.
+/// The filter results and scores of the extenders, by node.
 #[derive(Debug, Default)]
-pub struct Opinion {
+pub struct ExtenderResult {
     /// The nodes they accept.
     pub scores: HashMap<String, i64>,
     pub refused: HashMap<String, Unfit>,
 }
 
-impl Opinion {
+impl ExtenderResult {
     fn judge(&self, node: &str) -> Option<Unfit> {
         let refusal = || {
             self.refused
@@ -59,8 +59,8 @@ impl Opinion {
     }
 }
 
-/// Nodes that fit; at least one.
-pub struct Found<'a> {
+/// The nodes that passed all filters; at least one.
+pub struct FeasibleNodes<'a> {
     pub nodes: Vec<&'a NodeView>,
     /// Nodes looked at: the next look begins after them.
     pub looked_at: usize,
@@ -115,8 +115,8 @@ pub fn search<'a>(
     pod: &PodView,
     cluster: &'a Cluster,
     start: usize,
-    opinion: Option<&Opinion>,
-) -> Result<Found<'a>, Refusal> {
+    opinion: Option<&ExtenderResult>,
+) -> Result<FeasibleNodes<'a>, Refusal> {
     let nodes: Vec<&NodeView> = cluster.nodes().collect();
     let mut refusal = Refusal {
         nodes: nodes.len(),
@@ -170,7 +170,7 @@ pub fn search<'a>(
             .collect();
         return Err(refusal);
     }
-    Ok(Found {
+    Ok(FeasibleNodes {
         looked_at: nodes.len() + refused.len(),
         nodes,
     })
@@ -194,7 +194,7 @@ pub fn best<'a>(
     pod: &'a PodView,
     cluster: &'a Cluster,
     fitting: &[&'a NodeView],
-    opinion: Option<&Opinion>,
+    opinion: Option<&ExtenderResult>,
     pick: &mut dyn FnMut(usize) -> usize,
 ) -> &'a NodeView {
     let nominated = cluster.nomination(&pod.name);

@@ -31,7 +31,7 @@ mod usage;
 
 use grant::{Grant, Grants};
 pub use inventory::Inventory;
-use request::Wanted;
+use request::ClaimRequests;
 pub use search::NODES_PER_ATTEMPT;
 use search::{Effort, Pick, Stop};
 
@@ -59,7 +59,7 @@ pub struct Demand {
     pod: Arc<Pod>,
     classes: extended::Classes,
     allocated: Vec<Allocated>,
-    wanted: Vec<Arc<Wanted>>,
+    wanted: Vec<Arc<ClaimRequests>>,
     rules: Vec<Arc<DeviceTaintRule>>,
     found: Mutex<Progress>,
 }
@@ -76,7 +76,7 @@ struct Allocated {
 /// The claims to allocate on a node.
 #[derive(Debug)]
 struct Plan {
-    wanted: Vec<Arc<Wanted>>,
+    wanted: Vec<Arc<ClaimRequests>>,
     mappings: Vec<ContainerExtendedResourceRequest>,
 }
 
@@ -159,7 +159,7 @@ impl Demand {
                     "pod has more than {MAX_CLAIMS} unallocated resource claims"
                 ));
             } else {
-                wanted.push(Arc::new(Wanted::read(claim, objects)?));
+                wanted.push(Arc::new(ClaimRequests::read(claim, objects)?));
             }
         }
         let rules = objects.all::<DeviceTaintRule>(None);
@@ -239,7 +239,7 @@ impl Demand {
                     .find(|it| name_of(&***it).name == name)
                     .cloned()
             };
-            wanted.push(Arc::new(Wanted::with_classes(claim.into(), &class)?));
+            wanted.push(Arc::new(ClaimRequests::with_classes(claim.into(), &class)?));
         }
         let plan = Arc::new(Plan { wanted, mappings });
         found.plans.insert(resources, plan.clone());

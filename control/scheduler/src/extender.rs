@@ -10,7 +10,7 @@ use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Map, Value, json};
 
-use crate::decide::{Opinion, Unfit};
+use crate::decide::{ExtenderResult, Unfit};
 
 mod wire;
 use wire::{field, items, members, text};
@@ -44,7 +44,7 @@ pub async fn rank(
     pod: &Pod,
     mut nodes: Vec<String>,
     objects: &Snapshot,
-) -> Result<Opinion, String> {
+) -> Result<ExtenderResult, String> {
     let interested = || extenders.iter().filter(|extender| extender.manages(pod));
     let mut refused = HashMap::new();
     for extender in interested() {
@@ -82,7 +82,7 @@ pub async fn rank(
             }
         }
     }
-    Ok(Opinion { scores, refused })
+    Ok(ExtenderResult { scores, refused })
 }
 
 /// The offered nodes that a filter's answer does not keep.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::cache::cluster::Cluster;
 use crate::cache::pod::{self, PodView};
 use crate::config::Config;
-use crate::decide::{Opinion, best, search};
+use crate::decide::{ExtenderResult, best, search};
 use crate::devices::{self, Devices};
 use crate::engine::parked::Parked;
 use crate::engine::queue::Queue;
@@ -25,8 +25,8 @@ use crate::volumes::Volumes;
 
 mod changes;
 mod claiming;
-mod preempting;
-mod reserving;
+mod post_filter;
+mod pre_bind;
 
 #[derive(Default)]
 pub struct Scheduler {
@@ -124,7 +124,7 @@ impl Scheduler {
     fn attempt(
         &mut self,
         name: &ObjectName,
-        opinion: Option<&Opinion>,
+        opinion: Option<&ExtenderResult>,
         snapshot: &Snapshot,
         now: Instant,
     ) {

@@ -35,7 +35,7 @@ pub struct Volumes {
     /// Why no node will do, whatever it is like.
     pub refusal: Option<String>,
     /// Where bound volumes can be reached.
-    bound: Vec<Place>,
+    bound: Vec<VolumeTopology>,
     /// Is there a bound volume that does not exist?
     gone: bool,
     /// Claims that get their volumes with the pod's node, the smallest first.
@@ -54,8 +54,8 @@ pub struct Location<'a> {
     pub labels: &'a BTreeMap<String, String>,
 }
 
-/// One of these; everywhere if there are none.
-type Place = Vec<NodeTerm>;
+/// Node selector terms of which one must match; if empty, every node matches.
+type VolumeTopology = Vec<NodeTerm>;
 
 #[derive(Clone, Debug, PartialEq)]
 struct Open {
@@ -63,7 +63,7 @@ struct Open {
     /// The node for which a volume is being made already.
     selected: Option<String>,
     /// Volumes that are there, best first.
-    volumes: Vec<(Arc<PersistentVolume>, Place)>,
+    volumes: Vec<(Arc<PersistentVolume>, VolumeTopology)>,
     class: Option<Arc<StorageClass>>,
     /// Where a new volume has room. `None` is everywhere.
     room: Option<Vec<Selector>>,
@@ -329,7 +329,7 @@ fn usable(
     Ok(claim)
 }
 
-fn place(volume: &PersistentVolume) -> Place {
+fn place(volume: &PersistentVolume) -> VolumeTopology {
     let required = volume
         .spec
         .as_ref()
@@ -345,7 +345,7 @@ fn place(volume: &PersistentVolume) -> Place {
         .unwrap_or_default()
 }
 
-fn reaches(place: &Place, node: Location<'_>) -> bool {
+fn reaches(place: &VolumeTopology, node: Location<'_>) -> bool {
     place.is_empty()
         || place
             .iter()

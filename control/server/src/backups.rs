@@ -6,9 +6,9 @@ mod upload;
 pub use s3::S3Config;
 
 use crate::config::ServerConfig;
+use crate::enrollment::{self, Enrollment};
 use crate::event::Recorder;
-use crate::place::{self, Enrollment};
-use crate::{rotation, saved};
+use crate::{last_backup, rotation};
 use anyhow::{Context, Result, ensure};
 use caravel_apiserver::ApiServer;
 use caravel_exporter::warnings::Warning;
@@ -28,7 +28,7 @@ const SUFFIX: &str = ".snapshot";
 
 /// A backup on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct BackupFile {
     pub path: PathBuf,
     pub bytes: u64,
     /// `None`: it cannot be read.
@@ -39,7 +39,7 @@ pub struct Found {
 ///
 /// # Errors
 /// A directory that cannot be read.
-pub fn list(dir: &Path) -> Result<Vec<Found>> {
+pub fn list(dir: &Path) -> Result<Vec<BackupFile>> {
     let files = match fs::read_dir(dir) {
         Ok(files) => files,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -55,7 +55,7 @@ pub fn list(dir: &Path) -> Result<Vec<Found>> {
             .ok()
             .and_then(|file| backup::head(file).ok());
         let bytes = file.metadata().map(|meta| meta.len()).unwrap_or(0);
-        found.push(Found { path, bytes, head });
+        found.push(BackupFile { path, bytes, head });
     }
     let age = |head: &BackupHead| (head.created, head.revision);
     found.sort_by_key(|one| (one.head.as_ref().map(age), one.path.clone()));
@@ -63,8 +63,8 @@ pub fn list(dir: &Path) -> Result<Vec<Found>> {
 }
 
 /// Which of `found` (oldest first) go when `keep` are kept. What cannot be read is nobody's to remove.
-fn surplus(found: &[Found], keep: usize) -> Vec<&Path> {
-    let readable: Vec<&Found> = found.iter().filter(|one| one.head.is_some()).collect();
+fn surplus(found: &[BackupFile], keep: usize) -> Vec<&Path> {
+    let readable: Vec<&BackupFile> = found.iter().filter(|one| one.head.is_some()).collect();
     let gone = readable.len().saturating_sub(keep);
     readable[..gone]
         .iter()
@@ -164,7 +164,7 @@ async fn keep_saving(
         match saved {
             Ok((head, path)) => {
                 tracing::info!(path = %path.display(), "a backup was saved");
-                if let Err(error) = saved::note(&store, &head).await {
+                if let Err(error) = last_backup::note(&store, &head).await {
                     tracing::warn!("a backup was saved and not written down: {error:#}");
                 }
                 newest.send_replace(Some((head, path)));
@@ -312,7 +312,7 @@ pub fn restore(
     backup::restore(&store, read, &left_out, &mut |objects| {
         told(Stage::Write { objects, of });
     })?;
-    place::forget(&config.etc_dir)?;
+    enrollment::forget(&config.etc_dir)?;
     let place = Enrollment {
         cluster: caravel_store::cluster_of(&store)?,
         id: store.node_id,
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn the_newest_are_kept_and_what_is_unreadable_is_left() {
-        let found = |created: Option<u64>| Found {
+        let found = |created: Option<u64>| BackupFile {
             path: format!("/b/{created:?}").into(),
             bytes: 1,
             head: created.map(|created| BackupHead {

@@ -107,11 +107,13 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
         let hash = other.name.strip_prefix(TRUST_BUNDLE).unwrap_or_default();
         let is_ours = hash.len() == 24 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
         if is_ours && other != name(&wanted) {
-            let (row, options) = (
-                <ClusterTrustBundle as Kind>::row(),
+            let (resource_type, options) = (
+                <ClusterTrustBundle as Kind>::resource_type(),
                 DeleteOptions::default(),
             );
-            verbs.delete(row, "", &other.name, &options).await?;
+            verbs
+                .delete(resource_type, "", &other.name, &options)
+                .await?;
         }
     }
     Ok(())
@@ -229,7 +231,7 @@ fn extension_authentication(authority: &Authority) -> Value {
     })
 }
 
-fn row(group: &str, plural: &str) -> Result<&'static ResourceType> {
+fn resource_type(group: &str, plural: &str) -> Result<&'static ResourceType> {
     caravel_api::kinds::by_resource(group, "v1", plural)
         .with_context(|| format!("{plural} is no kind of this server"))
 }
@@ -255,7 +257,10 @@ pub(crate) async fn ensure(
         .and_then(Value::as_str)
         .unwrap_or_default()
         .to_owned();
-    match verbs.create(row(group, plural)?, namespace, object).await {
+    match verbs
+        .create(resource_type(group, plural)?, namespace, object)
+        .await
+    {
         Ok(_) => Ok(()),
         Err(error) if error.is_already_exists() => Ok(()),
         Err(error) => Err(error).with_context(|| format!("create {plural} {name}")),
@@ -338,11 +343,15 @@ async fn restore<K: Kind>(
     add: impl FnOnce(&mut K) -> bool,
 ) -> Result<()> {
     let name = name(wanted);
-    let row = <K as Kind>::row();
+    let resource_type = <K as Kind>::resource_type();
     let outcome: Result<_, ApiError> = match found {
         None => {
             verbs
-                .create(row, &name.namespace, caravel_codec::to_value(wanted))
+                .create(
+                    resource_type,
+                    &name.namespace,
+                    caravel_codec::to_value(wanted),
+                )
                 .await
         }
         Some(found) => {
@@ -357,16 +366,19 @@ async fn restore<K: Kind>(
                 return Ok(());
             }
             verbs
-                .update(row, &name.namespace, caravel_codec::to_value(&found))
+                .update(
+                    resource_type,
+                    &name.namespace,
+                    caravel_codec::to_value(&found),
+                )
                 .await
         }
     };
     match outcome {
         Ok(_) => Ok(()),
         Err(error) if error.is_already_exists() => Ok(()),
-        Err(error) => {
-            Err(error).with_context(|| format!("keep the default {} {name}", row.singular))
-        }
+        Err(error) => Err(error)
+            .with_context(|| format!("keep the default {} {name}", resource_type.singular)),
     }
 }
 

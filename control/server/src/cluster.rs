@@ -5,7 +5,7 @@ mod recent;
 mod tokens;
 mod view;
 
-use crate::{authority, rotation, saved};
+use crate::{authority, last_backup, rotation};
 use caravel_peers::membership::{Membership, MembershipError};
 use caravel_peers::roster;
 use caravel_rpc::cluster::v1::cluster_server::{Cluster, ClusterServer};
@@ -34,7 +34,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
-use view::{Own, View};
+use view::{LocalStatus, View};
 
 /// How often a watch of events looks.
 const LOOK: Duration = Duration::from_millis(500);
@@ -125,7 +125,7 @@ impl ClusterService {
         let seen = self.store().status();
         let in_touch = *self.store().contact().borrow();
         let (disk_bytes, disk_free) = self.disk();
-        let own = Own {
+        let own = LocalStatus {
             id: seen.node_id,
             stopped: !seen.healthy,
             full: seen.full.clone(),
@@ -142,8 +142,11 @@ impl ClusterService {
             term: seen.term,
             alarms: view::alarms(&members, &own),
             members,
-            snapshots: saved::all(&snapshot),
-            key: agreed.map_or_else(|| self.store().sealing().key, |agreed| agreed.current.id),
+            snapshots: last_backup::all(&snapshot),
+            key: agreed.map_or_else(
+                || self.store().encryption_status().key,
+                |agreed| agreed.current.id,
+            ),
         })
     }
 
@@ -192,8 +195,8 @@ fn status(error: &MembershipError) -> Status {
     }
 }
 
-/// What a watch of events goes on with.
-struct Watching {
+/// The state of one watch of cluster events.
+struct EventWatch {
     service: ClusterService,
     last: View,
     waiting: VecDeque<WatchEventsResponse>,
@@ -201,7 +204,7 @@ struct Watching {
     _permit: tokio::sync::OwnedSemaphorePermit,
 }
 
-impl Watching {
+impl EventWatch {
     /// The next event; `None` when the server ends.
     async fn next(mut self) -> Option<(Result<WatchEventsResponse, Status>, Self)> {
         let stop = self.service.stop.clone();
@@ -307,7 +310,7 @@ impl Cluster for ClusterService {
         let store = self.store().clone();
         // Once all of it was taken.
         let noted = async move {
-            if let Err(error) = saved::note(&store, &head).await {
+            if let Err(error) = last_backup::note(&store, &head).await {
                 tracing::warn!("a snapshot was saved and not written down: {error:#}");
             }
             None
@@ -366,7 +369,7 @@ impl Cluster for ClusterService {
             unix_ms: now_ms(),
             event: Some(events::began(&first)),
         };
-        let watching = Watching {
+        let watching = EventWatch {
             service: self.clone(),
             last: first,
             waiting: VecDeque::from([began]),
@@ -374,7 +377,7 @@ impl Cluster for ClusterService {
             _permit: permit,
         };
         Ok(Response::new(
-            stream::unfold(watching, Watching::next).boxed(),
+            stream::unfold(watching, EventWatch::next).boxed(),
         ))
     }
 
@@ -459,7 +462,7 @@ impl Cluster for ClusterService {
                 .iter()
                 .find(|member| member.id == replica.id)
                 .map_or_else(String::new, |member| member.name.clone());
-            self.sealing_of(replica.id, replica.address, name)
+            self.encryption_of(replica.id, replica.address, name)
         });
         Ok(Response::new(SealingResponse {
             key: view.key,
@@ -471,16 +474,16 @@ impl Cluster for ClusterService {
 
 impl ClusterService {
     /// By which keys one member encrypts.
-    async fn sealing_of(&self, id: u64, address: String, name: String) -> MemberSealing {
+    async fn encryption_of(&self, id: u64, address: String, name: String) -> MemberSealing {
         if id == self.store().identity().node {
-            let sealing = self.store().sealing();
+            let encryption = self.store().encryption_status();
             return MemberSealing {
                 id,
                 name,
                 reached: true,
-                key: sealing.key,
-                resealing: sealing.is_resealing(),
-                holds: sealing.holds,
+                key: encryption.key,
+                resealing: encryption.is_reencrypting(),
+                holds: encryption.holds,
             };
         }
         let target = Target { id, address };

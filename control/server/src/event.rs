@@ -46,7 +46,7 @@ impl Recorder {
         let written = if let Some(earlier) = earlier {
             let count = earlier.count.unwrap_or(1).saturating_add(1);
             let patch = json!({"message": message, "count": count, "lastTimestamp": now});
-            Box::pin(verbs.merge(Event::row(), NAMESPACE, &name, "", &patch)).await
+            Box::pin(verbs.merge(Event::resource_type(), NAMESPACE, &name, "", &patch)).await
         } else {
             let event = json!({
                 "metadata": {"name": name, "namespace": NAMESPACE},
@@ -55,7 +55,7 @@ impl Recorder {
                 "type": level, "reason": reason, "message": message,
                 "count": 1, "firstTimestamp": now, "lastTimestamp": now,
             });
-            Box::pin(verbs.create(Event::row(), NAMESPACE, event)).await
+            Box::pin(verbs.create(Event::resource_type(), NAMESPACE, event)).await
         };
         if let Err(error) = written {
             tracing::warn!(reason, "cannot record an event: {}", error.message);

@@ -80,20 +80,33 @@ impl Executor for ApiExecutor {
                 return self.apply(epoch, identity, deferred.build()).await;
             }
             Action::Create {
-                row,
+                resource_type,
                 namespace,
                 object,
                 ..
-            } => verbs.create(row, &namespace, object).await?,
-            Action::Update { row, name, object } => {
-                verbs.update(row, &name.namespace, object).await?
-            }
-            Action::UpdateStatus { row, name, object } => {
-                verbs.update_status(row, &name.namespace, object).await?
-            }
-            Action::Delete { row, name, how, .. } => {
+            } => verbs.create(resource_type, &namespace, object).await?,
+            Action::Update {
+                resource_type,
+                name,
+                object,
+            } => verbs.update(resource_type, &name.namespace, object).await?,
+            Action::UpdateStatus {
+                resource_type,
+                name,
+                object,
+            } => {
                 verbs
-                    .delete(row, &name.namespace, &name.name, &options(&how))
+                    .update_status(resource_type, &name.namespace, object)
+                    .await?
+            }
+            Action::Delete {
+                resource_type,
+                name,
+                how,
+                ..
+            } => {
+                verbs
+                    .delete(resource_type, &name.namespace, &name.name, &options(&how))
                     .await?
             }
             Action::Approve { name, object } => {
@@ -108,10 +121,13 @@ impl Executor for ApiExecutor {
                     name: name.name,
                 });
             }
-            Action::Rewrite { row, name } => {
+            Action::Rewrite {
+                resource_type,
+                name,
+            } => {
                 let nothing = Value::Object(serde_json::Map::new());
                 verbs
-                    .merge(row, &name.namespace, &name.name, "", &nothing)
+                    .merge(resource_type, &name.namespace, &name.name, "", &nothing)
                     .await?
             }
             Action::Finalize { object, .. } => {

@@ -8,7 +8,7 @@ use crate::config::MetricsConfig;
 use anyhow::{Context, Result};
 use caravel_adapter::{Adapter, PodSeries, Prometheus, Rules, Source};
 use caravel_api::{Kind, Revision};
-use caravel_apiserver::{AnsweredApi, endpoint};
+use caravel_apiserver::{ComputedApi, endpoint};
 use caravel_controllers::autoscaling::Timelines;
 use caravel_controllers::{Executor, engine::recorder};
 use caravel_exporter::warnings::Warning;
@@ -55,7 +55,7 @@ impl Gathering {
     }
 
     /// The API groups that answer from what is gathered.
-    pub(crate) fn apis(&self) -> Vec<Arc<dyn AnsweredApi>> {
+    pub(crate) fn apis(&self) -> Vec<Arc<dyn ComputedApi>> {
         let custom = |group| CustomMetrics {
             group,
             store: self.store.clone(),
@@ -173,7 +173,7 @@ fn nodes(store: &Store) -> impl FnMut() -> Vec<Node> + Send + use<> {
     let mut known: BTreeMap<String, (Revision, Option<Node>)> = BTreeMap::new();
     move || {
         let snapshot = store.snapshot();
-        let entries = snapshot.list(&NodeObject::row().prefix(None));
+        let entries = snapshot.list(&NodeObject::resource_type().prefix(None));
         let now = entries.map(|entry| {
             let name = entry.meta.name.clone();
             let node = match known.remove(&name) {

@@ -16,7 +16,7 @@ use caravel_rpc::cluster::v1::{
     ClusterConfig, Peer, SignNodeRequest, SignNodeResponse, SignServerRequest, SignServerResponse,
 };
 use caravel_store::Store;
-use claims::{Claim, Others, Refusal};
+use claims::{Claim, InUse, Refusal};
 use k8s_openapi::api::core::v1::{Node, Secret};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -56,7 +56,7 @@ impl JoinService {
     }
 
     /// What no node may be taken for.
-    fn others(&self) -> Others {
+    fn others(&self) -> InUse {
         let snapshot = self.store.snapshot();
         let (mut names, mut servers) = (self.names.clone(), Vec::new());
         for member in roster::living(&snapshot).unwrap_or_default() {
@@ -72,7 +72,7 @@ impl JoinService {
         }
         servers.extend(names.iter().filter_map(|name| name.parse::<IpAddr>().ok()));
         let networks = [&self.cluster.cluster_cidr, &self.cluster.service_cidr];
-        Others {
+        InUse {
             names,
             servers,
             networks: networks

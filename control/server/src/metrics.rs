@@ -2,7 +2,7 @@
 //!
 //! Names are upstream's or etcd's where those have the thing (`apiserver_storage_objects`); the rest begin with `caravel_`.
 
-use crate::saved;
+use crate::last_backup;
 use caravel_exporter::prometheus::core::{Collector, Desc};
 use caravel_exporter::prometheus::proto::{
     Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType,
@@ -20,7 +20,7 @@ impl Collector for StoreMetrics {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let (status, sealing) = (self.0.status(), self.0.sealing());
+        let (status, encryption) = (self.0.status(), self.0.encryption_status());
         let flag = |is: bool| f64::from(u8::from(is));
         let mut families = vec![
             gauge(
@@ -96,12 +96,12 @@ impl Collector for StoreMetrics {
             gauge(
                 "caravel_sealing_key",
                 "The number of the key that this server seals new records with.",
-                f64::from(sealing.key),
+                f64::from(encryption.key),
             ),
             gauge(
                 "caravel_sealing_pending",
                 "1 while records are left that an older key seals.",
-                flag(sealing.is_resealing()),
+                flag(encryption.is_reencrypting()),
             ),
             gauge(
                 "caravel_watch_watchers",
@@ -178,7 +178,7 @@ impl StoreMetrics {
 
     /// The backups that servers saved last.
     fn saved(&self) -> Option<MetricFamily> {
-        let saved = saved::all(&self.0.snapshot()).into_iter();
+        let saved = last_backup::all(&self.0.snapshot()).into_iter();
         let metrics: Vec<Metric> = saved
             .map(|one| labelled("server", &one.member.to_string(), one.created as f64))
             .collect();

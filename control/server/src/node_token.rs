@@ -5,8 +5,8 @@
 
 use crate::bootstrap::ensure;
 use crate::config::ServerConfig;
+use crate::enrollment::Enrollment;
 use crate::kubeconfig;
-use crate::place::Enrollment;
 use anyhow::{Context, Result};
 use caravel_api::{Kind as _, ObjectName, time};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
@@ -116,7 +116,7 @@ impl Tokens {
         let (name, options) = (secret_name(&token.id), DeleteOptions::default());
         let gone = self
             .verbs
-            .delete(Secret::row(), SECRET_NAMESPACE, &name, &options);
+            .delete(Secret::resource_type(), SECRET_NAMESPACE, &name, &options);
         match gone.await {
             Err(error) if error.code != 404 => {
                 Err(error).with_context(|| format!("revoke the join token {}", token.id))

@@ -5,14 +5,16 @@
 
 use crate::authority;
 use crate::config::ServerConfig;
-use crate::place::{self, Enrollment};
+use crate::enrollment::{self, Enrollment};
 use anyhow::{Context, Result, bail, ensure};
 use caravel_auth::Authority;
 use caravel_auth::certificate;
 use caravel_auth::join::JoinToken;
 use caravel_client::{JoinTarget, join_server};
 use caravel_peers::membership::Membership;
-use caravel_peers::{GrpcTransport, Member, PeerTls, PortCertificate, RosterError, Served, roster};
+use caravel_peers::{
+    GrpcTransport, Member, PeerServer, PeerTls, PortCertificate, RosterError, roster,
+};
 use caravel_rpc::cluster::v1::SignServerRequest;
 use caravel_rpc::peer::v1::AdmitRequest;
 use caravel_store::{CommitError, Identity, Lost, OpenError, Store, StoreConfig, Target};
@@ -73,7 +75,7 @@ pub(crate) struct Quorum {
     pub membership: Membership,
     pub authority: Arc<Authority>,
     transport: Arc<GrpcTransport>,
-    served: Served,
+    served: PeerServer,
     /// Runs Raft, its heartbeats and all connections between servers.
     _raft: DedicatedThread,
 }
@@ -241,7 +243,8 @@ async fn mended(
         }
     }
     tracing::warn!(what = %lost.what, "the objects cannot be read: asking another server for its own");
-    let tls = caravel_threads::blocking(|| place::load_tls(&config.etc_dir))?.context(NO_TLS)?;
+    let tls =
+        caravel_threads::blocking(|| enrollment::load_tls(&config.etc_dir))?.context(NO_TLS)?;
     transport.speak_as(lost.identity, tls);
     let mut said = LogThrottle::new();
     loop {
@@ -268,7 +271,7 @@ async fn mended(
 /// What to show peers: a new certificate, where this replica has the authority or founds it.
 async fn credentials(etc: &Path, store: &Store, place: Option<&Enrollment>) -> Result<PeerTls> {
     let founds = place.is_none_or(|place| place.founder);
-    let saved = || Ok::<_, anyhow::Error>(place::load_tls(etc)?.filter(|_| place.is_some()));
+    let saved = || Ok::<_, anyhow::Error>(enrollment::load_tls(etc)?.filter(|_| place.is_some()));
     let authority = match authority::local(store)? {
         Some(authority) => authority,
         // The replica lost its newest entries to a power cut. A founder's too: others may have joined since, and without its
@@ -288,7 +291,7 @@ async fn credentials(etc: &Path, store: &Store, place: Option<&Enrollment>) -> R
         return Ok(tls);
     }
     let tls = authority::peer(&authority, store.identity().node)?;
-    place::save_tls(etc, &tls)?;
+    enrollment::save_tls(etc, &tls)?;
     Ok(tls)
 }
 
@@ -351,7 +354,7 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<Enrollm
     transport.speak_as(joining, tls.clone());
     let (keys, current) = key_ring(transport, &place.peers).await?;
     caravel_store::keys::take_over(&config.etc_dir.join("keys"), &keys, current)?;
-    place::save_tls(&config.etc_dir, &tls)?;
+    enrollment::save_tls(&config.etc_dir, &tls)?;
     place.save(&config.etc_dir)?;
     tracing::info!(id = place.id, cluster = %place.cluster, "got a number from the cluster");
     Ok(place)
@@ -536,7 +539,7 @@ mod tests {
             certificate: "certificate".into(),
             key: "key".into(),
         };
-        place::save_tls(etc.path(), &had).unwrap();
+        enrollment::save_tls(etc.path(), &had).unwrap();
         let tls = credentials(etc.path(), &store, Some(&place)).await.unwrap();
         assert_eq!(tls.certificate, had.certificate);
         // It writes nothing before it has met the others.
@@ -550,7 +553,7 @@ mod tests {
         let stored = authority::local(&store).unwrap().unwrap();
         stored.replace(&stored.rotated().unwrap()).unwrap();
         let newer = authority::peer(&stored, 1).unwrap();
-        place::save_tls(etc.path(), &newer).unwrap();
+        enrollment::save_tls(etc.path(), &newer).unwrap();
         let tls = credentials(etc.path(), &store, Some(&place)).await.unwrap();
         assert_eq!(tls.certificate, newer.certificate);
     }

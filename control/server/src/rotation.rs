@@ -36,9 +36,9 @@ pub(crate) struct Named {
     pub fingerprint: String,
 }
 
-/// What the servers have agreed on.
+/// The cluster's current and next encryption key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Agreed {
+pub(crate) struct ClusterKeys {
     pub current: Named,
     pub next: Option<Named>,
 }
@@ -55,7 +55,7 @@ pub(crate) enum BeginError {
 }
 
 /// What is agreed on as this snapshot has it.
-pub(crate) fn agreed(snapshot: &Snapshot) -> Result<Option<(Agreed, Revision)>> {
+pub(crate) fn agreed(snapshot: &Snapshot) -> Result<Option<(ClusterKeys, Revision)>> {
     let Some(entry) = snapshot.entry(&Key::from(KEY)) else {
         return Ok(None);
     };
@@ -64,7 +64,7 @@ pub(crate) fn agreed(snapshot: &Snapshot) -> Result<Option<(Agreed, Revision)>> 
     Ok(Some((agreed, entry.revision)))
 }
 
-fn write(agreed: &Agreed, expect: Expect) -> Result<Txn> {
+fn write(agreed: &ClusterKeys, expect: Expect) -> Result<Txn> {
     let mut record = serde_json::to_value(agreed)?;
     if let Value::Object(members) = &mut record {
         members.insert("metadata".to_owned(), json!({ "name": "keys" }));
@@ -86,7 +86,7 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
     let known = agreed(&snapshot).map_err(failed)?;
     let (current, expect, least) = match known {
         Some((
-            Agreed {
+            ClusterKeys {
                 next: Some(next), ..
             },
             _,
@@ -108,7 +108,7 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
     };
     let next = new_key(store, least).await.map_err(failed)?;
     let id = next.id;
-    let agreed = Agreed {
+    let agreed = ClusterKeys {
         current,
         next: Some(next),
     };
@@ -151,40 +151,40 @@ enum KeyAction {
     Retire(u32),
 }
 
-/// What of a named key this server has.
+/// Whether this server's key of some number matches the cluster's.
 #[derive(Debug, PartialEq, Eq)]
-enum Mine {
+enum LocalKey {
     Same,
     Other,
     None,
 }
 
 fn decide(
-    agreed: Option<&Agreed>,
-    sealing: &EncryptionStatus,
-    mine: impl Fn(&Named) -> Mine,
+    agreed: Option<&ClusterKeys>,
+    encryption: &EncryptionStatus,
+    mine: impl Fn(&Named) -> LocalKey,
     leads: bool,
 ) -> KeyAction {
     if let Some(agreed) = agreed {
         // Never back to a lower number: that would be a cluster restored to before this server's key.
-        if agreed.current.id > sealing.key {
+        if agreed.current.id > encryption.key {
             return match mine(&agreed.current) {
-                Mine::Same => KeyAction::Use(agreed.current.id),
-                Mine::None | Mine::Other => KeyAction::Fetch(agreed.current.clone()),
+                LocalKey::Same => KeyAction::Use(agreed.current.id),
+                LocalKey::None | LocalKey::Other => KeyAction::Fetch(agreed.current.clone()),
             };
         }
         if let Some(next) = &agreed.next {
             return match mine(next) {
                 _ if !leads => KeyAction::Nothing,
-                Mine::Same => KeyAction::HandRound(next.clone()),
-                Mine::None => KeyAction::Fetch(next.clone()),
-                Mine::Other => KeyAction::Replace(next.clone()),
+                LocalKey::Same => KeyAction::HandRound(next.clone()),
+                LocalKey::None => KeyAction::Fetch(next.clone()),
+                LocalKey::Other => KeyAction::Replace(next.clone()),
             };
         }
     }
-    let old = sealing.holds.iter().find(|id| **id < sealing.key);
+    let old = encryption.holds.iter().find(|id| **id < encryption.key);
     match old {
-        Some(old) if !sealing.is_resealing() => KeyAction::Retire(*old),
+        Some(old) if !encryption.is_reencrypting() => KeyAction::Retire(*old),
         _ => KeyAction::Nothing,
     }
 }
@@ -223,11 +223,11 @@ async fn turn(membership: &Membership) -> Result<Round> {
     let epoch = *store.leadership().borrow();
     let (held, _) = store.keys();
     let mine = |named: &Named| match held.get(&named.id) {
-        Some(key) if fingerprint(key) == named.fingerprint => Mine::Same,
-        Some(_) => Mine::Other,
-        None => Mine::None,
+        Some(key) if fingerprint(key) == named.fingerprint => LocalKey::Same,
+        Some(_) => LocalKey::Other,
+        None => LocalKey::None,
     };
-    let step = decide(agreed, &store.sealing(), mine, epoch.is_some());
+    let step = decide(agreed, &store.encryption_status(), mine, epoch.is_some());
     let mut round = Round::default();
     match (step, known, epoch) {
         (KeyAction::Nothing, ..) => {}
@@ -262,7 +262,7 @@ async fn turn(membership: &Membership) -> Result<Round> {
             if !round.refused.is_empty() {
                 replace(store, &agreed, revision, epoch).await?;
             } else if round.silent.is_empty() {
-                let settled = Agreed {
+                let settled = ClusterKeys {
                     current: next,
                     next: None,
                 };
@@ -290,14 +290,19 @@ async fn hold(store: &Store, id: u32, key: [u8; 32]) -> Result<(), KeyError> {
 }
 
 /// Another key takes the place of a next one that cannot be had, or whose number is taken somewhere.
-async fn replace(store: &Store, agreed: &Agreed, revision: Revision, epoch: Epoch) -> Result<()> {
+async fn replace(
+    store: &Store,
+    agreed: &ClusterKeys,
+    revision: Revision,
+    epoch: Epoch,
+) -> Result<()> {
     let least = agreed.next.as_ref().map_or(0, |next| next.id) + 1;
     let next = new_key(store, least).await?;
     tracing::warn!(
         key = next.id,
         "the next sealing key is replaced by another new one"
     );
-    let agreed = Agreed {
+    let agreed = ClusterKeys {
         next: Some(next),
         ..agreed.clone()
     };
@@ -365,11 +370,11 @@ mod tests {
 
     #[test]
     fn each_server_follows_and_the_leader_leads() {
-        let agreed = |current, next: Option<u32>| Agreed {
+        let agreed = |current, next: Option<u32>| ClusterKeys {
             current: named(current),
             next: next.map(named),
         };
-        let sealing = |key, holds: &[u32], old_state| EncryptionStatus {
+        let encryption = |key, holds: &[u32], old_state| EncryptionStatus {
             key,
             holds: holds.to_vec(),
             old_log_below: 0,
@@ -379,99 +384,99 @@ mod tests {
             (
                 "never rotated",
                 None,
-                sealing(1, &[1], false),
-                Mine::None,
+                encryption(1, &[1], false),
+                LocalKey::None,
                 true,
                 KeyAction::Nothing,
             ),
             (
                 "a follower waits for the leader",
                 Some(agreed(1, Some(2))),
-                sealing(1, &[1], false),
-                Mine::None,
+                encryption(1, &[1], false),
+                LocalKey::None,
                 false,
                 KeyAction::Nothing,
             ),
             (
                 "the leader hands round what it holds",
                 Some(agreed(1, Some(2))),
-                sealing(1, &[1, 2], false),
-                Mine::Same,
+                encryption(1, &[1, 2], false),
+                LocalKey::Same,
                 true,
                 KeyAction::HandRound(named(2)),
             ),
             (
                 "and looks for what it does not",
                 Some(agreed(1, Some(2))),
-                sealing(1, &[1], false),
-                Mine::None,
+                encryption(1, &[1], false),
+                LocalKey::None,
                 true,
                 KeyAction::Fetch(named(2)),
             ),
             (
                 "a number that is taken",
                 Some(agreed(1, Some(2))),
-                sealing(1, &[1, 2], false),
-                Mine::Other,
+                encryption(1, &[1, 2], false),
+                LocalKey::Other,
                 true,
                 KeyAction::Replace(named(2)),
             ),
             (
                 "agreed: used",
                 Some(agreed(2, None)),
-                sealing(1, &[1, 2], false),
-                Mine::Same,
+                encryption(1, &[1, 2], false),
+                LocalKey::Same,
                 false,
                 KeyAction::Use(2),
             ),
             (
                 "agreed while this server was away",
                 Some(agreed(2, None)),
-                sealing(1, &[1], false),
-                Mine::None,
+                encryption(1, &[1], false),
+                LocalKey::None,
                 false,
                 KeyAction::Fetch(named(2)),
             ),
             (
                 "old records are left",
                 Some(agreed(2, None)),
-                sealing(2, &[1, 2], true),
-                Mine::Same,
+                encryption(2, &[1, 2], true),
+                LocalKey::Same,
                 true,
                 KeyAction::Nothing,
             ),
             (
                 "none are",
                 Some(agreed(2, None)),
-                sealing(2, &[1, 2], false),
-                Mine::Same,
+                encryption(2, &[1, 2], false),
+                LocalKey::Same,
                 true,
                 KeyAction::Retire(1),
             ),
             (
                 "not while the next rotation is under way",
                 Some(agreed(2, Some(3))),
-                sealing(2, &[1, 2], false),
-                Mine::None,
+                encryption(2, &[1, 2], false),
+                LocalKey::None,
                 false,
                 KeyAction::Nothing,
             ),
             (
                 "an old record never leads back to an old key",
                 Some(agreed(1, None)),
-                sealing(2, &[2], false),
-                Mine::None,
+                encryption(2, &[2], false),
+                LocalKey::None,
                 true,
                 KeyAction::Nothing,
             ),
         ];
-        for (name, agreed, sealing, mine, leads, expected) in cases {
+        for (name, agreed, encryption, mine, leads, expected) in cases {
             let seen = match mine {
-                Mine::Same => || Mine::Same,
-                Mine::Other => || Mine::Other,
-                Mine::None => (|| Mine::None) as fn() -> Mine,
+                LocalKey::Same => || LocalKey::Same,
+                LocalKey::Other => || LocalKey::Other,
+                LocalKey::None => (|| LocalKey::None) as fn() -> LocalKey,
             };
-            let step = decide(agreed.as_ref(), &sealing, |_| seen(), leads);
+            let step = decide(agreed.as_ref(), &encryption, |_| seen(), leads);
             assert_eq!(step, expected, "{name}");
         }
     }
@@ -485,7 +490,7 @@ mod tests {
         for _ in 0..4 {
             turn(&membership).await.unwrap();
         }
-        assert_eq!(store.sealing().key, 2);
+        assert_eq!(store.encryption_status().key, 2);
         let (agreed, _) = agreed(&store.snapshot()).unwrap().unwrap();
         assert_eq!((agreed.current.id, agreed.next), (2, None));
         assert_eq!(begin(&store).await.unwrap(), 3);
@@ -506,11 +511,11 @@ mod tests {
             |store: &Store| Membership::new(store.clone(), caravel_peers::GrpcTransport::new());
         let settled = async |store: &Store, key: u32| {
             let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
-            while store.sealing().holds != [key] {
+            while store.encryption_status().holds != [key] {
                 assert!(
                     tokio::time::Instant::now() < deadline,
                     "{:?}",
-                    store.sealing()
+                    store.encryption_status()
                 );
                 turn(&alone(store)).await.unwrap();
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -539,7 +544,7 @@ mod tests {
         let store = open().await.unwrap();
         assert!(store.snapshot().entry(&at).is_some());
         assert!(agreed(&store.snapshot()).unwrap().is_none());
-        assert_eq!(store.sealing().key, 2);
+        assert_eq!(store.encryption_status().key, 2);
         assert_eq!(begin(&store).await.unwrap(), 3);
         settled(&store, 3).await;
         store.shutdown().await;

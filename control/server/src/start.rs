@@ -19,7 +19,7 @@ use crate::node_token;
 use crate::quorum::{self, Quorum};
 use anyhow::{Context, Result};
 use ca_follower::CaFollower;
-use caravel_apiserver::{ApiServer, Config, Leader, Leads};
+use caravel_apiserver::{ApiServer, Config, Leader, LeaderLocation};
 use caravel_auth::{Authority, TokenSpec};
 use caravel_controllers::settings::LoadBalancer;
 use caravel_controllers::{ApiService, Settings, Signer};
@@ -250,7 +250,7 @@ fn make_api(
         metrics: registry.clone(),
         advertise: std::net::SocketAddr::new(config.advertise, config.listen.port()).to_string(),
         audit: config.audit_log.clone(),
-        answered: gathering.apis(),
+        computed: gathering.apis(),
         admission: config.admission,
         authentication: config.authentication.clone(),
         ui: crate::ui::new(config, store.clone(), gathering.timelines()),
@@ -262,15 +262,15 @@ fn make_api(
 }
 
 /// Which server leads, by its API's address on the roster.
-fn leader(store: Store) -> Arc<dyn Fn() -> Leads + Send + Sync> {
+fn leader(store: Store) -> Arc<dyn Fn() -> LeaderLocation + Send + Sync> {
     Arc::new(move || {
         if store.leadership().borrow().is_some() {
-            return Leads::Here;
+            return LeaderLocation::Here;
         }
         let own = store.identity().node;
         let other = store.members().leader().filter(|leader| leader.id != own);
         let address = other.and_then(|leader| crate::liveness::address(&store, leader.id));
-        address.map_or(Leads::Nobody, Leads::At)
+        address.map_or(LeaderLocation::Nobody, LeaderLocation::At)
     })
 }
 

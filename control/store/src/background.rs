@@ -21,7 +21,7 @@ use crate::disk::io::{self as disk, IoHandle, Writer};
 use crate::disk::open::{OpenError, Recovered, open, open_with_received};
 use crate::disk::repair::Received;
 use crate::raft::log::Tail;
-use crate::raft::machine::{Raft, Served};
+use crate::raft::machine::{Raft, SharedState};
 use crate::replication::members::Members;
 use crate::replication::peer::LastHeard;
 use crate::replication::propose::{self, Route, Waiting};
@@ -127,14 +127,14 @@ pub(crate) fn start_proposer(
 pub(crate) fn start_leadership(
     owned: &Owned,
     raft: &Raft,
-    served: &Served,
+    served: &SharedState,
     leadership: watch::Sender<Option<Epoch>>,
 ) {
     let mut metrics = raft.server_metrics();
     let mut applied_under = served.applied_under.subscribe();
     owned.spawn(async move {
         loop {
-            let reign = {
+            let leader_epoch = {
                 let server = metrics.borrow_watched();
                 let epoch = Epoch {
                     term: server.vote.leader_id.term,
@@ -145,8 +145,9 @@ pub(crate) fn start_leadership(
                     && epoch.node == server.id;
                 leads.then_some(epoch)
             };
-            let reign = reign.filter(|epoch| *applied_under.borrow_and_update() == Some(*epoch));
-            leadership.send_if_modified(|now| std::mem::replace(now, reign) != reign);
+            let leader_epoch =
+                leader_epoch.filter(|epoch| *applied_under.borrow_and_update() == Some(*epoch));
+            leadership.send_if_modified(|now| std::mem::replace(now, leader_epoch) != leader_epoch);
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() { break },
                 changed = applied_under.changed() => if changed.is_err() { break },
@@ -180,8 +181,8 @@ pub(crate) fn start_resting(owned: &Owned, raft: Raft) {
     });
 }
 
-/// What the watch over the leader reads and tells.
-pub(crate) struct Seen {
+/// The state that the task which monitors the leader reads and updates.
+pub(crate) struct LeaderContact {
     pub heard: Arc<LastHeard>,
     pub contact: watch::Sender<bool>,
     pub leaders: Arc<AtomicU64>,
@@ -190,9 +191,9 @@ pub(crate) struct Seen {
 }
 
 /// Keeps `contact` true: a leader was heard within `within`, or this replica leads and a majority answered within it.
-pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: Seen, within: Duration) {
+pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, within: Duration) {
     owned.spawn(async move {
-        let Seen {
+        let LeaderContact {
             heard,
             contact,
             leaders,
@@ -241,7 +242,7 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: Seen, within: Durat
 pub(crate) fn start_housekeeping(
     owned: &Owned,
     raft: Raft,
-    served: &Arc<Served>,
+    served: &Arc<SharedState>,
     (tail, encryptor): (&Arc<Mutex<Tail>>, &Arc<Encryptor>),
     limits: &Limits,
 ) {
@@ -278,7 +279,7 @@ pub(crate) fn start_housekeeping(
 }
 
 /// Keeps indexes that are seldom read from holding old objects in memory.
-pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<Served>) {
+pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
     let served = Arc::downgrade(served);
     owned.spawn(async move {
         let mut maintained = None;

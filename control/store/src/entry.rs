@@ -142,7 +142,7 @@ impl Entry {
                 Undecodable {
                     key: self.key.clone(),
                     revision: self.revision,
-                    kind: &K::row().kind,
+                    kind: &K::resource_type().kind,
                     cause: Arc::new(cause),
                 }
             })?,

@@ -142,7 +142,7 @@ impl Snapshot {
     pub fn get<K: Kind>(&self, name: &ObjectName) -> Result<Option<Arc<K>>, Undecodable> {
         visits::count();
         self.state
-            .get(&K::row().key(&name.namespace, &name.name))
+            .get(&K::resource_type().key(&name.namespace, &name.name))
             .map(Entry::decode)
             .transpose()
     }
@@ -152,7 +152,8 @@ impl Snapshot {
         &self,
         namespace: Option<&str>,
     ) -> impl Iterator<Item = Result<Arc<K>, Undecodable>> + use<'_, K> {
-        self.list(&K::row().prefix(namespace)).map(Entry::decode)
+        self.list(&K::resource_type().prefix(namespace))
+            .map(Entry::decode)
     }
 
     /// Dependents of an owner, of every kind.

@@ -29,8 +29,8 @@ use crate::disk::repair::Received;
 use crate::latency::Durations;
 use crate::raft::Proposal;
 use crate::raft::log::LogStore;
-use crate::raft::machine::{Machine, Raft, Served};
-use crate::raft::transport::{Addresses, Alone, Factory, Transport};
+use crate::raft::machine::{Machine, Raft, SharedState};
+use crate::raft::transport::{Addresses, Factory, NoPeers, Transport};
 use crate::replication::level::Halt;
 use crate::replication::members::{Members, founders};
 use crate::replication::peer::LastHeard;
@@ -40,8 +40,8 @@ use crate::state::Image;
 use crate::txn::{Change, CommitError, Committed, Conflict, Epoch, MAX_CHANGES, MAX_OBJECT, Txn};
 use crate::watch::{Hub, Watch, WatchError, WatchFilter};
 
+mod history;
 mod level;
-mod past;
 mod read;
 mod status;
 
@@ -71,7 +71,7 @@ pub struct Store {
 struct Inner {
     config: StoreConfig,
     identity: Identity,
-    served: Arc<Served>,
+    served: Arc<SharedState>,
     raft: Raft,
     log: LogStore,
     io: IoHandle,
@@ -111,7 +111,7 @@ pub(crate) enum Owner {
 impl Store {
     /// Opens one replica that reaches no other.
     pub async fn open(config: StoreConfig) -> Result<Store, OpenError> {
-        Store::open_with(config, Arc::new(Alone)).await
+        Store::open_with(config, Arc::new(NoPeers)).await
     }
 
     /// A single voter that needs no disk and forgets everything when dropped: for tests.
@@ -183,7 +183,7 @@ impl Store {
             }
         };
         let hub = Hub::new(config.rings, state.revision());
-        let served = Arc::new(Served::new(state, hub, applied));
+        let served = Arc::new(SharedState::new(state, hub, applied));
         let log = LogStore::new(tail, io.clone(), config.supports);
         let machine = Machine::new(served.clone(), applied, membership, io.clone(), &config);
         let settings =
@@ -203,7 +203,7 @@ impl Store {
         let (heard, contact) = (Arc::new(LastHeard::default()), watch::Sender::new(true));
         let leaders = Arc::new(AtomicU64::new(0));
         let led: Arc<Mutex<Option<Instant>>> = Arc::default();
-        let seen = background::Seen {
+        let seen = background::LeaderContact {
             heard: heard.clone(),
             contact: contact.clone(),
             leaders: leaders.clone(),
@@ -469,7 +469,7 @@ impl Store {
         }
     }
 
-    pub(crate) fn served(&self) -> &Served {
+    pub(crate) fn served(&self) -> &SharedState {
         &self.inner.served
     }
 

@@ -347,7 +347,7 @@ async fn the_future_is_waited_for_a_little() {
 }
 
 #[tokio::test]
-async fn only_the_reigning_leader_writes_under_its_epoch() {
+async fn only_the_current_leader_writes_under_its_epoch() {
     on_each(std::convert::identity, async |store| {
         let epoch = store.leadership().borrow().unwrap();
         store

@@ -216,8 +216,8 @@ async fn a_cut_off_leader_is_replaced_and_loses_nothing_acknowledged() {
         }
         cluster.links.isolate(old);
         let new = cluster.leader(Some(old)).await;
-        let reign = cluster.stores[&new].leadership().borrow().unwrap();
-        assert!(reign > epoch);
+        let leader_epoch = cluster.stores[&new].leadership().borrow().unwrap();
+        assert!(leader_epoch > epoch);
         // The old leader acknowledges nothing any more, and says that it does not know.
         let lost = cluster.stores[&old]
             .commit_under(epoch, put("ghost", Expect::Any))
@@ -257,21 +257,21 @@ async fn a_cut_off_leader_is_replaced_and_loses_nothing_acknowledged() {
 
 /// The same server leads again, yet what it decided in its former reign is not done: neither by its own check, nor by the log's.
 #[tokio::test(start_paused = true)]
-async fn a_plan_from_a_former_reign_is_never_done() {
+async fn a_plan_from_a_former_epoch_is_never_done() {
     let cluster = Cluster::new(in_memory).await;
     let first = cluster.leader(None).await;
-    let reign = |id: u64| *cluster.stores[&id].leadership().borrow();
-    let former = reign(first).unwrap();
+    let leader_epoch = |id: u64| *cluster.stores[&id].leadership().borrow();
+    let former = leader_epoch(first).unwrap();
     let within = || Instant::now() + Duration::from_secs(30);
     for id in [first, first % 3 + 1] {
         let leads = cluster.stores[&id].members();
         let next = if id == first { first % 3 + 1 } else { first };
         leads.transfer(Some(next), within()).await.unwrap();
-        let mut reigns = cluster.stores[&next].leadership();
-        let reigns = timeout(Duration::from_secs(30), reigns.wait_for(Option::is_some));
-        assert!(reigns.await.is_ok(), "{next} leads");
+        let mut epochs = cluster.stores[&next].leadership();
+        let epochs = timeout(Duration::from_secs(30), epochs.wait_for(Option::is_some));
+        assert!(epochs.await.is_ok(), "{next} leads");
     }
-    assert!(reign(first).unwrap() > former);
+    assert!(leader_epoch(first).unwrap() > former);
     let store = &cluster.stores[&first];
     let plan = put("ghost", Expect::Any);
     let asked = store.commit_under(former, plan.clone()).await;

@@ -36,8 +36,8 @@ fn count(store: &Store) -> usize {
 
 async fn reencrypted(store: &Store) {
     let deadline = Instant::now() + Duration::from_secs(60);
-    while store.sealing().is_resealing() {
-        assert!(Instant::now() < deadline, "{:?}", store.sealing());
+    while store.encryption_status().is_reencrypting() {
+        assert!(Instant::now() < deadline, "{:?}", store.encryption_status());
         sleep(Duration::from_millis(20)).await;
     }
 }
@@ -50,19 +50,19 @@ async fn a_replaced_key_is_not_needed_any_more() {
     assert!(matches!(store.use_key(2).await, Err(KeyError::Unknown(2))));
     assert_eq!(store.unused_key().unwrap(), 2);
     store.hold_key(2, caravel_store::keys::random()).unwrap();
-    assert_eq!(store.sealing().key, 1);
+    assert_eq!(store.encryption_status().key, 1);
     store.use_key(2).await.unwrap();
     assert!(store.retire_key(1).is_err());
     fill(&store, "after").await;
     reencrypted(&store).await;
     store.retire_key(1).unwrap();
-    assert_eq!(store.sealing().holds, [2]);
+    assert_eq!(store.encryption_status().holds, [2]);
     store.shutdown().await;
     // Only the new key is there to open it with.
     let again = open(dir.path()).await;
     assert_eq!(count(&again), 2 * OBJECTS);
-    assert!(!again.sealing().is_resealing());
-    assert_eq!(again.sealing().key, 2);
+    assert!(!again.encryption_status().is_reencrypting());
+    assert_eq!(again.encryption_status().key, 2);
     again.shutdown().await;
 }
 
@@ -75,12 +75,15 @@ async fn a_restart_goes_on_where_it_stopped() {
     store.shutdown().await;
     // Held and not agreed on: the old one goes on.
     let store = open(dir.path()).await;
-    assert_eq!(store.sealing().key, 1);
+    assert_eq!(store.encryption_status().key, 1);
     store.use_key(2).await.unwrap();
     store.shutdown().await;
     let store = open(dir.path()).await;
-    let sealing = store.sealing();
-    assert_eq!((sealing.key, sealing.holds.as_slice()), (2, &[1, 2][..]));
+    let encryption = store.encryption_status();
+    assert_eq!(
+        (encryption.key, encryption.holds.as_slice()),
+        (2, &[1, 2][..])
+    );
     reencrypted(&store).await;
     store.retire_key(1).unwrap();
     store.shutdown().await;

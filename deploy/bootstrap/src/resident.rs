@@ -50,9 +50,9 @@ pub struct Resident {
     pub residents: Residents,
 }
 
-/// What is there.
+/// The observed state of a resident process and its predecessor.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct Observed {
     newest: Newest,
     /// One that `newest` shall replace, and since when it knows.
     predecessor: Option<Option<Duration>>,
@@ -83,7 +83,7 @@ enum Transition {
 }
 
 /// A predecessor goes only when the new one has shown that it lives.
-fn plan(seen: Seen, grace: Duration) -> Transition {
+fn plan(seen: Observed, grace: Duration) -> Transition {
     match (seen.newest, seen.predecessor) {
         (Newest::Ended, _) => Transition::Start,
         (Newest::Another, None) => Transition::Replace,
@@ -187,7 +187,7 @@ impl Resident {
         has_taken_over: bool,
     ) -> anyhow::Result<()> {
         let predecessor = Process::load(&self.file("old"));
-        let seen = Seen {
+        let seen = Observed {
             newest: self.newest()?,
             predecessor: predecessor.map(|_| asked.map(|at| at.elapsed())),
             has_taken_over,
@@ -387,13 +387,13 @@ mod tests {
             (Ours(grown), Some(Some(seconds(5))), Transition::Kill),
             (Another, Some(None), Transition::Kill),
         ] {
-            let seen = Seen {
+            let seen = Observed {
                 newest,
                 predecessor,
                 has_taken_over: true,
             };
             assert_eq!(plan(seen, seconds(5)), expected, "{seen:?}");
-            let early = Seen {
+            let early = Observed {
                 has_taken_over: false,
                 ..seen
             };

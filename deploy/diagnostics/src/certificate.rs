@@ -27,14 +27,14 @@ pub struct Span {
     pub until: i64,
 }
 
-/// Somebody's certificate, or why it was not seen.
-pub struct Shown {
+/// The validity of a certificate, or why it could not be read.
+pub struct CertificateStatus {
     pub whose: String,
     pub span: Result<Span, String>,
 }
 
 /// The certificates of the administrator, the authority, the servers and the nodes.
-pub async fn all(kubeconfig: &Kubeconfig) -> Vec<Shown> {
+pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
     let mut shown = own(kubeconfig);
     let config = kubeconfig.config();
     let mut urls = Vec::new();
@@ -54,7 +54,7 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<Shown> {
     }
     for (name, url) in urls {
         let span = of_url(&url, &kubeconfig.ca).await;
-        shown.push(Shown {
+        shown.push(CertificateStatus {
             whose: format!("server {name}"),
             span,
         });
@@ -64,7 +64,7 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<Shown> {
             Some(address) => at(address, NODE_PORT, &kubeconfig.ca).await,
             None => Err("it has no address".to_owned()),
         };
-        shown.push(Shown {
+        shown.push(CertificateStatus {
             whose: format!("node {name}"),
             span,
         });
@@ -73,13 +73,13 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<Shown> {
 }
 
 /// What the kubeconfig holds.
-pub fn own(kubeconfig: &Kubeconfig) -> Vec<Shown> {
-    let mut shown = vec![Shown {
+pub fn own(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
+    let mut shown = vec![CertificateStatus {
         whose: "the cluster's authority".to_owned(),
         span: of_pem(&kubeconfig.ca),
     }];
     if let Credential::Certificate { cert, .. } = &kubeconfig.credential {
-        shown.push(Shown {
+        shown.push(CertificateStatus {
             whose: format!("user {}", kubeconfig.user),
             span: of_pem(cert),
         });
@@ -111,8 +111,8 @@ pub fn address(node: &Node) -> Option<IpAddr> {
     internal.address.parse().ok()
 }
 
-fn failed(whose: &str, why: &str) -> Shown {
-    Shown {
+fn failed(whose: &str, why: &str) -> CertificateStatus {
+    CertificateStatus {
         whose: whose.to_owned(),
         span: Err(why.to_owned()),
     }

@@ -118,7 +118,7 @@ impl Catalogue {
     pub fn custom(
         &self,
         kinds: &Catalog,
-        row: &ResourceType,
+        resource_type: &ResourceType,
         namespace: &str,
         metric: &str,
     ) -> Option<(Entry, String)> {
@@ -127,7 +127,7 @@ impl Catalogue {
         let labels = vec![OnceCell::new(); rules.len()];
         let label = |rule: usize| {
             labels[rule]
-                .get_or_init(|| rules[rule].label(kinds, row))
+                .get_or_init(|| rules[rule].label(kinds, resource_type))
                 .as_ref()
         };
         let names_it = |rule: usize, family: &Family| {

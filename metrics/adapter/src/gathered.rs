@@ -12,7 +12,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use caravel_scrape::Series;
-use caravel_scrape::wire::{Answer, Ask, Monitored, PodSeries, Want};
+use caravel_scrape::wire::{Answer, Monitored, PodSeries, SeriesRequest, Want};
 
 use crate::Rules;
 pub(crate) use families::Families;
@@ -28,7 +28,7 @@ const MOST_BYTES: usize = 128 << 20;
 pub struct Gathered {
     nodes: HashMap<String, Node>,
     pub(crate) families: Families,
-    wants: wants::Wants,
+    wants: wants::Subscriptions,
     /// The sum of all nodes' [`Node::bytes`].
     bytes: HashMap<String, usize>,
     /// The pages that monitors select, by node.
@@ -53,7 +53,7 @@ struct Node {
 /// One request to a node.
 #[derive(Debug, Default)]
 pub struct Question {
-    pub ask: Ask,
+    pub ask: SeriesRequest,
     /// It covers every want up to this one.
     serial: u64,
     /// But for these, which did not fit.
@@ -93,7 +93,7 @@ impl Gathered {
             .wants
             .of_node(|namespace| node.pods.has_any_in(namespace));
         let selectors = rules.selectors().into_iter();
-        let ask = Ask {
+        let ask = SeriesRequest {
             keep_ms: rules.range_ms,
             wants,
             selectors: selectors.map(|(_, selector)| selector.into()).collect(),

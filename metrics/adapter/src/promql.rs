@@ -11,7 +11,7 @@ mod rate;
 use caravel_scrape::wire::Want;
 use caravel_scrape::{NAME, Selector};
 
-pub use evaluate::{Found, Labels, Lookup, Sample, Value, evaluate};
+pub use evaluate::{Labels, Lookup, Sample, SelectedSeries, Value, evaluate};
 
 /// Why text is no query, or none that is worked out here.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

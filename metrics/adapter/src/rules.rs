@@ -127,8 +127,8 @@ impl Rule {
     }
 
     /// The label that names objects of a kind.
-    pub fn label(&self, kinds: &Catalog, row: &ResourceType) -> Option<String> {
-        self.resources.label_of(kinds, row)
+    pub fn label(&self, kinds: &Catalog, resource_type: &ResourceType) -> Option<String> {
+        self.resources.label_of(kinds, resource_type)
     }
 
     /// The query for a metric of objects.

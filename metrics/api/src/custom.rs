@@ -7,7 +7,7 @@ use caravel_adapter::promql::{Sample, Value};
 use caravel_adapter::{Adapter, Entry, resource};
 use caravel_api::selector::Selector;
 use caravel_api::{ApiError, Catalog, ResourceType};
-use caravel_apiserver::{Answer, AnsweredApi, Asked, Item, Offered};
+use caravel_apiserver::{ApiResource, ComputedApi, ComputedRequest, ComputedResponse, Item};
 use caravel_gather::Progress;
 use caravel_store::Store;
 use serde::Serialize;
@@ -66,9 +66,9 @@ struct Identifier<'a> {
     selector: serde_json::Value,
 }
 
-/// What a path means.
-struct Wanted<'a> {
-    row: &'a ResourceType,
+/// The parsed path of a custom metrics request.
+struct MetricPath<'a> {
+    resource_type: &'a ResourceType,
     /// Empty where the objects have none.
     namespace: &'a str,
     /// `*` for all that a selector chooses.
@@ -76,11 +76,11 @@ struct Wanted<'a> {
     metric: &'a str,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> MetricPath<'a> {
     /// The namespace whose metrics these are; empty for nodes and the like.
     fn tenant(&self) -> &'a str {
         match (
-            self.row.kind == "Namespace" && self.row.group.is_empty(),
+            self.resource_type.kind == "Namespace" && self.resource_type.group.is_empty(),
             self.name,
         ) {
             (true, name) if name != "*" => name,
@@ -88,22 +88,22 @@ impl<'a> Wanted<'a> {
         }
     }
 
-    fn of(asked: &Asked<'a>, kinds: &'a Catalog) -> Option<Self> {
+    fn of(asked: &ComputedRequest<'a>, kinds: &'a Catalog) -> Option<Self> {
         let (resource_name, namespace) = (asked.resource, asked.namespace);
         // Namespaces are described by `namespaces/<name>/metrics/<metric>`.
         if resource_name == "metrics" && !namespace.is_empty() && asked.subresource.is_empty() {
             return Some(Self {
-                row: resource(kinds, "namespaces")?,
+                resource_type: resource(kinds, "namespaces")?,
                 namespace: "",
                 name: namespace,
                 metric: asked.name,
             })
             .filter(|wanted| !wanted.metric.is_empty());
         }
-        let row = resource(kinds, resource_name)?;
+        let resource_type = resource(kinds, resource_name)?;
         let complete = !asked.name.is_empty() && !asked.subresource.is_empty();
-        (complete && row.is_namespaced() != namespace.is_empty()).then_some(Self {
-            row,
+        (complete && resource_type.is_namespaced() != namespace.is_empty()).then_some(Self {
+            resource_type,
             namespace,
             name: asked.name,
             metric: asked.subresource,
@@ -112,7 +112,7 @@ impl<'a> Wanted<'a> {
 }
 
 #[async_trait]
-impl AnsweredApi for CustomMetrics {
+impl ComputedApi for CustomMetrics {
     fn group(&self) -> &'static str {
         self.group
     }
@@ -121,11 +121,11 @@ impl AnsweredApi for CustomMetrics {
         &["v1beta1", "v1beta2"]
     }
 
-    fn resources(&self, _: &str) -> Vec<Offered> {
+    fn resources(&self, _: &str) -> Vec<ApiResource> {
         let Ok(catalogue) = self.adapter.catalogue() else {
             return Vec::new();
         };
-        let offered = |(name, namespaced): (&String, &bool)| Offered {
+        let offered = |(name, namespaced): (&String, &bool)| ApiResource {
             name: name.clone().into(),
             singular_name: "",
             namespaced: *namespaced,
@@ -140,18 +140,18 @@ impl AnsweredApi for CustomMetrics {
         false
     }
 
-    async fn answer(&self, asked: &Asked<'_>) -> Result<Answer, ApiError> {
+    async fn answer(&self, asked: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
         let kinds = self.store.snapshot().catalog();
-        let wanted = Wanted::of(asked, &kinds).ok_or_else(ApiError::no_such_resource)?;
+        let wanted = MetricPath::of(asked, &kinds).ok_or_else(ApiError::no_such_resource)?;
         let (of_metric, of_objects) = (
             asked.labels("metricLabelSelector")?,
             asked.labels("labelSelector")?,
         );
         let catalogue = catalogue(&self.adapter, &self.progress)?;
-        let objects = wanted.row.group_resource();
+        let objects = wanted.resource_type.group_resource();
         let missing = || not_found(wanted.metric, &objects);
         let (entry, label) = catalogue
-            .custom(&kinds, wanted.row, wanted.tenant(), wanted.metric)
+            .custom(&kinds, wanted.resource_type, wanted.tenant(), wanted.metric)
             .ok_or_else(missing)?;
         let names = match wanted.name {
             "*" => self.names(&wanted, &of_objects),
@@ -186,14 +186,14 @@ impl AnsweredApi for CustomMetrics {
                 None => return Err(not_found(wanted.metric, &of)),
             }
         }
-        Ok(Answer::list(KIND, items))
+        Ok(ComputedResponse::list(KIND, items))
     }
 }
 
 impl CustomMetrics {
-    fn names(&self, wanted: &Wanted<'_>, selector: &Selector) -> Vec<String> {
+    fn names(&self, wanted: &MetricPath<'_>, selector: &Selector) -> Vec<String> {
         let namespace = Some(wanted.namespace).filter(|namespace| !namespace.is_empty());
-        let range = wanted.row.storage_row().prefix(namespace);
+        let range = wanted.resource_type.storage_type().prefix(namespace);
         let snapshot = self.store.snapshot();
         caravel_threads::blocking(|| {
             let chosen = snapshot.select(&range, selector);
@@ -206,7 +206,7 @@ impl CustomMetrics {
         &self,
         entry: &Entry,
         label: &str,
-        wanted: &Wanted<'_>,
+        wanted: &MetricPath<'_>,
         names: &[String],
         of_metric: &Selector,
     ) -> Result<HashMap<String, Sample>, ApiError> {
@@ -238,17 +238,20 @@ impl CustomMetrics {
 
 fn item(
     version: &str,
-    wanted: &Wanted<'_>,
+    wanted: &MetricPath<'_>,
     name: &str,
     sample: &Sample,
     value: String,
     of_metric: &Selector,
 ) -> Result<Item, ApiError> {
     let described_object = Reference {
-        kind: &wanted.row.kind,
+        kind: &wanted.resource_type.kind,
         namespace: wanted.namespace,
         name,
-        api_version: format!("{}/{}", wanted.row.group, wanted.row.version),
+        api_version: format!(
+            "{}/{}",
+            wanted.resource_type.group, wanted.resource_type.version
+        ),
     };
     let (timestamp, selector) = (timestamp(sample), selector(of_metric));
     if version == "v1beta1" {

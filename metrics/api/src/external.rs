@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use caravel_adapter::Adapter;
 use caravel_adapter::promql::{Labels, Sample, Value};
 use caravel_api::ApiError;
-use caravel_apiserver::{Answer, AnsweredApi, Asked, Item, Offered};
+use caravel_apiserver::{ApiResource, ComputedApi, ComputedRequest, ComputedResponse, Item};
 use caravel_gather::Progress;
 use serde::Serialize;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ struct ExternalMetricValue<'a> {
 }
 
 #[async_trait]
-impl AnsweredApi for ExternalMetrics {
+impl ComputedApi for ExternalMetrics {
     fn group(&self) -> &'static str {
         "external.metrics.k8s.io"
     }
@@ -38,11 +38,11 @@ impl AnsweredApi for ExternalMetrics {
         &["v1beta1"]
     }
 
-    fn resources(&self, _: &str) -> Vec<Offered> {
+    fn resources(&self, _: &str) -> Vec<ApiResource> {
         let Ok(catalogue) = self.adapter.catalogue() else {
             return Vec::new();
         };
-        let offered = |name: String| Offered {
+        let offered = |name: String| ApiResource {
             name: name.into(),
             singular_name: "",
             namespaced: true,
@@ -56,7 +56,7 @@ impl AnsweredApi for ExternalMetrics {
         false
     }
 
-    async fn answer(&self, asked: &Asked<'_>) -> Result<Answer, ApiError> {
+    async fn answer(&self, asked: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
         let (metric, namespace) = (asked.resource, asked.namespace);
         if namespace.is_empty() || !asked.name.is_empty() {
             return Err(ApiError::no_such_resource());
@@ -94,6 +94,9 @@ impl AnsweredApi for ExternalMetrics {
             };
             Item::new(&item, Vec::new())
         });
-        Ok(Answer::list(KIND, items.collect::<Result<_, _>>()?))
+        Ok(ComputedResponse::list(
+            KIND,
+            items.collect::<Result<_, _>>()?,
+        ))
     }
 }

@@ -1,7 +1,7 @@
 //! `?report=history` on a node's or a pod's metrics: its last hour, for whoever may get its current usage.
 
 use caravel_api::{ApiError, ResourceType};
-use caravel_apiserver::{Answer, Asked, Item};
+use caravel_apiserver::{ComputedRequest, ComputedResponse, Item};
 use caravel_store::Snapshot;
 use caravel_usage::Usages;
 use serde::Serialize;
@@ -12,17 +12,17 @@ struct UsageHistory {
     samples: Vec<(u32, f32, f32)>,
 }
 
-/// `row` is that of nodes or of pods.
+/// `resource_type` is that of nodes or of pods.
 pub(crate) fn answer(
     usages: &Usages,
     snapshot: &Snapshot,
-    row: &ResourceType,
-    asked: &Asked<'_>,
-) -> Result<Answer, ApiError> {
+    resource_type: &ResourceType,
+    asked: &ComputedRequest<'_>,
+) -> Result<ComputedResponse, ApiError> {
     let entry = snapshot
-        .entry(&row.key(asked.namespace, asked.name))
+        .entry(&resource_type.key(asked.namespace, asked.name))
         .ok_or_else(|| ApiError::not_found_in("", asked.resource, asked.name))?;
-    let samples = match (row.is_namespaced(), entry.meta.node.as_deref()) {
+    let samples = match (resource_type.is_namespaced(), entry.meta.node.as_deref()) {
         (false, _) => usages.history(asked.name, None),
         (true, Some(node)) => usages.history(node, Some((asked.namespace, asked.name))),
         (true, None) => Vec::new(),
@@ -33,7 +33,7 @@ pub(crate) fn answer(
     let history = UsageHistory {
         samples: own.map(|it| (it.at, it.cores, it.bytes)).collect(),
     };
-    Ok(Answer::one(
+    Ok(ComputedResponse::one(
         "UsageHistory",
         Item::new(&history, Vec::new())?,
     ))

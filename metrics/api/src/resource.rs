@@ -7,7 +7,7 @@ use caravel_api::quantity::Quantity;
 use caravel_api::selector::{FieldRequirement, Selector};
 use caravel_api::table::Column;
 use caravel_api::{ApiError, ResourceType, time};
-use caravel_apiserver::{Answer, AnsweredApi, Asked, Item, Offered};
+use caravel_apiserver::{ApiResource, ComputedApi, ComputedRequest, ComputedResponse, Item};
 use caravel_gather::Progress;
 use caravel_store::{Entry, Snapshot, Store};
 use caravel_usage::{Usage, Usages};
@@ -67,7 +67,7 @@ struct ContainerMetrics<'a> {
 }
 
 #[async_trait]
-impl AnsweredApi for ResourceMetrics {
+impl ComputedApi for ResourceMetrics {
     fn group(&self) -> &'static str {
         GROUP
     }
@@ -76,8 +76,8 @@ impl AnsweredApi for ResourceMetrics {
         &["v1beta1"]
     }
 
-    fn resources(&self, _: &str) -> Vec<Offered> {
-        let offered = |name: &'static str, kind, namespaced| Offered {
+    fn resources(&self, _: &str) -> Vec<ApiResource> {
+        let offered = |name: &'static str, kind, namespaced| ApiResource {
             name: name.into(),
             singular_name: "",
             namespaced,
@@ -94,7 +94,7 @@ impl AnsweredApi for ResourceMetrics {
         schema::resource_metrics()
     }
 
-    async fn answer(&self, asked: &Asked<'_>) -> Result<Answer, ApiError> {
+    async fn answer(&self, asked: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
         let what = match (asked.resource, asked.namespace, asked.subresource) {
             ("nodes", "", "") => &NODES,
             ("pods", _, "") => &PODS,
@@ -102,7 +102,7 @@ impl AnsweredApi for ResourceMetrics {
         };
         let snapshot = self.store.snapshot();
         let kinds = snapshot.catalog();
-        let row = kinds
+        let resource_type = kinds
             .by_resource("", "v1", asked.resource)
             .ok_or_else(ApiError::no_such_resource)?;
         let selected = Selected::parse(asked, what)?;
@@ -111,25 +111,27 @@ impl AnsweredApi for ResourceMetrics {
                 "this server leads since a moment ago and is still gathering the nodes' metrics; try again in a few seconds",
             ));
         }
-        let look = Look {
+        let look = UsageView {
             usages: &self.usages,
             now: time::now(),
             table: asked.table,
         };
         if asked.name.is_empty() {
-            return caravel_threads::blocking(|| look.list(&snapshot, row, what, &selected));
+            return caravel_threads::blocking(|| {
+                look.list(&snapshot, resource_type, what, &selected)
+            });
         }
         if asked.parameter("report") == Some("history") {
             return caravel_threads::blocking(|| {
-                crate::history::answer(&self.usages, &snapshot, row, asked)
+                crate::history::answer(&self.usages, &snapshot, resource_type, asked)
             });
         }
-        look.one(&snapshot, row, what, asked)
+        look.one(&snapshot, resource_type, what, asked)
     }
 }
 
-/// What differs between nodes and pods.
-struct What {
+/// The differences between NodeMetrics and PodMetrics.
+struct MetricsKind {
     kind: &'static str,
     list: &'static str,
     /// As errors name it.
@@ -137,10 +139,10 @@ struct What {
     /// As errors name the object that it is about.
     object: &'static str,
     fields: &'static [&'static str],
-    item: fn(&Look<'_>, &Entry) -> Option<Result<Item, ApiError>>,
+    item: fn(&UsageView<'_>, &Entry) -> Option<Result<Item, ApiError>>,
 }
 
-const NODES: What = What {
+const NODES: MetricsKind = MetricsKind {
     kind: "NodeMetrics",
     list: "NodeMetricsList",
     lower: "nodemetrics",
@@ -149,7 +151,7 @@ const NODES: What = What {
     item: |look, entry| look.node(entry),
 };
 
-const PODS: What = What {
+const PODS: MetricsKind = MetricsKind {
     kind: "PodMetrics",
     list: "PodMetricsList",
     lower: "podmetrics",
@@ -165,7 +167,7 @@ struct Selected<'a> {
 }
 
 impl<'a> Selected<'a> {
-    fn parse(asked: &Asked<'a>, what: &What) -> Result<Self, ApiError> {
+    fn parse(asked: &ComputedRequest<'a>, what: &MetricsKind) -> Result<Self, ApiError> {
         Ok(Self {
             namespace: asked.namespace,
             labels: asked.labels("labelSelector")?,
@@ -185,39 +187,39 @@ impl<'a> Selected<'a> {
     }
 }
 
-/// One answer's view of what was gathered.
-struct Look<'a> {
+/// The scraped usage, as one response sees it.
+struct UsageView<'a> {
     usages: &'a Usages,
     now: Timestamp,
     table: bool,
 }
 
-impl Look<'_> {
+impl UsageView<'_> {
     fn list(
         &self,
         snapshot: &Snapshot,
-        row: &ResourceType,
-        what: &What,
+        resource_type: &ResourceType,
+        what: &MetricsKind,
         selected: &Selected<'_>,
-    ) -> Result<Answer, ApiError> {
+    ) -> Result<ComputedResponse, ApiError> {
         let namespace = Some(selected.namespace).filter(|namespace| !namespace.is_empty());
-        let range = row.prefix(namespace);
+        let range = resource_type.prefix(namespace);
         let entries = snapshot.list(&range).filter(|entry| selected.holds(entry));
         let items = entries.filter_map(|entry| (what.item)(self, entry));
-        let answer = Answer::list(what.list, items.collect::<Result<_, _>>()?);
+        let answer = ComputedResponse::list(what.list, items.collect::<Result<_, _>>()?);
         Ok(answer.with_columns(columns()))
     }
 
     fn one(
         &self,
         snapshot: &Snapshot,
-        row: &ResourceType,
-        what: &What,
-        asked: &Asked<'_>,
-    ) -> Result<Answer, ApiError> {
+        resource_type: &ResourceType,
+        what: &MetricsKind,
+        asked: &ComputedRequest<'_>,
+    ) -> Result<ComputedResponse, ApiError> {
         let (namespace, name) = (asked.namespace, asked.name);
         let entry = snapshot
-            .entry(&row.key(namespace, name))
+            .entry(&resource_type.key(namespace, name))
             .ok_or_else(|| ApiError::not_found_in("", what.object, name))?;
         let item = (what.item)(self, &entry).ok_or_else(|| {
             let name = match namespace {
@@ -226,7 +228,7 @@ impl Look<'_> {
             };
             ApiError::not_found_in(GROUP, what.lower, &name)
         })?;
-        Ok(Answer::one(what.kind, item?).with_columns(columns()))
+        Ok(ComputedResponse::one(what.kind, item?).with_columns(columns()))
     }
 
     fn node(&self, entry: &Entry) -> Option<Result<Item, ApiError>> {

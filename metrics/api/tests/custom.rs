@@ -7,7 +7,7 @@ use caravel_auth::UserInfo;
 use caravel_gather::{Answer, Gatherer, Progress, Reading};
 use caravel_metrics_api::{CustomMetrics, ExternalMetrics};
 use caravel_scrape::exposition::{Format, parse};
-use caravel_scrape::wire::Ask;
+use caravel_scrape::wire::SeriesRequest;
 use caravel_scrape::{Recorded, Windows};
 use caravel_store::Store;
 use http::Request;
@@ -36,7 +36,7 @@ async fn world(adapter: &Arc<Adapter>) -> World {
     let store = Store::memory().await.unwrap();
     let mut config = whole::config(store.clone(), whole::authority(), None);
     let progress = Arc::<Progress>::default();
-    config.answered = vec![
+    config.computed = vec![
         Arc::new(CustomMetrics {
             group: CustomMetrics::GROUP,
             store,
@@ -138,7 +138,7 @@ async fn what_a_node_tells_of_a_pod() {
         windows.record(of, now, page).unwrap();
     }
     let mut tell = || {
-        let ask = Ask::decode(series.question("n1")).unwrap();
+        let ask = SeriesRequest::decode(series.question("n1")).unwrap();
         let now = Instant::now();
         let body = windows.answer(&ask, 15_000).encode_to_vec().into();
         series

@@ -14,8 +14,9 @@ use tokio::time::Instant;
 /// What is read from the socket at once; each open connection keeps as much.
 const BUFFER: usize = 8 * 1024;
 
+/// Why a scrape of a node failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AskError {
+pub(crate) enum ScrapeError {
     #[error("connect to {0}:{1}: {2}")]
     Connect(String, u16, #[source] std::io::Error),
     #[error("{0}: {1}")]
@@ -28,7 +29,7 @@ pub(crate) enum AskError {
     Body(String, #[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-impl AskError {
+impl ScrapeError {
     /// Whether the connection may have been closed while nobody used it.
     pub(crate) fn is_broken(&self) -> bool {
         matches!(self, Self::Http(..))
@@ -48,16 +49,16 @@ impl Connection {
     pub(crate) async fn open(
         node: &Node,
         tls: Arc<rustls::ClientConfig>,
-    ) -> Result<Self, AskError> {
+    ) -> Result<Self, ScrapeError> {
         let (host, port) = (node.host.clone(), node.port);
         let stream = caravel_tls::connect(tls, &host, port)
             .await
-            .map_err(|error| AskError::Connect(host.clone(), port, error))?;
+            .map_err(|error| ScrapeError::Connect(host.clone(), port, error))?;
         let (sender, driver) = http1::Builder::new()
             .max_buf_size(BUFFER)
             .handshake(TokioIo::new(stream))
             .await
-            .map_err(|error| AskError::Http(host.clone(), error))?;
+            .map_err(|error| ScrapeError::Http(host.clone(), error))?;
         Ok(Self {
             sender,
             driver: Box::pin(driver),
@@ -78,7 +79,7 @@ impl Connection {
         question: Bytes,
         most: usize,
         places: &'a Semaphore,
-    ) -> Result<(Answer, SemaphorePermit<'a>), AskError> {
+    ) -> Result<(Answer, SemaphorePermit<'a>), ScrapeError> {
         let Self {
             sender,
             driver,
@@ -91,7 +92,7 @@ impl Connection {
                 false => Method::POST,
             };
             let of = || format!("{method} {path}");
-            let failed = |error| AskError::Http(of(), error);
+            let failed = |error| ScrapeError::Http(of(), error);
             sender.ready().await.map_err(failed)?;
             let request = Request::builder()
                 .method(&method)
@@ -99,23 +100,23 @@ impl Connection {
                 .header(header::HOST, host.as_str())
                 .header(header::USER_AGENT, "caravel-gather")
                 .body(Full::new(question))
-                .map_err(|error| AskError::Body(of(), error.into()))?;
+                .map_err(|error| ScrapeError::Body(of(), error.into()))?;
             let asked = Instant::now();
             let response = sender.send_request(request).await.map_err(failed)?;
             let heard = Instant::now();
             let status = response.status();
             let place = places.acquire().await;
-            let place = place.map_err(|closed| AskError::Body(of(), closed.into()))?;
+            let place = place.map_err(|closed| ScrapeError::Body(of(), closed.into()))?;
             let body = Limited::new(response.into_body(), most).collect().await;
             let body = body.map_err(|error| {
                 if error.is::<LengthLimitError>() {
-                    AskError::TooLong(of(), most)
+                    ScrapeError::TooLong(of(), most)
                 } else {
-                    AskError::Body(of(), error)
+                    ScrapeError::Body(of(), error)
                 }
             })?;
             if status != StatusCode::OK {
-                return Err(AskError::Status(of(), status));
+                return Err(ScrapeError::Status(of(), status));
             }
             let body = body.to_bytes();
             Ok((Answer { body, asked, heard }, place))
@@ -125,7 +126,7 @@ impl Connection {
             tokio::select! {
                 answer = &mut asked => {
                     // An answer that was not read to its end stands before the next one.
-                    *open &= matches!(answer, Ok(_) | Err(AskError::Status(..)));
+                    *open &= matches!(answer, Ok(_) | Err(ScrapeError::Status(..)));
                     return answer;
                 }
                 // What has arrived can still be read.

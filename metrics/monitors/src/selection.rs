@@ -54,14 +54,14 @@ pub struct Selection {
 impl Monitors {
     pub fn select(&mut self, snapshot: &Snapshot) -> Selection {
         let kinds = snapshot.catalog();
-        let rows = ["servicemonitors", "podmonitors"]
+        let resource_types = ["servicemonitors", "podmonitors"]
             .into_iter()
             .filter_map(|plural| kinds.by_resource(GROUP, "v1", plural));
-        let mut all: Vec<_> = rows
-            .flat_map(|row| {
+        let mut all: Vec<_> = resource_types
+            .flat_map(|resource_type| {
                 snapshot
-                    .list(&row.prefix(None))
-                    .map(move |entry| (row, entry))
+                    .list(&resource_type.prefix(None))
+                    .map(move |entry| (resource_type, entry))
             })
             .collect();
         // The oldest first: a new monitor takes neither a page nor room from those that work.
@@ -72,7 +72,7 @@ impl Monitors {
         selection.has_prometheus = readers
             .into_iter()
             .filter_map(|(version, plural)| kinds.by_resource(GROUP, version, plural))
-            .any(|row| snapshot.list(&row.prefix(None)).next().is_some());
+            .any(|resource_type| snapshot.list(&resource_type.prefix(None)).next().is_some());
         let mut demands = Demands::new();
         for (at, (_, entry)) in all.iter().enumerate() {
             demands
@@ -83,14 +83,14 @@ impl Monitors {
         let admitted: HashSet<usize> = share::split(MOST_MONITORS, demands).0.into_iter().collect();
         let (mut room, mut rooms) = (MOST_REGEX_BYTES, HashMap::new());
         let mut found = Vec::new();
-        for (at, &(row, entry)) in all.iter().enumerate() {
+        for (at, &(resource_type, entry)) in all.iter().enumerate() {
             let mut findings = BTreeSet::new();
             selection.current = at;
             if admitted.contains(&at) {
                 let known = before
                     .remove(&entry.key)
                     .filter(|known| known.revision == entry.revision);
-                let mut compiled = known.unwrap_or_else(|| Compiled::new(row, entry));
+                let mut compiled = known.unwrap_or_else(|| Compiled::new(resource_type, entry));
                 let own = rooms
                     .entry(&entry.meta.namespace)
                     .or_insert(MOST_REGEX_BYTES_OF_NAMESPACE);
@@ -110,11 +110,11 @@ impl Monitors {
         for at in selection.share_nodes() {
             found[at].insert(Finding::skipped(node_is_full()));
         }
-        for ((row, entry), findings) in all.into_iter().zip(found) {
+        for ((resource_type, entry), findings) in all.into_iter().zip(found) {
             let worst = findings.into_iter().rev().take(MOST_FINDINGS);
             selection
                 .findings
-                .extend(worst.map(|finding| (reference(row, entry), finding)));
+                .extend(worst.map(|finding| (reference(resource_type, entry), finding)));
         }
         selection
     }
@@ -141,10 +141,10 @@ impl Compiled {
         }
     }
 
-    fn new(row: &ResourceType, entry: &Entry) -> Self {
+    fn new(resource_type: &ResourceType, entry: &Entry) -> Self {
         let (meta, mut findings) = (&entry.meta, Vec::new());
         let monitor = Monitor::read(
-            &row.kind,
+            &resource_type.kind,
             &meta.namespace,
             &meta.name,
             &entry.json,
@@ -286,15 +286,15 @@ fn matching<K: Kind>(
     selector: &Selector,
 ) -> impl Iterator<Item = Arc<K>> {
     snapshot
-        .list(&K::row().prefix(namespace))
+        .list(&K::resource_type().prefix(namespace))
         .filter(|entry| selector.matches(&entry.meta.labels))
         .filter_map(|entry| entry.decode().ok())
 }
 
-fn reference(row: &ResourceType, entry: &Entry) -> ObjectReference {
+fn reference(resource_type: &ResourceType, entry: &Entry) -> ObjectReference {
     ObjectReference {
         api_version: Some(format!("{GROUP}/v1")),
-        kind: Some(row.kind.to_string()),
+        kind: Some(resource_type.kind.to_string()),
         namespace: Some(entry.meta.namespace.clone()),
         name: Some(entry.meta.name.clone()),
         uid: Some(entry.meta.uid.to_string()),

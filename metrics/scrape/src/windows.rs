@@ -102,7 +102,7 @@ impl Windows {
             values.push_back(page.remove(series).unwrap_or(MISSING));
             !values.iter().copied().all(is_missing)
         });
-        if room == quota::Room::PageOnly {
+        if room == quota::Capacity::PageOnly {
             let is_current =
                 |values: &VecDeque<f64>| values.back().is_some_and(|last| !is_missing(*last));
             window.series.retain(|_, values| is_current(values));

@@ -12,8 +12,9 @@ use prost::Message;
 use crate::exposition::protobuf::fields;
 use crate::{BadMatcher, Matcher, Operator, Selector};
 
+/// The leader's request for a node's scraped series.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Ask {
+pub struct SeriesRequest {
     /// How far back rules look.
     #[prost(uint64, tag = "1")]
     pub keep_ms: u64,
@@ -164,7 +165,7 @@ pub struct Family {
     pub name: String,
     #[prost(string, repeated, tag = "2")]
     pub labels: Vec<String>,
-    /// Which of [`Ask::selectors`] choose one of them.
+    /// Which of [`SeriesRequest::selectors`] choose one of them.
     #[prost(uint32, repeated, tag = "3")]
     pub selectors: Vec<u32>,
     /// Empty where it is not known: an older node does not send it.

@@ -34,10 +34,10 @@ const DESCRIBED: &[(&str, &str, Describe)] = &[
 pub(crate) fn render(snapshot: &Snapshot) -> Result<String, serde_json::Error> {
     let (kinds, mut page) = (snapshot.catalog(), Page::default());
     for (version, kind, describe) in DESCRIBED {
-        let Some(row) = kinds.by_api_version(version, kind) else {
+        let Some(resource_type) = kinds.by_api_version(version, kind) else {
             continue;
         };
-        for entry in snapshot.list(&row.prefix(None)) {
+        for entry in snapshot.list(&resource_type.prefix(None)) {
             let object = serde_json::from_slice(&entry.json)?;
             describe(&mut page.subject(kind, &object), &object);
         }
@@ -68,7 +68,7 @@ mod tests {
                 json!({"name": "x", "uid": "u", "creationTimestamp": "1970-01-01T00:01:00Z"});
             let (_, kind, describe) = DESCRIBED
                 .iter()
-                .find(|row| object["kind"] == row.1)
+                .find(|kind| object["kind"] == kind.1)
                 .unwrap();
             describe(&mut page.subject(kind, &object), &object);
         }

@@ -7,6 +7,7 @@
 mod admission;
 mod config;
 mod container;
+mod context;
 mod csi;
 mod devices;
 mod dra;
@@ -22,7 +23,6 @@ mod server;
 mod sources;
 mod spawn;
 mod status;
-mod world;
 
 pub use admission::Sysctls;
 pub use config::{Manifests, NodeConfig};

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::NodeConfig;
 use crate::Pods;
+use crate::context::NodeContext;
 use crate::machine::Machine;
 use crate::machine::health::{self, Health, Part};
 use crate::machine::lease;
@@ -33,7 +34,6 @@ use crate::sources::objects::ObjectCache;
 use crate::sources::static_pods;
 use crate::spawn::{Tasks, blocking};
 use crate::status::events::{Events, Recorder};
-use crate::world::NodeContext;
 use crate::{csi, devices, dra, plugins};
 
 /// Runs a node until `shutdown`. Its containers go on after that.
@@ -124,7 +124,7 @@ pub async fn run_with(
     let (known_sender, services_known) = watch::channel(false);
     let (opened, network) = watch::channel(None);
     let machine = Machine::read(&config.kubelet_dir);
-    let world = Arc::new(NodeContext {
+    let context = Arc::new(NodeContext {
         machine,
         runtime: Arc::new(Measured(runtime)),
         images,
@@ -156,15 +156,15 @@ pub async fn run_with(
         config,
     });
 
-    let address = world.config.node_ip;
-    if !rotation::covers(&world.config.serving_cert, address) {
+    let address = context.config.node_ip;
+    if !rotation::covers(&context.config.serving_cert, address) {
         let problem = format!(
             "the serving certificate is not valid for {address}, and no server has issued a new one yet"
         );
-        health::report(&world.health, Part::Certificate, Some(problem));
+        health::report(&context.health, Part::Certificate, Some(problem));
     }
 
-    let checking = crate::machine::runtime_check::start(world.clone()).await;
+    let checking = crate::machine::runtime_check::start(context.clone()).await;
     tasks.start(
         shutdown
             .clone()
@@ -173,11 +173,11 @@ pub async fn run_with(
     );
 
     // 3. Node first: whatever follows is allowed to a node that is known.
-    let uplink = network::uplink::Uplink::observe(&world, None).await;
-    let Some(registered) = node::register(&world).await else {
+    let uplink = network::uplink::Uplink::observe(&context, None).await;
+    let Some(registered) = node::register(&context).await else {
         return Ok(());
     };
-    tracing::info!(node = world.config.name, "node registered");
+    tracing::info!(node = context.config.name, "node registered");
 
     // 4. Everything that runs until the end.
     let changes = network::rules::ClusterChanges::default();
@@ -214,9 +214,9 @@ pub async fn run_with(
         None,
         shutdown.clone(),
     ));
-    let recording = (world.clone(), shutdown.clone());
+    let recording = (context.clone(), shutdown.clone());
     tasks.start(async move {
-        let (world, shutdown) = recording;
+        let (context, shutdown) = recording;
         let mut recorder = Recorder::default();
         loop {
             let told = tokio::select! {
@@ -224,34 +224,36 @@ pub async fn run_with(
                 told = queue.recv() => told,
             };
             let Some(told) = told else { return };
-            recorder.record(&world.api, &world.config.name, told).await;
+            recorder
+                .record(&context.api, &context.config.name, told)
+                .await;
         }
     });
     let renewer = lease::Renewer {
-        node: world.config.name.clone(),
-        client: world.config.client.clone(),
-        period: world.config.lease_renew,
-        heartbeat: world.heartbeat.clone(),
+        node: context.config.name.clone(),
+        client: context.config.client.clone(),
+        period: context.config.lease_renew,
+        heartbeat: context.heartbeat.clone(),
     };
     tasks.start(
         renewer
             .start(shutdown.clone())
             .context("start the Lease's thread")?,
     );
-    let following = world.clone();
+    let following = context.clone();
     tasks.start(async move {
         let follow = following.policy_feed.follow(&following.api);
         following.shutdown.run_until_cancelled(follow).await;
     });
-    tasks.start(network::policies::keep(world.clone(), slices.clone()));
+    tasks.start(network::policies::keep(context.clone(), slices.clone()));
     let announced = watch::Sender::default();
     tasks.start(network::announcements::keep(
-        world.clone(),
+        context.clone(),
         announced.clone(),
         nodes.clone(),
         slices.clone(),
     ));
-    let annotating = crate::machine::annotations::keep(world.clone(), nodes.clone());
+    let annotating = crate::machine::annotations::keep(context.clone(), nodes.clone());
     tasks.start(
         shutdown
             .clone()
@@ -267,31 +269,31 @@ pub async fn run_with(
         changes,
         changed,
     };
-    tasks.start(network::readiness::start(world.clone(), &registered));
-    tasks.start(network::rules::keep(world.clone(), cluster));
+    tasks.start(network::readiness::start(context.clone(), &registered));
+    tasks.start(network::rules::keep(context.clone(), cluster));
     tasks.start(network::links::keep(
-        world.clone(),
+        context.clone(),
         nodes.clone(),
         nodes_changed,
         opened,
         uplink,
     ));
     tasks.start(node::report(
-        world.clone(),
+        context.clone(),
         registered.clone(),
         nodes.clone(),
     ));
     let collector = Arc::new(image_collection::Collector::default());
-    tasks.start(image_collection::keep(world.clone(), collector.clone()));
-    let scraped = Arc::new(Scraped::new(&world.config.name, &world.config.run_dir));
-    tasks.start(scraping::keep(world.clone(), scraped.clone()));
+    tasks.start(image_collection::keep(context.clone(), collector.clone()));
+    let scraped = Arc::new(Scraped::new(&context.config.name, &context.config.run_dir));
+    tasks.start(scraping::keep(context.clone(), scraped.clone()));
 
     for work in [
-        plugins::registry::keep(world.clone()).boxed(),
-        csi::node_info::keep(world.clone(), nodes.clone()).boxed(),
-        devices::plugin::keep(world.clone()).boxed(),
-        devices::pod_resources::serve(world.clone()).boxed(),
-        dra::driver::delete_orphaned_slices(world.clone()).boxed(),
+        plugins::registry::keep(context.clone()).boxed(),
+        csi::node_info::keep(context.clone(), nodes.clone()).boxed(),
+        devices::plugin::keep(context.clone()).boxed(),
+        devices::pod_resources::serve(context.clone()).boxed(),
+        dra::driver::delete_orphaned_slices(context.clone()).boxed(),
     ] {
         tasks.start(shutdown.clone().run_until_cancelled_owned(work).map(drop));
     }
@@ -300,49 +302,53 @@ pub async fn run_with(
     let (wanted, statics) = watch::channel(Default::default());
     let (listed, mirrors) = watch::channel(None);
     tasks.start(static_pods::sources::follow(
-        world.clone(),
+        context.clone(),
         registered.clone(),
         wanted,
     ));
     tasks.start(static_pods::mirror::keep(
-        world.clone(),
+        context.clone(),
         nodes.clone(),
         statics.clone(),
         mirrors,
     ));
-    tasks.start(eviction::keep(world.clone(), collector, registered.clone()));
-    tasks.start(crate::machine::shutdown::drain_on_request(world.clone()));
-    let bound = Bound::open(world.clone(), nodes, registered, statics, listed)
+    tasks.start(eviction::keep(
+        context.clone(),
+        collector,
+        registered.clone(),
+    ));
+    tasks.start(crate::machine::shutdown::drain_on_request(context.clone()));
+    let bound = Bound::open(context.clone(), nodes, registered, statics, listed)
         .await
         .context("read what the container runtime has")?;
     tasks.start(bound.run());
 
     // 6. The node's own server, here: if it cannot listen the daemon ends and says so.
     let certificates = Certificates {
-        cert: &world.config.serving_cert,
-        key: &world.config.serving_key,
-        client_ca: &world.config.client_ca,
+        cert: &context.config.serving_cert,
+        key: &context.config.serving_key,
+        client_ca: &context.config.client_ca,
     };
     let registry = Registry::new();
-    registry.register(server::running::Running(world.pods.clone()))?;
-    server::running::register_identity(&registry, &world.config.name)?;
-    server::running::register_certificates(&registry, &world.config)?;
+    registry.register(server::running::Running(context.pods.clone()))?;
+    server::running::register_identity(&registry, &context.config.name)?;
+    server::running::register_certificates(&registry, &context.config)?;
     METRICS.register(&registry)?;
     let state = server::State::new(
-        server::Introspection::of(&world.config),
-        world.pods.clone(),
-        world.runtime.clone(),
+        server::Introspection::of(&context.config),
+        context.pods.clone(),
+        context.runtime.clone(),
         Arc::new(api),
         registry,
         scraped,
-        server::Places {
-            disk: world.config.kubelet_dir.clone(),
-            volumes: world.config.data_dir.join("volumes"),
-            data: world.config.data_dir.clone(),
-            cgroup_parent: world.config.cgroup_parent.clone(),
+        server::NodePaths {
+            disk: context.config.kubelet_dir.clone(),
+            volumes: context.config.data_dir.join("volumes"),
+            data: context.config.data_dir.clone(),
+            cgroup_parent: context.config.cgroup_parent.clone(),
         },
     );
-    let served = server::serve(world.config.listen, certificates, state, shutdown.clone()).await;
+    let served = server::serve(context.config.listen, certificates, state, shutdown.clone()).await;
     shutdown.cancel();
     tasks.ended().await;
     served

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
 use caravel_scrape::exposition::{self, BadPage, Format};
-use caravel_scrape::wire::{Answer, Ask, Monitored};
+use caravel_scrape::wire::{Answer, Monitored, SeriesRequest};
 use caravel_scrape::{Recorded, Target, Windows, relabel};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use parking_lot::Mutex;
@@ -22,9 +22,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::PodView;
+use crate::context::NodeContext;
 use crate::spawn;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 use schedule::Schedule;
 
 /// Pages that are read at one time.
@@ -59,7 +59,7 @@ impl Scraped {
         }
     }
 
-    pub fn answer(&self, ask: &Ask) -> Answer {
+    pub fn answer(&self, ask: &SeriesRequest) -> Answer {
         *self.asked.lock() = Some(Instant::now());
         *self.monitored.lock() = ask.monitored.iter().cloned().map(Arc::new).collect();
         self.windows.lock().answer(ask, self.now())
@@ -82,20 +82,20 @@ struct Read {
 }
 
 /// Runs until the node's daemon ends.
-pub(crate) async fn keep(world: Arc<NodeContext>, scraped: Arc<Scraped>) {
+pub(crate) async fn keep(context: Arc<NodeContext>, scraped: Arc<Scraped>) {
     let mut schedule = Schedule::default();
     let mut reading: JoinSet<Read> = JoinSet::new();
     let (mut proxied, mut proxy_due) = (Vec::new(), Instant::now());
     loop {
         tokio::select! {
-            () = world.shutdown.cancelled() => return,
+            () = context.shutdown.cancelled() => return,
             Some(read) = reading.join_next() => {
                 if let Ok(Read { key, view, outcome }) = read {
                     let tell = schedule.done(&key, outcome.is_ok(), Instant::now());
                     if let Err(why) = &outcome {
                         tracing::debug!(pod = view.pod.metadata.name, why, "a pod's metrics cannot be read");
                         if tell {
-                            world.events.pod(&view.pod, Kind::Warning, "FailedScrape", why);
+                            context.events.pod(&view.pod, Kind::Warning, "FailedScrape", why);
                         }
                     }
                 }
@@ -113,7 +113,7 @@ pub(crate) async fn keep(world: Arc<NodeContext>, scraped: Arc<Scraped>) {
             }
         }
         let targets = if scraped.is_wanted() {
-            targets(world.pods.list(), &scraped.monitored.lock())
+            targets(context.pods.list(), &scraped.monitored.lock())
         } else {
             BTreeMap::new()
         };
@@ -130,9 +130,9 @@ pub(crate) async fn keep(world: Arc<NodeContext>, scraped: Arc<Scraped>) {
             .map(|(key, asked)| (key, asked.view.pod.metadata.namespace()));
         for key in schedule.due(pages, room, Instant::now()) {
             if let Some(asked) = targets.get(&key).cloned() {
-                let (world, scraped) = (world.clone(), scraped.clone());
+                let (context, scraped) = (context.clone(), scraped.clone());
                 spawn::step(&mut reading, async move {
-                    let outcome = read(&world, &scraped, &key, &asked).await;
+                    let outcome = read(&context, &scraped, &key, &asked).await;
                     Read {
                         key,
                         view: asked.view,
@@ -144,16 +144,16 @@ pub(crate) async fn keep(world: Arc<NodeContext>, scraped: Arc<Scraped>) {
     }
 }
 
-/// A page to read.
+/// A metrics endpoint to scrape.
 #[derive(Clone)]
-struct Asked {
+struct ScrapeJob {
     view: Arc<PodView>,
     target: Result<Target, String>,
     monitored: Option<Arc<Monitored>>,
 }
 
 /// The pages by pod and URL. One that both annotations and a monitor name is read once, or sums would double.
-fn targets(pods: Vec<Arc<PodView>>, monitored: &[Arc<Monitored>]) -> BTreeMap<String, Asked> {
+fn targets(pods: Vec<Arc<PodView>>, monitored: &[Arc<Monitored>]) -> BTreeMap<String, ScrapeJob> {
     let mut targets = BTreeMap::new();
     for view in pods {
         let annotated = Target::of(&view.pod, view.ip).map_err(|refusal| refusal.to_string());
@@ -167,7 +167,7 @@ fn targets(pods: Vec<Arc<PodView>>, monitored: &[Arc<Monitored>]) -> BTreeMap<St
             let (key, view) = (format!("{} {url}", view.uid), view.clone());
             targets.insert(
                 key,
-                Asked {
+                ScrapeJob {
                     view,
                     target,
                     monitored,
@@ -179,10 +179,10 @@ fn targets(pods: Vec<Arc<PodView>>, monitored: &[Arc<Monitored>]) -> BTreeMap<St
 }
 
 async fn read(
-    world: &NodeContext,
+    context: &NodeContext,
     scraped: &Scraped,
     key: &str,
-    asked: &Asked,
+    asked: &ScrapeJob,
 ) -> Result<(), String> {
     let (pod, target) = (&asked.view.pod, asked.target.as_ref()?);
     let failed = |why: String| match &asked.monitored {
@@ -195,11 +195,11 @@ async fn read(
         key: key.to_owned(),
         namespace: name(&pod.metadata.namespace),
         pod: name(&pod.metadata.name),
-        services: caravel_threads::blocking(|| services(&world.services.state(), pod)),
+        services: caravel_threads::blocking(|| services(&context.services.state(), pod)),
     };
     let owner = [
         of.namespace.clone(),
-        world.config.name.clone(),
+        context.config.name.clone(),
         of.pod.clone(),
     ];
     let (monitored, has_services) = (asked.monitored.clone(), !of.services.is_empty());

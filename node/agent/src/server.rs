@@ -64,12 +64,12 @@ pub(crate) struct State {
     pub scraped: Arc<Scraped>,
     pub rates: stats::usage::Rates,
     pub walks: stats::walks::Walks,
-    pub places: Places,
+    pub places: NodePaths,
     pub introspection: Introspection,
 }
 
-/// Paths on this machine.
-pub(crate) struct Places {
+/// Paths on this node.
+pub(crate) struct NodePaths {
     /// On the file system that holds pods.
     pub disk: PathBuf,
     /// Where the built-in provisioner's volumes lie.
@@ -87,7 +87,7 @@ impl State {
         access: Arc<dyn Access>,
         metrics: Registry,
         scraped: Arc<Scraped>,
-        places: Places,
+        places: NodePaths,
     ) -> Self {
         Self {
             node: introspection.node.clone(),

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use crate::zone::{self, Answer, Asked, Data};
+use crate::zone::{self, Answer, Data, QueryType};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Hosts {
@@ -22,10 +22,12 @@ impl Hosts {
     }
 
     /// `None` leaves the question to others, as CoreDNS's `hosts` with `fallthrough` does.
-    pub fn answer(&self, name: &str, asked: Asked) -> Option<Answer> {
+    pub fn answer(&self, name: &str, asked: QueryType) -> Option<Answer> {
         match asked {
-            Asked::A | Asked::Aaaa => Some(zone::addresses(self.addresses.get(name)?, asked)),
-            Asked::Ptr => {
+            QueryType::A | QueryType::Aaaa => {
+                Some(zone::addresses(self.addresses.get(name)?, asked))
+            }
+            QueryType::Ptr => {
                 let names = self.names.get(&zone::reverse(name)?)?;
                 Some(Answer::Found(
                     names.iter().cloned().map(Data::Ptr).collect(),

@@ -31,4 +31,4 @@ pub use server::{DnsConfig, DnsError, run};
 pub use settings::{CONFIG_MAP, Settings};
 pub use socket::listener;
 pub use source::Status;
-pub use zone::{Answer, Asked, Data, Zone};
+pub use zone::{Answer, Data, QueryType, Zone};

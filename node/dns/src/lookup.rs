@@ -9,7 +9,7 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use crate::hosts::Hosts;
 use crate::message::{Question, Reply};
 use crate::settings::Settings;
-use crate::zone::{Answer, Asked, Data, Zone};
+use crate::zone::{Answer, Data, QueryType, Zone};
 
 /// Seconds for which a client may keep an answer, as in CoreDNS's `kubernetes` plugin.
 const TTL: u32 = 5;
@@ -115,7 +115,7 @@ impl View {
         targets.dedup();
         let mut records = Vec::new();
         for target in targets {
-            for asked in [Asked::A, Asked::Aaaa] {
+            for asked in [QueryType::A, QueryType::Aaaa] {
                 if let (Some(zone), Some(name)) = (&self.zone, absolute(target))
                     && let Answer::Found(addresses) = zone.answer(target, asked)
                 {
@@ -127,16 +127,16 @@ impl View {
     }
 }
 
-fn asked(question: &Question) -> Asked {
+fn asked(question: &Question) -> QueryType {
     match question.kind {
-        _ if !matches!(question.class, DNSClass::IN | DNSClass::ANY) => Asked::Other,
-        RecordType::A => Asked::A,
-        RecordType::AAAA => Asked::Aaaa,
-        RecordType::SRV => Asked::Srv,
-        RecordType::PTR => Asked::Ptr,
-        RecordType::TXT => Asked::Txt,
-        RecordType::CNAME => Asked::Cname,
-        _ => Asked::Other,
+        _ if !matches!(question.class, DNSClass::IN | DNSClass::ANY) => QueryType::Other,
+        RecordType::A => QueryType::A,
+        RecordType::AAAA => QueryType::Aaaa,
+        RecordType::SRV => QueryType::Srv,
+        RecordType::PTR => QueryType::Ptr,
+        RecordType::TXT => QueryType::Txt,
+        RecordType::CNAME => QueryType::Cname,
+        _ => QueryType::Other,
     }
 }
 

@@ -48,9 +48,9 @@ pub enum Answer {
     NotOurs,
 }
 
-/// Type of a question, as far as it matters here.
+/// The record type of a question, as far as it matters here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Asked {
+pub enum QueryType {
     /// A.
     A,
     /// AAAA.
@@ -136,10 +136,10 @@ impl Zone {
     }
 
     /// The answer to a question. `name` is in lower case, without a dot at its end.
-    pub fn answer(&self, name: &str, asked: Asked) -> Answer {
+    pub fn answer(&self, name: &str, asked: QueryType) -> Answer {
         if let Some(ip) = reverse(name) {
             return match self.pointers.get(&ip) {
-                Some(names) if asked == Asked::Ptr => {
+                Some(names) if asked == QueryType::Ptr => {
                     Answer::Found(names.iter().cloned().map(Data::Ptr).collect())
                 }
                 Some(_) => Answer::NoData,
@@ -156,7 +156,9 @@ impl Zone {
         };
         let labels: Vec<&str> = inside.split('.').collect();
         match labels[..] {
-            ["dns-version"] => found_if(asked == Asked::Txt, || vec![Data::Txt("1.1.0".into())]),
+            ["dns-version"] => {
+                found_if(asked == QueryType::Txt, || vec![Data::Txt("1.1.0".into())])
+            }
             ["svc" | "pod"] => Answer::NoData,
             [namespace, "svc" | "pod"] => match self.namespaces.contains_key(namespace) {
                 true => Answer::NoData,
@@ -201,15 +203,21 @@ impl Zone {
         self.services.get(&ObjectName::new(namespace, name))
     }
 
-    fn service_answer(&self, named: &Records, name: &str, namespace: &str, asked: Asked) -> Answer {
+    fn service_answer(
+        &self,
+        named: &Records,
+        name: &str,
+        namespace: &str,
+        asked: QueryType,
+    ) -> Answer {
         match (&named.external, asked) {
-            (Some(external), Asked::A | Asked::Aaaa | Asked::Cname) => {
+            (Some(external), QueryType::A | QueryType::Aaaa | QueryType::Cname) => {
                 Answer::Found(vec![Data::Cname(external.trim_end_matches('.').to_owned())])
             }
             (Some(_), _) => Answer::NoData,
             // A headless Service without endpoints does not exist, as CoreDNS has it.
             (None, _) if named.headless && named.addresses.is_empty() => Answer::NoName,
-            (None, Asked::Srv) => self.srv(named, name, namespace, None, asked),
+            (None, QueryType::Srv) => self.srv(named, name, namespace, None, asked),
             (None, _) => addresses(&named.addresses, asked),
         }
     }
@@ -220,7 +228,7 @@ impl Zone {
         name: &str,
         namespace: &str,
         wanted: Option<(&str, &str)>,
-        asked: Asked,
+        asked: QueryType,
     ) -> Answer {
         let ports: Vec<u16> = named
             .ports
@@ -231,7 +239,7 @@ impl Zone {
         if ports.is_empty() {
             return Answer::NoName;
         }
-        if asked != Asked::Srv {
+        if asked != QueryType::Srv {
             return Answer::NoData;
         }
         let base = format!("{name}.{namespace}.svc.{}", self.domain);
@@ -264,12 +272,12 @@ fn found_if(is: bool, records: impl FnOnce() -> Vec<Data>) -> Answer {
     }
 }
 
-pub(crate) fn addresses(ips: &[IpAddr], asked: Asked) -> Answer {
+pub(crate) fn addresses(ips: &[IpAddr], asked: QueryType) -> Answer {
     let records: Vec<Data> = ips
         .iter()
         .filter_map(|ip| match (ip, asked) {
-            (IpAddr::V4(ip), Asked::A) => Some(Data::A(*ip)),
-            (IpAddr::V6(ip), Asked::Aaaa) => Some(Data::Aaaa(*ip)),
+            (IpAddr::V4(ip), QueryType::A) => Some(Data::A(*ip)),
+            (IpAddr::V6(ip), QueryType::Aaaa) => Some(Data::Aaaa(*ip)),
             _ => None,
         })
         .collect();
@@ -336,7 +344,7 @@ mod tests {
 
     #[test]
     fn names() {
-        use Asked::*;
+        use QueryType::*;
         let zone = zone();
         let show = |answer| match answer {
             Answer::Found(data) => data

@@ -9,4 +9,4 @@ mod speaker;
 mod wire;
 
 pub use election::Fitness;
-pub use speaker::{Delivery, Wanted, announce};
+pub use speaker::{Announcements, Delivery, announce};

@@ -47,10 +47,11 @@ pub enum LinkError {
     NoLink(String),
 }
 
-trait Doing<T> {
+/// Adds the failed operation to an error.
+trait ErrorContext<T> {
     fn doing(self, what: impl FnOnce() -> String) -> Result<T, LinkError>;
 }
-impl<T> Doing<T> for Result<T, rtnetlink::Error> {
+impl<T> ErrorContext<T> for Result<T, rtnetlink::Error> {
     fn doing(self, what: impl FnOnce() -> String) -> Result<T, LinkError> {
         self.map_err(|source| LinkError::Netlink {
             doing: what(),
@@ -58,7 +59,7 @@ impl<T> Doing<T> for Result<T, rtnetlink::Error> {
         })
     }
 }
-impl<T> Doing<T> for std::io::Result<T> {
+impl<T> ErrorContext<T> for std::io::Result<T> {
     fn doing(self, what: impl FnOnce() -> String) -> Result<T, LinkError> {
         self.map_err(|source| LinkError::Io {
             doing: what(),

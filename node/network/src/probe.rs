@@ -30,8 +30,9 @@ pub struct Targets {
     pub api: SocketAddr,
 }
 
+/// The targets that a probe of the pod network reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reached {
+pub struct ProbeResults {
     /// Over UDP, without which no pod resolves a name. Any response counts: a DNS server that has no API server is not the host's fault.
     pub dns: bool,
     pub api: bool,
@@ -39,7 +40,7 @@ pub struct Reached {
     pub neighbour: bool,
 }
 
-impl Reached {
+impl ProbeResults {
     pub const ALL: Self = Self {
         dns: true,
         api: true,
@@ -49,9 +50,9 @@ impl Reached {
 
 impl Targets {
     /// From the calling thread's network namespace.
-    pub async fn reach(&self) -> Reached {
+    pub async fn reach(&self) -> ProbeResults {
         let (dns, api) = tokio::join!(self.resolves(), connects(self.api));
-        Reached {
+        ProbeResults {
             dns,
             api,
             neighbour: true,
@@ -90,7 +91,7 @@ async fn connects(address: SocketAddr) -> bool {
 
 impl PodNetwork {
     /// `None` if the pod range has no addresses to spare. Must not run twice at once.
-    pub async fn probe(&self, targets: &Targets) -> Result<Option<Reached>, NetworkError> {
+    pub async fn probe(&self, targets: &Targets) -> Result<Option<ProbeResults>, NetworkError> {
         let Some(ips) = self.ipam.lock().await.reserve() else {
             return Ok(None);
         };
@@ -116,7 +117,7 @@ impl PodNetwork {
         namespaces: &[PathBuf; 2],
         ips: [IpAddr; 2],
         targets: Targets,
-    ) -> Result<Reached, NetworkError> {
+    ) -> Result<ProbeResults, NetworkError> {
         for ((name, namespace), ip) in NAMES.into_iter().zip(namespaces).zip(ips) {
             // A daemon that was killed may have left it.
             self.disconnect(name).await?;

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::negotiate::{Accepted, Transport};
 use crate::status::Outcome;
-use crate::{StreamError, Wanted, spdy, websocket};
+use crate::{StreamError, StreamOptions, spdy, websocket};
 
 /// Columns and rows, as clients send them on the resize stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -73,7 +73,7 @@ impl RemoteCommand {
     pub async fn open(
         upgrade: OnUpgrade,
         accepted: &Accepted,
-        wanted: Wanted,
+        wanted: StreamOptions,
     ) -> Result<RemoteCommand, StreamError> {
         let io = TokioIo::new(upgrade.await?);
         match accepted.transport {

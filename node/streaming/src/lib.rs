@@ -40,19 +40,19 @@ pub enum StreamError {
     Gone,
 }
 
-/// Which streams an exec or attach wants, as the request's query says.
+/// The streams that an exec or attach request asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct StreamOptions {
     pub stdin: bool,
     pub stdout: bool,
     pub stderr: bool,
     pub tty: bool,
 }
 
-impl Wanted {
+impl StreamOptions {
     /// With a terminal there is no separate stderr. Upstream wants at least one stream.
-    pub fn normalised(self) -> Wanted {
-        Wanted {
+    pub fn normalised(self) -> StreamOptions {
+        StreamOptions {
             stderr: self.stderr && !self.tty,
             ..self
         }

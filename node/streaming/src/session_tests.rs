@@ -12,10 +12,10 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 
 use crate::command::{Process, run_command};
 use crate::spdy::{Connection, Decoder, Encoder, Frame};
-use crate::{Outcome, Wanted, spdy, websocket};
+use crate::{Outcome, StreamOptions, spdy, websocket};
 
 const MINUTE: std::time::Duration = std::time::Duration::from_secs(60);
-const ALL: Wanted = Wanted {
+const ALL: StreamOptions = StreamOptions {
     stdin: true,
     stdout: true,
     stderr: true,

@@ -20,7 +20,7 @@ use tokio_tungstenite::tungstenite::protocol::{
 
 use crate::command::{Channel, Outgoing, RemoteCommand, Sent, Size};
 use crate::half_close::{self, Trigger};
-use crate::{StreamError, Wanted, spawn};
+use crate::{StreamError, StreamOptions, spawn};
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -134,7 +134,7 @@ pub(crate) fn decode(message: Message, base64: bool) -> Option<(u8, Bytes)> {
 
 pub(crate) async fn open<S>(
     io: S,
-    wanted: Wanted,
+    wanted: StreamOptions,
     dialect: Dialect,
 ) -> Result<RemoteCommand, StreamError>
 where

@@ -18,8 +18,8 @@ pub struct Catalog(Arc<Kinds>);
 
 #[derive(Debug)]
 struct Kinds {
-    rows: Vec<ResourceTypeRef>,
-    /// Places in `rows`, by plural, group and version.
+    resource_types: Vec<ResourceTypeRef>,
+    /// Places in `resource_types`, by plural, group and version.
     by_name: Vec<u32>,
     /// What was read of each definition, by its name.
     read: BTreeMap<String, Read>,
@@ -30,7 +30,7 @@ struct Kinds {
 struct Read {
     definition: Arc<Definition>,
     source: Source,
-    rows: Vec<Arc<ResourceType>>,
+    resource_types: Vec<Arc<ResourceType>>,
 }
 
 /// A definition as it is stored.
@@ -70,11 +70,14 @@ impl Catalog {
     }
 
     fn of(read: BTreeMap<String, Read>) -> Catalog {
-        let mut rows: Vec<ResourceTypeRef> = KINDS
+        let mut resource_types: Vec<ResourceTypeRef> = KINDS
             .iter()
-            .map(|row| ResourceTypeRef::BuiltIn(row))
+            .map(|resource_type| ResourceTypeRef::BuiltIn(resource_type))
             .collect();
-        let mut made: Vec<&Arc<ResourceType>> = read.values().flat_map(|read| &read.rows).collect();
+        let mut made: Vec<&Arc<ResourceType>> = read
+            .values()
+            .flat_map(|read| &read.resource_types)
+            .collect();
         made.sort_by(|a, b| {
             let version = || priority(&b.version).cmp(&priority(&a.version));
             a.group
@@ -82,23 +85,25 @@ impl Catalog {
                 .then_with(version)
                 .then_with(|| a.plural.cmp(&b.plural))
         });
-        rows.extend(
+        resource_types.extend(
             made.into_iter()
-                .map(|row| ResourceTypeRef::Made(row.clone())),
+                .map(|resource_type| ResourceTypeRef::Made(resource_type.clone())),
         );
-        let mut by_name: Vec<u32> = (0..).take(rows.len()).collect();
+        let mut by_name: Vec<u32> = (0..).take(resource_types.len()).collect();
         // Stable: of two rows with one name the first in the table is found.
-        by_name.sort_by(|a, b| name(&rows[*a as usize]).cmp(&name(&rows[*b as usize])));
+        by_name.sort_by(|a, b| {
+            name(&resource_types[*a as usize]).cmp(&name(&resource_types[*b as usize]))
+        });
         Catalog(Arc::new(Kinds {
-            rows,
+            resource_types,
             by_name,
             read,
         }))
     }
 
     /// Every row; of each group the preferred version comes first.
-    pub fn rows(&self) -> impl Iterator<Item = &ResourceTypeRef> {
-        self.0.rows.iter()
+    pub fn resource_types(&self) -> impl Iterator<Item = &ResourceTypeRef> {
+        self.0.resource_types.iter()
     }
 
     /// Are these the kinds of the same state?
@@ -114,17 +119,24 @@ impl Catalog {
         plural: &str,
     ) -> Option<&ResourceTypeRef> {
         let wanted = (plural, group, version);
-        let Kinds { rows, by_name, .. } = &*self.0;
-        let at = by_name.partition_point(|at| name(&rows[*at as usize]) < wanted);
-        let row = &rows[*by_name.get(at)? as usize];
-        (name(row) == wanted).then_some(row)
+        let Kinds {
+            resource_types,
+            by_name,
+            ..
+        } = &*self.0;
+        let at = by_name.partition_point(|at| name(&resource_types[*at as usize]) < wanted);
+        let resource_type = &resource_types[*by_name.get(at)? as usize];
+        (name(resource_type) == wanted).then_some(resource_type)
     }
 
     /// The row of an object that says `apiVersion` and `kind`.
     pub fn by_api_version(&self, api_version: &str, kind: &str) -> Option<&ResourceTypeRef> {
         let (group, version) = split_api_version(api_version);
-        self.rows()
-            .find(|row| row.kind == kind && row.group == group && row.version == version)
+        self.resource_types().find(|resource_type| {
+            resource_type.kind == kind
+                && resource_type.group == group
+                && resource_type.version == version
+        })
     }
 
     /// The row whose objects lie under this key, in their storage version where that is served.
@@ -134,11 +146,11 @@ impl Catalog {
             .strip_prefix(ROOT)?
             .strip_suffix('/')?
             .split_once('/')?;
-        let here = |row: &&ResourceTypeRef| row.storage == (group, plural);
-        self.rows()
+        let here = |resource_type: &&ResourceTypeRef| resource_type.storage == (group, plural);
+        self.resource_types()
             .filter(here)
-            .find(|row| row.is_storage_version())
-            .or_else(|| self.rows().find(here))
+            .find(|resource_type| resource_type.is_storage_version())
+            .or_else(|| self.resource_types().find(here))
     }
 
     /// Every definition, whether its kind is served or not.
@@ -153,30 +165,35 @@ impl Catalog {
     /// A row by which a definition's objects are reached, even if no version is served.
     pub fn reaching(&self, definition: &str) -> Option<ResourceTypeRef> {
         let read = self.0.read.get(definition)?;
-        match read.rows.first() {
-            Some(row) => Some(ResourceTypeRef::Made(row.clone())),
+        match read.resource_types.first() {
+            Some(resource_type) => Some(ResourceTypeRef::Made(resource_type.clone())),
             None => {
-                let row = read.definition.hidden_row(&read.source)?;
-                Some(ResourceTypeRef::Made(Arc::new(row)))
+                let resource_type = read.definition.hidden_type(&read.source)?;
+                Some(ResourceTypeRef::Made(Arc::new(resource_type)))
             }
         }
     }
 
     /// The rows by which every stored object is reached exactly once.
     pub fn stored(&self) -> impl Iterator<Item = &ResourceTypeRef> {
-        self.rows().filter(|row| match &row.made {
-            None => row.is_stored() && row.is_storage_version(),
-            // The version that objects are stored in need not be served.
-            Some(made) => {
-                let mut versions = made.definition.spec.versions.iter();
-                versions.position(|version| version.served) == Some(made.version)
-            }
-        })
+        self.resource_types()
+            .filter(|resource_type| match &resource_type.made {
+                None => resource_type.is_stored() && resource_type.is_storage_version(),
+                // The version that objects are stored in need not be served.
+                Some(made) => {
+                    let mut versions = made.definition.spec.versions.iter();
+                    versions.position(|version| version.served) == Some(made.version)
+                }
+            })
     }
 }
 
-fn name(row: &ResourceType) -> (&str, &str, &str) {
-    (&row.plural, &row.group, &row.version)
+fn name(resource_type: &ResourceType) -> (&str, &str, &str) {
+    (
+        &resource_type.plural,
+        &resource_type.group,
+        &resource_type.version,
+    )
 }
 
 impl Read {
@@ -197,15 +214,15 @@ impl Read {
             return Read {
                 definition: before.definition.clone(),
                 source,
-                rows: before.rows.clone(),
+                resource_types: before.resource_types.clone(),
             };
         }
         let definition = Arc::new(definition);
-        let rows = definition.rows(&source);
+        let resource_types = definition.resource_types(&source);
         Read {
             definition,
             source,
-            rows,
+            resource_types,
         }
     }
 }
@@ -246,7 +263,10 @@ mod tests {
         let catalog = catalog(&[("networkpolicies.networking.k8s.io", stub, 7)], None);
         assert!(catalog.by_resource(group, "v9", plural).is_none());
         assert_eq!(
-            catalog.stored().filter(|row| row.plural == plural).count(),
+            catalog
+                .stored()
+                .filter(|resource_type| resource_type.plural == plural)
+                .count(),
             1
         );
     }
@@ -275,8 +295,8 @@ mod tests {
         assert_eq!(
             catalog
                 .stored()
-                .filter(|row| row.group == "e.com")
-                .map(|row| row.version.to_string())
+                .filter(|resource_type| resource_type.group == "e.com")
+                .map(|resource_type| resource_type.version.to_string())
                 .collect::<Vec<_>>(),
             ["v1beta1"]
         );
@@ -288,22 +308,30 @@ mod tests {
             &[("xs.e.com", definition("xs", "e.com", &["v1"], 1), 7)],
             None,
         );
-        let row = |catalog: &Catalog| match catalog.by_resource("e.com", "v1", "xs").unwrap() {
-            ResourceTypeRef::Made(row) => row.clone(),
-            ResourceTypeRef::BuiltIn(_) => unreachable!("a definition made it"),
-        };
+        let resource_type =
+            |catalog: &Catalog| match catalog.by_resource("e.com", "v1", "xs").unwrap() {
+                ResourceTypeRef::Made(resource_type) => resource_type.clone(),
+                ResourceTypeRef::BuiltIn(_) => unreachable!("a definition made it"),
+            };
         let touched = catalog(
             &[("xs.e.com", definition("xs", "e.com", &["v1"], 1), 9)],
             Some(&first),
         );
-        assert!(Arc::ptr_eq(&row(&first), &row(&touched)));
+        assert!(Arc::ptr_eq(
+            &resource_type(&first),
+            &resource_type(&touched)
+        ));
         let changed = catalog(
             &[("xs.e.com", definition("xs", "e.com", &["v1"], 2), 10)],
             Some(&touched),
         );
-        let since = |row: Arc<ResourceType>| row.made.as_ref().unwrap().source.since;
+        let since =
+            |resource_type: Arc<ResourceType>| resource_type.made.as_ref().unwrap().source.since;
         assert_eq!(
-            (since(row(&touched)), since(row(&changed))),
+            (
+                since(resource_type(&touched)),
+                since(resource_type(&changed))
+            ),
             (Revision(7), Revision(10))
         );
     }

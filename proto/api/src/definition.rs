@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::jsonpath::JsonPath;
 use crate::key::{Revision, Uid};
-use crate::kinds::{ResourceType, Scope, Storage, Subresource, Text, Words};
+use crate::kinds::{NameList, ResourceType, Scope, Storage, Subresource, Text};
 use crate::printer;
 
 /// Group and plural of definitions themselves.
@@ -164,14 +164,14 @@ impl Definition {
     }
 
     /// The rows of the versions that are served, in the definition's order; none before its names are accepted.
-    pub(crate) fn rows(self: &Arc<Self>, source: &Source) -> Vec<Arc<ResourceType>> {
+    pub(crate) fn resource_types(self: &Arc<Self>, source: &Source) -> Vec<Arc<ResourceType>> {
         if !self.has("Established") || !self.has_own_objects() {
             return Vec::new();
         }
         let versions = self.spec.versions.iter().enumerate();
         versions
             .filter(|(_, version)| version.served)
-            .map(|(at, _)| Arc::new(self.row(at, source)))
+            .map(|(at, _)| Arc::new(self.resource_type(at, source)))
             .collect()
     }
 
@@ -179,23 +179,26 @@ impl Definition {
     /// that name are the built-in kind's, and deleting the CRD must not delete them.
     fn has_own_objects(&self) -> bool {
         let (group, plural) = (&self.spec.group, &self.status.accepted_names.plural);
-        let is_taken = |row: &&ResourceType| row.group == **group && row.plural == **plural;
+        let is_taken = |resource_type: &&ResourceType| {
+            resource_type.group == **group && resource_type.plural == **plural
+        };
         !plural.is_empty() && !crate::kinds::KINDS.iter().any(is_taken)
     }
 
     /// A row for objects that nobody is served any more; none if there never were any.
-    pub(crate) fn hidden_row(self: &Arc<Self>, source: &Source) -> Option<ResourceType> {
+    pub(crate) fn hidden_type(self: &Arc<Self>, source: &Source) -> Option<ResourceType> {
         let at = self
             .spec
             .versions
             .iter()
             .position(|version| version.storage)?;
-        self.has_own_objects().then(|| self.row(at, source))
+        self.has_own_objects()
+            .then(|| self.resource_type(at, source))
     }
 
-    fn row(self: &Arc<Self>, at: usize, source: &Source) -> ResourceType {
+    fn resource_type(self: &Arc<Self>, at: usize, source: &Source) -> ResourceType {
         let (names, version) = (&self.status.accepted_names, &self.spec.versions[at]);
-        let words = |words: &Option<Vec<String>>| Words::Made(words.clone().unwrap_or_default());
+        let words = |words: &Option<Vec<String>>| NameList::Made(words.clone().unwrap_or_default());
         let text = |text: &str| Text::from(text.to_owned());
         let has_status = version
             .subresources
@@ -231,7 +234,7 @@ impl Definition {
             },
             definition: Text::from(schema_name(&self.spec.group, &version.name, &names.kind)),
             conversion: None,
-            made: Some(Box::new(Made {
+            made: Some(Box::new(CustomResourceInfo {
                 definition: self.clone(),
                 version: at,
                 source: source.clone(),
@@ -286,8 +289,8 @@ pub struct Source {
     pub since: Revision,
 }
 
-/// What a row has besides, if a definition made it.
-pub struct Made {
+/// The additional data of a resource type that a CRD defines.
+pub struct CustomResourceInfo {
     pub definition: Arc<Definition>,
     /// Which of the definition's versions the row is.
     pub version: usize,
@@ -297,7 +300,7 @@ pub struct Made {
     rules: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
-impl fmt::Debug for Made {
+impl fmt::Debug for CustomResourceInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -308,7 +311,7 @@ impl fmt::Debug for Made {
     }
 }
 
-impl Made {
+impl CustomResourceInfo {
     pub fn version(&self) -> &Version {
         &self.definition.spec.versions[self.version]
     }

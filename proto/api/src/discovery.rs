@@ -33,9 +33,9 @@ pub fn core_versions(server: &str) -> Value {
 /// Named groups in the catalog's order.
 pub fn groups(catalog: &Catalog) -> Vec<&str> {
     let mut groups = Vec::new();
-    for row in catalog.rows() {
-        if !row.group.is_empty() && !groups.contains(&row.group.as_str()) {
-            groups.push(row.group.as_str());
+    for resource_type in catalog.resource_types() {
+        if !resource_type.group.is_empty() && !groups.contains(&resource_type.group.as_str()) {
+            groups.push(resource_type.group.as_str());
         }
     }
     groups
@@ -44,9 +44,12 @@ pub fn groups(catalog: &Catalog) -> Vec<&str> {
 /// Versions of a group in the catalog's order, the preferred one first.
 pub fn versions<'a>(catalog: &'a Catalog, group: &str) -> Vec<&'a str> {
     let mut versions = Vec::new();
-    for row in catalog.rows().filter(|row| row.group == group) {
-        if !versions.contains(&row.version.as_str()) {
-            versions.push(row.version.as_str());
+    for resource_type in catalog
+        .resource_types()
+        .filter(|resource_type| resource_type.group == group)
+    {
+        if !versions.contains(&resource_type.version.as_str()) {
+            versions.push(resource_type.version.as_str());
         }
     }
     versions
@@ -90,45 +93,52 @@ fn group_members(catalog: &Catalog, group: &str) -> Map<String, Value> {
 
 /// `/api/v1`, `/apis/<group>/<version>`
 pub fn resource_list(catalog: &Catalog, group: &str, version: &str) -> Option<Value> {
-    let rows = rows(catalog, group, version);
-    let first = rows.first()?;
-    let resources: Vec<Value> = rows.iter().flat_map(|row| resources(row)).collect();
+    let resource_types = resource_types(catalog, group, version);
+    let first = resource_types.first()?;
+    let resources: Vec<Value> = resource_types
+        .iter()
+        .flat_map(|resource_type| resources(resource_type))
+        .collect();
     Some(
         json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": first.api_version(), "resources": resources}),
     )
 }
 
-fn rows<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Vec<&'a ResourceTypeRef> {
-    let mut rows: Vec<_> = catalog
-        .rows()
-        .filter(|row| row.group == group && row.version == version)
+fn resource_types<'a>(
+    catalog: &'a Catalog,
+    group: &str,
+    version: &str,
+) -> Vec<&'a ResourceTypeRef> {
+    let mut resource_types: Vec<_> = catalog
+        .resource_types()
+        .filter(|resource_type| resource_type.group == group && resource_type.version == version)
         .collect();
-    rows.sort_by(|a, b| a.plural.cmp(&b.plural));
-    rows
+    resource_types.sort_by(|a, b| a.plural.cmp(&b.plural));
+    resource_types
 }
 
-fn resources(row: &ResourceType) -> Vec<Value> {
+fn resources(resource_type: &ResourceType) -> Vec<Value> {
     let mut own = json!({
-        "name": row.plural, "singularName": row.singular, "namespaced": row.is_namespaced(), "kind": row.kind, "verbs": row.shown_verbs(),
+        "name": resource_type.plural, "singularName": resource_type.singular, "namespaced": resource_type.is_namespaced(), "kind": resource_type.kind, "verbs": resource_type.shown_verbs(),
     });
-    if !row.short_names.is_empty() {
-        own["shortNames"] = json!(row.short_names);
+    if !resource_type.short_names.is_empty() {
+        own["shortNames"] = json!(resource_type.short_names);
     }
-    if !row.categories.is_empty() {
-        own["categories"] = json!(row.categories);
+    if !resource_type.categories.is_empty() {
+        own["categories"] = json!(resource_type.categories);
     }
-    if row.is_stored() {
-        own["storageVersionHash"] = storage_version_hash(row).into();
+    if resource_type.is_stored() {
+        own["storageVersionHash"] = storage_version_hash(resource_type).into();
     }
     let mut all = vec![own];
-    let mut subresources: Vec<_> = row.subresources.iter().collect();
+    let mut subresources: Vec<_> = resource_type.subresources.iter().collect();
     subresources.sort_by_key(|sub| sub.name);
     for sub in subresources {
-        let (group, version, kind) = sub.kind_in(row);
+        let (group, version, kind) = sub.kind_in(resource_type);
         let mut entry = json!({
-            "name": format!("{}/{}", row.plural, sub.name), "singularName": "", "namespaced": row.is_namespaced(), "kind": kind, "verbs": sub.verbs,
+            "name": format!("{}/{}", resource_type.plural, sub.name), "singularName": "", "namespaced": resource_type.is_namespaced(), "kind": kind, "verbs": sub.verbs,
         });
-        if (group, version) != (row.group.as_str(), row.version.as_str()) {
+        if (group, version) != (resource_type.group.as_str(), resource_type.version.as_str()) {
             entry["group"] = group.into();
             entry["version"] = version.into();
         }
@@ -138,9 +148,9 @@ fn resources(row: &ResourceType) -> Vec<Value> {
 }
 
 /// Changes when the storage version does, which tells a migrator to rewrite the objects.
-fn storage_version_hash(row: &ResourceType) -> String {
-    let stored = row.storage_row();
-    let version = match &row.made {
+fn storage_version_hash(resource_type: &ResourceType) -> String {
+    let stored = resource_type.storage_type();
+    let version = match &resource_type.made {
         Some(made) => made.storage_version(),
         None => stored.version.as_str(),
     };
@@ -157,9 +167,9 @@ pub fn aggregated(catalog: &Catalog, core: bool, version: &str) -> Value {
             let versions: Vec<Value> = versions(catalog, group)
                 .into_iter()
                 .map(|version| {
-                    let resources: Vec<Value> = rows(catalog, group, version)
+                    let resources: Vec<Value> = resource_types(catalog, group, version)
                         .into_iter()
-                        .map(|row| aggregated_resource(row))
+                        .map(|resource_type| aggregated_resource(resource_type))
                         .collect();
                     json!({"version": version, "resources": resources, "freshness": "Current"})
                 })
@@ -175,27 +185,27 @@ pub fn aggregated(catalog: &Catalog, core: bool, version: &str) -> Value {
     json!({"kind": "APIGroupDiscoveryList", "apiVersion": format!("apidiscovery.k8s.io/{version}"), "metadata": {}, "items": items})
 }
 
-fn aggregated_resource(row: &ResourceType) -> Value {
+fn aggregated_resource(resource_type: &ResourceType) -> Value {
     let mut entry = json!({
-        "resource": row.plural,
-        "responseKind": {"group": row.group, "version": row.version, "kind": row.kind},
-        "scope": match row.scope { Scope::Cluster => "Cluster", Scope::Namespaced => "Namespaced" },
-        "singularResource": row.singular,
-        "verbs": row.shown_verbs(),
+        "resource": resource_type.plural,
+        "responseKind": {"group": resource_type.group, "version": resource_type.version, "kind": resource_type.kind},
+        "scope": match resource_type.scope { Scope::Cluster => "Cluster", Scope::Namespaced => "Namespaced" },
+        "singularResource": resource_type.singular,
+        "verbs": resource_type.shown_verbs(),
     });
-    if !row.short_names.is_empty() {
-        entry["shortNames"] = json!(row.short_names);
+    if !resource_type.short_names.is_empty() {
+        entry["shortNames"] = json!(resource_type.short_names);
     }
-    if !row.categories.is_empty() {
-        entry["categories"] = json!(row.categories);
+    if !resource_type.categories.is_empty() {
+        entry["categories"] = json!(resource_type.categories);
     }
-    if !row.subresources.is_empty() {
-        let mut subresources: Vec<_> = row.subresources.iter().collect();
+    if !resource_type.subresources.is_empty() {
+        let mut subresources: Vec<_> = resource_type.subresources.iter().collect();
         subresources.sort_by_key(|sub| sub.name);
         entry["subresources"] = subresources
             .into_iter()
             .map(|sub| {
-                let (group, version, kind) = sub.kind_in(row);
+                let (group, version, kind) = sub.kind_in(resource_type);
                 json!({"subresource": sub.name, "responseKind": {"group": group, "version": version, "kind": kind}, "verbs": sub.verbs})
             })
             .collect();
@@ -220,8 +230,12 @@ mod tests {
             ),
             ("", "v1", "bindings", Value::Null),
         ] {
-            let row = crate::kinds::by_resource(group, version, plural).unwrap();
-            assert_eq!(resources(row)[0]["storageVersionHash"], hash, "{plural}");
+            let resource_type = crate::kinds::by_resource(group, version, plural).unwrap();
+            assert_eq!(
+                resources(resource_type)[0]["storageVersionHash"],
+                hash,
+                "{plural}"
+            );
         }
     }
 

@@ -9,7 +9,7 @@ use k8s_openapi::Metadata;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::conversion::Conversion;
-use crate::definition::Made;
+use crate::definition::CustomResourceInfo;
 use crate::key::{Key, KeyRange, ROOT};
 
 mod access;
@@ -27,21 +27,21 @@ mod text;
 mod workload;
 
 pub use handle::ResourceTypeRef;
-pub use text::{Text, Words};
+pub use text::{NameList, Text};
 
 /// The neighbourhoods of the table, in discovery's order of groups.
 const PARTS: &[&[ResourceType]] = &[
-    core::ROWS,
+    core::RESOURCE_TYPES,
     core::COMPONENT_STATUS,
-    workload::ROWS,
-    batch::ROWS,
-    autoscaling::ROWS,
-    access::ROWS,
-    network::ROWS,
-    storage::ROWS,
-    policy::ROWS,
-    extension::ROWS,
-    older::ROWS,
+    workload::RESOURCE_TYPES,
+    batch::RESOURCE_TYPES,
+    autoscaling::RESOURCE_TYPES,
+    access::RESOURCE_TYPES,
+    network::RESOURCE_TYPES,
+    storage::RESOURCE_TYPES,
+    policy::RESOURCE_TYPES,
+    extension::RESOURCE_TYPES,
+    older::RESOURCE_TYPES,
 ];
 
 /// Every kind that is served, in every version. The first of the versions that one group has is the preferred one.
@@ -59,19 +59,19 @@ const fn count(parts: &[&[ResourceType]]) -> usize {
 const fn joined<const N: usize>(
     parts: &'static [&'static [ResourceType]],
 ) -> [&'static ResourceType; N] {
-    let mut rows = [&parts[0][0]; N];
-    let (mut part, mut row, mut next) = (0, 0, 0);
+    let mut resource_types = [&parts[0][0]; N];
+    let (mut part, mut index, mut next) = (0, 0, 0);
     while part < parts.len() {
-        if row == parts[part].len() {
+        if index == parts[part].len() {
             part += 1;
-            row = 0;
+            index = 0;
         } else {
-            rows[next] = &parts[part][row];
+            resource_types[next] = &parts[part][index];
             next += 1;
-            row += 1;
+            index += 1;
         }
     }
-    rows
+    resource_types
 }
 
 /// Whether objects of a kind live in namespaces.
@@ -92,8 +92,12 @@ pub struct Subresource {
 
 impl Subresource {
     /// Group, version and kind of what is sent and received.
-    pub fn kind_in<'a>(&'a self, row: &'a ResourceType) -> (&'a str, &'a str, &'a str) {
-        self.kind.unwrap_or((&row.group, &row.version, &row.kind))
+    pub fn kind_in<'a>(&'a self, resource_type: &'a ResourceType) -> (&'a str, &'a str, &'a str) {
+        self.kind.unwrap_or((
+            &resource_type.group,
+            &resource_type.version,
+            &resource_type.kind,
+        ))
     }
 }
 
@@ -128,8 +132,8 @@ pub struct ResourceType {
     pub kind: Text,
     pub plural: Text,
     pub singular: Text,
-    pub short_names: Words,
-    pub categories: Words,
+    pub short_names: NameList,
+    pub categories: NameList,
     pub scope: Scope,
     pub verbs: &'static [&'static str],
     pub subresources: &'static [Subresource],
@@ -139,7 +143,7 @@ pub struct ResourceType {
     /// For a version without a Rust type: how its objects follow from those of the version that is stored.
     pub conversion: Option<&'static Conversion>,
     /// Where a CustomResourceDefinition made this row.
-    pub made: Option<Box<Made>>,
+    pub made: Option<Box<CustomResourceInfo>>,
 }
 
 impl PartialEq for ResourceType {
@@ -192,21 +196,23 @@ impl ResourceType {
     }
 
     /// The row of the version that objects of this kind are stored in: this row, for all but converted kinds.
-    pub fn storage_row(&self) -> &ResourceType {
+    pub fn storage_type(&self) -> &ResourceType {
         if self.is_storage_version() || !self.is_stored() || self.made.is_some() {
             return self;
         }
         KINDS
             .iter()
             .copied()
-            .find(|row| row.storage == self.storage && row.is_storage_version())
+            .find(|resource_type| {
+                resource_type.storage == self.storage && resource_type.is_storage_version()
+            })
             .unwrap_or(self)
     }
 
     /// The row whose rules stand for this version: this row, for all but those that are converted at the edge.
-    pub fn typed_row(&self) -> &ResourceType {
+    pub fn typed_version(&self) -> &ResourceType {
         if self.conversion.is_some() {
-            self.storage_row()
+            self.storage_type()
         } else {
             self
         }
@@ -250,7 +256,7 @@ fn join_group(name: &str, group: &str) -> String {
     }
 }
 
-/// A Rust type whose objects are stored, and its row.
+/// A Rust type whose objects are stored, and its resource type.
 pub trait Kind:
     k8s_openapi::Resource
     + Metadata<Ty = ObjectMeta>
@@ -262,23 +268,25 @@ pub trait Kind:
     + Sync
     + 'static
 {
-    fn row() -> &'static ResourceType;
+    fn resource_type() -> &'static ResourceType;
 }
 
 /// The row that serves `/apis/<group>/<version>/<plural>` (`/api/v1/<plural>` for the empty group).
 pub fn by_resource(group: &str, version: &str, plural: &str) -> Option<&'static ResourceType> {
-    KINDS
-        .iter()
-        .copied()
-        .find(|row| row.plural == plural && row.group == group && row.version == version)
+    KINDS.iter().copied().find(|resource_type| {
+        resource_type.plural == plural
+            && resource_type.group == group
+            && resource_type.version == version
+    })
 }
 
 /// The row of an object that says `apiVersion` and `kind`.
 pub fn by_kind(group: &str, version: &str, kind: &str) -> Option<&'static ResourceType> {
-    KINDS
-        .iter()
-        .copied()
-        .find(|row| row.kind == kind && row.group == group && row.version == version)
+    KINDS.iter().copied().find(|resource_type| {
+        resource_type.kind == kind
+            && resource_type.group == group
+            && resource_type.version == version
+    })
 }
 
 /// As [`by_kind`], from an `apiVersion` such as `apps/v1` or `v1`.
@@ -294,10 +302,9 @@ pub fn by_key(key: &Key) -> Option<&'static ResourceType> {
         .strip_prefix(ROOT)?
         .strip_suffix('/')?
         .split_once('/')?;
-    KINDS
-        .iter()
-        .copied()
-        .find(|row| row.storage == (group, plural) && row.is_storage_version())
+    KINDS.iter().copied().find(|resource_type| {
+        resource_type.storage == (group, plural) && resource_type.is_storage_version()
+    })
 }
 
 /// `apps/v1` -> (`apps`, `v1`); `v1` -> (``, `v1`).
@@ -308,8 +315,8 @@ pub fn split_api_version(api_version: &str) -> (&str, &str) {
 /// Every (group, version) served, each once, in the table's order.
 pub fn group_versions() -> Vec<(&'static str, &'static str)> {
     let mut seen = Vec::new();
-    for row in KINDS {
-        let (group, version) = (row.group.as_str(), row.version.as_str());
+    for resource_type in KINDS {
+        let (group, version) = (resource_type.group.as_str(), resource_type.version.as_str());
         if !seen.contains(&(group, version)) {
             seen.push((group, version));
         }
@@ -323,7 +330,7 @@ mod tests {
     use k8s_openapi::api::{apps::v1::Deployment, core::v1::Node, events::v1::Event};
 
     #[test]
-    fn rows_are_found_by_every_name() {
+    fn resource_types_are_found_by_every_name() {
         assert_eq!(
             by_resource("apps", "v1", "deployments").unwrap().kind,
             "Deployment"
@@ -339,9 +346,15 @@ mod tests {
             "io.k8s.api.core.v1.Pod"
         );
         assert!(by_resource("apps", "v1", "pods").is_none());
-        assert_eq!(Deployment::row().group_resource(), "deployments.apps");
-        assert_eq!(Event::row().storage_row().api_version(), "v1");
-        assert_eq!(by_key(&Event::row().key("a", "b")).unwrap().group, "");
+        assert_eq!(
+            Deployment::resource_type().group_resource(),
+            "deployments.apps"
+        );
+        assert_eq!(Event::resource_type().storage_type().api_version(), "v1");
+        assert_eq!(
+            by_key(&Event::resource_type().key("a", "b")).unwrap().group,
+            ""
+        );
         assert!(
             !by_kind("authorization.k8s.io", "v1", "SubjectAccessReview")
                 .unwrap()
@@ -352,43 +365,53 @@ mod tests {
     #[test]
     fn keys_follow_the_scope() {
         assert_eq!(
-            Deployment::row().key("a", "b").as_str(),
+            Deployment::resource_type().key("a", "b").as_str(),
             "/registry/apps/deployments/a/b"
         );
         assert_eq!(
-            Node::row().key("ignored", "n").as_str(),
+            Node::resource_type().key("ignored", "n").as_str(),
             "/registry/core/nodes/n"
         );
         assert!(
-            Deployment::row()
+            Deployment::resource_type()
                 .prefix(Some("a"))
-                .contains(&Deployment::row().key("a", "b"))
+                .contains(&Deployment::resource_type().key("a", "b"))
         );
         assert!(
-            !Deployment::row()
+            !Deployment::resource_type()
                 .prefix(Some("a"))
-                .contains(&Deployment::row().key("ab", "b"))
+                .contains(&Deployment::resource_type().key("ab", "b"))
         );
         assert!(
-            Node::row()
+            Node::resource_type()
                 .prefix(Some("a"))
-                .contains(&Node::row().key("", "b"))
+                .contains(&Node::resource_type().key("", "b"))
         );
     }
 
     #[test]
     fn the_table_is_consistent() {
-        for row in KINDS {
+        for resource_type in KINDS {
             assert_eq!(
-                KINDS.iter().filter(|other| *other == row).count(),
+                KINDS.iter().filter(|other| *other == resource_type).count(),
                 1,
-                "{row:?}"
+                "{resource_type:?}"
             );
-            assert!(row.verbs.is_sorted(), "{row:?}");
-            assert_eq!(row.singular, row.kind.to_lowercase(), "{row:?}");
-            if row.is_stored() {
-                assert!(by_key(&row.key("ns", "n")).is_some(), "{row:?}");
-                assert!(row.storage_row().is_storage_version(), "{row:?}");
+            assert!(resource_type.verbs.is_sorted(), "{resource_type:?}");
+            assert_eq!(
+                resource_type.singular,
+                resource_type.kind.to_lowercase(),
+                "{resource_type:?}"
+            );
+            if resource_type.is_stored() {
+                assert!(
+                    by_key(&resource_type.key("ns", "n")).is_some(),
+                    "{resource_type:?}"
+                );
+                assert!(
+                    resource_type.storage_type().is_storage_version(),
+                    "{resource_type:?}"
+                );
             }
         }
     }

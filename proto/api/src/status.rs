@@ -60,8 +60,8 @@ impl ApiError {
         self
     }
 
-    pub fn not_found(row: &ResourceType, name: &str) -> Self {
-        Self::not_found_in(&row.group, &row.plural, name)
+    pub fn not_found(resource_type: &ResourceType, name: &str) -> Self {
+        Self::not_found_in(&resource_type.group, &resource_type.plural, name)
     }
 
     /// As [`ApiError::not_found`] for what has no row: custom resources, subresources, bound objects.
@@ -88,31 +88,31 @@ impl ApiError {
         self.code == 404 && self.details.is_none()
     }
 
-    pub fn already_exists(row: &ResourceType, name: &str) -> Self {
+    pub fn already_exists(resource_type: &ResourceType, name: &str) -> Self {
         Self::new(
             409,
             "AlreadyExists",
-            format!("{} {name:?} already exists", row.group_resource()),
+            format!("{} {name:?} already exists", resource_type.group_resource()),
         )
-        .about(&row.group, &row.plural, name)
+        .about(&resource_type.group, &resource_type.plural, name)
     }
 
-    pub fn conflict(row: &ResourceType, name: &str, why: impl std::fmt::Display) -> Self {
+    pub fn conflict(resource_type: &ResourceType, name: &str, why: impl std::fmt::Display) -> Self {
         Self::new(
             409,
             "Conflict",
             format!(
                 "Operation cannot be fulfilled on {} {name:?}: {why}",
-                row.group_resource()
+                resource_type.group_resource()
             ),
         )
-        .about(&row.group, &row.plural, name)
+        .about(&resource_type.group, &resource_type.plural, name)
     }
 
     /// The conflict of a write whose resourceVersion is no longer the newest.
-    pub fn stale(row: &ResourceType, name: &str) -> Self {
+    pub fn stale(resource_type: &ResourceType, name: &str) -> Self {
         Self::conflict(
-            row,
+            resource_type,
             name,
             "the object has been modified; please apply your changes to the latest version and try again",
         )
@@ -129,8 +129,8 @@ impl ApiError {
         )
     }
 
-    pub fn invalid(row: &ResourceType, name: &str, errors: &FieldErrors) -> Self {
-        Self::invalid_kind(&row.group, &row.kind, name, errors)
+    pub fn invalid(resource_type: &ResourceType, name: &str, errors: &FieldErrors) -> Self {
+        Self::invalid_kind(&resource_type.group, &resource_type.kind, name, errors)
     }
 
     /// As [`ApiError::invalid`] for what has no row.
@@ -269,16 +269,16 @@ impl ApiError {
         )
     }
 
-    pub fn method_not_allowed(row: &ResourceType, action: &str) -> Self {
+    pub fn method_not_allowed(resource_type: &ResourceType, action: &str) -> Self {
         Self::new(
             405,
             "MethodNotAllowed",
             format!(
                 "{action} is not supported on resources of kind {:?}",
-                row.group_resource()
+                resource_type.group_resource()
             ),
         )
-        .about(&row.group, &row.plural, "")
+        .about(&resource_type.group, &resource_type.plural, "")
     }
 
     /// A method that no resource lies under.

@@ -16,19 +16,19 @@ const DEFAULT: Printer = Printer {
     cells: |object, _| vec![name(object), created_at(object)],
 };
 
-fn printer(row: &ResourceType) -> &'static Printer {
+fn printer(resource_type: &ResourceType) -> &'static Printer {
     PRINTERS
         .iter()
         .flat_map(|part| part.iter())
-        .find(|(group, kind, _)| *group == row.group && *kind == row.kind)
+        .find(|(group, kind, _)| *group == resource_type.group && *kind == resource_type.kind)
         .map_or(&DEFAULT, |(.., printer)| printer)
 }
 
 /// The columns of a kind, as a Table's `columnDefinitions` has them.
-pub fn columns(row: &ResourceType) -> Vec<Value> {
-    match &row.made {
+pub fn columns(resource_type: &ResourceType) -> Vec<Value> {
+    match &resource_type.made {
         Some(made) => made.columns(),
-        None => printer(row)
+        None => printer(resource_type)
             .columns
             .iter()
             .map(Column::definition)
@@ -37,10 +37,10 @@ pub fn columns(row: &ResourceType) -> Vec<Value> {
 }
 
 /// What stands in the columns for `object`, in their order.
-pub fn cells(row: &ResourceType, object: &Value, now: Timestamp) -> Vec<Value> {
-    match &row.made {
+pub fn cells(resource_type: &ResourceType, object: &Value, now: Timestamp) -> Vec<Value> {
+    match &resource_type.made {
         Some(made) => made.cells(object, now),
-        None => (printer(row).cells)(object, now),
+        None => (printer(resource_type).cells)(object, now),
     }
 }
 
@@ -70,13 +70,13 @@ mod tests {
 
     #[test]
     fn every_kind_has_as_many_cells_as_columns() {
-        for row in KINDS {
+        for resource_type in KINDS {
             let empty = json!({"metadata": {"name": "a"}});
             assert_eq!(
-                cells(row, &empty, time::now()).len(),
-                columns(row).len(),
+                cells(resource_type, &empty, time::now()).len(),
+                columns(resource_type).len(),
                 "{}",
-                row.kind
+                resource_type.kind
             );
         }
     }

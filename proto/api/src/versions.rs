@@ -14,53 +14,65 @@ pub mod beta;
 mod events;
 pub mod ingress;
 
-/// An object of `row`'s version, as it is stored.
+/// An object of `resource_type`'s version, as it is stored.
 ///
 /// # Errors
 /// Why what the object keeps in an annotation is no part of an object.
-pub fn to_storage(row: &ResourceType, object: &mut Value) -> Result<(), String> {
-    let (Some(conversion), Value::Object(members)) = (conversion(row), object) else {
+pub fn to_storage(resource_type: &ResourceType, object: &mut Value) -> Result<(), String> {
+    let (Some(conversion), Value::Object(members)) = (conversion(resource_type), object) else {
         return Ok(());
     };
     (conversion.to_storage)(members)?;
-    name(row.storage_row(), members);
+    name(resource_type.storage_type(), members);
     Ok(())
 }
 
-/// A stored object, as `row`'s version shows it.
-pub fn from_storage(row: &ResourceType, object: &mut Value) {
-    if let (Some(conversion), Value::Object(members)) = (conversion(row), object) {
+/// A stored object, as `resource_type`'s version shows it.
+pub fn from_storage(resource_type: &ResourceType, object: &mut Value) {
+    if let (Some(conversion), Value::Object(members)) = (conversion(resource_type), object) {
         (conversion.from_storage)(members);
-        name(row, members);
+        name(resource_type, members);
     }
 }
 
 /// What users of a deprecated version are told, as upstream words it.
-pub fn warning(row: &ResourceType) -> Option<String> {
-    if let Some(made) = &row.made {
+pub fn warning(resource_type: &ResourceType) -> Option<String> {
+    if let Some(made) = &resource_type.made {
         return made.warning();
     }
-    let (deprecated, dropped) = row.conversion?.ended?;
-    let (old, new) = (row.api_version(), row.storage_row().api_version());
+    let (deprecated, dropped) = resource_type.conversion?.ended?;
+    let (old, new) = (
+        resource_type.api_version(),
+        resource_type.storage_type().api_version(),
+    );
     Some(format!(
         "{old} {kind} is deprecated in v{deprecated}+, unavailable in v{dropped}+; use {new} {kind}",
-        kind = row.kind
+        kind = resource_type.kind
     ))
 }
 
-fn conversion(row: &ResourceType) -> Option<&'static Conversion> {
-    match row.conversion {
+fn conversion(resource_type: &ResourceType) -> Option<&'static Conversion> {
+    match resource_type.conversion {
         // What a definition makes converts by itself: only its version changes.
-        None if row.is_stored() && !row.is_storage_version() && row.made.is_none() => {
+        None if resource_type.is_stored()
+            && !resource_type.is_storage_version()
+            && resource_type.made.is_none() =>
+        {
             Some(&events::V1)
         }
         conversion => conversion,
     }
 }
 
-fn name(row: &ResourceType, members: &mut Map<String, Value>) {
-    members.insert("apiVersion".to_owned(), Value::String(row.api_version()));
-    members.insert("kind".to_owned(), Value::String(row.kind.to_owned()));
+fn name(resource_type: &ResourceType, members: &mut Map<String, Value>) {
+    members.insert(
+        "apiVersion".to_owned(),
+        Value::String(resource_type.api_version()),
+    );
+    members.insert(
+        "kind".to_owned(),
+        Value::String(resource_type.kind.to_owned()),
+    );
 }
 
 #[cfg(test)]
@@ -71,7 +83,10 @@ mod tests {
 
     #[test]
     fn any_json_converts_without_a_panic_and_says_its_version() {
-        for row in KINDS.iter().filter(|row| row.is_stored()) {
+        for resource_type in KINDS
+            .iter()
+            .filter(|resource_type| resource_type.is_stored())
+        {
             for part in [
                 json!({}),
                 json!({"metadata": {"name": "a"}}),
@@ -79,19 +94,20 @@ mod tests {
                 json!({"spec": {"metrics": [7, {"resource": 1}], "behavior": 3}, "status": {"conditions": 1}}),
             ] {
                 let mut object = part;
-                to_storage(row, &mut object).unwrap();
-                from_storage(row, &mut object);
-                let named = !row.is_storage_version();
-                assert_eq!(object["apiVersion"] == row.api_version(), named);
+                to_storage(resource_type, &mut object).unwrap();
+                from_storage(resource_type, &mut object);
+                let named = !resource_type.is_storage_version();
+                assert_eq!(object["apiVersion"] == resource_type.api_version(), named);
             }
         }
     }
 
     #[test]
     fn users_of_what_was_dropped_are_told() {
-        let row = crate::kinds::by_kind("autoscaling", "v2beta1", "HorizontalPodAutoscaler");
+        let resource_type =
+            crate::kinds::by_kind("autoscaling", "v2beta1", "HorizontalPodAutoscaler");
         assert_eq!(
-            warning(row.unwrap()).unwrap(),
+            warning(resource_type.unwrap()).unwrap(),
             "autoscaling/v2beta1 HorizontalPodAutoscaler is deprecated in v1.22+, unavailable in v1.25+; use autoscaling/v2 HorizontalPodAutoscaler"
         );
     }

@@ -61,7 +61,7 @@ impl State {
     }
 }
 
-type Places = Arc<watch::Sender<Vec<KnownServer>>>;
+type ServerList = Arc<watch::Sender<Vec<KnownServer>>>;
 
 /// Takes connections until `end`, and returns when the last of them has ended. `servers` are URLs, which may change; `ca` is the
 /// cluster's, PEM.
@@ -81,7 +81,7 @@ pub async fn run_with_changing_ca(
     ca: watch::Receiver<String>,
     end: CancellationToken,
 ) {
-    let places: Places = Arc::new(watch::Sender::new(Vec::new()));
+    let places: ServerList = Arc::new(watch::Sender::new(Vec::new()));
     let accepting = listeners
         .into_iter()
         .map(|listener| accept(listener, MAX_CONNECTIONS, places.clone(), &end));
@@ -95,7 +95,7 @@ pub async fn run_with_changing_ca(
 async fn probe_all(
     mut servers: watch::Receiver<Vec<String>>,
     ca: watch::Receiver<String>,
-    places: Places,
+    places: ServerList,
 ) {
     let mut probers: BTreeMap<String, (KnownServer, JoinSet<()>)> = BTreeMap::new();
     loop {
@@ -205,7 +205,7 @@ fn refused(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 /// Takes connections until `end`, `most` at once, and returns when the last of them has ended.
-async fn accept(listener: TcpListener, most: usize, places: Places, end: &CancellationToken) {
+async fn accept(listener: TcpListener, most: usize, places: ServerList, end: &CancellationToken) {
     let room = Arc::new(Semaphore::new(most));
     let mut connections = JoinSet::new();
     loop {
@@ -327,7 +327,7 @@ mod tests {
         second.state.send_replace(State::Leads);
         let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = front.local_addr().unwrap();
-        let places: Places = Arc::new(watch::Sender::new(vec![first.clone(), second]));
+        let places: ServerList = Arc::new(watch::Sender::new(vec![first.clone(), second]));
         let mut running = JoinSet::new();
         let end = CancellationToken::new();
         running.spawn(async move { accept(front, 9, places, &end).await });
@@ -348,7 +348,7 @@ mod tests {
         let (place, server) = server().await;
         let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = front.local_addr().unwrap();
-        let places: Places = Arc::new(watch::Sender::new(vec![place]));
+        let places: ServerList = Arc::new(watch::Sender::new(vec![place]));
         let end = CancellationToken::new();
         let mut accepting = Box::pin(accept(front, 1, places, &end));
         let client = async {
@@ -466,7 +466,7 @@ mod tests {
         let mut client = TcpStream::connect(front.local_addr().unwrap())
             .await
             .unwrap();
-        let places: Places = Arc::new(watch::Sender::new(vec![place]));
+        let places: ServerList = Arc::new(watch::Sender::new(vec![place]));
         let mut running = JoinSet::new();
         let end = CancellationToken::new();
         running.spawn(async move { accept(front, 9, places, &end).await });

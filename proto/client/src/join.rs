@@ -110,12 +110,12 @@ pub fn check_servers(servers: &[String]) -> Result<(), JoinError> {
     }
 }
 
-/// A certificate and its key, PEM.
-type Shown<'a> = Option<(&'a str, &'a str)>;
+/// A client certificate and its key, in PEM.
+type ClientCertificate<'a> = Option<(&'a str, &'a str)>;
 
 async fn first_that_answers<A>(
     target: &JoinTarget,
-    shown: Shown<'_>,
+    shown: ClientCertificate<'_>,
     ask: impl AsyncFn(JoinClient<Channel>) -> Result<tonic::Response<A>, tonic::Status>,
 ) -> Result<A, JoinError> {
     check_servers(&target.servers)?;
@@ -139,7 +139,7 @@ async fn first_that_answers<A>(
 async fn join_at<A>(
     server: &str,
     ca_hash: &str,
-    shown: Shown<'_>,
+    shown: ClientCertificate<'_>,
     ask: impl AsyncFn(JoinClient<Channel>) -> Result<tonic::Response<A>, tonic::Status>,
 ) -> Result<A, JoinError> {
     let address =
@@ -203,7 +203,7 @@ async fn join_at<A>(
     Ok(answer.into_inner())
 }
 
-fn pinned(ca_hash: &str, shown: Shown<'_>) -> Result<TlsConnector, rustls::Error> {
+fn pinned(ca_hash: &str, shown: ClientCertificate<'_>) -> Result<TlsConnector, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()

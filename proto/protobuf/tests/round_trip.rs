@@ -96,12 +96,15 @@ fn differences(path: &str, sent: &Value, back: &Value, found: &mut Vec<String>) 
 #[test]
 fn every_kind_and_its_list_round_trip() {
     let mut lost = Vec::new();
-    for row in KINDS.iter().filter(|row| row.kind != "PodPreset") {
-        let api_version = row.api_version();
+    for resource_type in KINDS
+        .iter()
+        .filter(|resource_type| resource_type.kind != "PodPreset")
+    {
+        let api_version = resource_type.api_version();
         assert!(
-            is_known(&api_version, &row.kind),
+            is_known(&api_version, &resource_type.kind),
             "{api_version} {}",
-            row.kind
+            resource_type.kind
         );
         for seed in 0..8 {
             let density = if seed == 0 { 1.0 } else { 0.4 };
@@ -110,24 +113,28 @@ fn every_kind_and_its_list_round_trip() {
                 density,
                 open: Vec::new(),
             };
-            let item = generator.value(Schema::get().of(&row.definition));
+            let item = generator.value(Schema::get().of(&resource_type.definition));
             let mut object = item.clone();
-            (object["apiVersion"], object["kind"]) = (json!(api_version), json!(row.kind));
-            let name = format!("{api_version} {}", row.kind);
+            (object["apiVersion"], object["kind"]) =
+                (json!(api_version), json!(resource_type.kind));
+            let name = format!("{api_version} {}", resource_type.kind);
             let json = object.to_string().into_bytes();
             let encoded =
                 from_json(&json).unwrap_or_else(|error| panic!("{name}, seed {seed}: {error}"));
             let back = serde_json::from_slice(&to_json(&encoded, LIMIT).unwrap()).unwrap();
             differences(&name, &object, &back, &mut lost);
 
-            if row.has_verb("list") && seed == 1 {
-                let (list, mut items) = (List::new(&api_version, &row.kind).unwrap(), Vec::new());
+            if resource_type.has_verb("list") && seed == 1 {
+                let (list, mut items) = (
+                    List::new(&api_version, &resource_type.kind).unwrap(),
+                    Vec::new(),
+                );
                 (0..2).for_each(|_| list.push(&mut items, &json).unwrap());
                 let head = list.head(br#"{"continue":"c"}"#, items.len()).unwrap();
                 let back =
                     serde_json::from_slice(&to_json(&[head, items].concat(), LIMIT).unwrap())
                         .unwrap();
-                let sent = json!({"apiVersion": api_version, "kind": row.list_kind(), "metadata": {"continue": "c"}, "items": [item, item]});
+                let sent = json!({"apiVersion": api_version, "kind": resource_type.list_kind(), "metadata": {"continue": "c"}, "items": [item, item]});
                 differences(&format!("{name}List"), &sent, &back, &mut lost);
             }
         }

@@ -78,12 +78,12 @@ fn v3() -> &'static V3 {
     V3.get_or_init(|| {
         let source = Source::read();
         let mut documents = BTreeMap::new();
-        for (group, version, rows) in group_versions() {
-            let paths = paths::paths(group, version, &rows, &|definition| {
+        for (group, version, resource_types) in group_versions() {
+            let paths = paths::paths(group, version, &resource_types, &|definition| {
                 source.knows(definition)
             });
-            let others = subresource_definitions(&rows);
-            let schemas = source.definitions(&rows, &others, Dialect::V3);
+            let others = subresource_definitions(&resource_types);
+            let schemas = source.definitions(&resource_types, &others, Dialect::V3);
             let document = whole_v3(paths, schemas).to_string();
             documents.insert(path(group, version), Document::new(document.into_bytes()));
         }
@@ -113,9 +113,9 @@ pub fn v3_index(catalog: &Catalog, more: &BTreeMap<String, Document>) -> Documen
     let mut tags: BTreeMap<String, String> = built_in
         .map(|(path, document)| (path.clone(), document.etag.clone()))
         .collect();
-    for (group, version, rows) in made(catalog) {
+    for (group, version, resource_types) in made(catalog) {
         let path = path(group, version);
-        let tag = fingerprint(tags.get(&path), &rows);
+        let tag = fingerprint(tags.get(&path), &resource_types);
         tags.insert(path, tag);
     }
     let index: Map<String, Value> = tags
@@ -135,8 +135,8 @@ pub fn v3_document(catalog: &Catalog, wanted: &str) -> Option<Document> {
     let mut groups = made(catalog).into_iter();
     match groups.find(|(group, version, _)| path(group, version) == wanted) {
         None => built_in.cloned(),
-        Some((_, _, rows)) => Some(Document {
-            etag: fingerprint(built_in.map(|document| &document.etag), &rows),
+        Some((_, _, resource_types)) => Some(Document {
+            etag: fingerprint(built_in.map(|document| &document.etag), &resource_types),
             body: Body::V3(catalog.clone(), wanted.to_owned()),
         }),
     }
@@ -144,17 +144,17 @@ pub fn v3_document(catalog: &Catalog, wanted: &str) -> Option<Document> {
 
 fn made_v3(catalog: &Catalog, wanted: &str) -> Value {
     let mut groups = made(catalog).into_iter();
-    let Some((group, version, rows)) =
+    let Some((group, version, resource_types)) =
         groups.find(|(group, version, _)| path(group, version) == wanted)
     else {
         return Value::Null;
     };
     let mut schemas = custom::base(Dialect::V3).clone();
-    for row in &rows {
-        schemas.extend(custom::definitions(row, Dialect::V3));
+    for resource_type in &resource_types {
+        schemas.extend(custom::definitions(resource_type, Dialect::V3));
     }
     let knows = |definition: &str| schemas.contains_key(definition);
-    let paths = paths::paths(group, version, &rows, &knows);
+    let paths = paths::paths(group, version, &resource_types, &knows);
     let mut whole = whole_v3(paths, schemas);
     // A definition may add a kind to a built-in group.
     if let Some(document) = v3().documents.get(wanted)
@@ -197,12 +197,15 @@ pub fn v2_document(catalog: &Catalog, more: Vec<Extension>, protobuf: bool) -> D
     if made.is_empty() && more.is_empty() {
         return built_in.clone();
     }
-    let rows: Vec<&ResourceType> = made.into_iter().flat_map(|(_, _, rows)| rows).collect();
+    let resource_types: Vec<&ResourceType> = made
+        .into_iter()
+        .flat_map(|(_, _, resource_types)| resource_types)
+        .collect();
     let others = more
         .iter()
         .fold(built_in.etag.clone(), |all, one| all + &one.hash);
     Document {
-        etag: fingerprint(Some(&others), &rows),
+        etag: fingerprint(Some(&others), &resource_types),
         body: Body::V2(catalog.clone(), more, protobuf),
     }
 }
@@ -247,18 +250,23 @@ fn built_in_definitions() -> &'static BTreeSet<String> {
 /// The rows that definitions made, by group and version.
 fn made(catalog: &Catalog) -> Vec<(&str, &str, Vec<&ResourceType>)> {
     let mut groups: Vec<(&str, &str, Vec<&ResourceType>)> = Vec::new();
-    for row in catalog.rows().filter(|row| row.made.is_some()) {
-        let name = (row.group.as_str(), row.version.as_str());
+    for resource_type in catalog
+        .resource_types()
+        .filter(|resource_type| resource_type.made.is_some())
+    {
+        let name = (resource_type.group.as_str(), resource_type.version.as_str());
         match groups.last_mut() {
-            Some((group, version, rows)) if (*group, *version) == name => rows.push(row),
-            _ => groups.push((name.0, name.1, vec![row])),
+            Some((group, version, resource_types)) if (*group, *version) == name => {
+                resource_types.push(resource_type)
+            }
+            _ => groups.push((name.0, name.1, vec![resource_type])),
         }
     }
     groups
 }
 
 /// Differs whenever the document of these rows does, and is the same on every server.
-fn fingerprint(built_in: Option<&String>, rows: &[&ResourceType]) -> String {
+fn fingerprint(built_in: Option<&String>, resource_types: &[&ResourceType]) -> String {
     let mut hash = Sha512::new();
     let mut add = |text: &str| {
         hash.update(text);
@@ -266,10 +274,10 @@ fn fingerprint(built_in: Option<&String>, rows: &[&ResourceType]) -> String {
     };
     add(env!("CARGO_PKG_VERSION"));
     add(built_in.map_or("", String::as_str));
-    for row in rows {
-        add(&row.definition);
-        add(&row.list_kind());
-        if let Some(made) = &row.made {
+    for resource_type in resource_types {
+        add(&resource_type.definition);
+        add(&resource_type.list_kind());
+        if let Some(made) = &resource_type.made {
             add(made.definition.metadata.uid.as_ref());
             add(&made.definition.metadata.generation.to_string());
         }
@@ -288,7 +296,9 @@ fn group_versions() -> Vec<(&'static str, &'static str, Vec<&'static ResourceTyp
                 KINDS
                     .iter()
                     .copied()
-                    .filter(|row| row.group == group && row.version == version)
+                    .filter(|resource_type| {
+                        resource_type.group == group && resource_type.version == version
+                    })
                     .collect(),
             )
         })
@@ -296,10 +306,13 @@ fn group_versions() -> Vec<(&'static str, &'static str, Vec<&'static ResourceTyp
 }
 
 /// What the rows' subresources send and receive.
-fn subresource_definitions(rows: &[&ResourceType]) -> Vec<String> {
-    let kinds = rows
-        .iter()
-        .flat_map(|row| row.subresources.iter().map(|sub| sub.kind_in(row)));
+fn subresource_definitions(resource_types: &[&ResourceType]) -> Vec<String> {
+    let kinds = resource_types.iter().flat_map(|resource_type| {
+        resource_type
+            .subresources
+            .iter()
+            .map(|sub| sub.kind_in(resource_type))
+    });
     kinds
         .map(|(group, version, kind)| definitions::definition_of(group, version, kind))
         .collect()

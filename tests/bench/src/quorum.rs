@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use caravel_auth::Authority;
 use caravel_auth::authority::DEFAULT_ISSUER;
-use caravel_peers::{GrpcTransport, Member, PeerTls, Served, roster, serve};
+use caravel_peers::{GrpcTransport, Member, PeerServer, PeerTls, roster, serve};
 use caravel_rpc::peer::v1::AdmitRequest;
 use caravel_store::{Store, StoreConfig, Target};
 use serde::{Deserialize, Serialize};
@@ -80,7 +80,7 @@ impl Invitation {
 
 pub struct Opened {
     pub store: Store,
-    _served: Option<Served>,
+    _served: Option<PeerServer>,
 }
 
 pub async fn open(args: Args, dir: &Path) -> anyhow::Result<Opened> {

@@ -79,14 +79,14 @@ fn dns_queries() {
 fn objects_of_the_api() {
     fuzz("objects", 4 * JSON, &objects(), |bytes| {
         let value: Value = serde_json::from_slice(bytes).unwrap_or_default();
-        let mut rows = caravel_api::kinds::KINDS.iter();
-        let Some(row) =
-            rows.find(|row| value["kind"] == row.kind.as_str() && row.conversion.is_none())
-        else {
+        let mut resource_types = caravel_api::kinds::KINDS.iter();
+        let Some(resource_type) = resource_types.find(|resource_type| {
+            value["kind"] == resource_type.kind.as_str() && resource_type.conversion.is_none()
+        }) else {
             return;
         };
-        caravel_registry::unknown_fields(row, bytes);
-        let Some(resource) = caravel_registry::resource_for(row) else {
+        caravel_registry::unknown_fields(resource_type, bytes);
+        let Some(resource) = caravel_registry::resource_for(resource_type) else {
             return;
         };
         let Ok(mut object) = resource.decode(bytes) else {
@@ -95,10 +95,10 @@ fn objects_of_the_api() {
         resource.apply_defaults(&mut *object);
         resource.validate_status(&*object, &*object);
         resource.prepare_create(&mut *object);
-        _ = ApiError::invalid(row, "a", &resource.validate(&*object));
+        _ = ApiError::invalid(resource_type, "a", &resource.validate(&*object));
         resource.validate_update(&*object, &*object);
         resource.warnings(&*object, None);
-        caravel_registry::support::unsupported(row, &object.to_value());
+        caravel_registry::support::unsupported(resource_type, &object.to_value());
     });
 }
 

@@ -96,7 +96,7 @@ pub(crate) fn admit(
         return Ok(());
     }
     Err(ApiError::invalid(
-        <Service as Kind>::row(),
+        <Service as Kind>::resource_type(),
         &write.target.name,
         &FieldErrors(errors),
     ))

@@ -20,7 +20,7 @@ pub(super) fn admit(
 ) -> Result<(), ApiError> {
     let Some(object) = object
         .as_deref_mut()
-        .filter(|_| write.target.row.group == GROUP)
+        .filter(|_| write.target.resource_type.group == GROUP)
     else {
         return Ok(());
     };
@@ -102,7 +102,7 @@ fn update(
     let Some(why) = added else { return Ok(()) };
     let error = FieldError::forbidden(&Path::new("status").child("conditions"), why);
     Err(ApiError::invalid(
-        &write.target.row,
+        &write.target.resource_type,
         &write.target.name,
         &FieldErrors(vec![error]),
     ))

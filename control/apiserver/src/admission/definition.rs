@@ -13,15 +13,18 @@ pub(super) fn holds(
     _: &mut Option<&mut dyn Object>,
     _: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    let Some(made) = write.target.row.made.as_deref() else {
+    let Some(made) = write.target.resource_type.made.as_deref() else {
         return Ok(());
     };
     // What is there can always be deleted.
     if write.operation == Operation::Delete {
         return Ok(());
     }
-    let (row, known) = (CustomResourceDefinition::row(), &made.definition.metadata);
-    let key = row.key("", &known.name);
+    let (resource_type, known) = (
+        CustomResourceDefinition::resource_type(),
+        &made.definition.metadata,
+    );
+    let key = resource_type.key("", &known.name);
     let found = write.snapshot.entry(&key);
     let entry = found
         .filter(|entry| entry.meta.uid == known.uid)

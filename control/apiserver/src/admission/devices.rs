@@ -20,7 +20,7 @@ pub(super) fn admit(
 ) -> Result<(), ApiError> {
     let Some(object) = object
         .as_deref()
-        .filter(|_| write.target.row.group == GROUP)
+        .filter(|_| write.target.resource_type.group == GROUP)
     else {
         return Ok(());
     };
@@ -45,7 +45,7 @@ pub(super) fn admit(
     };
     checked.map_err(|(path, why)| {
         let errors = FieldErrors(vec![FieldError::forbidden(&Path::new(path), why)]);
-        ApiError::invalid(&write.target.row, &write.target.name, &errors)
+        ApiError::invalid(&write.target.resource_type, &write.target.name, &errors)
     })
 }
 
@@ -67,7 +67,7 @@ fn requests(write: &Admission<'_>, spec: Option<&ResourceClaimSpec>) -> Checked 
 fn admin_access(write: &Admission<'_>, path: &'static str) -> Checked {
     let namespace = write
         .snapshot
-        .entry(&Namespace::row().key("", &write.target.namespace));
+        .entry(&Namespace::resource_type().key("", &write.target.namespace));
     if namespace.is_some_and(|it| {
         it.meta
             .labels

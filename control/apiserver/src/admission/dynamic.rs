@@ -43,7 +43,9 @@ impl<'a> Review<'a> {
         options: &dyn Fn() -> Value,
     ) -> Result<Option<Box<Self>>, ApiError> {
         // A broken policy can always be removed. Policies do apply to webhook configurations.
-        if target.row.group == CONFIGURATION && !target.row.kind.ends_with("WebhookConfiguration") {
+        if target.resource_type.group == CONFIGURATION
+            && !target.resource_type.kind.ends_with("WebhookConfiguration")
+        {
             return Ok(None);
         }
         let snapshot = caller.api.store.snapshot();

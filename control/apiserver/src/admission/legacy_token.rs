@@ -61,7 +61,7 @@ pub(super) fn volume(write: &Admission<'_>, account: &ServiceAccount) -> Option<
         name.starts_with(&prefix(account))
             && write
                 .snapshot
-                .entry(&Secret::row().key(&write.target.namespace, name))
+                .entry(&Secret::resource_type().key(&write.target.namespace, name))
                 .is_some()
     };
     let secret_name = Some(

@@ -1,9 +1,9 @@
 //! The built-in plugins of admission, in their order. Mutating policies and webhooks run after `CHANGE`, validating ones last.
 
 use super::{
-    Admission, New, Old, access, allocate, budget, definition, ingress, legacy_token, limit_range,
-    mountable_secrets, namespace, node, pod, pod_preset, pod_security, policy_params, priority,
-    quota, resize, runtime_class, service_account, storage,
+    Admission, New, Old, allocate, definition, disruption_budget, ingress, legacy_token,
+    limit_range, mountable_secrets, namespace, node, pod, pod_preset, pod_security, policy_params,
+    priority, quota, rbac_escalation, resize, runtime_class, service_account, storage,
 };
 use Plugin::{Now, Waits};
 use caravel_api::ApiError;
@@ -54,7 +54,7 @@ const JUDGE: &[(&str, Plugin)] = &[
     ("PriorityClass", Now(priority::classes)),
     ("Certificates", Now(super::certificates::admit)),
     ("DynamicResourceAllocation", Now(super::devices::admit)),
-    ("RBACEscalation", Now(access::escalation)),
+    ("RBACEscalation", Now(rbac_escalation::escalation)),
     ("AdmissionPolicyParams", Now(policy_params::readable)),
     ("PersistentVolumeClaimResize", Now(storage::resize)),
 ];
@@ -66,7 +66,7 @@ const RESERVE: &[Rule] = &[
     service_account::holds,
     legacy_token::make,
     allocate::admit,
-    budget::spend,
+    disruption_budget::spend,
     quota::charge,
 ];
 

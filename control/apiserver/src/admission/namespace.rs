@@ -20,16 +20,16 @@ pub(super) fn lifecycle(
     {
         return Err(write.forbidden("this namespace may not be deleted"));
     }
-    if write.operation != Operation::Create || !write.target.row.is_namespaced() {
+    if write.operation != Operation::Create || !write.target.resource_type.is_namespaced() {
         return Ok(());
     }
-    let row = <Namespace as Kind>::row();
+    let resource_type = <Namespace as Kind>::resource_type();
     let name = &write.target.namespace;
-    let key = row.key("", name);
+    let key = resource_type.key("", name);
     let entry = write
         .snapshot
         .entry(&key)
-        .ok_or_else(|| ApiError::not_found(row, name))?;
+        .ok_or_else(|| ApiError::not_found(resource_type, name))?;
     if entry.meta.is_terminating() {
         let why = format!(
             "unable to create new content in namespace {name} because it is being terminated"

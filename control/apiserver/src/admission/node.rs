@@ -23,8 +23,8 @@ pub(super) fn restriction(
             Operation::Update => node_restriction::Operation::Update,
             Operation::Delete => node_restriction::Operation::Delete,
         },
-        group: &target.row.group,
-        resource: &target.row.plural,
+        group: &target.resource_type.group,
+        resource: &target.resource_type.plural,
         // An eviction comes here as the deletion that it is.
         subresource: if write.operation == Operation::Delete {
             ""

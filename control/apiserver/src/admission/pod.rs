@@ -64,7 +64,7 @@ pub(super) fn supported(
     let target = write.target;
     let Some(object) = object
         .as_deref()
-        .filter(|_| support::pod_in(&target.row).is_some())
+        .filter(|_| support::pod_in(&target.resource_type).is_some())
         .filter(|_| matches!(target.subresource, "" | "ephemeralcontainers"))
     else {
         return Ok(());
@@ -77,7 +77,7 @@ pub(super) fn supported(
     if account.is_some_and(|name| COPY_TEMPLATES.contains(&name)) {
         return Ok(());
     }
-    let fields = support::unsupported(&target.row, &object.to_value());
+    let fields = support::unsupported(&target.resource_type, &object.to_value());
     write
         .warnings
         .extend(fields.iter().map(ToString::to_string));

@@ -50,14 +50,14 @@ pub(super) fn enforce(
     let target = write.target;
     let (Some(object), Some(pointer), "" | "ephemeralcontainers") = (
         object.as_deref(),
-        caravel_registry::support::pod_in(&target.row),
+        caravel_registry::support::pod_in(&target.resource_type),
         target.subresource,
     ) else {
         return Ok(());
     };
     let Some(namespace) = write
         .snapshot
-        .entry(&Namespace::row().key("", &target.namespace))
+        .entry(&Namespace::resource_type().key("", &target.namespace))
     else {
         return Ok(());
     };
@@ -150,7 +150,7 @@ pub(super) fn labels(
             .collect(),
     );
     if !errors.is_empty() {
-        return Err(ApiError::invalid(Namespace::row(), name, &errors));
+        return Err(ApiError::invalid(Namespace::resource_type(), name, &errors));
     }
     let Some(enforced) =
         policy(new, "enforce").filter(|new| Some(new) != policy(&old, "enforce").as_ref())
@@ -158,7 +158,9 @@ pub(super) fn labels(
         return Ok(());
     };
     let mut offenders: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    let pods = write.snapshot.list(&Pod::row().prefix(Some(name)));
+    let pods = write
+        .snapshot
+        .list(&Pod::resource_type().prefix(Some(name)));
     let pods: Vec<_> = pods.take(EXISTING).collect();
     let check = |pod: &&Arc<Entry>| {
         serde_json::from_slice(&pod.json).map(|pod| violations(&pod, enforced.level))

@@ -2,7 +2,7 @@
 //! Upstream: pkg/registry/admissionregistration/*/authz.go.
 
 use super::{Admission, New, Old};
-use crate::filters::rights;
+use crate::filters::authorization;
 use caravel_api::kinds::split_api_version;
 use caravel_api::{ApiError, FieldError, FieldErrors, ObjectName, Path};
 use caravel_auth::Attributes;
@@ -22,7 +22,7 @@ pub(super) fn readable(
 ) -> Result<(), ApiError> {
     let Some(choice) = object
         .as_deref()
-        .filter(|_| write.target.row.group == "admissionregistration.k8s.io")
+        .filter(|_| write.target.resource_type.group == "admissionregistration.k8s.io")
         .and_then(|new| choice(write, new))
     else {
         return Ok(());
@@ -38,7 +38,7 @@ pub(super) fn readable(
         kind.api_version.unwrap_or_default(),
         write.snapshot.catalog(),
     );
-    let row = catalog.by_api_version(&version, &kind.kind.unwrap_or_default());
+    let resource_type = catalog.by_api_version(&version, &kind.kind.unwrap_or_default());
     let or_any = |field: fn(&ParamRef) -> &Option<String>| {
         let given = reference.as_ref().and_then(|it| field(it).as_deref());
         given.filter(|text| !text.is_empty()).unwrap_or("*")
@@ -49,8 +49,8 @@ pub(super) fn readable(
         } else {
             split_api_version(&version).0
         },
-        resource: row.map_or("*", |row| &row.plural),
-        namespace: if row.is_none_or(|row| row.is_namespaced()) {
+        resource: resource_type.map_or("*", |resource_type| &resource_type.plural),
+        namespace: if resource_type.is_none_or(|resource_type| resource_type.is_namespaced()) {
             or_any(|it| &it.namespace)
         } else {
             ""
@@ -58,7 +58,7 @@ pub(super) fn readable(
         name: or_any(|it| &it.name),
         ..Attributes::path(write.user, "get", "")
     };
-    if rights::decide(write.api, &attributes).is_allowed() {
+    if authorization::decide(write.api, &attributes).is_allowed() {
         return Ok(());
     }
     let path = Path::new("spec").child(if reference.is_some() {
@@ -72,7 +72,7 @@ pub(super) fn readable(
         attributes.group_resource()
     );
     Err(ApiError::invalid(
-        &write.target.row,
+        &write.target.resource_type,
         &write.target.name,
         &FieldErrors(vec![FieldError::forbidden(&path, why)]),
     ))

@@ -17,16 +17,18 @@ pub(super) fn charge(
     old: Old<'_>,
 ) -> Result<(), ApiError> {
     let target = write.target;
-    let Some(object) = object
-        .as_deref()
-        .filter(|_| target.row.is_namespaced() && matches!(target.subresource, "" | "resize"))
-    else {
+    let Some(object) = object.as_deref().filter(|_| {
+        target.resource_type.is_namespaced() && matches!(target.subresource, "" | "resize")
+    }) else {
         return Ok(());
     };
     let quotas = write.all::<ResourceQuota>()?;
     // Who creates what exists is told that, not that there is no room for it.
     if let (Some(_), None, Some(_)) = (quotas.first(), old, write.snapshot.entry(&target.key())) {
-        return Err(ApiError::already_exists(&target.row, &target.name));
+        return Err(ApiError::already_exists(
+            &target.resource_type,
+            &target.name,
+        ));
     }
     for quota in quotas {
         let scopes = usage::scopes(&quota);
@@ -44,9 +46,9 @@ pub(super) fn charge(
         let now = time::now();
         let before = old
             .filter(|old| usage::covers(&scopes, old.as_any()))
-            .map(|old| usage::of_object(&target.row, old.as_any(), now))
+            .map(|old| usage::of_object(&target.resource_type, old.as_any(), now))
             .unwrap_or_default();
-        let mut more = usage::of_object(&target.row, object.as_any(), now);
+        let mut more = usage::of_object(&target.resource_type, object.as_any(), now);
         if let Some(claim) = object.typed::<ResourceClaim>().filter(|_| old.is_none()) {
             more.extend(as_extended(write, claim));
         }
@@ -78,7 +80,7 @@ fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
         write
             .snapshot
             .by_uid(uid)
-            .filter(|it| Pod::row().prefix(None).contains(&it.key))?
+            .filter(|it| Pod::resource_type().prefix(None).contains(&it.key))?
             .decode::<Pod>()
             .ok()
     });

@@ -34,7 +34,7 @@ pub(super) async fn await_default(
     else {
         return Ok(());
     };
-    let account = ServiceAccount::row().key(&write.target.namespace, DEFAULT);
+    let account = ServiceAccount::resource_type().key(&write.target.namespace, DEFAULT);
     if !matches!(
         spec.service_account_name.as_deref(),
         None | Some("" | DEFAULT)
@@ -78,7 +78,7 @@ fn account(
     name: &str,
 ) -> Result<std::sync::Arc<caravel_store::Entry>, ApiError> {
     let namespace = &write.target.namespace;
-    write.snapshot.entry(&ServiceAccount::row().key(namespace, name)).ok_or_else(|| write.forbidden(format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found")))
+    write.snapshot.entry(&ServiceAccount::resource_type().key(namespace, name)).ok_or_else(|| write.forbidden(format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found")))
 }
 
 pub(super) fn admit(

@@ -113,7 +113,9 @@ pub(super) fn phase_time(
     object: &mut Option<&mut dyn Object>,
     old: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    if write.target.row.plural != "persistentvolumes" || write.operation == Operation::Delete {
+    if write.target.resource_type.plural != "persistentvolumes"
+        || write.operation == Operation::Delete
+    {
         return Ok(());
     }
     let volume = object

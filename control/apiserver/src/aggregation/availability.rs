@@ -1,6 +1,6 @@
 //! Asks each backend what it serves. Every server does so for its own discovery; the leader also writes the condition.
 
-use super::{Served, name, proxy, remotes};
+use super::{BackendDiscovery, name, proxy, remotes};
 use crate::connection::body::empty;
 use crate::outbound::backend::Unavailable;
 use crate::request::offload;
@@ -82,7 +82,7 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
             Ok(resources) => {
                 server.backends.lock().insert(
                     name.clone(),
-                    Served {
+                    BackendDiscovery {
                         resources,
                         openapi: openapi.clone(),
                         swagger: swagger.clone(),
@@ -100,7 +100,7 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
             && checked != *api
             && let Err(error) = server
                 .internal(UserInfo::apiserver(), epoch)
-                .update_status(APIService::row(), "", checked.to_value())
+                .update_status(APIService::resource_type(), "", checked.to_value())
                 .await
         {
             tracing::debug!(name, %error, "availability not written");
@@ -118,7 +118,7 @@ pub(crate) async fn discover(server: &Arc<ApiServer>, api: &APIService) {
         let Ok(resources) = resources(server, api).await else {
             return;
         };
-        let served = Served {
+        let served = BackendDiscovery {
             resources,
             openapi: None,
             swagger: None,
@@ -135,7 +135,7 @@ pub(crate) async fn discover(server: &Arc<ApiServer>, api: &APIService) {
         let verbs = server.internal(UserInfo::apiserver(), None);
         // Conditional on the revision that was read, so the leader's own result is never overwritten.
         if let Err(error) = verbs
-            .update_status(APIService::row(), "", checked.to_value())
+            .update_status(APIService::resource_type(), "", checked.to_value())
             .await
         {
             tracing::debug!(name = name(api), %error, "availability not written");

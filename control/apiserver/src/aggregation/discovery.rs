@@ -1,7 +1,7 @@
 //! Merges what other servers serve into discovery and OpenAPI.
 
 use super::{name, remotes};
-use crate::aggregation::answered::discovery::nested;
+use crate::aggregation::computed::discovery::nested;
 use crate::server::ApiServer;
 use caravel_api::{KINDS, definition};
 use caravel_registry::aggregation::group_version;
@@ -82,7 +82,7 @@ fn merge(
         // An adapter that takes over one version of a built-in metrics group is meant for all of it: clients must prefer its versions.
         versions.retain(|known| known["version"] != version["version"]);
         versions.push(version);
-        let overrides = server.answered.find(&name).is_some();
+        let overrides = server.computed.find(&name).is_some();
         versions.sort_by_cached_key(|known| {
             let version = known["version"].as_str();
             let spec = specs(name.clone()).find(|spec| spec.version.as_deref() == version);
@@ -97,7 +97,7 @@ fn merge(
         let name = name_of(group);
         KINDS
             .iter()
-            .all(|row| row.group != name)
+            .all(|resource_type| resource_type.group != name)
             .then(|| Reverse(specs(name).map(|spec| spec.group_priority_minimum).max()))
     });
 }

@@ -1,7 +1,7 @@
 //! Garbage collection across extension servers: lists what they hold, finds out which owners are gone, and does what `owners` decides.
 
-use super::owners::{self, Chore, Held};
-use super::stock::{self, Item, StoredKind};
+use super::owners::{self, GcAction, GcObject};
+use super::resources::{self, Item, StoredKind};
 use crate::request::freshness;
 use crate::request::offload;
 use crate::request::query::escape;
@@ -21,7 +21,7 @@ impl Internal {
     /// The first write that was refused; the others were tried all the same.
     pub async fn collect_extensions(&self) -> Result<(), ApiError> {
         for _ in 0..ROUNDS {
-            let (kinds, mut failures) = stock::kinds(self.api());
+            let (kinds, mut failures) = resources::kinds(self.api());
             if kinds.is_empty() {
                 break;
             }
@@ -44,14 +44,14 @@ impl Internal {
     /// # Errors
     /// Not every one is known to be without it; the next sweep would delete such a one once the owner is gone.
     pub async fn orphan_extensions(&self, owner: &str) -> Result<(), ApiError> {
-        let (kinds, mut failures) = stock::kinds(self.api());
+        let (kinds, mut failures) = resources::kinds(self.api());
         let held = self.held(&kinds, &mut failures).await;
         let chores = held.iter().filter_map(|one| one.disown(|uid| uid == owner));
         self.do_all(chores.collect()).await?;
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
-    async fn held(&self, kinds: &[StoredKind], failures: &mut Vec<ApiError>) -> Vec<Held> {
+    async fn held(&self, kinds: &[StoredKind], failures: &mut Vec<ApiError>) -> Vec<GcObject> {
         let (mut held, mut seen) = (Vec::new(), BTreeSet::new());
         for kind in kinds {
             let listed = self.held_in(&kind.collection(None)).await;
@@ -64,7 +64,7 @@ impl Internal {
                     && seen.insert(uid.clone())
                 {
                     let path = kind.path(meta.namespace.as_deref(), name);
-                    held.push(Held {
+                    held.push(GcObject {
                         path,
                         meta,
                         is_remote: true,
@@ -80,9 +80,9 @@ impl Internal {
         &self,
         snapshot: &Snapshot,
         kinds: &[StoredKind],
-        held: &[Held],
+        held: &[GcObject],
     ) -> BTreeSet<String> {
-        let listed: BTreeSet<&str> = held.iter().map(Held::uid).collect();
+        let listed: BTreeSet<&str> = held.iter().map(GcObject::uid).collect();
         let is_missing = |owner: &&OwnerReference| {
             !listed.contains(&*owner.uid) && snapshot.by_uid(&owner.uid).is_none()
         };
@@ -102,8 +102,9 @@ impl Internal {
                 let is_its = |kind: &&StoredKind| {
                     kind.api_version == owner.api_version && kind.kind == owner.kind
                 };
-                if let Some(row) = catalog.by_api_version(&owner.api_version, &owner.kind) {
-                    gone.extend(can_name(row.is_namespaced()).then(|| owner.uid.clone()));
+                if let Some(resource_type) = catalog.by_api_version(&owner.api_version, &owner.kind)
+                {
+                    gone.extend(can_name(resource_type.is_namespaced()).then(|| owner.uid.clone()));
                 } else if let Some(kind) = kinds
                     .iter()
                     .find(is_its)
@@ -128,15 +129,15 @@ impl Internal {
         gone
     }
 
-    async fn do_all(&self, chores: Vec<Chore>) -> Result<(), ApiError> {
+    async fn do_all(&self, chores: Vec<GcAction>) -> Result<(), ApiError> {
         let mut outcome = Ok(());
         for chore in chores {
             let done = match chore {
-                Chore::Delete {
+                GcAction::Delete {
                     path,
                     preconditions,
                 } => self.remove(&path, preconditions).await,
-                Chore::Patch { path, patch } => self.merge_at(&path, &patch).await,
+                GcAction::Patch { path, patch } => self.merge_at(&path, &patch).await,
             };
             outcome = outcome.and(done);
         }
@@ -145,7 +146,7 @@ impl Internal {
 }
 
 /// Our objects that have an owner of one of these kinds.
-fn dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<Held> {
+fn dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<GcObject> {
     let groups: BTreeSet<&str> = kinds.iter().map(|kind| group(&kind.api_version)).collect();
     let (catalog, everything) = (snapshot.catalog(), KeyRange::all());
     let owned = snapshot.list(&everything).filter(|entry| {
@@ -153,12 +154,19 @@ fn dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<Held> {
         owners.any(|owner| groups.contains(group(&owner.api_version)))
     });
     let held = owned.filter_map(|entry| {
-        let row = catalog.by_key(&entry.key)?;
+        let resource_type = catalog.by_key(&entry.key)?;
         let meta = serde_json::from_slice::<Item>(&entry.json).ok()?.metadata;
-        let namespace = meta.namespace.as_deref().filter(|_| row.is_namespaced());
-        let collection = stock::collection(&row.api_version(), &row.plural, namespace);
+        let namespace = meta
+            .namespace
+            .as_deref()
+            .filter(|_| resource_type.is_namespaced());
+        let collection = resources::collection(
+            &resource_type.api_version(),
+            &resource_type.plural,
+            namespace,
+        );
         let path = format!("{collection}/{}", escape(&entry.meta.name));
-        Some(Held {
+        Some(GcObject {
             path,
             meta,
             is_remote: false,

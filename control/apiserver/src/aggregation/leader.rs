@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Which server leads, as another one sees it.
+/// Where the leader is, as this server sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leads {
+pub enum LeaderLocation {
     /// This one.
     Here,
     /// The one whose API is reached here.
@@ -17,7 +17,7 @@ pub enum Leads {
 /// How the server that leads is found and spoken to.
 #[derive(Clone)]
 pub struct Leader {
-    pub who: Arc<dyn Fn() -> Leads + Send + Sync>,
+    pub who: Arc<dyn Fn() -> LeaderLocation + Send + Sync>,
     /// Shows the front proxy's certificate.
     pub tls: Arc<rustls::ClientConfig>,
 }

@@ -10,21 +10,21 @@ use std::collections::BTreeSet;
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 
-/// An object of an extension server, or one of ours that has an owner there.
-pub(super) struct Held {
+/// An object of an extension server, or a stored one whose owner is there.
+pub(super) struct GcObject {
     pub path: String,
     pub meta: ObjectMeta,
     pub is_remote: bool,
 }
 
-/// Each holds only for the object as it was listed.
+/// A write of the garbage collector, valid only for the object as it was listed.
 #[derive(Debug, PartialEq)]
-pub(super) enum Chore {
+pub(super) enum GcAction {
     Delete { path: String, preconditions: Value },
     Patch { path: String, patch: Value },
 }
 
-impl Held {
+impl GcObject {
     pub fn uid(&self) -> &str {
         self.meta.uid()
     }
@@ -43,15 +43,15 @@ impl Held {
         is_dying && self.finalizers().iter().any(|own| own == finalizer)
     }
 
-    fn patch(&self, field: &str, value: Value) -> Chore {
-        Chore::Patch {
+    fn patch(&self, field: &str, value: Value) -> GcAction {
+        GcAction::Patch {
             path: self.path.clone(),
             patch: json!({"metadata": {"resourceVersion": self.meta.resource_version, field: value}}),
         }
     }
 
     /// Takes owners off; nothing if it has none of them.
-    pub fn disown(&self, leaves: impl Fn(&str) -> bool) -> Option<Chore> {
+    pub fn disown(&self, leaves: impl Fn(&str) -> bool) -> Option<GcAction> {
         let kept: Vec<_> = self
             .owners()
             .iter()
@@ -62,27 +62,27 @@ impl Held {
 }
 
 /// `gone`: uids of owners that are not there. `complete`: every extension server was listed, so no dependent is unseen.
-pub(super) fn chores(held: &[Held], gone: &BTreeSet<String>, complete: bool) -> Vec<Chore> {
+pub(super) fn chores(held: &[GcObject], gone: &BTreeSet<String>, complete: bool) -> Vec<GcAction> {
     let waiting = |finalizer| -> BTreeSet<&str> {
         let all = held.iter().filter(|one| one.waits_with(finalizer));
-        all.map(Held::uid).collect()
+        all.map(GcObject::uid).collect()
     };
     let (orphaning, foreground) = (waiting(ORPHAN), waiting(FOREGROUND));
     let is_dead =
         |uid: &str| gone.contains(uid) || foreground.contains(uid) && !orphaning.contains(uid);
     let holding: BTreeSet<&str> = held
         .iter()
-        .flat_map(Held::owners)
+        .flat_map(GcObject::owners)
         .filter(|owner| orphaning.contains(&*owner.uid) || owner.block_owner_deletion == Some(true))
         .map(|owner| &*owner.uid)
         .collect();
-    let chore = |one: &Held| {
+    let chore = |one: &GcObject| {
         let owners = one.owners();
         if one.meta.deletion_timestamp.is_none()
             && !owners.is_empty()
             && owners.iter().all(|owner| is_dead(&owner.uid))
         {
-            return Some(Chore::Delete {
+            return Some(GcAction::Delete {
                 path: one.path.clone(),
                 preconditions: json!({"uid": one.meta.uid, "resourceVersion": one.meta.resource_version}),
             });
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     /// `uid[:finalizer while it is deleted][<owner,...]`
-    fn held(text: &str) -> Held {
+    fn held(text: &str) -> GcObject {
         let (own, owners) = text.split_once('<').unwrap_or((text, ""));
         let (uid, finalizer) = own.split_once(':').unwrap_or((own, ""));
         let owners = owners.split(',').filter(|uid| !uid.is_empty());
@@ -119,7 +119,7 @@ mod tests {
             meta["finalizers"] = json!([finalizer]);
             meta["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
         }
-        Held {
+        GcObject {
             path: uid.to_owned(),
             meta: serde_json::from_value(meta).unwrap(),
             is_remote: true,
@@ -141,12 +141,12 @@ mod tests {
             ("a:foregroundDeletion", true, "a finalizers"),
             ("a:other b<a", true, ""),
         ] {
-            let all: Vec<Held> = objects.split(' ').map(held).collect();
+            let all: Vec<GcObject> = objects.split(' ').map(held).collect();
             let lines = chores(&all, &["gone".to_owned()].into(), complete)
                 .into_iter()
                 .map(|chore| match chore {
-                    Chore::Delete { path, .. } => format!("delete {path}"),
-                    Chore::Patch { path, patch } => match patch["metadata"]["ownerReferences"]
+                    GcAction::Delete { path, .. } => format!("delete {path}"),
+                    GcAction::Patch { path, patch } => match patch["metadata"]["ownerReferences"]
                         .as_array()
                     {
                         None => format!("{path} finalizers"),

@@ -1,7 +1,7 @@
 //! Passes an authorized request to an APIService's server, with the user in the headers of a front proxy.
 
 use super::backend;
-use crate::aggregation::answered::forward::of_user;
+use crate::aggregation::computed::forward::of_user;
 use crate::connection::body::Body;
 use crate::connection::outbox::Pace;
 use crate::outbound::backend::{NO_RESPONSE, Unavailable};

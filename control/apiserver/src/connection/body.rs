@@ -63,15 +63,16 @@ pub fn full(bytes: impl Into<Bytes>) -> Body {
 
 /// The same body; `kept` is dropped when it was sent, or given up.
 pub(crate) fn keeping<T: Send + Unpin + 'static>(body: Body, kept: T) -> Body {
-    Keeping { body, _kept: kept }.boxed_unsync()
+    GuardedBody { body, _kept: kept }.boxed_unsync()
 }
 
-struct Keeping<T> {
+/// A body that holds a guard until it is dropped.
+struct GuardedBody<T> {
     body: Body,
     _kept: T,
 }
 
-impl<T: Unpin> http_body::Body for Keeping<T> {
+impl<T: Unpin> http_body::Body for GuardedBody<T> {
     type Data = Bytes;
     type Error = BoxError;
 

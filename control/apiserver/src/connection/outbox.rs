@@ -65,12 +65,13 @@ impl Client {
 /// All answers that are under way.
 pub(crate) struct Outbox {
     begun: Instant,
-    answers: [Mutex<Vec<Weak<Answer>>>; SHARDS],
+    answers: [Mutex<Vec<Weak<ResponseState>>>; SHARDS],
     bytes: AtomicU64,
     full: AtomicBool,
 }
 
-struct Answer {
+/// The progress of one response towards its client.
+struct ResponseState {
     outbox: Arc<Outbox>,
     client: Client,
     /// Ends what it is sent on alone: its HTTP/2 stream.
@@ -117,7 +118,7 @@ impl Outbox {
         if client.bytes.load(Relaxed) > CLIENT_ROOM {
             return respond::error(&refused(), crate::request::negotiate::Accepted::default());
         }
-        let answer = Arc::new(Answer {
+        let answer = Arc::new(ResponseState {
             outbox: self.clone(),
             client: client.clone(),
             stream,
@@ -129,7 +130,7 @@ impl Outbox {
         let shard = &self.answers[rand::random_range(0..SHARDS)];
         shard.lock().push(Arc::downgrade(&answer));
         response.map(|body| {
-            let sending = Sending {
+            let sending = TrackedBody {
                 body,
                 rest: Bytes::new(),
                 kept: None,
@@ -172,7 +173,7 @@ fn refused() -> ApiError {
     ApiError::too_many_requests("Too many requests, please try again later.", 1)
 }
 
-impl Answer {
+impl ResponseState {
     fn is_stuck(&self, full: bool) -> bool {
         let unmoved = match self.due.load(Relaxed) {
             0 => 0,
@@ -193,14 +194,14 @@ impl Answer {
     }
 }
 
-/// Memory that one frame of an answer has for itself.
-struct Kept {
-    answer: Arc<Answer>,
+/// The memory that one frame of a response holds.
+struct FrameMemory {
+    answer: Arc<ResponseState>,
     bytes: u64,
 }
 
-impl Kept {
-    fn new(answer: &Arc<Answer>, frame: &Bytes) -> Arc<Self> {
+impl FrameMemory {
+    fn new(answer: &Arc<ResponseState>, frame: &Bytes) -> Arc<Self> {
         // What others have as well (an event, for all who watch) costs nothing more.
         let bytes = if frame.is_unique() {
             frame.len() as u64
@@ -216,18 +217,18 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for FrameMemory {
     fn drop(&mut self) {
         self.answer.outbox.bytes.fetch_sub(self.bytes, Relaxed);
         self.answer.client.bytes.fetch_sub(self.bytes, Relaxed);
     }
 }
 
-/// Something that the client has yet to take.
-struct Due(Arc<Answer>);
+/// Data that the client has not read yet.
+struct PendingData(Arc<ResponseState>);
 
-impl Due {
-    fn new(answer: &Arc<Answer>) -> Self {
+impl PendingData {
+    fn new(answer: &Arc<ResponseState>) -> Self {
         if answer.due.fetch_add(1, Relaxed) == 0 {
             answer.moved.store(answer.outbox.now(), Relaxed);
         }
@@ -235,7 +236,7 @@ impl Due {
     }
 }
 
-impl Drop for Due {
+impl Drop for PendingData {
     fn drop(&mut self) {
         self.0.moved.store(self.0.outbox.now(), Relaxed);
         self.0.due.fetch_sub(1, Relaxed);
@@ -245,8 +246,8 @@ impl Drop for Due {
 /// A part of a frame, on its way; dropped when the last of it was written.
 struct Piece {
     bytes: Bytes,
-    _kept: Arc<Kept>,
-    _due: Due,
+    _kept: Arc<FrameMemory>,
+    _due: PendingData,
 }
 
 impl AsRef<[u8]> for Piece {
@@ -255,17 +256,18 @@ impl AsRef<[u8]> for Piece {
     }
 }
 
-struct Sending {
+/// A response body whose memory and progress are tracked.
+struct TrackedBody {
     body: Body,
     /// Of the last frame, what was not handed over yet.
     rest: Bytes,
-    kept: Option<Arc<Kept>>,
+    kept: Option<Arc<FrameMemory>>,
     /// From when a piece is handed over until the next one is asked for: where it is copied, it says nothing itself.
-    due: Option<Due>,
-    answer: Arc<Answer>,
+    due: Option<PendingData>,
+    answer: Arc<ResponseState>,
 }
 
-impl http_body::Body for Sending {
+impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -285,17 +287,17 @@ impl http_body::Body for Sending {
                 Ok(data) => self.rest = data,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
-            self.kept = Some(Kept::new(&self.answer, &self.rest));
+            self.kept = Some(FrameMemory::new(&self.answer, &self.rest));
         }
         let size = self.rest.len().min(PIECE);
         let piece = self.rest.split_to(size);
-        self.due = Some(Due::new(&self.answer));
+        self.due = Some(PendingData::new(&self.answer));
         let piece = match &self.kept {
             None => piece,
             Some(kept) => Bytes::from_owner(Piece {
                 bytes: piece,
                 _kept: kept.clone(),
-                _due: Due::new(&self.answer),
+                _due: PendingData::new(&self.answer),
             }),
         };
         Poll::Ready(Some(Ok(Frame::data(piece))))

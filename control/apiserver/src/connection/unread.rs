@@ -28,14 +28,14 @@ struct Rest {
 
 type Shared = Arc<Mutex<Rest>>;
 
-/// The rest of a body that may be left unread.
-pub(crate) struct Unread {
+/// The part of a request body that its handler may leave unread.
+pub(crate) struct UnreadBody {
     rest: Option<Shared>,
     http1: bool,
     expects_continue: bool,
 }
 
-impl Unread {
+impl UnreadBody {
     /// The same request, and what its handler will leave of its body.
     pub(crate) fn of(request: Request<body::Body>) -> (Request<body::Body>, Self) {
         let http1 = request.version() != Version::HTTP_2;
@@ -136,7 +136,7 @@ mod tests {
                     .headers_mut()
                     .insert(header::EXPECT, HeaderValue::from_static("100-continue"));
             }
-            let (request, unread) = Unread::of(request);
+            let (request, unread) = UnreadBody::of(request);
             drop(request);
             let mut response = Response::new(body::full(""));
             unread.take(&mut response).await;
@@ -152,7 +152,7 @@ mod tests {
     async fn a_body_that_is_still_read_is_left_to_its_reader() {
         let mut request = Request::new(body::full("abc"));
         *request.version_mut() = Version::HTTP_2;
-        let (request, unread) = Unread::of(request);
+        let (request, unread) = UnreadBody::of(request);
         unread.take(&mut Response::new(body::full(""))).await;
         assert_eq!(body::read(request.into_body()).await.unwrap(), "abc");
     }

@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 /// The scale of a workload, as `autoscaling/v1 Scale`. A custom resource that does not say how many replicas it wants has a null
 /// there.
-pub(crate) fn of(row: &ResourceType, value: &Value) -> Result<Value, String> {
+pub(crate) fn of(resource_type: &ResourceType, value: &Value) -> Result<Value, String> {
     let number = |pointer: &str| value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
-    let (wanted, found, selector) = match caravel_registry::replicas(row) {
+    let (wanted, found, selector) = match caravel_registry::replicas(resource_type) {
         Some(replicas) => {
             let (found, selector) = replicas.found(value)?;
             (replicas.wanted(value)?, found, selector)
@@ -48,8 +48,8 @@ pub(crate) fn of(row: &ResourceType, value: &Value) -> Result<Value, String> {
     }))
 }
 
-pub(crate) fn set_replicas(row: &ResourceType, object: &mut Value, replicas: i32) {
-    match caravel_registry::replicas(row) {
+pub(crate) fn set_replicas(resource_type: &ResourceType, object: &mut Value, replicas: i32) {
+    match caravel_registry::replicas(resource_type) {
         Some(place) => place.set(object, replicas.into()),
         None => object["spec"]["replicas"] = replicas.into(),
     }

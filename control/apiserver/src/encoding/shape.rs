@@ -48,18 +48,22 @@ pub(crate) fn metadata(object: &[u8]) -> Result<Bytes, ApiError> {
 
 /// One row of a Table.
 fn row_of(
-    row: &ResourceType,
+    resource_type: &ResourceType,
     object: &Bytes,
     include: Include,
     now: jiff::Timestamp,
 ) -> Result<Value, ApiError> {
     let value: Value = serde_json::from_slice(object).map_err(ApiError::internal)?;
     // Columns are those of the version that has a Rust type.
-    let typed = match row.conversion {
-        Some(_) => crate::encoding::version::typed(row, value.clone()).ok(),
+    let typed = match resource_type.conversion {
+        Some(_) => crate::encoding::version::typed(resource_type, value.clone()).ok(),
         None => None,
     };
-    let cells = table::cells(row.typed_row(), typed.as_ref().unwrap_or(&value), now);
+    let cells = table::cells(
+        resource_type.typed_version(),
+        typed.as_ref().unwrap_or(&value),
+        now,
+    );
     let shown = match include {
         Include::None => None,
         Include::Metadata => Some(json!({
@@ -88,17 +92,18 @@ struct Table {
 
 /// A Table of objects. `list` is the list's metadata; `columns` is false for watch events after the first.
 pub(crate) fn table(
-    row: &ResourceType,
+    resource_type: &ResourceType,
     objects: &[Bytes],
     list: Value,
     include: Include,
     columns: bool,
 ) -> Result<Bytes, ApiError> {
-    let columns = columns.then(|| table::columns(row.typed_row()));
+    let columns = columns.then(|| table::columns(resource_type.typed_version()));
     let now = caravel_api::time::now();
     // Each row becomes text at once: as a value it takes ten times the memory.
-    let text_of =
-        |object| to_raw_value(&row_of(row, object, include, now)?).map_err(ApiError::internal);
+    let text_of = |object| {
+        to_raw_value(&row_of(resource_type, object, include, now)?).map_err(ApiError::internal)
+    };
     let out = Table {
         api_version: "meta.k8s.io/v1",
         column_definitions: json!(columns),
@@ -113,7 +118,7 @@ pub(crate) fn table(
 
 /// One object in a shape. A list shape for one object is an error of the client (406), found earlier.
 pub(crate) fn one(
-    row: &ResourceType,
+    resource_type: &ResourceType,
     object: Bytes,
     shape: Shape,
     include: Include,
@@ -122,7 +127,7 @@ pub(crate) fn one(
         Shape::Table => {
             let version = revision_of(&object);
             table(
-                row,
+                resource_type,
                 &[object],
                 json!({ "resourceVersion": version }),
                 include,
@@ -134,9 +139,14 @@ pub(crate) fn one(
     }
 }
 
-/// Whether a stored object can be served byte for byte in the version of `row`.
-pub(crate) fn is_served_as_stored(row: &ResourceType, json: &[u8], written: Revision) -> bool {
-    row.shows_as_it_lies(written) && (row.made.is_some() || caravel_protobuf::is_complete(json))
+/// Whether a stored object can be served byte for byte in the version of `resource_type`.
+pub(crate) fn is_served_as_stored(
+    resource_type: &ResourceType,
+    json: &[u8],
+    written: Revision,
+) -> bool {
+    resource_type.shows_as_it_lies(written)
+        && (resource_type.made.is_some() || caravel_protobuf::is_complete(json))
 }
 
 /// A built-in object with the keys that Go always writes. Anything else is returned as it is.
@@ -144,19 +154,19 @@ pub(crate) fn completed(json: Bytes) -> Bytes {
     caravel_protobuf::complete(&json).map_or(json, Bytes::from)
 }
 
-/// An object that was written at some revision, in the version of `row`.
+/// An object that was written at some revision, in the version of `resource_type`.
 pub(crate) fn versioned(
-    row: &ResourceType,
+    resource_type: &ResourceType,
     json: Bytes,
     written: Revision,
 ) -> Result<Bytes, ApiError> {
-    if is_served_as_stored(row, &json, written) {
+    if is_served_as_stored(resource_type, &json, written) {
         return Ok(json);
     }
-    if row.shows_as_it_lies(written) {
+    if resource_type.shows_as_it_lies(written) {
         return Ok(completed(json));
     }
-    if let Some(rules) = caravel_registry::extension::custom::rules(row) {
+    if let Some(rules) = caravel_registry::extension::custom::rules(resource_type) {
         return rules
             .shown(&json)
             .map(Bytes::from)
@@ -165,7 +175,7 @@ pub(crate) fn versioned(
     let mut value: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
     // A conversion would carry the stored version's nulls into fields where Go omits them.
     remove_nulls(&mut value);
-    caravel_api::versions::from_storage(row, &mut value);
+    caravel_api::versions::from_storage(resource_type, &mut value);
     let json = serde_json::to_vec(&value).map_err(ApiError::internal)?;
     Ok(completed(json.into()))
 }

@@ -62,7 +62,7 @@ pub(crate) async fn serve(
         .flatten()
         .is_some_and(|class| is_built_in(&class))
     {
-        return Err(ApiError::not_found(IngressClass::row(), CLASS));
+        return Err(ApiError::not_found(IngressClass::resource_type(), CLASS));
     }
     let watch = async |range, filter| {
         let watch = api
@@ -75,8 +75,12 @@ pub(crate) async fn serve(
     let certificates = WatchFilter::default().when("has certificate", has_certificate);
     let feed = Feed {
         store: api.store.clone(),
-        ingresses: watch(Ingress::row().prefix(None), WatchFilter::default()).await?,
-        secrets: watch(Secret::row().prefix(None), certificates).await?,
+        ingresses: watch(
+            Ingress::resource_type().prefix(None),
+            WatchFilter::default(),
+        )
+        .await?,
+        secrets: watch(Secret::resource_type().prefix(None), certificates).await?,
         wanted: None,
         paused_until: Instant::now(),
         sent: HashMap::new(),
@@ -127,8 +131,9 @@ impl Feed {
     fn difference(&mut self) -> Option<Bytes> {
         let (snapshot, started, mut out) = (self.store.snapshot(), Instant::now(), Vec::new());
         let wanted = self.wanted.get_or_insert_with(|| wanted(&snapshot));
-        let entry =
-            |name: &ObjectName| snapshot.entry(&Secret::row().key(&name.namespace, &name.name));
+        let entry = |name: &ObjectName| {
+            snapshot.entry(&Secret::resource_type().key(&name.namespace, &name.name))
+        };
         for (name, _) in self
             .sent
             .extract_if(|name, _| !wanted.contains(name) || entry(name).is_none())

@@ -1,6 +1,6 @@
 //! ComponentStatuses: the health of the store, the scheduler and the controllers, under the names that upstream gives them.
 
-use crate::aggregation::leader::Leads;
+use crate::aggregation::leader::LeaderLocation;
 use crate::connection::body::Body;
 use crate::encoding::list::List;
 use crate::encoding::respond;
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 pub(crate) fn answer(
     api: &ApiServer,
     context: &RequestContext,
-    row: &ResourceType,
+    resource_type: &ResourceType,
 ) -> Result<Response<Body>, ApiError> {
     let labels = Selector::parse(context.query.text("labelSelector").unwrap_or_default())
         .map_err(|bad| ApiError::bad_request(bad.to_string()))?;
@@ -48,11 +48,11 @@ pub(crate) fn answer(
         ("get", shape) => {
             let item = items
                 .first()
-                .ok_or_else(|| ApiError::not_found(row, &info.name))?;
-            shape::one(row, encoded(item), shape, include)?
+                .ok_or_else(|| ApiError::not_found(resource_type, &info.name))?;
+            shape::one(resource_type, encoded(item), shape, include)?
         }
         (_, Shape::Table) => shape::table(
-            row,
+            resource_type,
             &Vec::from_iter(items.iter().map(encoded)),
             json!({}),
             include,
@@ -83,7 +83,8 @@ pub(crate) fn answer(
 
 /// The scheduler and the controllers run on the leader.
 fn components(api: &ApiServer) -> Vec<Value> {
-    let leader = matches!((api.leader.who)(), Leads::Nobody).then_some("no server is the leader");
+    let leader =
+        matches!((api.leader.who)(), LeaderLocation::Nobody).then_some("no server is the leader");
     let store = (!api.store.status().healthy).then_some("the store has stopped after a disk error");
     let all = [
         ("controller-manager", leader),

@@ -3,7 +3,7 @@
 //! Everything is derived from the catalog of kinds by `caravel_api::discovery` and `caravel_schema::openapi`; nothing is decided here.
 
 use crate::aggregation;
-use crate::aggregation::answered;
+use crate::aggregation::computed;
 use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::request::context::RequestContext;
@@ -33,7 +33,7 @@ pub(crate) async fn page(
     if parts.first() == Some(&"openapi") {
         offload::reserve(offload::MEDIUM).await;
     }
-    offload::reserve(catalog.rows().count() * COST_PER_KIND).await;
+    offload::reserve(catalog.resource_types().count() * COST_PER_KIND).await;
     let document = match parts.as_slice() {
         [] => paths(api, catalog),
         ["api"] | ["apis"] if aggregated(context).is_some() => {
@@ -59,7 +59,7 @@ pub(crate) async fn page(
         }
         ["apis", group, version] => match discovery::resource_list(catalog, group, version) {
             Some(list) => list,
-            None => answered::discovery::resource_list(api, group, version)
+            None => computed::discovery::resource_list(api, group, version)
                 .await
                 .ok_or_else(ApiError::no_such_resource)?,
         },
@@ -89,7 +89,7 @@ fn groups(api: &ApiServer, catalog: &Catalog) -> Value {
     let mut list = discovery::group_list(catalog);
     add(
         &mut list["groups"],
-        answered::discovery::groups(&api.answered),
+        computed::discovery::groups(&api.computed),
     );
     aggregation::discovery::groups(api, &mut list["groups"]);
     list
@@ -97,7 +97,7 @@ fn groups(api: &ApiServer, catalog: &Catalog) -> Value {
 
 /// OpenAPI v3 of the groups that are not in the catalog.
 fn documents(api: &ApiServer) -> std::collections::BTreeMap<String, openapi::Document> {
-    aggregation::discovery::openapi(api, answered::openapi::documents(&api.answered).clone())
+    aggregation::discovery::openapi(api, computed::openapi::documents(&api.computed).clone())
 }
 
 fn aggregated(context: &RequestContext) -> Option<(&'static str, &'static str)> {
@@ -123,7 +123,7 @@ async fn aggregated_page(
     let (version, media) = aggregated(context).unwrap_or(("v2", AGGREGATED));
     let mut document = discovery::aggregated(catalog, core, version);
     if !core {
-        let more = answered::discovery::aggregated(api).await;
+        let more = computed::discovery::aggregated(api).await;
         add(&mut document["items"], more);
         aggregation::discovery::items(api, &mut document["items"]);
     }
@@ -221,8 +221,8 @@ fn paths(api: &ApiServer, catalog: &Catalog) -> Value {
     .iter()
     .map(ToString::to_string)
     .collect();
-    for row in catalog.rows() {
-        let (group, version) = (&row.group, &row.version);
+    for resource_type in catalog.resource_types() {
+        let (group, version) = (&resource_type.group, &resource_type.version);
         if group.is_empty() {
             paths.push(format!("/api/{version}"));
         } else {
@@ -230,7 +230,7 @@ fn paths(api: &ApiServer, catalog: &Catalog) -> Value {
             paths.push(format!("/apis/{group}/{version}"));
         }
     }
-    for group in api.answered.iter() {
+    for group in api.computed.iter() {
         let path = format!("/apis/{}", group.group());
         let versions = group.versions().iter();
         paths.extend(versions.map(|version| format!("{path}/{version}")));

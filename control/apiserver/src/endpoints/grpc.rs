@@ -13,7 +13,7 @@ mod usage;
 
 use crate::connection::body::Body;
 use crate::connection::outbox::Pace;
-use crate::filters::audit::{Outcome, Trail};
+use crate::filters::audit::{AuditContext, Outcome};
 use crate::filters::stack;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
@@ -80,7 +80,7 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
     } else if path.starts_with(JOIN) {
         // Who has a credential may be known by it: a node that renews its certificates shows the old one.
         let mut context = RequestContext::new(&api.store, &request);
-        let mut trail = Trail::begin(api.audit.as_ref(), &context, &request);
+        let mut trail = AuditContext::begin(api.audit.as_ref(), &context, &request);
         let known = stack::authenticate(api, &mut context, request.extensions()).await;
         trail.authenticated(&context).await;
         trail.began().await;
@@ -89,7 +89,7 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
         }
     } else if !path.starts_with(HEALTH) {
         let mut context = RequestContext::new(&api.store, &request);
-        let mut trail = Trail::begin(api.audit.as_ref(), &context, &request);
+        let mut trail = AuditContext::begin(api.audit.as_ref(), &context, &request);
         let admitted = stack::admit(api, &mut context, &mut trail, &mut request).await;
         if let Err(error) = admitted {
             let response = refused(status(&error));

@@ -24,8 +24,8 @@ struct Page {
 }
 
 impl Page {
-    fn is(&self, row: &ResourceType, revision: Revision) -> bool {
-        *self.of == *row && self.snapshot.revision() == revision
+    fn is(&self, resource_type: &ResourceType, revision: Revision) -> bool {
+        *self.of == *resource_type && self.snapshot.revision() == revision
     }
 }
 
@@ -52,9 +52,9 @@ impl Pages {
     }
 
     /// The snapshot at exactly this revision, if it is still kept.
-    pub(crate) fn at(&self, row: &ResourceType, revision: Revision) -> Option<Snapshot> {
+    pub(crate) fn at(&self, resource_type: &ResourceType, revision: Revision) -> Option<Snapshot> {
         let kept = self.0.lock();
-        let page = kept.iter().find(|page| page.is(row, revision))?;
+        let page = kept.iter().find(|page| page.is(resource_type, revision))?;
         (page.asked.elapsed() < KEEP).then(|| page.snapshot.clone())
     }
 }

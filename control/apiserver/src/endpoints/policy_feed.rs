@@ -66,13 +66,17 @@ pub(crate) async fn serve(
     api.outbox.room()?;
     let snapshot = freshness::current(&api.store).await?;
     let lifetime = Duration::from_secs(LIFETIME + rand::random_range(0..LIFETIME));
-    let policies = NetworkPolicy::row().prefix(None);
-    let pods = Pod::row().prefix(None);
+    let policies = NetworkPolicy::resource_type().prefix(None);
+    let pods = Pod::resource_type().prefix(None);
     let has_policies = snapshot.count(&policies) > 0;
     let any = WatchFilter::default;
     let mut sources = vec![(Source::Policies, policies, any())];
     if has_policies {
-        sources.push((Source::Namespaces, Namespace::row().prefix(None), any()));
+        sources.push((
+            Source::Namespaces,
+            Namespace::resource_type().prefix(None),
+            any(),
+        ));
         let changes_peer = |event: &Event| lines::of_event::<Pod>(event).is_some();
         sources.push((
             Source::Peers,
@@ -175,7 +179,7 @@ impl Feed {
                 let count = self
                     .store
                     .snapshot()
-                    .count(&NetworkPolicy::row().prefix(None));
+                    .count(&NetworkPolicy::resource_type().prefix(None));
                 if !self.has_policies || count == 0 {
                     return None;
                 }

@@ -1,11 +1,11 @@
 //! Reports for the web UI and other tools (docs/ui.md). A report on an object is `?report=NAME` on that object, so that whoever may
 //! get the object may read it.
 
-use crate::aggregation::answered::forward;
+use crate::aggregation::computed::forward;
 use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::endpoints::ui::Report;
-use crate::filters::rights;
+use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, ObjectName, ResourceType};
@@ -13,8 +13,12 @@ use caravel_auth::Attributes;
 use http::{Response, StatusCode, Uri};
 
 /// The report that a `get` asks for. Other values of the parameter are ignored, like any unknown parameter.
-pub(crate) fn requested(context: &RequestContext, row: &ResourceType) -> Option<Report> {
-    let report = match (context.query.text("report")?, &*row.group, &*row.plural) {
+pub(crate) fn requested(context: &RequestContext, resource_type: &ResourceType) -> Option<Report> {
+    let report = match (
+        context.query.text("report")?,
+        &*resource_type.group,
+        &*resource_type.plural,
+    ) {
         ("scheduling", "", "pods") => Report::Scheduling,
         ("history", "autoscaling", "horizontalpodautoscalers") => Report::Autoscaler,
         _ => return None,
@@ -35,7 +39,7 @@ pub(crate) async fn of_object(
         // It describes all nodes, and what other namespaces' pods take of them.
         for resource in ["nodes", "pods"] {
             let attributes = Attributes::resource(&context.user, "list", "", resource, "");
-            rights::allowed(&attributes, &rights::decide(api, &attributes))?;
+            authorization::allowed(&attributes, &authorization::decide(api, &attributes))?;
         }
     } else if let Some(response) = forward::to_leader(api, context, uri).await? {
         return Ok(response);

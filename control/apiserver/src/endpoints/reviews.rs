@@ -36,7 +36,7 @@ fn subject(spec: &SubjectAccessReviewSpec) -> UserInfo {
     }
 }
 
-fn one_of(row: &ResourceType, resource: bool, path: bool) -> Result<(), ApiError> {
+fn one_of(resource_type: &ResourceType, resource: bool, path: bool) -> Result<(), ApiError> {
     let (at, why) = match (resource, path) {
         (true, true) => (
             "nonResourceAttributes",
@@ -53,10 +53,10 @@ fn one_of(row: &ResourceType, resource: bool, path: bool) -> Result<(), ApiError
         serde_json::Value::Null,
         why,
     )]);
-    Err(ApiError::invalid(row, "", &errors))
+    Err(ApiError::invalid(resource_type, "", &errors))
 }
 
-fn someone(row: &ResourceType, user: &UserInfo) -> Result<(), ApiError> {
+fn someone(resource_type: &ResourceType, user: &UserInfo) -> Result<(), ApiError> {
     if !user.name.is_empty() || !user.groups.is_empty() {
         return Ok(());
     }
@@ -65,21 +65,21 @@ fn someone(row: &ResourceType, user: &UserInfo) -> Result<(), ApiError> {
         "",
         "at least one of user or group must be specified",
     )]);
-    Err(ApiError::invalid(row, "", &errors))
+    Err(ApiError::invalid(resource_type, "", &errors))
 }
 
 /// Answers a POST of a review.
 pub(crate) async fn answer(
     api: &ApiServer,
     context: &RequestContext,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let snapshot = api.store.snapshot();
     let view = View(&snapshot);
-    match row.kind.as_str() {
+    match resource_type.kind.as_str() {
         "SelfSubjectReview" => {
-            let mut review: SelfSubjectReview = decoded(context, body, &row.kind).await?;
+            let mut review: SelfSubjectReview = decoded(context, body, &resource_type.kind).await?;
             review.metadata.creation_timestamp = Some(time::time(time::now()));
             review.status = Some(SelfSubjectReviewStatus {
                 user_info: Some(wire(&context.user)),
@@ -87,7 +87,7 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         "TokenReview" => {
-            let mut review: TokenReview = decoded(context, body, &row.kind).await?;
+            let mut review: TokenReview = decoded(context, body, &resource_type.kind).await?;
             let token = review.spec.token.clone();
             if token.is_empty() {
                 return Err(ApiError::bad_request(
@@ -117,14 +117,15 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         "SubjectAccessReview" => {
-            let mut review: SubjectAccessReview = decoded(context, body, &row.kind).await?;
+            let mut review: SubjectAccessReview =
+                decoded(context, body, &resource_type.kind).await?;
             let user = subject(&review.spec);
             one_of(
-                row,
+                resource_type,
                 review.spec.resource_attributes.is_some(),
                 review.spec.non_resource_attributes.is_some(),
             )?;
-            someone(row, &user)?;
+            someone(resource_type, &user)?;
             review.status = Some(review::access(
                 &user,
                 review.spec.resource_attributes.as_ref(),
@@ -134,9 +135,10 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         "LocalSubjectAccessReview" => {
-            let mut review: LocalSubjectAccessReview = decoded(context, body, &row.kind).await?;
+            let mut review: LocalSubjectAccessReview =
+                decoded(context, body, &resource_type.kind).await?;
             let user = subject(&review.spec);
-            someone(row, &user)?;
+            someone(resource_type, &user)?;
             let namespace = review
                 .spec
                 .resource_attributes
@@ -159,9 +161,10 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         "SelfSubjectAccessReview" => {
-            let mut review: SelfSubjectAccessReview = decoded(context, body, &row.kind).await?;
+            let mut review: SelfSubjectAccessReview =
+                decoded(context, body, &resource_type.kind).await?;
             one_of(
-                row,
+                resource_type,
                 review.spec.resource_attributes.is_some(),
                 review.spec.non_resource_attributes.is_some(),
             )?;
@@ -174,7 +177,8 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         "SelfSubjectRulesReview" => {
-            let mut review: SelfSubjectRulesReview = decoded(context, body, &row.kind).await?;
+            let mut review: SelfSubjectRulesReview =
+                decoded(context, body, &resource_type.kind).await?;
             let namespace = review.spec.namespace.clone().unwrap_or_default();
             if namespace.is_empty() {
                 return Err(ApiError::bad_request("no namespace on request"));

@@ -6,8 +6,8 @@
 use crate::admission::dynamic::connect;
 use crate::admission::dynamic::webhook::health as webhooks;
 use crate::aggregation;
-use crate::aggregation::answered;
-use crate::aggregation::answered::handover;
+use crate::aggregation::computed;
+use crate::aggregation::computed::handover;
 use crate::connection::body::{self, Body};
 use crate::encoding::respond;
 use crate::endpoints::components;
@@ -19,7 +19,7 @@ use crate::endpoints::subresource;
 use crate::endpoints::ui::Report;
 use crate::endpoints::verbs;
 use crate::endpoints::{certificate_feed, policy_feed};
-use crate::filters::rights;
+use crate::filters::authorization;
 use crate::proxy::node_proxy;
 use crate::proxy::pod_proxy;
 use crate::proxy::websocket;
@@ -54,9 +54,11 @@ pub(crate) async fn route(
         return Ok(response);
     }
     match &context.info.place {
-        Route::Kind(row, part) => resource(api, context, row, *part, request).await,
-        Route::Elsewhere => match api.answered.find(&context.info.group) {
-            Some(group) => answered::dispatch::answer(api, group, context, request.uri()).await,
+        Route::Kind(resource_type, part) => {
+            resource(api, context, resource_type, *part, request).await
+        }
+        Route::Elsewhere => match api.computed.find(&context.info.group) {
+            Some(group) => computed::dispatch::answer(api, group, context, request.uri()).await,
             None => defined(api, context, request).await,
         },
         Route::Nowhere => Err(ApiError::no_such_resource()),
@@ -75,7 +77,9 @@ async fn defined(
 ) -> Result<Response<Body>, ApiError> {
     let now = freshness::current(&api.store).await?;
     match context.info.placed(&now.catalog()) {
-        Route::Kind(row, part) => resource(api, context, &row, part, request).await,
+        Route::Kind(resource_type, part) => {
+            resource(api, context, &resource_type, part, request).await
+        }
         Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
         _ => Err(ApiError::no_such_resource()),
     }
@@ -144,23 +148,25 @@ const DEPRECATED: &[(&str, &str, &str)] = &[
 async fn resource(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &ResourceTypeRef,
+    resource_type: &ResourceTypeRef,
     part: Option<&'static Subresource>,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let mut answer = match part {
-        _ if !row.is_stored() => asked(api, context, row, request).await,
-        None if row.kind == "APIService" && row.made.is_none() => {
-            Box::pin(api_service(api, context, row, request)).await
+        _ if !resource_type.is_stored() => asked(api, context, resource_type, request).await,
+        None if resource_type.kind == "APIService" && resource_type.made.is_none() => {
+            Box::pin(api_service(api, context, resource_type, request)).await
         }
-        None => whole(api, context, row, request).await,
-        Some(part) => part_of(api, context, row, part, request).await,
+        None => whole(api, context, resource_type, request).await,
+        Some(part) => part_of(api, context, resource_type, part, request).await,
     };
-    let deprecated = DEPRECATED
-        .iter()
-        .find(|(group, plural, _)| row.group == *group && row.plural == *plural);
+    let deprecated = DEPRECATED.iter().find(|(group, plural, _)| {
+        resource_type.group == *group && resource_type.plural == *plural
+    });
     let deprecated = deprecated.map(|(.., text)| (*text).to_owned());
-    if let (Ok(response), Some(text)) = (&mut answer, versions::warning(row).or(deprecated)) {
+    if let (Ok(response), Some(text)) =
+        (&mut answer, versions::warning(resource_type).or(deprecated))
+    {
         respond::warn(response, &[text]);
     }
     answer
@@ -170,15 +176,22 @@ async fn resource(
 async fn api_service(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &ResourceTypeRef,
+    resource_type: &ResourceTypeRef,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     if context.info.verb != "create" {
-        handover::hide_from_helm(api, context, row).await?;
-        return whole(api, context, row, request).await;
+        handover::hide_from_helm(api, context, resource_type).await?;
+        return whole(api, context, resource_type, request).await;
     }
     let sent = verbs::read(request.into_body()).await?;
-    let create = || whole(api, context, row, Request::new(body::full(sent.clone())));
+    let create = || {
+        whole(
+            api,
+            context,
+            resource_type,
+            Request::new(body::full(sent.clone())),
+        )
+    };
     match create().await {
         Err(error) if handover::make_way(api, context, &error).await? => create().await,
         result => result,
@@ -189,10 +202,10 @@ async fn api_service(
 async fn asked(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &ResourceTypeRef,
+    resource_type: &ResourceTypeRef,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    match (context.info.verb.as_str(), row.plural.as_str()) {
+    match (context.info.verb.as_str(), resource_type.plural.as_str()) {
         ("create", "bindings") => {
             let pods = subresource::pods().into();
             subresource::binding(
@@ -203,42 +216,44 @@ async fn asked(
             )
             .await
         }
-        ("get" | "list", "componentstatuses") => components::answer(api, context, row),
-        ("create", _) if row.has_verb("create") => {
-            reviews::answer(api, context, row, request.into_body()).await
+        ("get" | "list", "componentstatuses") => components::answer(api, context, resource_type),
+        ("create", _) if resource_type.has_verb("create") => {
+            reviews::answer(api, context, resource_type, request.into_body()).await
         }
-        (verb, _) => Err(ApiError::method_not_allowed(row, verb)),
+        (verb, _) => Err(ApiError::method_not_allowed(resource_type, verb)),
     }
 }
 
 async fn whole(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &ResourceTypeRef,
+    resource_type: &ResourceTypeRef,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let info = &context.info;
-    if !row.has_verb(&info.verb) {
-        return Err(ApiError::method_not_allowed(row, &info.verb));
+    if !resource_type.has_verb(&info.verb) {
+        return Err(ApiError::method_not_allowed(resource_type, &info.verb));
     }
-    let target = target(context, row, "");
+    let target = target(context, resource_type, "");
     if info.verb == "watch" {
-        let events = verbs::watch::watch(api, context, row).await?;
+        let events = verbs::watch::watch(api, context, resource_type).await?;
         return websocket::offer(&api.outbox, events, request, websocket::Content::Watch);
     }
     let (head, body) = request.into_parts();
     match info.verb.as_str() {
-        "get" => match reports::requested(context, row) {
+        "get" => match reports::requested(context, resource_type) {
             Some(report) => Box::pin(reports::of_object(api, context, &head.uri, report)).await,
             None => verbs::read::get(api, context, &target).await,
         },
-        "list" => verbs::list::list(api, context, row).await,
+        "list" => verbs::list::list(api, context, resource_type).await,
         "create" if info.name.is_empty() => verbs::change::create(api, context, target, body).await,
         "update" | "patch" if info.name.is_empty() => Err(ApiError::method_not_allowed_here()),
         "update" => verbs::change::replace(api, context, &target, body).await,
         "patch" => verbs::patch::patch(api, context, &target, body).await,
         "delete" => verbs::change::delete(api, context, &target, body).await,
-        "deletecollection" => verbs::change::delete_collection(api, context, row, body).await,
+        "deletecollection" => {
+            verbs::change::delete_collection(api, context, resource_type, body).await
+        }
         _ => Err(ApiError::method_not_allowed_here()),
     }
 }
@@ -246,16 +261,16 @@ async fn whole(
 async fn part_of(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &ResourceTypeRef,
+    resource_type: &ResourceTypeRef,
     sub: &'static Subresource,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let info = &context.info;
     let connects = matches!(sub.name, "exec" | "attach" | "portforward" | "proxy");
     if !connects && !sub.verbs.contains(&info.verb.as_str()) {
-        return Err(ApiError::method_not_allowed(row, &info.verb));
+        return Err(ApiError::method_not_allowed(resource_type, &info.verb));
     }
-    let target = target(context, row, sub.name);
+    let target = target(context, resource_type, sub.name);
     match (sub.name, info.verb.as_str()) {
         ("log", _) => {
             let log = node_proxy::log(api, context, &target).await?;
@@ -263,7 +278,7 @@ async fn part_of(
         }
         ("exec" | "attach" | "portforward", _) => {
             // A WebSocket begins with a GET, and what it begins is no reading.
-            rights::also(api, context, "create")?;
+            authorization::also(api, context, "create")?;
             let admitted = connect::admit(api, context, &target).await?;
             node_proxy::stream(
                 api,
@@ -275,7 +290,7 @@ async fn part_of(
         }
         ("proxy", _) => {
             connect::admit(api, context, &target).await?;
-            match row.plural.as_str() {
+            match resource_type.plural.as_str() {
                 "nodes" => node_proxy::proxy(api, context, &target, request).await,
                 _ => pod_proxy::proxy(api, context, &target, request).await,
             }
@@ -298,16 +313,25 @@ async fn part_of(
         ("token", _) => subresource::token(api, context, &target, request.into_body()).await,
         _ => Err(ApiError::not_implemented(format!(
             "the subresource {}/{} is not offered yet",
-            row.plural, sub.name
+            resource_type.plural, sub.name
         ))),
     }
 }
 
-fn target(context: &RequestContext, row: &ResourceTypeRef, subresource: &'static str) -> Target {
-    let namespace = if row.is_namespaced() {
+fn target(
+    context: &RequestContext,
+    resource_type: &ResourceTypeRef,
+    subresource: &'static str,
+) -> Target {
+    let namespace = if resource_type.is_namespaced() {
         context.info.namespace.as_str()
     } else {
         ""
     };
-    Target::new(row, namespace, context.info.name.as_str(), subresource)
+    Target::new(
+        resource_type,
+        namespace,
+        context.info.name.as_str(),
+        subresource,
+    )
 }

@@ -158,9 +158,14 @@ pub(crate) async fn binding(
         ));
     }
     let mut binding = binding;
-    if let Route::Kind(row, None) = &context.info.place {
+    if let Route::Kind(resource_type, None) = &context.info.place {
         // Rules may name the old resource `bindings` as well as `pods/binding`.
-        let old = Target::new(row, target.namespace.clone(), target.name.clone(), "");
+        let old = Target::new(
+            resource_type,
+            target.namespace.clone(),
+            target.name.clone(),
+            "",
+        );
         binding = writer.admit_typed(&old, &binding).await?.unwrap_or(binding);
     }
     bind(&writer, &target, &binding).await?;
@@ -322,7 +327,7 @@ pub(crate) async fn evict(
 
 /// The row of pods.
 pub(crate) fn pods() -> &'static ResourceType {
-    <Pod as Kind>::row()
+    <Pod as Kind>::resource_type()
 }
 
 /// As the binding that the scheduler's verb makes.

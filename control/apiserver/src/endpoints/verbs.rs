@@ -139,25 +139,25 @@ pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
 
 /// Decodes an object of a version, and finds fields nobody knows: the second value is what to warn about.
 pub(crate) fn decode(
-    row: &ResourceType,
+    resource_type: &ResourceType,
     json: &[u8],
     validation: Validation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
     check_depth(json)?;
-    let object =
-        version::decode(row, json).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let object = version::decode(resource_type, json)
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
     if validation == Validation::Ignore {
         return Ok((object, Vec::new()));
     }
-    let unknown = caravel_registry::unknown_fields(row, json);
+    let unknown = caravel_registry::unknown_fields(resource_type, json);
     if unknown.is_empty() || validation == Validation::Warn {
         return Ok((object, unknown));
     }
     Err(ApiError::bad_request(format!(
         "{} in version {:?} cannot be handled as a {}: strict decoding error: {}",
-        row.kind,
-        row.version,
-        row.kind,
+        resource_type.kind,
+        resource_type.version,
+        resource_type.kind,
         unknown.join(", ")
     )))
 }

@@ -1,7 +1,7 @@
 //! A record of every request: who asked for what, and what became of it. One `audit.k8s.io/v1` Event a line, at the level that
 //! the [`policy`] gives it. Without a policy that is Metadata: bodies are never recorded, so no secret can be.
 //!
-//! Follows `apiserver/pkg/audit` and its log backend. A [`Trail`] goes with a request; however the request ends, also with the
+//! Follows `apiserver/pkg/audit` and its log backend. A [`AuditContext`] goes with a request; however the request ends, also with the
 //! client gone or the handler in panic, the trail ends in a record. Records wait in a bounded queue for the thread that writes
 //! them ([`file`]); where that cannot keep up, requests wait a moment for it, and what is lost then is counted.
 
@@ -144,8 +144,8 @@ impl Log {
     }
 }
 
-/// What is being recorded about one request. Dropped before its end, it records that there was none.
-pub(crate) struct Trail(Option<Box<Open>>);
+/// The audit event of one request. If it is dropped early, it records that the request did not complete.
+pub(crate) struct AuditContext(Option<Box<Open>>);
 
 struct Open {
     log: Log,
@@ -207,7 +207,7 @@ impl Open {
     }
 }
 
-impl Trail {
+impl AuditContext {
     pub(crate) fn begin(
         log: Option<&Log>,
         context: &RequestContext,
@@ -317,13 +317,13 @@ impl Trail {
             return response;
         }
         open.write(Stage::ResponseStarted).await;
-        let trail = Trail(Some(open));
+        let trail = AuditContext(Some(open));
         // A long answer: its end ends the trail.
         response.map(|answer| body::keeping(answer, trail))
     }
 }
 
-impl Trail {
+impl AuditContext {
     /// The request is let in, and how it ends is not seen here: a tunnel, a call.
     pub(crate) async fn began(mut self) {
         if let Some(mut open) = self.0.take() {
@@ -333,7 +333,7 @@ impl Trail {
     }
 }
 
-impl Drop for Trail {
+impl Drop for AuditContext {
     fn drop(&mut self) {
         if let Some(mut open) = self.0.take()
             && let Some(record) = open.record(Stage::ResponseComplete)

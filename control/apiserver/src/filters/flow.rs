@@ -15,7 +15,7 @@ use caravel_auth::UserInfo;
 use caravel_exporter::{MetricsError, Registry};
 use caravel_store::Snapshot;
 use config::{Config, Version};
-use fair::{Arrival, Hall, Ticket};
+use fair::{Arrival, SeatPool, Ticket};
 use metrics::{Labels, Metrics, labels};
 use parking_lot::{Mutex, RwLock};
 use schema::Schema;
@@ -43,7 +43,7 @@ pub(crate) struct Flow {
 }
 
 struct Capacity {
-    hall: Mutex<Hall<Waiter>>,
+    hall: Mutex<SeatPool<Waiter>>,
 }
 
 /// Who waits: is given its seat.
@@ -62,7 +62,7 @@ struct Seat {
 /// Leave to run, until dropped.
 pub(crate) struct Permit {
     _seat: Option<Seat>,
-    _running: metrics::Held,
+    _running: metrics::GaugeGuard,
 }
 
 impl Flow {
@@ -74,7 +74,7 @@ impl Flow {
         let config = Config::new(Vec::new(), Vec::new());
         let flow = Self {
             room: Arc::new(Capacity {
-                hall: Mutex::new(Hall::new(&config.levels, seats)),
+                hall: Mutex::new(SeatPool::new(&config.levels, seats)),
             }),
             config: RwLock::new((Revision(0), (0, Revision(0)), config)),
             checked: AtomicU64::new(0),

@@ -6,13 +6,13 @@
 use crate::authentication::sign_in;
 use crate::connection::body::Body;
 use crate::connection::peer::Peer;
-use crate::connection::unread::Unread;
+use crate::connection::unread::UnreadBody;
 use crate::encoding::respond;
 use crate::endpoints::grpc;
 use crate::endpoints::router;
-use crate::filters::audit::{Outcome, Trail};
+use crate::filters::audit::{AuditContext, Outcome};
+use crate::filters::authorization::{allowed, decide};
 use crate::filters::flow::schema::Schema;
-use crate::filters::rights::{allowed, decide};
 use crate::filters::views::View;
 use crate::request::context::RequestContext;
 use crate::request::info::Route;
@@ -44,8 +44,8 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
     }
     let started = Instant::now();
     let mut context = RequestContext::new(&api.store, &request);
-    let mut trail = Trail::begin(api.audit.as_ref(), &context, &request);
-    let (request, unread) = Unread::of(request);
+    let mut trail = AuditContext::begin(api.audit.as_ref(), &context, &request);
+    let (request, unread) = UnreadBody::of(request);
     let mut flow = None;
     let outcome = AssertUnwindSafe(run(api, &mut context, &mut trail, &mut flow, request))
         .catch_unwind()
@@ -94,7 +94,7 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
 async fn run(
     api: &Arc<ApiServer>,
     context: &mut RequestContext,
-    trail: &mut Trail,
+    trail: &mut AuditContext,
     flow: &mut Option<Arc<Schema>>,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
@@ -161,7 +161,7 @@ fn in_touch(api: &ApiServer, context: &RequestContext) -> Result<(), ApiError> {
 pub(crate) async fn admit(
     api: &ApiServer,
     context: &mut RequestContext,
-    trail: &mut Trail,
+    trail: &mut AuditContext,
     request: &mut Request<Body>,
 ) -> Result<(), ApiError> {
     limit_uri(request)?;
@@ -241,7 +241,7 @@ pub(crate) async fn authenticate(
 fn impersonate(
     api: &ApiServer,
     context: &mut RequestContext,
-    trail: &mut Trail,
+    trail: &mut AuditContext,
 ) -> Result<(), ApiError> {
     let refused = |error: ImpersonationError| match error {
         ImpersonationError::Forbidden(message) => ApiError::new(403, "Forbidden", message),
@@ -259,7 +259,11 @@ fn impersonate(
     Ok(())
 }
 
-fn authorize(api: &ApiServer, context: &RequestContext, trail: &mut Trail) -> Result<(), ApiError> {
+fn authorize(
+    api: &ApiServer,
+    context: &RequestContext,
+    trail: &mut AuditContext,
+) -> Result<(), ApiError> {
     let attributes = context.info.attributes(&context.user);
     let decision = decide(api, &attributes);
     trail.decided(decision.is_allowed(), decision.reason());
@@ -275,8 +279,9 @@ fn negotiate_form(context: &mut RequestContext) -> Result<(), ApiError> {
         .get("pretty")
         .map_or(person, |_| context.query.flag("pretty"));
     let has_protobuf = || match &context.info.place {
-        Route::Kind(row, _) => {
-            row.made.is_none() && caravel_protobuf::is_known(&row.api_version(), &row.kind)
+        Route::Kind(resource_type, _) => {
+            resource_type.made.is_none()
+                && caravel_protobuf::is_known(&resource_type.api_version(), &resource_type.kind)
         }
         Route::Elsewhere => false,
         Route::Nowhere | Route::Page | Route::OtherMethod => true,
@@ -308,10 +313,10 @@ fn negotiate_form(context: &mut RequestContext) -> Result<(), ApiError> {
 fn record(api: &ApiServer, context: &RequestContext, response: &Response<Body>, started: Instant) {
     let info = &context.info;
     let catalog = api.store.snapshot().catalog();
-    let row = catalog
+    let resource_type = catalog
         .by_resource(&info.group, &info.version, &info.resource)
         .filter(|_| info.is_resource);
-    let known = row.is_some();
+    let known = resource_type.is_some();
     let verb = match (info.verb.as_str(), info.is_resource) {
         ("create", true) => "POST",
         ("update", true) => "PUT",
@@ -343,8 +348,8 @@ fn record(api: &ApiServer, context: &RequestContext, response: &Response<Body>, 
         label(&info.version),
         label(&info.resource),
     );
-    let subresource = row
-        .and_then(|row| row.subresource(&info.subresource))
+    let subresource = resource_type
+        .and_then(|resource_type| resource_type.subresource(&info.subresource))
         .map_or("", |sub| sub.name);
     api.metrics.observe(&Observation {
         verb,

@@ -33,7 +33,7 @@ pub(crate) struct View<'a>(pub &'a Snapshot);
 
 impl View<'_> {
     fn get<K: Kind>(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
-        decoded(&self.0.entry(&K::row().key(namespace, name))?)
+        decoded(&self.0.entry(&K::resource_type().key(namespace, name))?)
     }
 
     /// The bindings that name the user or one of their groups, by name.
@@ -51,7 +51,7 @@ impl View<'_> {
     }
 
     fn bound<K: Kind>(&self, namespace: &str, name: &str) -> Option<BoundObject> {
-        let meta = &self.0.entry(&K::row().key(namespace, name))?.meta;
+        let meta = &self.0.entry(&K::resource_type().key(namespace, name))?.meta;
         Some(BoundObject {
             uid: meta.uid.to_string(),
             deleted: meta
@@ -81,7 +81,7 @@ impl RbacView for View<'_> {
 
 impl NodeView for View<'_> {
     fn any_pod_on(&self, node: &str, namespace: Option<&str>, test: &dyn Fn(&Pod) -> bool) -> bool {
-        let pods = Pod::row().prefix(namespace);
+        let pods = Pod::resource_type().prefix(namespace);
         let bound = self
             .0
             .on_node(node)
@@ -90,14 +90,14 @@ impl NodeView for View<'_> {
     }
 
     fn pod_on(&self, node: &str, namespace: &str, name: &str) -> Option<Arc<Pod>> {
-        let entry = self.0.entry(&Pod::row().key(namespace, name))?;
+        let entry = self.0.entry(&Pod::resource_type().key(namespace, name))?;
         let meta = &entry.meta;
         let is_bound = meta.node.as_deref() == Some(node) && meta.namespace == namespace;
         is_bound.then(|| decoded(&entry))?
     }
 
     fn uid_of_node(&self, node: &str) -> Option<String> {
-        let key = Node::row().key("", node);
+        let key = Node::resource_type().key("", node);
         Some(self.0.entry(&key)?.meta.uid.to_string())
     }
 
@@ -106,9 +106,9 @@ impl NodeView for View<'_> {
     }
 
     fn node_of(&self, request: &caravel_auth::Attributes<'_>) -> Option<String> {
-        let row = caravel_api::kinds::by_resource(request.group, "v1", request.resource)?;
+        let resource_type = caravel_api::kinds::by_resource(request.group, "v1", request.resource)?;
         self.0
-            .entry(&row.key(request.namespace, request.name))?
+            .entry(&resource_type.key(request.namespace, request.name))?
             .meta
             .node
             .clone()

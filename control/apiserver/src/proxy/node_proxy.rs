@@ -5,7 +5,7 @@ use crate::connection::body::{Body, empty};
 use crate::connection::outbox::Pace;
 use crate::encoding::respond;
 use crate::encoding::respond::text;
-use crate::filters::rights;
+use crate::filters::authorization;
 use crate::proxy::kubelet::{self, Endpoint, KubeletError};
 use crate::proxy::path::{add_slash, wanted};
 use crate::request::context::RequestContext;
@@ -24,7 +24,7 @@ fn pod(api: &ApiServer, target: &Target) -> Result<Arc<Pod>, ApiError> {
         .snapshot()
         .get::<Pod>(&name)
         .map_err(ApiError::internal)?
-        .ok_or_else(|| ApiError::not_found(&target.row, &target.name))
+        .ok_or_else(|| ApiError::not_found(&target.resource_type, &target.name))
 }
 
 pub(crate) fn node(api: &ApiServer, name: &str) -> Result<Endpoint, ApiError> {
@@ -33,7 +33,7 @@ pub(crate) fn node(api: &ApiServer, name: &str) -> Result<Endpoint, ApiError> {
         .snapshot()
         .get::<Node>(&ObjectName::cluster(name))
         .map_err(ApiError::internal)?;
-    let found = found.ok_or_else(|| ApiError::not_found(Node::row(), name))?;
+    let found = found.ok_or_else(|| ApiError::not_found(Node::resource_type(), name))?;
     kubelet::endpoint(&found).map_err(unreachable)
 }
 
@@ -319,7 +319,7 @@ pub(crate) async fn proxy(
 ) -> Result<Response<Body>, ApiError> {
     if kubelet::wants_upgrade(request.headers()) {
         // Commands in containers are begun this way, with a GET as well.
-        rights::also(api, context, "create")?;
+        authorization::also(api, context, "create")?;
     }
     let invalid = || ApiError::bad_request(format!("invalid node request {:?}", target.name));
     let wanted = wanted(&target.name).ok_or_else(invalid)?;

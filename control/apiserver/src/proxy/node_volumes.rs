@@ -30,7 +30,10 @@ impl Internal {
     pub async fn provision(&self, node: &str, mut object: Value) -> Result<Written, ApiError> {
         let volume: PersistentVolume =
             caravel_codec::from_value(&object).map_err(ApiError::internal)?;
-        let (row, size) = (<PersistentVolume as Kind>::row(), volume_bytes(&volume));
+        let (resource_type, size) = (
+            <PersistentVolume as Kind>::resource_type(),
+            volume_bytes(&volume),
+        );
         let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
         let given = local.map_or("", |local| &local.path);
         let name = given.rsplit('/').next().unwrap_or_default();
@@ -49,8 +52,8 @@ impl Internal {
         object["spec"]["local"]["path"] = made.path.into();
         object["metadata"]["annotations"][SIZE_ENFORCED] = made.is_limited.to_string().into();
         match is_new {
-            true => self.create(row, "", object).await,
-            false => self.update(row, "", object).await,
+            true => self.create(resource_type, "", object).await,
+            false => self.update(resource_type, "", object).await,
         }
     }
 

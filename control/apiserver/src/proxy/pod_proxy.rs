@@ -34,11 +34,11 @@ pub(crate) async fn proxy(
     mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let wanted = wanted(&target.name).ok_or_else(|| {
-        let (kind, name) = (&target.row.singular, &target.name);
+        let (kind, name) = (&target.resource_type.singular, &target.name);
         ApiError::bad_request(format!("invalid {kind} request {name:?}"))
     })?;
     let name = ObjectName::new(target.namespace.as_str(), wanted.name);
-    let (address, node) = match target.row.plural.as_str() {
+    let (address, node) = match target.resource_type.plural.as_str() {
         "pods" => of_pod(&api.store.snapshot(), &name, wanted.port)?,
         _ => of_service(&api.store.snapshot(), &name, wanted.port)?,
     };
@@ -64,7 +64,7 @@ pub(crate) async fn proxy(
     })?;
     let root = format!(
         "/api/v1/namespaces/{}/{}/{}/proxy",
-        target.namespace, target.row.plural, target.name
+        target.namespace, target.resource_type.plural, target.name
     );
     let mut response = Links {
         pod: address,
@@ -78,7 +78,7 @@ pub(crate) async fn proxy(
 
 fn stored<K: Kind>(snapshot: &Snapshot, name: &ObjectName) -> Result<Arc<K>, ApiError> {
     let found = snapshot.get(name).map_err(ApiError::internal)?;
-    found.ok_or_else(|| ApiError::not_found(K::row(), &name.name))
+    found.ok_or_else(|| ApiError::not_found(K::resource_type(), &name.name))
 }
 
 fn of_pod(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<PodEndpoint, ApiError> {
@@ -136,7 +136,7 @@ fn of_service(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<PodE
 
 /// Whoever may write endpoints in a namespace must not reach the pods of another by them.
 fn is_pod_of(snapshot: &Snapshot, namespace: &str, node: &str, ip: IpAddr) -> bool {
-    let (pods, ip) = (Pod::row().prefix(None).start, ip.to_string());
+    let (pods, ip) = (Pod::resource_type().prefix(None).start, ip.to_string());
     let has_ip = |status: &k8s_openapi::api::core::v1::PodStatus| {
         let all = status.pod_ips.iter().flatten().map(|it| &it.ip);
         all.chain(&status.pod_ip).any(|it| *it == ip)

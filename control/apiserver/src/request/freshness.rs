@@ -33,16 +33,16 @@ pub(crate) async fn at_least(store: &Store, revision: Revision) -> Result<Snapsh
 /// 504 if this server does not reach it in time; `gone` if nothing tells any more what was there.
 pub(crate) async fn exactly(
     api: &ApiServer,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     revision: Revision,
     gone: impl FnOnce() -> ApiError,
 ) -> Result<Snapshot, ApiError> {
-    if let Some(page) = api.pages.at(row, revision) {
+    if let Some(page) = api.pages.at(resource_type, revision) {
         return Ok(page);
     }
     at_least(&api.store, revision).await?;
     offload::reserve(offload::MEDIUM).await;
-    let past = api.store.past(&row.prefix(None).start, revision);
+    let past = api.store.past(&resource_type.prefix(None).start, revision);
     past.map_err(|Gone| gone())
 }
 

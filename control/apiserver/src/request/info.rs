@@ -171,7 +171,8 @@ impl RequestInfo {
     /// Kinds that live in namespaces are served there, and all their objects together to who reads; others only outside of them.
     fn place(&self, catalog: &Catalog) -> Route {
         let Form { below, named, .. } = self.form;
-        let Some(row) = catalog.by_resource(&self.group, &self.version, &self.resource) else {
+        let Some(resource_type) = catalog.by_resource(&self.group, &self.version, &self.resource)
+        else {
             return match self.rest.is_empty() {
                 true => Route::Elsewhere,
                 false => Route::Nowhere,
@@ -179,20 +180,20 @@ impl RequestInfo {
         };
         let part = match self.subresource.as_str() {
             "" => None,
-            name => match row.subresource(name) {
+            name => match resource_type.subresource(name) {
                 None => return Route::Nowhere,
                 found => found,
             },
         };
         let goes_on = part.is_some_and(|part| part.name == "proxy");
-        let kept = row.is_stored();
-        if !self.rest.is_empty() && !goes_on || named && !row.has_verb("get") {
+        let kept = resource_type.is_stored();
+        if !self.rest.is_empty() && !goes_on || named && !resource_type.has_verb("get") {
             return Route::Nowhere;
         }
-        match (row.is_namespaced(), below) {
-            (true, true) | (false, false) => Route::Kind(row.clone(), part),
+        match (resource_type.is_namespaced(), below) {
+            (true, true) | (false, false) => Route::Kind(resource_type.clone(), part),
             (true, false) if kept && !named => match self.verb.as_str() {
-                "list" | "watch" => Route::Kind(row.clone(), part),
+                "list" | "watch" => Route::Kind(resource_type.clone(), part),
                 _ => Route::OtherMethod,
             },
             _ => Route::Nowhere,
@@ -374,8 +375,10 @@ mod tests {
                 Route::Elsewhere => "elsewhere".to_owned(),
                 Route::OtherMethod => "other method".to_owned(),
                 Route::Nowhere => "nowhere".to_owned(),
-                Route::Kind(row, None) => row.plural.to_string(),
-                Route::Kind(row, Some(part)) => format!("{} {}", row.plural, part.name),
+                Route::Kind(resource_type, None) => resource_type.plural.to_string(),
+                Route::Kind(resource_type, Some(part)) => {
+                    format!("{} {}", resource_type.plural, part.name)
+                }
             };
             assert_eq!(place, want, "{method} {target}");
         }

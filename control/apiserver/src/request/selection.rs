@@ -23,7 +23,7 @@ type Entries<'a> = Box<dyn Iterator<Item = &'a Arc<Entry>> + Send + 'a>;
 
 /// Both selectors of a request.
 pub(crate) struct Selection {
-    row: ResourceTypeRef,
+    resource_type: ResourceTypeRef,
     labels: Selector,
     fields: Vec<Condition>,
 }
@@ -45,13 +45,16 @@ enum Source {
 }
 
 impl Condition {
-    fn new(row: &ResourceTypeRef, converts: bool, requirement: FieldRequirement) -> Self {
+    fn new(resource_type: &ResourceTypeRef, converts: bool, requirement: FieldRequirement) -> Self {
         let source = match requirement.path.as_str() {
             NAME => Source::Name,
             NAMESPACE => Source::Namespace,
             _ if converts => Source::Converted,
             NODE => Source::Node,
-            path => Source::Decoded(decoded_field(row, path), digest(&requirement.value)),
+            path => Source::Decoded(
+                decoded_field(resource_type, path),
+                digest(&requirement.value),
+            ),
         };
         Self {
             requirement,
@@ -79,13 +82,19 @@ fn node_of(entry: &Entry) -> &str {
     entry.meta.node.as_deref().unwrap_or_default()
 }
 
-fn decoded_field(row: &ResourceTypeRef, path: &str) -> Field {
-    let definition = row.made.as_ref().map(|made| made.source.revision);
-    let identity = (&*row.group, &*row.version, &*row.plural, definition, path);
-    let row = row.clone();
+fn decoded_field(resource_type: &ResourceTypeRef, path: &str) -> Field {
+    let definition = resource_type.made.as_ref().map(|made| made.source.revision);
+    let identity = (
+        &*resource_type.group,
+        &*resource_type.version,
+        &*resource_type.plural,
+        definition,
+        path,
+    );
+    let resource_type = resource_type.clone();
     let path = path.to_owned();
     Field::new(identity, move |entry| {
-        let resource = caravel_registry::resource(&row);
+        let resource = caravel_registry::resource(&resource_type);
         let decoded = offload::run_now(entry.json.len(), || {
             let object = resource.decode_stored(&entry.json);
             object.map(|object| resource.field(&*object, &path).unwrap_or_default())
@@ -111,8 +120,11 @@ fn breadth(path: &str) -> usize {
 
 impl Selection {
     /// What a collection's request selects; a field that cannot be selected by is 400. The fields are those that were authorized.
-    pub(crate) fn of(row: &ResourceTypeRef, context: &RequestContext) -> Result<Self, ApiError> {
-        let resource = caravel_registry::resource(row);
+    pub(crate) fn of(
+        resource_type: &ResourceTypeRef,
+        context: &RequestContext,
+    ) -> Result<Self, ApiError> {
+        let resource = caravel_registry::resource(resource_type);
         let labels = match context.query.text("labelSelector") {
             Some(text) => {
                 Selector::parse(text).map_err(|bad| ApiError::bad_request(bad.to_string()))?
@@ -139,14 +151,15 @@ impl Selection {
                 )));
             }
         }
-        let converts = custom::rules(row).is_some_and(|rules| rules.conversion_webhook().is_some());
+        let converts =
+            custom::rules(resource_type).is_some_and(|rules| rules.conversion_webhook().is_some());
         let conditions = fields
             .into_iter()
-            .map(|field| Condition::new(row, converts, field));
+            .map(|field| Condition::new(resource_type, converts, field));
         let mut fields: Vec<_> = conditions.collect();
         fields.sort_by_key(|field| matches!(field.source, Source::Decoded(..)));
         Ok(Self {
-            row: row.clone(),
+            resource_type: resource_type.clone(),
             labels,
             fields,
         })
@@ -172,12 +185,12 @@ impl Selection {
 
     /// The keys that a request for the collection in `namespace` covers.
     pub(crate) fn range(&self, namespace: &str) -> KeyRange {
-        let row: &ResourceType = &self.row;
+        let resource_type: &ResourceType = &self.resource_type;
         match self.required(NAME) {
-            Some(name) if !row.is_namespaced() || !namespace.is_empty() => {
-                KeyRange::one(&row.key(namespace, name))
+            Some(name) if !resource_type.is_namespaced() || !namespace.is_empty() => {
+                KeyRange::one(&resource_type.key(namespace, name))
             }
-            _ => row.prefix((!namespace.is_empty()).then_some(namespace)),
+            _ => resource_type.prefix((!namespace.is_empty()).then_some(namespace)),
         }
     }
 
@@ -190,7 +203,7 @@ impl Selection {
 
     /// Whether the fields of a custom resource match, once its conversion webhook has brought it into the requested version.
     pub(crate) fn matches_converted(&self, json: &[u8]) -> bool {
-        let resource = caravel_registry::resource(&self.row);
+        let resource = caravel_registry::resource(&self.resource_type);
         !self.needs_conversion()
             || resource.decode_stored(json).is_ok_and(|object| {
                 let value = |path| resource.field(&*object, path).unwrap_or_default();

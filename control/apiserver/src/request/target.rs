@@ -7,7 +7,7 @@ use caravel_registry::Resource;
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     /// The kind in the version that has rules: all is decided on this one.
-    pub row: ResourceTypeRef,
+    pub resource_type: ResourceTypeRef,
     /// The version in which the client speaks and is answered.
     pub version: ResourceTypeRef,
     pub namespace: String,
@@ -23,7 +23,7 @@ impl Target {
         subresource: &'static str,
     ) -> Self {
         Self {
-            row: version.typed(),
+            resource_type: version.typed(),
             version: version.clone(),
             namespace: namespace.into(),
             name: name.into(),
@@ -32,10 +32,10 @@ impl Target {
     }
 
     pub(crate) fn key(&self) -> Key {
-        self.row.key(&self.namespace, &self.name)
+        self.resource_type.key(&self.namespace, &self.name)
     }
 
     pub(crate) fn resource(&self) -> &dyn Resource {
-        caravel_registry::resource(&self.row)
+        caravel_registry::resource(&self.resource_type)
     }
 }

@@ -112,7 +112,7 @@ impl Writer<'_> {
         let steps = Steps {
             review,
             old: None,
-            converts: conversion::applies(&target.row),
+            converts: conversion::applies(&target.resource_type),
         };
         let commit = self
             .commit(&mut admission, steps, &mut |admission| {
@@ -121,7 +121,11 @@ impl Writer<'_> {
                 resource.apply_defaults(&mut *object);
                 let errors = resource.validate(&*object);
                 if !errors.is_empty() {
-                    return Err(ApiError::invalid(&target.row, &target.name, &errors));
+                    return Err(ApiError::invalid(
+                        &target.resource_type,
+                        &target.name,
+                        &errors,
+                    ));
                 }
                 let tracked_at = tracked.then_some(admission.now);
                 let encoded = self.finish(&target, &mut *object, None, tracked_at)?;
@@ -135,7 +139,10 @@ impl Writer<'_> {
             })
             .await?;
         let (Commit::At(revision), Some(stored)) = (commit, stored) else {
-            return Err(ApiError::already_exists(&target.row, &target.name));
+            return Err(ApiError::already_exists(
+                &target.resource_type,
+                &target.name,
+            ));
         };
         let mut warnings = resource.warnings(&*object, None);
         warnings.extend(admission.warnings);

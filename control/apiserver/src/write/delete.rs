@@ -165,15 +165,15 @@ impl Writer<'_> {
         options: &DeleteOptions,
         review: Option<&Review<'_>>,
     ) -> Result<Result<Written, Revision>, ApiError> {
-        let (row, resource) = (&target.row, target.resource());
+        let (resource_type, resource) = (&target.resource_type, target.resource());
         let key = target.key();
         let entry = snapshot
             .entry(&key)
-            .ok_or_else(|| ApiError::not_found(row, &target.name))?;
+            .ok_or_else(|| ApiError::not_found(resource_type, &target.name))?;
         preconditions(target, options, &entry.meta.uid, entry.revision)?;
         offload::reserve(entry.json.len()).await;
         // Only metadata changes here, so a deletion does not depend on a conversion webhook.
-        let old = match conversion::rules(row) {
+        let old = match conversion::rules(resource_type) {
             Some(rules) => rules.decode_verbatim(&entry.json),
             None => resource.decode_stored(&entry.json),
         };
@@ -212,7 +212,9 @@ impl Writer<'_> {
         finalizers(new.meta_mut(), options.propagation.or(by_default));
         let held = resource.held(&*new);
         let step = mark(&mut *new, grace, held);
-        if step != Fate::Remove && new.meta().deletion_timestamp != old.meta().deletion_timestamp {
+        if step != Disposition::Remove
+            && new.meta().deletion_timestamp != old.meta().deletion_timestamp
+        {
             resource.begin_deletion(&mut *new);
         }
         if target.subresource == "eviction"
@@ -227,14 +229,14 @@ impl Writer<'_> {
             );
         }
         let change = match step {
-            Fate::Remove => Change::Delete {
+            Disposition::Remove => Change::Delete {
                 key: key.clone(),
                 expect: Expect::At(entry.revision),
             },
-            Fate::Keep if resource.same(&*new, &*old) => {
+            Disposition::Keep if resource.same(&*new, &*old) => {
                 return Ok(Ok(written(entry.json.clone(), entry.revision, false)));
             }
-            Fate::Keep => {
+            Disposition::Keep => {
                 let object = self.finish(target, &mut *new, Some(&*old), None)?;
                 Change::Put {
                     key: key.clone(),
@@ -250,7 +252,7 @@ impl Writer<'_> {
         let commit = self
             .commit(&mut admission, Steps::default(), &mut |admission| {
                 lists::reserve(admission, None, Some(&*old))?;
-                if step == Fate::Remove {
+                if step == Disposition::Remove {
                     admission.changes.extend(allocate::released(&*old));
                 }
                 Ok(Some(change.clone()))
@@ -263,7 +265,7 @@ impl Writer<'_> {
                     Some(encoded) => encoded.json,
                     None => entry.encoded().at(revision),
                 };
-                Ok(Ok(written(json, revision, step == Fate::Remove)))
+                Ok(Ok(written(json, revision, step == Disposition::Remove)))
             }
             Commit::Unchanged => Ok(Ok(written(entry.json.clone(), entry.revision, false))),
             Commit::Overtaken(found) => Ok(Err(found)),
@@ -271,8 +273,9 @@ impl Writer<'_> {
     }
 }
 
+/// Whether a delete removes the object now or leaves it in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Disposition {
     /// Take it away now.
     Remove,
     /// Store it, marked.
@@ -280,7 +283,7 @@ enum Fate {
 }
 
 /// Marks an object as being deleted, or says that it goes now. A grace that runs already is only ever shortened.
-fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Fate {
+fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
     let now = time::now();
     let meta = object.meta_mut();
     let asked = match grace {
@@ -292,33 +295,33 @@ fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Fate {
             meta.deletion_timestamp = Some(time::time(time::after(now, seconds)));
             meta.deletion_grace_period_seconds = Some(seconds);
             generation(meta);
-            Fate::Keep
+            Disposition::Keep
         }
         (Some(at), seconds) if seconds > 0 => {
             let running = meta.deletion_grace_period_seconds.unwrap_or(0);
             if running == 0 && !held {
-                return Fate::Remove;
+                return Disposition::Remove;
             }
             if seconds < running {
                 meta.deletion_timestamp = Some(time::time(time::after(at.0, seconds - running)));
                 meta.deletion_grace_period_seconds = Some(seconds);
                 generation(meta);
             }
-            Fate::Keep
+            Disposition::Keep
         }
-        (_, _) if !held => Fate::Remove,
+        (_, _) if !held => Disposition::Remove,
         (None, _) => {
             meta.deletion_timestamp = Some(time::time(now));
             meta.deletion_grace_period_seconds = Some(0);
             generation(meta);
-            Fate::Keep
+            Disposition::Keep
         }
         (Some(_), _) => {
             if meta.deletion_grace_period_seconds != Some(0) {
                 meta.deletion_timestamp = Some(time::time(now));
                 meta.deletion_grace_period_seconds = Some(0);
             }
-            Fate::Keep
+            Disposition::Keep
         }
     }
 }
@@ -359,7 +362,7 @@ fn preconditions(
         let why = format!(
             "Precondition failed: UID in precondition: {wanted}, UID in object meta: {uid}"
         );
-        return Err(ApiError::conflict(&target.row, &target.name, why));
+        return Err(ApiError::conflict(&target.resource_type, &target.name, why));
     }
     if let Some(wanted) = options
         .revision
@@ -369,7 +372,7 @@ fn preconditions(
         let why = format!(
             "Precondition failed: ResourceVersion in precondition: {wanted}, ResourceVersion in object meta: {revision}"
         );
-        return Err(ApiError::conflict(&target.row, &target.name, why));
+        return Err(ApiError::conflict(&target.resource_type, &target.name, why));
     }
     Ok(())
 }

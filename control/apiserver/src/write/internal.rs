@@ -74,8 +74,8 @@ impl Internal {
         }
     }
 
-    fn decode(row: &ResourceType, object: Value) -> Result<Box<dyn Object>, ApiError> {
-        caravel_registry::resource(row)
+    fn decode(resource_type: &ResourceType, object: Value) -> Result<Box<dyn Object>, ApiError> {
+        caravel_registry::resource(resource_type)
             .from_value(object)
             .map_err(|error| ApiError::bad_request(error.to_string()))
     }
@@ -149,15 +149,15 @@ impl Internal {
     /// Whatever the same request over HTTP would be refused with.
     pub async fn create(
         &self,
-        row: impl Into<ResourceTypeRef>,
+        resource_type: impl Into<ResourceTypeRef>,
         namespace: &str,
         object: Value,
     ) -> Result<Written, ApiError> {
-        let row = row.into();
+        let resource_type = resource_type.into();
         offload::scope(async move {
             offload::reserve(offload::cost_of(&object)).await;
-            let object = Self::decode(&row, object)?;
-            let target = target(row, namespace, object.meta().name(), "");
+            let object = Self::decode(&resource_type, object)?;
+            let target = target(resource_type, namespace, object.meta().name(), "");
             self.writer().create(target, object, true).await
         })
         .await
@@ -169,11 +169,11 @@ impl Internal {
     /// As [`create`](Self::create); 409 on a stale revision.
     pub async fn update(
         &self,
-        row: impl Into<ResourceTypeRef>,
+        resource_type: impl Into<ResourceTypeRef>,
         namespace: &str,
         object: Value,
     ) -> Result<Written, ApiError> {
-        offload::scope(self.replace(row, namespace, object, "", Part::Main)).await
+        offload::scope(self.replace(resource_type, namespace, object, "", Part::Main)).await
     }
 
     /// Replaces an object's status.
@@ -182,26 +182,26 @@ impl Internal {
     /// As [`update`](Self::update).
     pub async fn update_status(
         &self,
-        row: impl Into<ResourceTypeRef>,
+        resource_type: impl Into<ResourceTypeRef>,
         namespace: &str,
         object: Value,
     ) -> Result<Written, ApiError> {
-        offload::scope(self.replace(row, namespace, object, "status", Part::Status)).await
+        offload::scope(self.replace(resource_type, namespace, object, "status", Part::Status)).await
     }
 
     async fn replace(
         &self,
-        row: impl Into<ResourceTypeRef>,
+        resource_type: impl Into<ResourceTypeRef>,
         namespace: &str,
         object: Value,
         subresource: &'static str,
         part: Part,
     ) -> Result<Written, ApiError> {
-        let row = row.into();
+        let resource_type = resource_type.into();
         offload::reserve(offload::cost_of(&object)).await;
-        let object = Self::decode(&row, object)?;
-        let target = target(row, namespace, object.meta().name(), subresource);
-        if part == Part::Main && conversion::applies(&target.row) {
+        let object = Self::decode(&resource_type, object)?;
+        let target = target(resource_type, namespace, object.meta().name(), subresource);
+        if part == Part::Main && conversion::applies(&target.resource_type) {
             return Box::pin(self.replace_metadata(target, &*object)).await;
         }
         self.writer()
@@ -238,10 +238,17 @@ impl Internal {
 
     /// The target in the version that its object is stored in, if reaching another would need a conversion webhook.
     fn as_stored(&self, target: Target) -> Target {
-        let entry = conversion::rules(&target.row)
+        let entry = conversion::rules(&target.resource_type)
             .and_then(|_| self.api.store.snapshot().entry(&target.key()));
-        match entry.and_then(|entry| conversion::stored_row(&self.api, &target.row, &entry.json)) {
-            Some(row) => Target::new(&row, target.namespace, target.name, target.subresource),
+        match entry.and_then(|entry| {
+            conversion::stored_type(&self.api, &target.resource_type, &entry.json)
+        }) {
+            Some(resource_type) => Target::new(
+                &resource_type,
+                target.namespace,
+                target.name,
+                target.subresource,
+            ),
             None => target,
         }
     }
@@ -252,7 +259,7 @@ impl Internal {
     /// As [`update`](Self::update).
     pub async fn merge(
         &self,
-        row: impl Into<ResourceTypeRef>,
+        resource_type: impl Into<ResourceTypeRef>,
         namespace: &str,
         name: &str,
         subresource: &str,
@@ -264,12 +271,15 @@ impl Internal {
             ("", Part::Main)
         };
         let patch = Patch::parse(Form::Merge, patch.to_string().into())?;
-        let row = row.into();
-        let target = target(row.clone(), namespace, name, subresource);
+        let resource_type = resource_type.into();
+        let target = target(resource_type.clone(), namespace, name, subresource);
         let edit = |current: &Current<'_>| {
             Self::decode(
-                &row,
-                patch.apply(&current.old.to_value(), caravel_registry::types(&row))?,
+                &resource_type,
+                patch.apply(
+                    &current.old.to_value(),
+                    caravel_registry::types(&resource_type),
+                )?,
             )
         };
         offload::scope(self.writer().update(&target, part, edit)).await
@@ -281,14 +291,14 @@ impl Internal {
     /// 404, or 409 where a precondition does not hold.
     pub async fn delete(
         &self,
-        row: impl Into<ResourceTypeRef>,
+        resource_type: impl Into<ResourceTypeRef>,
         namespace: &str,
         name: &str,
         options: &DeleteOptions,
     ) -> Result<Written, ApiError> {
         let mut writer = self.writer();
         writer.options.dry_run = options.dry_run;
-        let target = self.as_stored(target(row.into(), namespace, name, ""));
+        let target = self.as_stored(target(resource_type.into(), namespace, name, ""));
         offload::scope(writer.delete(&target, options)).await
     }
 
@@ -317,7 +327,7 @@ impl Internal {
     pub async fn finalize(&self, namespace: &Namespace) -> Result<Written, ApiError> {
         let name = namespace.metadata.name();
         let target = target(
-            <Namespace as caravel_api::Kind>::row().into(),
+            <Namespace as caravel_api::Kind>::resource_type().into(),
             "",
             name,
             "finalize",
@@ -355,7 +365,16 @@ fn refusal(code: u16, body: &[u8]) -> ApiError {
     error
 }
 
-fn target(row: ResourceTypeRef, namespace: &str, name: &str, subresource: &'static str) -> Target {
-    let namespace = if row.is_namespaced() { namespace } else { "" };
-    Target::new(&row, namespace, name, subresource)
+fn target(
+    resource_type: ResourceTypeRef,
+    namespace: &str,
+    name: &str,
+    subresource: &'static str,
+) -> Target {
+    let namespace = if resource_type.is_namespaced() {
+        namespace
+    } else {
+        ""
+    };
+    Target::new(&resource_type, namespace, name, subresource)
 }

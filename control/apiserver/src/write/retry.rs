@@ -46,7 +46,10 @@ impl<'a> Retry<'a> {
         };
         self.attempts_left -= 1;
         if self.attempts_left == 0 {
-            return Err(ApiError::stale(&self.target.row, &self.target.name));
+            return Err(ApiError::stale(
+                &self.target.resource_type,
+                &self.target.name,
+            ));
         }
         Ok(None)
     }

@@ -82,7 +82,7 @@ pub(crate) fn all(own: Cidrs, snapshot: &Snapshot) -> Vec<Range> {
     let own = Vec::from_iter(own.iter().filter_map(|it| ServiceRange::new(it).ok()));
     let of_server = own.iter().map(|&network| Range { network, of: None });
     let mut ranges: Vec<Range> = of_server.collect();
-    let more = <ServiceCIDR as caravel_api::Kind>::row().prefix(None);
+    let more = <ServiceCIDR as caravel_api::Kind>::resource_type().prefix(None);
     for entry in snapshot.list(&more) {
         let Ok(cidr) = entry.decode::<ServiceCIDR>() else {
             tracing::error!(key = %entry.key, "a ServiceCIDR cannot be read");
@@ -117,7 +117,7 @@ fn is_ready(cidr: &ServiceCIDR) -> bool {
 }
 
 pub(crate) fn ip_key(address: IpAddr) -> caravel_api::Key {
-    <k8s_openapi::api::networking::v1::IPAddress as caravel_api::Kind>::row()
+    <k8s_openapi::api::networking::v1::IPAddress as caravel_api::Kind>::resource_type()
         .key("", &address.to_string())
 }
 

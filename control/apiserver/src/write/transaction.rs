@@ -71,8 +71,13 @@ impl Writer<'_> {
                     stored
                 } else {
                     turn = None;
-                    let row = &target.row;
-                    Box::pin(conversion::for_storage(self.api, row, object.clone())).await?
+                    let resource_type = &target.resource_type;
+                    Box::pin(conversion::for_storage(
+                        self.api,
+                        resource_type,
+                        object.clone(),
+                    ))
+                    .await?
                 };
                 converted = Some((std::mem::replace(object, stored.clone()), stored));
             }
@@ -98,7 +103,7 @@ impl Writer<'_> {
             }
             admission.snapshot = self.newer(found).await?;
         }
-        Err(ApiError::stale(&target.row, &target.name))
+        Err(ApiError::stale(&target.resource_type, &target.name))
     }
 }
 

@@ -97,13 +97,13 @@ impl Writer<'_> {
         review: Option<&Review<'_>>,
         edit: &mut Edit<'_>,
     ) -> Result<Result<Written, Revision>, ApiError> {
-        let (row, resource) = (&target.row, target.resource());
+        let (resource_type, resource) = (&target.resource_type, target.resource());
         let key = target.key();
         let entry = snapshot
             .entry(&key)
-            .ok_or_else(|| ApiError::not_found(row, &target.name))?;
+            .ok_or_else(|| ApiError::not_found(resource_type, &target.name))?;
         offload::reserve(entry.json.len()).await;
-        let json = conversion::read(self.api, row, entry.json.clone()).await?;
+        let json = conversion::read(self.api, resource_type, entry.json.clone()).await?;
         let old = resource.decode_stored(&json).map_err(ApiError::internal)?;
         let Edited {
             object: mut new,
@@ -111,7 +111,9 @@ impl Writer<'_> {
         } = edit(&Current { old: &*old })?;
         identify(&mut *new, &*old, &entry, target)?;
         if part != Part::Raw {
-            if row.made.is_none() && !shape::is_served_as_stored(row, &json, entry.revision) {
+            if resource_type.made.is_none()
+                && !shape::is_served_as_stored(resource_type, &json, entry.revision)
+            {
                 new = zero_values::without_echoed(resource, new, &*old)?;
             }
             resource.apply_defaults(&mut *new);
@@ -159,19 +161,19 @@ impl Writer<'_> {
             && !resource.held(&*new);
         let mut stored = None;
         // A write that changes nothing still moves a custom resource to the current storage version. A raw one does not.
-        let lies_in = row
+        let lies_in = resource_type
             .made
             .as_ref()
             .map(|made| (conversion::version_of(&entry.json), made.storage_version()));
         let stays = part == Part::Raw
             && lies_in
                 .as_ref()
-                .is_some_and(|(version, _)| row.version == version.as_str());
+                .is_some_and(|(version, _)| resource_type.version == version.as_str());
         let migrates = !stays && lies_in.is_some_and(|(version, wanted)| version != wanted);
         let steps = Steps {
             review,
             old: Some(&*old),
-            converts: !stays && conversion::applies(row),
+            converts: !stays && conversion::applies(resource_type),
         };
         let commit = self
             .commit(&mut admission, steps, &mut |admission| {
@@ -191,7 +193,7 @@ impl Writer<'_> {
                     Part::Raw => resource.validate_meta_update(&*new, &*old),
                 };
                 if !errors.is_empty() {
-                    return Err(ApiError::invalid(row, &target.name, &errors));
+                    return Err(ApiError::invalid(resource_type, &target.name, &errors));
                 }
                 let tracked_at = (!tracked && part != Part::Raw).then_some(admission.now);
                 let object = stored
@@ -275,14 +277,18 @@ fn same_object(new: &dyn Object, entry: &Entry, target: &Target) -> Result<(), A
         match version.parse::<u64>() {
             Ok(0) => {}
             Ok(version) if Revision(version) == entry.revision => {}
-            Ok(_) => return Err(ApiError::stale(&target.row, &target.name)),
+            Ok(_) => return Err(ApiError::stale(&target.resource_type, &target.name)),
             Err(_) => {
                 let errors = caravel_api::FieldErrors(vec![caravel_api::FieldError::invalid(
                     &caravel_api::Path::new("metadata").child("resourceVersion"),
                     version,
                     "must be an unsigned integer",
                 )]);
-                return Err(ApiError::invalid(&target.row, &target.name, &errors));
+                return Err(ApiError::invalid(
+                    &target.resource_type,
+                    &target.name,
+                    &errors,
+                ));
             }
         }
     }
@@ -290,7 +296,7 @@ fn same_object(new: &dyn Object, entry: &Entry, target: &Target) -> Result<(), A
         && *uid != *entry.meta.uid
     {
         return Err(ApiError::conflict(
-            &target.row,
+            &target.resource_type,
             &target.name,
             format!(
                 "Precondition failed: UID in precondition: {uid}, UID in object meta: {}",

@@ -2,9 +2,9 @@
 
 mod admission;
 mod aggregation;
-mod answered;
 mod ask;
 mod audit;
+mod computed;
 mod faults;
 mod go_keys;
 mod indexes;

@@ -20,24 +20,34 @@ const ELSEWHERE: &str = "said-only-elsewhere";
 /// Kinds whose objects the server makes itself, anywhere, for what is made in the namespace: a Service's address.
 const ALLOCATED: &str = "/registry/networking.k8s.io/ipaddresses/";
 
-async fn put(api: &ApiServer, row: &ResourceType, namespace: &str, name: &str, mut object: Value) {
-    object["apiVersion"] = row.api_version().into();
-    object["kind"] = (&row.kind).into();
+async fn put(
+    api: &ApiServer,
+    resource_type: &ResourceType,
+    namespace: &str,
+    name: &str,
+    mut object: Value,
+) {
+    object["apiVersion"] = resource_type.api_version().into();
+    object["kind"] = (&resource_type.kind).into();
     object["metadata"]["name"] = name.into();
-    object["metadata"]["uid"] = format!("{namespace}-{}-{name}", row.plural).into();
+    object["metadata"]["uid"] = format!("{namespace}-{}-{name}", resource_type.plural).into();
     if !namespace.is_empty() {
         object["metadata"]["namespace"] = namespace.into();
     }
     let put = Change::Put {
-        key: row.key(namespace, name),
+        key: resource_type.key(namespace, name),
         expect: Expect::Any,
         object: Encoded::new(object.to_string()).unwrap(),
     };
     api.store().commit(Txn::new().with(put)).await.unwrap();
 }
 
-fn row(kind: &str) -> &'static ResourceType {
-    KINDS.iter().copied().find(|row| row.kind == kind).unwrap()
+fn resource_type(kind: &str) -> &'static ResourceType {
+    KINDS
+        .iter()
+        .copied()
+        .find(|resource_type| resource_type.kind == kind)
+        .unwrap()
 }
 
 /// One `thing` of every kind in `mine`, in `other` and in the cluster.
@@ -48,25 +58,25 @@ async fn cluster() -> Arc<ApiServer> {
         let name = role.metadata.name.clone().unwrap();
         put(
             &api,
-            row("ClusterRole"),
+            resource_type("ClusterRole"),
             "",
             &name,
             serde_json::to_value(role).unwrap(),
         )
         .await;
     }
-    put(&api, row("Namespace"), "", "mine", json!({})).await;
-    put(&api, row("Namespace"), "", "other", elsewhere()).await;
-    for row in KINDS
+    put(&api, resource_type("Namespace"), "", "mine", json!({})).await;
+    put(&api, resource_type("Namespace"), "", "other", elsewhere()).await;
+    for resource_type in KINDS
         .iter()
         .copied()
-        .filter(|row| row.is_storage_version() && row.is_stored())
+        .filter(|resource_type| resource_type.is_storage_version() && resource_type.is_stored())
     {
-        if row.scope == Scope::Cluster {
-            put(&api, row, "", "thing", elsewhere()).await;
+        if resource_type.scope == Scope::Cluster {
+            put(&api, resource_type, "", "thing", elsewhere()).await;
         } else {
-            put(&api, row, "other", "thing", elsewhere()).await;
-            put(&api, row, "mine", "thing", json!({})).await;
+            put(&api, resource_type, "other", "thing", elsewhere()).await;
+            put(&api, resource_type, "mine", "thing", json!({})).await;
         }
     }
     api
@@ -78,7 +88,7 @@ async fn bind(api: &ApiServer, role: &str) {
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
         "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "owner"}],
     });
-    put(api, row("RoleBinding"), "mine", "owner", binding).await;
+    put(api, resource_type("RoleBinding"), "mine", "owner", binding).await;
 }
 
 /// Everything but what lies in `mine`, with its revision.
@@ -94,13 +104,13 @@ fn outside(api: &ApiServer) -> BTreeMap<Key, Revision> {
 }
 
 /// As they are meant, and as they might be misread.
-fn paths(row: &ResourceType) -> Vec<String> {
-    let root = match row.group.as_str() {
-        "" => format!("/api/{}", row.version),
-        group => format!("/apis/{group}/{}", row.version),
+fn paths(resource_type: &ResourceType) -> Vec<String> {
+    let root = match resource_type.group.as_str() {
+        "" => format!("/api/{}", resource_type.version),
+        group => format!("/apis/{group}/{}", resource_type.version),
     };
     let after = URL_SAFE_NO_PAD.encode(r#"{"v":"meta.k8s.io/v1","rv":-1,"start":"other/"}"#);
-    let plural = &row.plural;
+    let plural = &resource_type.plural;
     let mut paths = Vec::new();
     for place in ["", "namespaces/mine/", "namespaces/other/"] {
         let collection = format!("{root}/{place}{plural}");
@@ -130,7 +140,7 @@ fn paths(row: &ResourceType) -> Vec<String> {
         paths.push(format!("{collection}?timeoutSeconds=1"));
         for name in ["thing", "other"] {
             paths.push(format!("{collection}/{name}?timeoutSeconds=1"));
-            let parts = row.subresources.iter();
+            let parts = resource_type.subresources.iter();
             paths.extend(
                 parts.map(|part| format!("{collection}/{name}/{}?timeoutSeconds=1", part.name)),
             );
@@ -171,14 +181,14 @@ async fn try_everything(role: &str) -> usize {
     let before = outside(&api);
     let mut revision = api.store().snapshot().revision();
     let mut allowed = 0;
-    for row in KINDS.iter().copied() {
+    for resource_type in KINDS.iter().copied() {
         let object = |namespace: &str| {
-            json!({"apiVersion": row.api_version(), "kind": row.kind,
+            json!({"apiVersion": resource_type.api_version(), "kind": resource_type.kind,
                    "metadata": {"name": "thing", "namespace": namespace, "labels": {"changed": "yes"}}})
         };
         let labels = json!({"metadata": {"labels": {"changed": "yes"}}});
         let json = "application/json";
-        for path in paths(row) {
+        for path in paths(resource_type) {
             for (method, kind, body) in [
                 ("GET", json, Value::Null),
                 ("POST", json, object("mine")),

@@ -1,6 +1,6 @@
 //! A whole API server over a store in memory, for tests.
 
-use caravel_apiserver::{ApiServer, AuditLog, Config, Leader, Leads};
+use caravel_apiserver::{ApiServer, AuditLog, Config, Leader, LeaderLocation};
 use caravel_auth::{Authority, authority::DEFAULT_ISSUER, tls};
 use caravel_exporter::Registry;
 use caravel_store::Store;
@@ -33,12 +33,12 @@ pub fn config(store: Store, authority: Arc<Authority>, audit: Option<AuditLog>) 
         metrics: Registry::new(),
         advertise: "192.0.2.1:6443".into(),
         audit,
-        answered: Vec::new(),
+        computed: Vec::new(),
         admission: Default::default(),
         authentication: Default::default(),
         ui: Default::default(),
         leader: Leader {
-            who: Arc::new(|| Leads::Here),
+            who: Arc::new(|| LeaderLocation::Here),
             tls: kubelet_tls,
         },
     }

@@ -2,11 +2,11 @@
 //!
 //! Upstream's `bootstrappolicy/controller_policy.go`; the controllers of a Caravel server act under these identities.
 
-use super::table::{EVENTS, RuleRow, cluster_binding, cluster_role};
+use super::table::{EVENTS, RuleSpec, cluster_binding, cluster_role};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 
 #[rustfmt::skip] // a table
-const ROWS: &[(&str, &[RuleRow])] = &[
+const ROWS: &[(&str, &[RuleSpec])] = &[
     ("attachdetach-controller", &[
         ("list watch", "core", "persistentvolumes persistentvolumeclaims"), ("R", "core", "nodes"), ("patch update", "core", "nodes/status"),
         ("list watch", "core", "pods"), EVENTS, ("get create delete list watch", "storage.k8s.io", "volumeattachments"),

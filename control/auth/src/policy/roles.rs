@@ -5,7 +5,7 @@
 
 use super::Bootstrap;
 use super::table::{
-    EVENTS, READ, RuleRow, binding, cluster_binding, cluster_role, meta, role, rules,
+    EVENTS, READ, RuleSpec, binding, cluster_binding, cluster_role, meta, role, rules,
 };
 use k8s_openapi::api::rbac::v1::{AggregationRule, ClusterRole, PolicyRule};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -15,7 +15,7 @@ const TO_EDIT: (&str, &str) = ("rbac.authorization.k8s.io/aggregate-to-edit", "t
 const TO_VIEW: (&str, &str) = ("rbac.authorization.k8s.io/aggregate-to-view", "true");
 
 #[rustfmt::skip] // a table
-const NODE: &[RuleRow] = &[
+const NODE: &[RuleSpec] = &[
     ("create", "authentication.k8s.io", "tokenreviews"),
     ("create", "authorization.k8s.io", "localsubjectaccessreviews subjectaccessreviews"),
     (READ, "core", "services"),
@@ -45,7 +45,7 @@ type Labels = &'static [(&'static str, &'static str)];
 
 /// (name, aggregation labels, rules)
 #[rustfmt::skip] // a table
-const ROLES: &[(&str, Labels, &[RuleRow])] = &[
+const ROLES: &[(&str, Labels, &[RuleSpec])] = &[
     ("cluster-admin", &[], &[("*", "*", "*"), ("*", "url", "*")]),
     ("system:discovery", &[], &[("get", "url", "/api /api/* /apis /apis/* /healthz /livez /openapi /openapi/* /readyz /version /version/")]),
     ("system:monitoring", &[], &[("get", "url", "/healthz /healthz/* /livez /livez/* /metrics /metrics/slis /readyz /readyz/*"), ("get", "core", "nodes/metrics")]),
@@ -149,14 +149,14 @@ const BINDINGS: &[(&str, &str, &str)] = &[
     ("caravel:node", "caravel:node", "group:system:nodes"),
 ];
 
-const LEADER_LOCKS: RuleRow = (
+const LEADER_LOCKS: RuleSpec = (
     "create R update",
     "coordination.k8s.io",
     "leases leasecandidates",
 );
 
 #[rustfmt::skip] // a table
-const NAMESPACED: &[(&str, &str, &[RuleRow])] = &[
+const NAMESPACED: &[(&str, &str, &[RuleSpec])] = &[
     ("kube-system", "extension-apiserver-authentication-reader", &[(READ, "core", "configmaps [extension-apiserver-authentication]")]),
     ("kube-system", "system:controller:bootstrap-signer", &[(READ, "core", "secrets")]),
     ("kube-system", "system:controller:cloud-provider", &[("create R update", "core", "configmaps")]),

@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 /// (verbs, API groups, resources), each a list of words. Verb `R` is get, list, watch; `W` create, delete,
 /// deletecollection, patch, update. Group `core` is "". A resource in brackets is a resource name.
 /// With group `url` the resources are paths.
-pub(crate) type RuleRow = (&'static str, &'static str, &'static str);
+pub(crate) type RuleSpec = (&'static str, &'static str, &'static str);
 
 pub(crate) const READ: &str = "R";
-pub(crate) const EVENTS: RuleRow = ("create patch update", "core events.k8s.io", "events");
+pub(crate) const EVENTS: RuleSpec = ("create patch update", "core events.k8s.io", "events");
 
-pub(crate) fn rule(&(verbs, groups, resources): &RuleRow) -> PolicyRule {
+pub(crate) fn rule(&(verbs, groups, resources): &RuleSpec) -> PolicyRule {
     let verbs = verbs
         .split(' ')
         .flat_map(|verb| {
@@ -62,7 +62,7 @@ pub(crate) fn rule(&(verbs, groups, resources): &RuleRow) -> PolicyRule {
     }
 }
 
-pub(crate) fn rules(rows: &[RuleRow]) -> Vec<PolicyRule> {
+pub(crate) fn rules(rows: &[RuleSpec]) -> Vec<PolicyRule> {
     rows.iter().map(rule).collect()
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn meta(namespace: Option<&str>, name: &str, labels: &[(&str, &str)])
     }
 }
 
-pub(crate) fn cluster_role(name: &str, labels: &[(&str, &str)], rows: &[RuleRow]) -> ClusterRole {
+pub(crate) fn cluster_role(name: &str, labels: &[(&str, &str)], rows: &[RuleSpec]) -> ClusterRole {
     ClusterRole {
         metadata: meta(None, name, labels),
         rules: Some(rules(rows)),
@@ -98,7 +98,7 @@ pub(crate) fn cluster_role(name: &str, labels: &[(&str, &str)], rows: &[RuleRow]
     }
 }
 
-pub(crate) fn role(namespace: &str, name: &str, rows: &[RuleRow]) -> Role {
+pub(crate) fn role(namespace: &str, name: &str, rows: &[RuleSpec]) -> Role {
     Role {
         metadata: meta(Some(namespace), name, &[]),
         rules: Some(rules(rows)),

@@ -58,9 +58,12 @@ async fn served(
 ) -> Result<(String, String), String> {
     let known = caravel_api::KINDS
         .iter()
-        .find(|row| row.group == group && row.kind == kind);
-    if let Some(row) = known {
-        return Ok((root(group, &row.version), row.plural.to_owned()));
+        .find(|resource_type| resource_type.group == group && resource_type.kind == kind);
+    if let Some(resource_type) = known {
+        return Ok((
+            root(group, &resource_type.version),
+            resource_type.plural.to_owned(),
+        ));
     }
     let unknown = || format!("no matches for kind {kind:?} in group {group:?}");
     let found = api

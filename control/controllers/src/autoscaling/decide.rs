@@ -16,7 +16,7 @@ use super::Tuning;
 use super::limits::{Bounds, limit};
 use super::measure::{Reading, measure};
 use super::memory::{Memory, Moment};
-use super::replicas::{Counting, Tolerance};
+use super::replicas::{ReplicaCalculator, Tolerance};
 use super::selection::{AMBIGUOUS, Unselected};
 use super::status::Draft;
 
@@ -29,8 +29,8 @@ pub struct Scale {
     pub selector: String,
 }
 
-/// All that a decision is made of.
-pub struct Seen {
+/// The inputs of one scaling decision.
+pub struct Observed {
     pub hpa: Arc<HorizontalPodAutoscaler>,
     pub scale: Result<Scale, String>,
     /// The target's pods, and what was read of each metric; of no account where no metric is needed.
@@ -96,7 +96,7 @@ pub fn first(hpa: &HorizontalPodAutoscaler, scale: &Scale) -> First {
 
 /// The decision. `at` is for what is remembered, `now` for what is written and for the age of pods.
 pub fn decide(
-    seen: &Seen,
+    seen: &Observed,
     memory: &mut Memory,
     tuning: &Tuning,
     at: Moment,
@@ -202,7 +202,7 @@ impl Decision {
     /// The largest size that a metric asks for, and which metric it is.
     fn measure(
         &mut self,
-        seen: &Seen,
+        seen: &Observed,
         scale: &Scale,
         tuning: &Tuning,
         now: Timestamp,
@@ -213,7 +213,7 @@ impl Decision {
             self.notes.push(warning(why.event, &why.message));
             why.message.clone()
         })?;
-        let counting = Counting {
+        let counting = ReplicaCalculator {
             pods,
             asked: scale.asked,
             there: scale.there,

@@ -60,11 +60,15 @@ impl FakeApi {
             ("apis", [group, version]) => (*group, *version),
             _ => return Err(ApiError::no_such_resource()),
         };
-        let scales = |row: &&'static ResourceType| row.subresource("scale").is_some();
-        let row = kinds::by_resource(group, version, plural).filter(scales);
-        let row = row.ok_or_else(ApiError::no_such_resource)?;
-        let entry = self.store.snapshot().entry(&row.key(namespace, name));
-        let entry = entry.ok_or_else(|| ApiError::not_found(row, name))?;
+        let scales =
+            |resource_type: &&'static ResourceType| resource_type.subresource("scale").is_some();
+        let resource_type = kinds::by_resource(group, version, plural).filter(scales);
+        let resource_type = resource_type.ok_or_else(ApiError::no_such_resource)?;
+        let entry = self
+            .store
+            .snapshot()
+            .entry(&resource_type.key(namespace, name));
+        let entry = entry.ok_or_else(|| ApiError::not_found(resource_type, name))?;
         serde_json::from_slice(&entry.json).map_err(ApiError::internal)
     }
 }

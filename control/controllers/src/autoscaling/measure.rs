@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use caravel_api::quantity::Quantity;
 
 use super::pods::Samples;
-use super::replicas::{Counting, Proposal};
+use super::replicas::{Proposal, ReplicaCalculator};
 
 /// What the API said of a metric.
 #[derive(Clone, Debug, PartialEq)]
@@ -87,7 +87,7 @@ fn failure(spec: &MetricSpec) -> (&'static str, String) {
 pub fn measure(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &Counting<'_>,
+    counting: &ReplicaCalculator<'_>,
 ) -> Result<Measured, Unmeasured> {
     let measured = match spec.type_.as_str() {
         "Resource" => resource(spec, reading, counting),
@@ -130,7 +130,7 @@ fn of_pods(
     container: Option<&str>,
     target: &MetricTarget,
     reading: &Result<Reading, String>,
-    counting: &Counting<'_>,
+    counting: &ReplicaCalculator<'_>,
 ) -> Result<(Proposal, String), String> {
     if let Some(average) = &target.average_value {
         let found =
@@ -158,7 +158,7 @@ fn of_pods(
 fn resource(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &Counting<'_>,
+    counting: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.resource.as_ref().ok_or(NO_SOURCE)?;
     let (proposal, name) = of_pods(&source.name, None, &source.target, reading, counting)?;
@@ -177,7 +177,7 @@ fn resource(
 fn container_resource(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &Counting<'_>,
+    counting: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.container_resource.as_ref().ok_or(NO_SOURCE)?;
     let container = Some(source.container.as_str());
@@ -198,7 +198,7 @@ fn container_resource(
 fn pods(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &Counting<'_>,
+    counting: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.pods.as_ref().ok_or(NO_SOURCE)?;
     let target = source
@@ -223,7 +223,7 @@ fn pods(
 fn object(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &Counting<'_>,
+    counting: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.object.as_ref().ok_or(NO_SOURCE)?;
     let (metric, target) = (&source.metric, &source.target);
@@ -256,7 +256,7 @@ fn object(
 fn external(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &Counting<'_>,
+    counting: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.external.as_ref().ok_or(NO_SOURCE)?;
     let (metric, target) = (&source.metric, &source.target);

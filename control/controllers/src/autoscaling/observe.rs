@@ -9,7 +9,7 @@ use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use parking_lot::Mutex;
 
 use super::api::{self, Api};
-use super::decide::{First, Seen, first};
+use super::decide::{First, Observed, first};
 use super::selection::{self, Selectors};
 
 /// Metrics of one autoscaler that are read at a time. All autoscalers share one identity, and so its queue at the API.
@@ -22,8 +22,8 @@ pub async fn observe(
     own: &ObjectName,
     hpa: Arc<HorizontalPodAutoscaler>,
     selectors: &Mutex<Selectors>,
-) -> (Option<String>, Seen) {
-    let mut seen = Seen {
+) -> (Option<String>, Observed) {
+    let mut seen = Observed {
         scale: Err(String::new()),
         pods: Ok(Vec::new()),
         readings: Vec::new(),

@@ -26,8 +26,8 @@ impl Tolerance {
     }
 }
 
-/// What is counted beside the measurements.
-pub struct Counting<'a> {
+/// The inputs of a replica calculation other than the metric values.
+pub struct ReplicaCalculator<'a> {
     pub pods: &'a [Arc<Pod>],
     /// Replicas that the target asks for now, and has.
     pub asked: i32,
@@ -52,7 +52,7 @@ struct Usage {
     utilization: Option<i32>,
 }
 
-impl Counting<'_> {
+impl ReplicaCalculator<'_> {
     /// For a target in percent of what pods, or one container of each, request.
     pub fn by_utilization(
         &self,

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::api::{self, Api};
-use super::decide::{Decision, Seen, decide};
+use super::decide::{Decision, Observed, decide};
 use super::history::History;
 use super::measure::Reading;
 use super::memory::{LONGEST, Memory};
@@ -63,7 +63,7 @@ pub async fn run(
     let mut leadership = store.leadership();
     loop {
         let epoch = *leadership.borrow_and_update();
-        let mut reign = JoinSet::new();
+        let mut leader_tasks = JoinSet::new();
         if let Some(epoch) = epoch {
             let (events, records) = mpsc::channel(recorder::WAITING);
             let shared = Shared {
@@ -77,19 +77,19 @@ pub async fn run(
                 selectors: Mutex::default(),
                 events,
             };
-            reign.spawn(recorder::record(
+            leader_tasks.spawn(recorder::record(
                 store.clone(),
                 executor.clone(),
                 epoch,
                 records,
             ));
-            reign.spawn(control(Arc::new(shared)));
+            leader_tasks.spawn(control(Arc::new(shared)));
         }
         let ended = tokio::select! {
             () = cancel.cancelled() => true,
             changed = leadership.changed() => changed.is_err(),
         };
-        reign.shutdown().await;
+        leader_tasks.shutdown().await;
         timelines.clear();
         if ended {
             return;
@@ -101,7 +101,7 @@ async fn control(shared: Arc<Shared>) {
     let mut queue = Queue::default();
     let mut memories: BTreeMap<ObjectName, Memory> = BTreeMap::new();
     let mut workers: JoinSet<(ObjectName, Option<Evaluated>)> = JoinSet::new();
-    let range = HorizontalPodAutoscaler::row().prefix(None);
+    let range = HorizontalPodAutoscaler::resource_type().prefix(None);
     loop {
         let snapshot = shared.store.snapshot();
         let Ok(mut watch) = shared.store.watch(range.clone(), snapshot.revision()).await else {
@@ -280,7 +280,7 @@ async fn tell(
 /// How long until a newer measurement of a pod can be there: what was measured just before a look is used right after the next
 /// measurement, not up to a period later. Nodes measure at moments of their own, so that may be soon; but three looks in a period
 /// are enough. Without such measurements it is a period. Never are two autoscalers in step.
-fn next(seen: &Seen, period: Duration, now: Timestamp) -> Duration {
+fn next(seen: &Observed, period: Duration, now: Timestamp) -> Duration {
     let samples = seen.readings.iter().filter_map(|reading| match reading {
         Ok(Reading::Pods(samples)) => Some(samples.values()),
         _ => None,

@@ -96,7 +96,7 @@ pub fn pods(
         .flat_map(|labels| selectors.matching(&own.namespace, labels));
     let exists = |name: &ObjectName| {
         cluster
-            .entry(&HorizontalPodAutoscaler::row().key(&name.namespace, &name.name))
+            .entry(&HorizontalPodAutoscaler::resource_type().key(&name.namespace, &name.name))
             .is_some()
     };
     let rivals = same_target.map(|entry| entry.key.object()).chain(same_pods);

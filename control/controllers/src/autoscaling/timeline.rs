@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::decide::Decision;
-use super::plotted;
+use super::graph_data;
 use crate::engine::action::name_of;
 
 /// One point is kept for each step, in seconds.
@@ -89,7 +89,7 @@ impl Timelines {
         // A rescale that failed leaves the status as it was.
         let rescale =
             (decision.rescale.as_ref()).filter(|it| it.to == decision.status().desired_replicas);
-        let reason = plotted::reason(decision.status(), rescale.map(|it| it.why.as_str()));
+        let reason = graph_data::reason(decision.status(), rescale.map(|it| it.why.as_str()));
         timeline.explain(at, from, rescale.map_or(from, |it| it.to), &reason);
     }
 
@@ -121,7 +121,7 @@ impl Timeline {
                 .current_metrics
                 .as_ref()
                 .and_then(|all| all.get(index));
-            let Some(now) = plotted::metric(spec, measured) else {
+            let Some(now) = graph_data::metric(spec, measured) else {
                 continue;
             };
             let known = before

@@ -217,7 +217,7 @@ impl Cron<'_> {
             return;
         }
         let delete = Action::Delete {
-            row: Job::row().into(),
+            resource_type: Job::resource_type().into(),
             name: name_of(job),
             how: Deletion {
                 uid: Uid::from(uid(job)),
@@ -302,7 +302,7 @@ impl Cron<'_> {
         let job = self.job(due);
         let name = name_of(&job);
         if cluster
-            .entry(&Job::row().key(&name.namespace, &name.name))
+            .entry(&Job::resource_type().key(&name.namespace, &name.name))
             .is_some()
         {
             // Somebody else's, or started for another second of the same minute.

@@ -22,8 +22,8 @@ use crate::workload::adoption::controller_or_adopters;
 use crate::workload::{adoption, pods};
 
 pub mod backoff;
+pub mod completion;
 pub mod conditions;
-pub mod ending;
 pub mod failure_policy;
 pub mod indexes;
 pub mod manage;
@@ -33,8 +33,8 @@ pub mod tally;
 pub mod tracking;
 pub mod work;
 
-use ending::End;
-use manage::Staffing;
+use completion::End;
+use manage::PodChanges;
 use tally::Tally;
 use work::Work;
 
@@ -113,13 +113,13 @@ fn reconcile(
 fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
     let mut plan = Plan::nothing();
     let tally = Tally::of(work);
-    let mut end = ending::reached(work, &tally, &mut plan);
+    let mut end = completion::reached(work, &tally, &mut plan);
     let staffing = match &end {
-        Some(_) => Staffing::stop(work),
-        None if work.leaves => Staffing::default(),
+        Some(_) => PodChanges::stop(work),
+        None if work.leaves => PodChanges::default(),
         None => manage::decide(work, &tally, &mut plan),
     };
-    if end.is_none() && ending::is_complete(work, &tally, staffing.active(work)) {
+    if end.is_none() && completion::is_complete(work, &tally, staffing.active(work)) {
         end = Some(End::completed());
     }
     let mut status = tracking::settled(work);

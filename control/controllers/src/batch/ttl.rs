@@ -43,14 +43,14 @@ fn reconcile(
         return Ok(plan);
     }
     plan.push(Action::Delete {
-        row: Job::row().into(),
+        resource_type: Job::resource_type().into(),
         name: key.clone(),
         how: Deletion {
             uid: Uid::from(job.metadata.uid()),
             propagation: Some(Propagation::Foreground),
             // The time may have been lengthened meanwhile.
             revision: cluster
-                .entry(&Job::row().key(&key.namespace, &key.name))
+                .entry(&Job::resource_type().key(&key.namespace, &key.name))
                 .map(|entry| entry.revision),
             ..Deletion::default()
         },

@@ -32,7 +32,7 @@ fn without_job(changed: &Changed<'_>) -> Vec<ObjectName> {
         return Vec::new();
     }
     let has_job = changed.meta().controller().is_some_and(|owner| {
-        let job = Job::row().key(&changed.meta().namespace, &owner.name);
+        let job = Job::resource_type().key(&changed.meta().namespace, &owner.name);
         let job = changed.cluster.entry(&job);
         job.filter(|job| job.meta.uid == owner.uid)
             .and_then(|job| job.decode::<Job>().ok())
@@ -64,7 +64,9 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     if let Some(owner) = controller_of(&pod.metadata) {
-        if owner.kind != Job::row().kind || owner.api_version != Job::row().api_version() {
+        if owner.kind != Job::resource_type().kind
+            || owner.api_version != Job::resource_type().api_version()
+        {
             return Ok(Plan::nothing());
         }
         let job =
@@ -142,7 +144,9 @@ mod tests {
         ];
         let cluster = crate::testing::cluster(&objects).await.0.snapshot();
         let changed = super::Changed {
-            entry: &cluster.entry(&super::Pod::row().key("a", "p")).unwrap(),
+            entry: &cluster
+                .entry(&super::Pod::resource_type().key("a", "p"))
+                .unwrap(),
             previous: None,
             deleted: false,
             cluster: &cluster.clone().into(),

@@ -43,7 +43,7 @@ fn reconcile(
         .filter(expired)
         .take(BATCH)
         .map(|entry| Action::Delete {
-            row: Event::row().into(),
+            resource_type: Event::resource_type().into(),
             name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
             how: Deletion {
                 uid: entry.meta.uid.clone(),

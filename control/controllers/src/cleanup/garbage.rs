@@ -46,7 +46,7 @@ fn key(changed: &Changed<'_>, uid: &str) -> ObjectName {
 fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     if meta.uid.is_empty()
-        || changed.entry.key.kind_prefix() == Event::row().prefix(None).start.as_str()
+        || changed.entry.key.kind_prefix() == Event::resource_type().prefix(None).start.as_str()
     {
         return Vec::new();
     }
@@ -102,8 +102,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// How an owner stands to one of its dependents.
-enum Standing {
+/// The state of an owner, as one of its dependents sees it.
+enum OwnerState {
     Solid,
     Absent,
     /// In another namespace, where it owns nothing.
@@ -114,31 +114,33 @@ enum Standing {
     Waits,
 }
 
-fn standing(cluster: &Cluster, dependent: &Entry, owner: &Owner) -> Standing {
+fn standing(cluster: &Cluster, dependent: &Entry, owner: &Owner) -> OwnerState {
     let catalog = cluster.catalog();
     let Some(kind) = catalog.by_api_version(&owner.api_version, &owner.kind) else {
-        return Standing::Solid;
+        return OwnerState::Solid;
     };
     if kind.is_namespaced() && dependent.meta.namespace.is_empty() {
-        return Standing::Nowhere;
+        return OwnerState::Nowhere;
     }
     match cluster.by_uid(&owner.uid) {
-        None => Standing::Absent,
-        Some(found) if !OwnerId::of(&found.meta).may_own(&dependent.meta) => Standing::Elsewhere,
-        Some(found) if found.meta.is_terminating() && holds(&found, FOREGROUND) => Standing::Waits,
-        Some(_) => Standing::Solid,
+        None => OwnerState::Absent,
+        Some(found) if !OwnerId::of(&found.meta).may_own(&dependent.meta) => OwnerState::Elsewhere,
+        Some(found) if found.meta.is_terminating() && holds(&found, FOREGROUND) => {
+            OwnerState::Waits
+        }
+        Some(_) => OwnerState::Solid,
     }
 }
 
 /// Tells of an owner that cannot be one.
 fn misplaced(cluster: &Cluster, entry: &Entry, owner: &Owner) -> Option<Action> {
     let catalog = cluster.catalog();
-    let row = catalog.by_key(&entry.key)?;
+    let resource_type = catalog.by_key(&entry.key)?;
     let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     let namespace = &entry.meta.namespace;
     let about = ObjectReference {
-        api_version: Some(row.api_version()),
-        kind: text(&row.kind),
+        api_version: Some(resource_type.api_version()),
+        kind: text(&resource_type.kind),
         namespace: text(namespace),
         name: text(&entry.meta.name),
         uid: text(&entry.meta.uid),
@@ -178,19 +180,19 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
     let (mut solid, mut waits, mut nowhere, mut absent) = (0, 0, false, BTreeSet::new());
     for owner in &entry.meta.owners {
         match standing(cluster, entry, owner) {
-            Standing::Solid => solid += 1,
-            Standing::Absent => {
+            OwnerState::Solid => solid += 1,
+            OwnerState::Absent => {
                 absent.insert(owner.uid.to_string());
             }
-            Standing::Elsewhere => {
+            OwnerState::Elsewhere => {
                 plan.actions.extend(misplaced(cluster, entry, owner));
                 absent.insert(owner.uid.to_string());
             }
-            Standing::Nowhere => {
+            OwnerState::Nowhere => {
                 plan.actions.extend(misplaced(cluster, entry, owner));
                 nowhere = true;
             }
-            Standing::Waits => {
+            OwnerState::Waits => {
                 waits += 1;
                 absent.insert(owner.uid.to_string());
             }
@@ -296,7 +298,7 @@ fn waits_for_itself(cluster: &Cluster, owner: &Entry) -> bool {
 
 fn delete(cluster: &Cluster, entry: &Entry, propagation: Propagation) -> Option<Action> {
     Some(Action::Delete {
-        row: cluster.catalog().by_key(&entry.key)?.clone(),
+        resource_type: cluster.catalog().by_key(&entry.key)?.clone(),
         name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
         how: Deletion {
             uid: entry.meta.uid.clone(),
@@ -314,8 +316,8 @@ fn edit(
     entry: &Arc<Entry>,
     change: impl Fn(&mut Value) + Send + Sync + 'static,
 ) -> Option<Action> {
-    let (row, entry) = (cluster.catalog().by_key(&entry.key)?.clone(), entry.clone());
-    let batching = if *row == *Pod::row() {
+    let (resource_type, entry) = (cluster.catalog().by_key(&entry.key)?.clone(), entry.clone());
+    let batching = if *resource_type == *Pod::resource_type() {
         Batching::PodUpdate
     } else {
         Batching::Alone
@@ -324,12 +326,12 @@ fn edit(
         // The store holds only JSON objects.
         let mut object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
         change(&mut object["metadata"]);
-        if row.made.is_some() {
+        if resource_type.made.is_some() {
             // It may lie in a version that is not served any more.
-            object["apiVersion"] = row.api_version().into();
+            object["apiVersion"] = resource_type.api_version().into();
         }
         Action::Update {
-            row: row.clone(),
+            resource_type: resource_type.clone(),
             name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
             object,
         }

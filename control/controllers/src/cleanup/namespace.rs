@@ -46,7 +46,7 @@ fn content_of_dying(changed: &Changed<'_>) -> Vec<ObjectName> {
     let dying = !namespace.is_empty()
         && changed
             .cluster
-            .entry(&Namespace::row().key("", namespace))
+            .entry(&Namespace::resource_type().key("", namespace))
             .is_some_and(|entry| entry.meta.is_terminating());
     if dying {
         vec![ObjectName::cluster(namespace.clone())]
@@ -73,12 +73,15 @@ fn reconcile(
     }
     let catalog = cluster.catalog();
     let mut content: Vec<(&ResourceTypeRef, Vec<&Arc<Entry>>)> = Vec::new();
-    for row in catalog.stored().filter(|row| row.is_namespaced()) {
+    for resource_type in catalog
+        .stored()
+        .filter(|resource_type| resource_type.is_namespaced())
+    {
         let entries: Vec<_> = cluster
-            .contents_to_delete(&row.prefix(Some(&key.name)))
+            .contents_to_delete(&resource_type.prefix(Some(&key.name)))
             .collect();
         if !entries.is_empty() {
-            content.push((row, entries));
+            content.push((resource_type, entries));
         }
     }
     let empty = Operation::Empty {
@@ -106,18 +109,21 @@ fn reconcile(
         return Ok(plan);
     }
     // What runs may still need its configuration while it ends.
-    let is_pod = |row: &ResourceTypeRef| **row == *Pod::row();
-    if content.iter().any(|(row, _)| is_pod(row)) {
-        content.retain(|(row, _)| is_pod(row));
-    }
-    let doomed = content
+    let is_pod = |resource_type: &ResourceTypeRef| **resource_type == *Pod::resource_type();
+    if content
         .iter()
-        .flat_map(|(row, entries)| entries.iter().map(move |entry| (*row, *entry)));
+        .any(|(resource_type, _)| is_pod(resource_type))
+    {
+        content.retain(|(resource_type, _)| is_pod(resource_type));
+    }
+    let doomed = content.iter().flat_map(|(resource_type, entries)| {
+        entries.iter().map(move |entry| (*resource_type, *entry))
+    });
     plan.actions.extend(
         doomed
             .filter(|(_, entry)| !entry.meta.is_terminating())
             .take(BATCH)
-            .map(|(row, entry)| delete(row, entry)),
+            .map(|(resource_type, entry)| delete(resource_type, entry)),
     );
     // Already now, since a finalizer here may wait for an object there.
     plan.actions.extend(extensions);
@@ -134,9 +140,9 @@ fn finalize(namespace: &Namespace, name: &str) -> Option<Action> {
     })
 }
 
-fn delete(row: &ResourceTypeRef, entry: &Entry) -> Action {
+fn delete(resource_type: &ResourceTypeRef, entry: &Entry) -> Action {
     Action::Delete {
-        row: row.clone(),
+        resource_type: resource_type.clone(),
         name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
         how: Deletion {
             uid: entry.meta.uid.clone(),
@@ -157,11 +163,11 @@ fn conditions(
 ) -> Vec<NamespaceCondition> {
     let remaining: Vec<String> = content
         .iter()
-        .map(|(row, entries)| {
+        .map(|(resource_type, entries)| {
             format!(
                 "{}.{} has {} resource instances",
-                row.plural,
-                row.group,
+                resource_type.plural,
+                resource_type.group,
                 entries.len()
             )
         })

@@ -87,7 +87,7 @@ pub(super) fn of_changed_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     else {
         return Vec::new();
     };
-    let claims = ResourceClaim::row().prefix(None);
+    let claims = ResourceClaim::resource_type().prefix(None);
     let owned = changed.cluster.owned_by(&changed.meta().uid);
     let owned = owned
         .filter(|it| claims.contains(&it.key))

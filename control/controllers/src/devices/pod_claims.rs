@@ -202,7 +202,7 @@ fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
 
 /// The names of the pod's generated claims, by entry.
 fn owned(cluster: &Cluster, pod: &Pod) -> HashMap<String, String> {
-    let range = ResourceClaim::row().prefix(pod.metadata.namespace.as_deref());
+    let range = ResourceClaim::resource_type().prefix(pod.metadata.namespace.as_deref());
     let dependents = cluster.owned_by(pod.metadata.uid());
     let mut all = HashMap::new();
     for claim in decoded::<ResourceClaim, _>(dependents.filter(|entry| range.contains(&entry.key)))

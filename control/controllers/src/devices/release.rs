@@ -34,7 +34,8 @@ fn reconcile(
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let Some(entry) = cluster.entry(&ResourceClaim::row().key(&key.namespace, &key.name)) else {
+    let Some(entry) = cluster.entry(&ResourceClaim::resource_type().key(&key.namespace, &key.name))
+    else {
         return Ok(Plan::nothing());
     };
     let stored = entry.decode::<ResourceClaim>()?;

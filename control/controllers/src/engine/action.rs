@@ -58,24 +58,24 @@ pub enum Operation {
 pub enum Action {
     /// `object` has metadata.name or metadata.generateName.
     Create {
-        row: ResourceTypeRef,
+        resource_type: ResourceTypeRef,
         namespace: String,
         object: Value,
         note: Option<Note>,
     },
     /// `object` carries the resourceVersion it was read at.
     Update {
-        row: ResourceTypeRef,
+        resource_type: ResourceTypeRef,
         name: ObjectName,
         object: Value,
     },
     UpdateStatus {
-        row: ResourceTypeRef,
+        resource_type: ResourceTypeRef,
         name: ObjectName,
         object: Value,
     },
     Delete {
-        row: ResourceTypeRef,
+        resource_type: ResourceTypeRef,
         name: ObjectName,
         how: Deletion,
         note: Option<Note>,
@@ -84,7 +84,7 @@ pub enum Action {
     Approve { name: ObjectName, object: Value },
     /// An empty patch, which stores the object in its kind's current storage version.
     Rewrite {
-        row: ResourceTypeRef,
+        resource_type: ResourceTypeRef,
         name: ObjectName,
     },
     /// Work on the objects of extension servers, which no snapshot shows.
@@ -148,7 +148,7 @@ impl Action {
     pub fn create<K: Kind>(object: &K) -> Self {
         let namespace = object.metadata().namespace().to_owned();
         Action::Create {
-            row: K::row().into(),
+            resource_type: K::resource_type().into(),
             namespace,
             object: value(object),
             note: None,
@@ -157,7 +157,7 @@ impl Action {
 
     pub fn update<K: Kind>(object: &K) -> Self {
         Action::Update {
-            row: K::row().into(),
+            resource_type: K::resource_type().into(),
             name: name_of(object),
             object: value(object),
         }
@@ -165,7 +165,7 @@ impl Action {
 
     pub fn update_status<K: Kind>(object: &K) -> Self {
         Action::UpdateStatus {
-            row: K::row().into(),
+            resource_type: K::resource_type().into(),
             name: name_of(object),
             object: value(object),
         }
@@ -182,7 +182,7 @@ impl Action {
     pub fn delete<K: Kind>(object: &K) -> Self {
         let uid = Uid::from(object.metadata().uid());
         Action::Delete {
-            row: K::row().into(),
+            resource_type: K::resource_type().into(),
             name: name_of(object),
             how: Deletion {
                 uid,
@@ -221,8 +221,8 @@ pub fn name_of<K: Kind>(object: &K) -> ObjectName {
 pub fn reference<K: Kind>(object: &K) -> ObjectReference {
     let metadata = object.metadata();
     ObjectReference {
-        api_version: Some(K::row().api_version()),
-        kind: Some(K::row().kind.to_string()),
+        api_version: Some(K::resource_type().api_version()),
+        kind: Some(K::resource_type().kind.to_string()),
         name: metadata.name.clone(),
         namespace: metadata.namespace.clone(),
         resource_version: metadata.resource_version.clone(),
@@ -236,7 +236,7 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Action::Create {
-                row,
+                resource_type,
                 namespace,
                 object,
                 ..
@@ -249,14 +249,27 @@ impl fmt::Display for Action {
                 write!(
                     f,
                     "create {} {}",
-                    row.singular,
+                    resource_type.singular,
                     ObjectName::new(namespace.clone(), name)
                 )
             }
-            Action::Update { row, name, .. } => write!(f, "update {} {name}", row.singular),
-            Action::UpdateStatus { row, name, .. } => write!(f, "status {} {name}", row.singular),
-            Action::Delete { row, name, how, .. } => {
-                write!(f, "delete {} {name}", row.singular)?;
+            Action::Update {
+                resource_type,
+                name,
+                ..
+            } => write!(f, "update {} {name}", resource_type.singular),
+            Action::UpdateStatus {
+                resource_type,
+                name,
+                ..
+            } => write!(f, "status {} {name}", resource_type.singular),
+            Action::Delete {
+                resource_type,
+                name,
+                how,
+                ..
+            } => {
+                write!(f, "delete {} {name}", resource_type.singular)?;
                 match how.propagation {
                     Some(propagation) => {
                         write!(f, " {}", format!("{propagation:?}").to_lowercase())
@@ -272,7 +285,10 @@ impl fmt::Display for Action {
             }
             Action::Extensions(Operation::Collect) => write!(f, "collect extensions"),
             Action::Approve { name, .. } => write!(f, "approve {name}"),
-            Action::Rewrite { row, name } => write!(f, "rewrite {} {name}", row.singular),
+            Action::Rewrite {
+                resource_type,
+                name,
+            } => write!(f, "rewrite {} {name}", resource_type.singular),
             Action::Finalize { namespace, .. } => write!(f, "finalize namespace {namespace}"),
             Action::Bind { pod, node, .. } => write!(f, "bind {pod} to {node}"),
             Action::Provision { node, volume } => {
@@ -295,14 +311,14 @@ pub struct Plan {
     pub actions: Vec<Action>,
     pub again_at: Option<Timestamp>,
     /// What the next look is to know of attempts, by a name of the controller's choice.
-    pub tried: BTreeMap<String, Tried>,
+    pub tried: BTreeMap<String, Attempts>,
     /// What it waits for. The next decision on the same key is told for how long already ([`crate::Outcomes::waited`]).
     pub waits: BTreeSet<String>,
 }
 
-/// How often something was tried in a row, and when last.
+/// The number of consecutive attempts, and the time of the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tried {
+pub struct Attempts {
     pub times: u32,
     pub last: Timestamp,
 }

@@ -54,7 +54,7 @@ pub struct Wake {
 /// Wakes on changes of one kind.
 pub const fn on<K: Kind>(keys: fn(&Changed<'_>) -> Vec<ObjectName>) -> Wake {
     Wake {
-        kind: || Some(K::row()),
+        kind: || Some(K::resource_type()),
         keys,
     }
 }
@@ -83,7 +83,8 @@ pub fn its_controller<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
     .flatten()
     {
         if let Some(owner) = meta.controller().filter(|owner| {
-            owner.kind == K::row().kind && owner.api_version == K::row().api_version()
+            owner.kind == K::resource_type().kind
+                && owner.api_version == K::resource_type().api_version()
         }) {
             let name = ObjectName::new(meta.namespace.clone(), owner.name.clone());
             if !owners.contains(&name) {

@@ -25,7 +25,7 @@ impl Action {
         object: Arc<K>,
         change: impl Fn(&mut K) + Send + Sync + 'static,
     ) -> Self {
-        let batching = if *K::row() == *Pod::row() {
+        let batching = if *K::resource_type() == *Pod::resource_type() {
             Batching::PodUpdate
         } else {
             Batching::Alone
@@ -59,7 +59,9 @@ impl Action {
             Action::Deferred(deferred) => deferred.batching,
             Action::Create { .. } => Batching::Create,
             Action::Delete { .. } => Batching::Delete,
-            Action::Update { row, .. } if **row == *Pod::row() => Batching::PodUpdate,
+            Action::Update { resource_type, .. } if **resource_type == *Pod::resource_type() => {
+                Batching::PodUpdate
+            }
             _ => Batching::Alone,
         }
     }

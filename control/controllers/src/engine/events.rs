@@ -115,8 +115,9 @@ struct Bucket {
     filled: Timestamp,
 }
 
+/// An Event that was already written, and how often it has occurred.
 #[derive(Debug)]
-struct Seen {
+struct RecordedEvent {
     count: i32,
     name: ObjectName,
     first: Timestamp,
@@ -125,28 +126,28 @@ struct Seen {
 /// Remembers what was told, to tell it shorter.
 #[derive(Debug, Default)]
 pub struct Correlator {
-    buckets: Remembered<Bucket>,
-    similar: Remembered<(BTreeSet<String>, Timestamp)>,
-    seen: Remembered<Seen>,
+    buckets: BoundedMap<Bucket>,
+    similar: BoundedMap<(BTreeSet<String>, Timestamp)>,
+    seen: BoundedMap<RecordedEvent>,
 }
 
-/// A map that forgets its oldest keys.
+/// A map that evicts its oldest keys.
 #[derive(Debug)]
-struct Remembered<V> {
+struct BoundedMap<V> {
     values: BTreeMap<String, V>,
     order: VecDeque<String>,
 }
 
-impl<V> Default for Remembered<V> {
+impl<V> Default for BoundedMap<V> {
     fn default() -> Self {
-        Remembered {
+        BoundedMap {
             values: BTreeMap::new(),
             order: VecDeque::new(),
         }
     }
 }
 
-impl<V> Remembered<V> {
+impl<V> BoundedMap<V> {
     fn entry(&mut self, key: &str, new: impl FnOnce() -> V) -> &mut V {
         if !self.values.contains_key(key) {
             self.order.push_back(key.to_owned());
@@ -213,7 +214,7 @@ impl Correlator {
                 ),
             )
         };
-        let seen = self.seen.entry(&key, || Seen {
+        let seen = self.seen.entry(&key, || RecordedEvent {
             count: 0,
             name: fresh(),
             first: now,
@@ -231,7 +232,7 @@ impl Correlator {
     }
 }
 
-fn event(record: &EventRecord, seen: &Seen, message: String, now: Timestamp) -> Event {
+fn event(record: &EventRecord, seen: &RecordedEvent, message: String, now: Timestamp) -> Event {
     let some = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     Event {
         metadata: ObjectMeta {

@@ -190,7 +190,7 @@ mod tests {
     use crate::testing::cluster;
 
     fn create(name: &str) -> Action {
-        let row = caravel_api::kinds::by_kind("", "v1", "ConfigMap").unwrap();
+        let resource_type = caravel_api::kinds::by_kind("", "v1", "ConfigMap").unwrap();
         let object = serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "a"}});
         let note = Note {
             about: ObjectReference::default(),
@@ -198,7 +198,7 @@ mod tests {
             failed: ("Refused", "Error: {error}".to_owned()),
         };
         Action::Create {
-            row: row.into(),
+            resource_type: resource_type.into(),
             namespace: "a".to_owned(),
             object,
             note: None,

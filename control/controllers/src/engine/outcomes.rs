@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use caravel_api::{ApiError, Kind, ObjectName, ResourceTypeRef};
 
-use crate::engine::action::{Action, Operation, Tried};
+use crate::engine::action::{Action, Attempts, Operation};
 
 /// The type of an [`Action`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,10 +36,12 @@ pub struct Attempt {
 
 impl Attempt {
     pub fn of(action: &Action) -> Self {
-        let on = |row: &ResourceTypeRef, name: &ObjectName| Some((row.clone(), name.clone()));
+        let on = |resource_type: &ResourceTypeRef, name: &ObjectName| {
+            Some((resource_type.clone(), name.clone()))
+        };
         let (verb, object) = match action {
             Action::Create {
-                row,
+                resource_type,
                 namespace,
                 object,
                 ..
@@ -47,13 +49,28 @@ impl Attempt {
                 let name = object["metadata"]["name"].as_str().unwrap_or_default();
                 (
                     Verb::Create,
-                    on(row, &ObjectName::new(namespace.clone(), name)),
+                    on(resource_type, &ObjectName::new(namespace.clone(), name)),
                 )
             }
-            Action::Update { row, name, .. } => (Verb::Update, on(row, name)),
-            Action::UpdateStatus { row, name, .. } => (Verb::UpdateStatus, on(row, name)),
-            Action::Delete { row, name, .. } => (Verb::Delete, on(row, name)),
-            Action::Rewrite { row, name } => (Verb::Rewrite, on(row, name)),
+            Action::Update {
+                resource_type,
+                name,
+                ..
+            } => (Verb::Update, on(resource_type, name)),
+            Action::UpdateStatus {
+                resource_type,
+                name,
+                ..
+            } => (Verb::UpdateStatus, on(resource_type, name)),
+            Action::Delete {
+                resource_type,
+                name,
+                ..
+            } => (Verb::Delete, on(resource_type, name)),
+            Action::Rewrite {
+                resource_type,
+                name,
+            } => (Verb::Rewrite, on(resource_type, name)),
             Action::Approve { .. } => (Verb::Approve, None),
             Action::Extensions(Operation::Empty { .. }) => (Verb::EmptyExtensions, None),
             Action::Extensions(Operation::Orphan { .. }) => (Verb::OrphanExtensions, None),
@@ -70,8 +87,8 @@ impl Attempt {
 
     /// The name of its object, if this was `verb` on a `K`.
     pub fn target<K: Kind>(&self, verb: Verb) -> Option<&ObjectName> {
-        let (row, name) = self.object.as_ref()?;
-        (self.verb == verb && **row == *K::row()).then_some(name)
+        let (resource_type, name) = self.object.as_ref()?;
+        (self.verb == verb && **resource_type == *K::resource_type()).then_some(name)
     }
 }
 
@@ -79,7 +96,7 @@ impl Attempt {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcomes {
     pub refused: Vec<(Attempt, ApiError)>,
-    pub tried: BTreeMap<String, Tried>,
+    pub tried: BTreeMap<String, Attempts>,
     /// How long each thing has been waited for without a break, by the monotonic clock.
     pub waited: BTreeMap<String, Duration>,
 }

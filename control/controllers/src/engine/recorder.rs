@@ -72,7 +72,7 @@ pub async fn record(
 fn again(store: &Store, name: &ObjectName, event: Event) -> Action {
     match store
         .snapshot()
-        .entry(&Event::row().key(&name.namespace, &name.name))
+        .entry(&Event::resource_type().key(&name.namespace, &name.name))
         .and_then(|entry| entry.decode::<Event>().ok())
     {
         Some(old) => {

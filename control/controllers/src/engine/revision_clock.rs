@@ -15,9 +15,9 @@ const TOGETHER: Duration = Duration::from_secs(1);
 /// A server that did not look for so long was asleep, and may have missed what others had to say.
 const ASLEEP: Duration = Duration::from_secs(5);
 
-/// What was seen last, and when.
+/// A revision, and when it was first and last observed.
 #[derive(Clone, Copy)]
-struct Sighting {
+struct Observation {
     revision: Revision,
     first: Instant,
     last: Instant,
@@ -26,20 +26,20 @@ struct Sighting {
 /// Reaches as far back as its user asks, one sighting a second.
 pub(crate) struct RevisionClock {
     keep: Duration,
-    known: Mutex<Known>,
+    known: Mutex<Observations>,
 }
 
 #[derive(Default)]
-struct Known {
-    sightings: VecDeque<Sighting>,
+struct Observations {
+    sightings: VecDeque<Observation>,
     looked: Option<Instant>,
 }
 
-impl Known {
+impl Observations {
     fn forgive(&mut self, now: Instant) {
         let newest = self.sightings.back().copied();
         self.sightings.clear();
-        self.sightings.extend(newest.map(|newest| Sighting {
+        self.sightings.extend(newest.map(|newest| Observation {
             first: now,
             last: now,
             ..newest
@@ -76,7 +76,7 @@ impl RevisionClock {
             Some(newest) if now.duration_since(newest.first) < TOGETHER => {
                 (newest.revision, newest.last) = (revision, now);
             }
-            Some(_) | None => known.push_back(Sighting {
+            Some(_) | None => known.push_back(Observation {
                 revision,
                 first: now,
                 last: now,

@@ -153,8 +153,8 @@ impl Last {
     }
 }
 
-/// One key was worked on.
-struct Worked {
+/// The result of reconciling one key.
+struct ReconcileResult {
     key: ObjectName,
     last: Last,
     success: bool,
@@ -168,7 +168,7 @@ async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox
     let mut queue = Queue::default();
     let metric = leader.settings.queues.of(controller.name);
     let mut last: BTreeMap<ObjectName, Last> = BTreeMap::new();
-    let mut workers: JoinSet<Worked> = JoinSet::new();
+    let mut workers: JoinSet<ReconcileResult> = JoinSet::new();
 
     loop {
         queue.wake(Instant::now());
@@ -207,7 +207,7 @@ async fn work(
     leader: Arc<Leadership>,
     key: ObjectName,
     mut last: Last,
-) -> Worked {
+) -> ReconcileResult {
     let began = Instant::now();
     let decision = {
         let (leader, key, outcomes) = (leader.clone(), key.clone(), last.outcomes(began));
@@ -219,7 +219,7 @@ async fn work(
         None
     });
     let Some(plan) = plan else {
-        return Worked {
+        return ReconcileResult {
             key,
             last,
             success: false,
@@ -253,7 +253,7 @@ async fn work(
     let mut refusals = done.outcomes.refused.iter();
     let progressed = done.revision > before && refusals.all(|(_, error)| error.is_conflict());
     last.outcomes = done.outcomes;
-    Worked {
+    ReconcileResult {
         key,
         last,
         success,
@@ -477,8 +477,10 @@ spec:
             &store,
             "the namespace is gone with all that was in it",
             |snapshot| {
-                snapshot.entry(&Namespace::row().key("", "a")).is_none()
-                    && snapshot.count(&Pod::row().prefix(None)) == 0
+                snapshot
+                    .entry(&Namespace::resource_type().key("", "a"))
+                    .is_none()
+                    && snapshot.count(&Pod::resource_type().prefix(None)) == 0
             },
         )
         .await;

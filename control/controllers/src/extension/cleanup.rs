@@ -59,10 +59,10 @@ fn reconcile(
         return Ok(Plan::nothing());
     }
     let mut plan = Plan::nothing();
-    let row = catalog.reaching(&key.name);
-    if let Some(row) = row.filter(|_| definition.has("Established")) {
-        let range = row.prefix(None);
-        if cluster.count_of(&row, None) > 0 {
+    let resource_type = catalog.reaching(&key.name);
+    if let Some(resource_type) = resource_type.filter(|_| definition.has("Established")) {
+        let range = resource_type.prefix(None);
+        if cluster.count_of(&resource_type, None) > 0 {
             let doing = "CustomResource deletion is in progress";
             let said = CrdCondition::new("Terminating", true, "InstanceDeletionInProgress", doing);
             if !said.stands_in(definition) {
@@ -72,8 +72,11 @@ fn reconcile(
             let doomed = cluster
                 .contents_to_delete(&range)
                 .filter(|entry| !entry.meta.is_terminating());
-            plan.actions
-                .extend(doomed.take(BATCH).map(|entry| delete(&row, entry)));
+            plan.actions.extend(
+                doomed
+                    .take(BATCH)
+                    .map(|entry| delete(&resource_type, entry)),
+            );
             return Ok(plan);
         }
         if has_orphans(cluster, definition) {
@@ -85,9 +88,9 @@ fn reconcile(
     Ok(plan)
 }
 
-fn delete(row: &ResourceTypeRef, entry: &Entry) -> Action {
+fn delete(resource_type: &ResourceTypeRef, entry: &Entry) -> Action {
     Action::Delete {
-        row: row.clone(),
+        resource_type: resource_type.clone(),
         name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
         how: Deletion {
             uid: entry.meta.uid.clone(),
@@ -120,14 +123,14 @@ fn has_orphans(cluster: &Cluster, definition: &Definition) -> bool {
 }
 
 fn let_go(cluster: &Cluster, name: &ObjectName) -> Option<Action> {
-    let row = CustomResourceDefinition::row();
-    let entry = cluster.entry(&row.key("", &name.name))?;
+    let resource_type = CustomResourceDefinition::resource_type();
+    let entry = cluster.entry(&resource_type.key("", &name.name))?;
     let mut object: Value = serde_json::from_slice(&entry.json).ok()?;
     if let Some(finalizers) = object["metadata"]["finalizers"].as_array_mut() {
         finalizers.retain(|held| held != FINALIZER);
     }
     Some(Action::Update {
-        row: row.into(),
+        resource_type: resource_type.into(),
         name: name.clone(),
         object,
     })

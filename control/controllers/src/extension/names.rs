@@ -52,7 +52,7 @@ fn reconcile(
     let Some(definition) = catalog.definition(&key.name) else {
         return Ok(Plan::nothing());
     };
-    let (names, conditions) = judge(definition, &Taken::by_others(&catalog, definition));
+    let (names, conditions) = judge(definition, &UsedNames::by_others(&catalog, definition));
     if names == definition.status.accepted_names
         && conditions.iter().all(|said| said.stands_in(definition))
     {
@@ -67,16 +67,16 @@ fn reconcile(
     Ok(Plan::of(action.into_iter().collect()))
 }
 
-/// Names that others in the group have.
+/// The names that other resources of the API group use.
 #[derive(Default)]
-struct Taken {
+struct UsedNames {
     resources: BTreeSet<String>,
     kinds: BTreeSet<String>,
 }
 
-impl Taken {
-    fn by_others(catalog: &Catalog, definition: &Definition) -> Taken {
-        let mut taken = Taken::default();
+impl UsedNames {
+    fn by_others(catalog: &Catalog, definition: &Definition) -> UsedNames {
+        let mut taken = UsedNames::default();
         let group = &definition.spec.group;
         let others = catalog.definitions().filter(|other| {
             other.spec.group == *group && other.metadata.name != definition.metadata.name
@@ -92,17 +92,19 @@ impl Taken {
                 .kinds
                 .extend([&names.kind, &names.list_kind].map(String::clone));
         }
-        for row in catalog
-            .rows()
-            .filter(|row| row.made.is_none() && row.group == *group)
+        for resource_type in catalog
+            .resource_types()
+            .filter(|resource_type| resource_type.made.is_none() && resource_type.group == *group)
         {
             taken
                 .resources
-                .extend([&row.plural, &row.singular].map(ToString::to_string));
+                .extend([&resource_type.plural, &resource_type.singular].map(ToString::to_string));
             taken
                 .resources
-                .extend(row.short_names.iter().map(str::to_owned));
-            taken.kinds.extend([row.kind.to_string(), row.list_kind()]);
+                .extend(resource_type.short_names.iter().map(str::to_owned));
+            taken
+                .kinds
+                .extend([resource_type.kind.to_string(), resource_type.list_kind()]);
         }
         taken.resources.remove("");
         taken.kinds.remove("");
@@ -110,7 +112,7 @@ impl Taken {
     }
 }
 
-fn judge(definition: &Definition, taken: &Taken) -> (Names, Vec<CrdCondition>) {
+fn judge(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCondition>) {
     let (asked, had) = (&definition.spec.names, &definition.status.accepted_names);
     let (resources, kinds) = (&taken.resources, &taken.kinds);
     let mut names = had.clone();
@@ -233,7 +235,7 @@ mod tests {
 
     #[test]
     fn names_are_taken_once() {
-        let taken = Taken {
+        let taken = UsedNames {
             resources: ["as", "a", "x"].map(str::to_owned).into(),
             kinds: ["A", "AList"].map(str::to_owned).into(),
         };

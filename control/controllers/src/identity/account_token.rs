@@ -82,7 +82,7 @@ fn reconcile(
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let entry = cluster.entry(&Secret::row().key(&key.namespace, &key.name));
+    let entry = cluster.entry(&Secret::resource_type().key(&key.namespace, &key.name));
     let (Some(entry), Some(signer)) = (entry, &context.settings.signer) else {
         return Ok(Plan::nothing());
     };
@@ -90,7 +90,7 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let secret = entry.decode::<Secret>()?;
-    let account = cluster.entry(&ServiceAccount::row().key(&key.namespace, name));
+    let account = cluster.entry(&ServiceAccount::resource_type().key(&key.namespace, name));
     let account = account.map(|entry| entry.meta.uid.to_string());
     let annotations = secret.metadata.annotations.as_ref();
     let known = annotations.and_then(|annotations| annotations.get(UID));

@@ -36,7 +36,7 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     if !is_active(cluster, &key.name)
         || cluster
-            .entry(&ServiceAccount::row().key(&key.name, NAME))
+            .entry(&ServiceAccount::resource_type().key(&key.name, NAME))
             .is_some()
     {
         return Ok(Plan::nothing());

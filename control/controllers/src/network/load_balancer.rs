@@ -21,7 +21,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 
 use super::{ingress, service_slices};
 use crate::cluster::Cluster;
-use crate::engine::action::{Plan, Tried, name_of};
+use crate::engine::action::{Attempts, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::outcomes::Verb;
 use crate::query::summary::{Summaries, Summary, versions};
@@ -92,7 +92,7 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let (settings, now) = (context.settings, context.now);
-    let metallb = CustomResourceDefinition::row().key("", METALLB);
+    let metallb = CustomResourceDefinition::resource_type().key("", METALLB);
     let has_metallb = cluster.entry(&metallb).is_some();
     let (mut plan, mut writes, mut requests) = (Plan::nothing(), Vec::new(), Vec::new());
     let mut foreign = Vec::new();
@@ -154,7 +154,7 @@ fn reconcile(
             .count();
         let name = name.to_string();
         let times = last.tried.get(&name).map_or(0, |it| it.times) + u32::from(refused > 0);
-        (plan.tried).extend((times > 0).then_some((name, Tried { times, last: now })));
+        (plan.tried).extend((times > 0).then_some((name, Attempts { times, last: now })));
     }
     writes.sort_by_cached_key(|(name, _)| plan.tried.get(&name.to_string()).map(|it| it.times));
     plan.actions = writes.into_iter().flat_map(|it| it.1).collect();

@@ -98,7 +98,7 @@ fn hints(endpoint: &Endpoint, distribution: &str) -> Option<EndpointHints> {
 }
 
 fn zone(cluster: &Cluster, node: Option<&str>) -> Option<String> {
-    let node = cluster.entry(&Node::row().key("", node?))?;
+    let node = cluster.entry(&Node::resource_type().key("", node?))?;
     node.meta.labels.get(ZONE).cloned()
 }
 
@@ -267,8 +267,8 @@ status: {{phase: Running, podIP: {ip}, conditions: [{{type: Ready, status: '{rea
         ];
         let objects: Vec<String> = std::iter::once(SERVICE.to_owned()).chain(pods).collect();
         let (store, _) = cluster(&objects).await;
-        let text = |row| {
-            let plan = decide(row, &store.snapshot(), "a/web", &Settings::default());
+        let text = |controller| {
+            let plan = decide(controller, &store.snapshot(), "a/web", &Settings::default());
             let [crate::Action::Create { object, .. }] = plan.actions.as_slice() else {
                 panic!("{plan}")
             };
@@ -386,7 +386,7 @@ endpoints: {endpoints}
     async fn a_service_without_a_selector_is_left_alone() {
         let (store, _) = cluster(&[SERVICE.replace("selector: {app: web}, ", "")]).await;
         let (last, settings) = (crate::Outcomes::default(), Settings::default());
-        for row in [&super::CONTROLLER, &endpoints::CONTROLLER] {
+        for controller in [&super::CONTROLLER, &endpoints::CONTROLLER] {
             let context = ReconcileContext {
                 last: &last,
                 now: now(),
@@ -395,7 +395,7 @@ endpoints: {endpoints}
                 seen: &|_| now(),
             };
             assert_eq!(
-                (row.reconcile)(&store.snapshot().into(), &name("a/web"), &context).unwrap(),
+                (controller.reconcile)(&store.snapshot().into(), &name("a/web"), &context).unwrap(),
                 crate::Plan::nothing()
             );
         }

@@ -16,8 +16,8 @@ use crate::cluster::{Cluster, decoded};
 use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-use crate::node::disruption::{Pods, Zones};
 use crate::node::pod_status::PodStatus;
+use crate::node::zone_rate_limit::{Pods, Zones};
 
 pub const CONTROLLER: Controller = Controller {
     name: "node-health",
@@ -168,8 +168,8 @@ pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
 fn heard(cluster: &Cluster, node: &Node, context: &ReconcileContext<'_>) -> Timestamp {
     let name = node.metadata.name();
     let seen = |entry: Option<Arc<Entry>>| entry.map(|entry| (context.seen)(entry.revision));
-    let renewed = seen(cluster.entry(&Lease::row().key(LEASES, name)));
-    let changed = seen(cluster.entry(&Node::row().key("", name)));
+    let renewed = seen(cluster.entry(&Lease::resource_type().key(LEASES, name)));
+    let changed = seen(cluster.entry(&Node::resource_type().key("", name)));
     let reported = condition(node, "Ready")
         .and_then(|ready| ready.last_heartbeat_time.as_ref())
         .map(|time| time.0);

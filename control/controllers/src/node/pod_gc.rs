@@ -26,7 +26,11 @@ fn candidate(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let orphaned = match &meta.node {
         Some(node) => {
-            changed.cluster.entry(&Node::row().key("", node)).is_none() || meta.is_terminating()
+            changed
+                .cluster
+                .entry(&Node::resource_type().key("", node))
+                .is_none()
+                || meta.is_terminating()
         }
         None => meta.is_terminating(),
     };
@@ -66,7 +70,11 @@ fn reconcile(
     let mut plan = Plan::nothing();
     match node {
         None if pod.metadata.deletion_timestamp.is_some() => plan.push(force(&pod)),
-        Some(node) if cluster.entry(&Node::row().key("", node)).is_none() => {
+        Some(node)
+            if cluster
+                .entry(&Node::resource_type().key("", node))
+                .is_none() =>
+        {
             // From when the node was seen to be gone: its daemon may be running the pod, and about to register again.
             let waited = context
                 .last
@@ -122,7 +130,7 @@ fn is_out_of_service(node: &Node) -> bool {
 fn force(pod: &Pod) -> Action {
     let uid = caravel_api::Uid::from(pod.metadata.uid());
     Action::Delete {
-        row: Pod::row().into(),
+        resource_type: Pod::resource_type().into(),
         name: name_of(pod),
         how: Deletion {
             uid,

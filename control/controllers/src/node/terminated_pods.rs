@@ -102,12 +102,12 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let threshold = context.settings.terminated_pod_threshold;
     let mut plan = Plan::nothing();
-    if threshold > 0 && cluster.count_of(Pod::row(), None) > threshold {
+    if threshold > 0 && cluster.count_of(Pod::resource_type(), None) > threshold {
         let terminated = cluster.view::<Terminated>();
         let excess = terminated.excess(threshold).into_iter();
         for entry in excess.filter_map(|key| cluster.entry(key)) {
             plan.push(Action::Delete {
-                row: Pod::row().into(),
+                resource_type: Pod::resource_type().into(),
                 name: entry.key.object(),
                 how: Deletion {
                     uid: entry.meta.uid.clone(),

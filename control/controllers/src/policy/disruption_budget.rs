@@ -60,7 +60,7 @@ fn scaled(changed: &Changed<'_>) -> Vec<ObjectName> {
     let same =
         |old: &Arc<Entry>| old.meta.generation == meta.generation && old.meta.owners == meta.owners;
     if (!changed.deleted && changed.previous.is_some_and(same))
-        || cluster.count_of(PodDisruptionBudget::row(), None) == 0
+        || cluster.count_of(PodDisruptionBudget::resource_type(), None) == 0
     {
         return Vec::new();
     }
@@ -221,11 +221,11 @@ fn scale(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Result<i32, String> {
 
 fn replicas(cluster: &Cluster, owner: &Entry) -> Option<i32> {
     let catalog = cluster.catalog();
-    let row = catalog
+    let resource_type = catalog
         .by_key(&owner.key)
-        .filter(|row| row.subresource("scale").is_some())?;
+        .filter(|resource_type| resource_type.subresource("scale").is_some())?;
     let value: Value = serde_json::from_slice(&owner.json).ok()?;
-    let wanted = match caravel_registry::replicas(row) {
+    let wanted = match caravel_registry::replicas(resource_type) {
         Some(custom) => custom.wanted(&value).ok()?,
         None => value["spec"]["replicas"].as_i64(),
     };

@@ -112,14 +112,14 @@ fn reconcile(
         {
             resources::add(&mut all, &as_extended(cluster, namespace, context.now));
         }
-        for row in cluster.catalog().stored().filter(|row| {
-            row.is_namespaced()
-                && usage::of_count(row, 0)
+        for resource_type in cluster.catalog().stored().filter(|resource_type| {
+            resource_type.is_namespaced()
+                && usage::of_count(resource_type, 0)
                     .keys()
                     .any(|name| used.contains_key(name))
         }) {
-            let count = cluster.count_of(row, Some(namespace));
-            all.extend(usage::of_count(row, count as i64));
+            let count = cluster.count_of(resource_type, Some(namespace));
+            all.extend(usage::of_count(resource_type, count as i64));
         }
     }
     all.retain(|name, _| used.contains_key(name));
@@ -160,7 +160,7 @@ fn as_extended(cluster: &Cluster, namespace: &str, now: Timestamp) -> ResourceLi
         let pod = uid.and_then(|uid| {
             cluster
                 .by_uid(uid)
-                .filter(|it| Pod::row().prefix(None).contains(&it.key))?
+                .filter(|it| Pod::resource_type().prefix(None).contains(&it.key))?
                 .decode::<Pod>()
                 .ok()
         });

@@ -9,7 +9,7 @@ use crate::engine::controller::{Changed, Wake, on};
 /// The namespace exists and is not terminating. A controller of a namespaced kind that reads this needs [`on_activity`].
 pub fn is_active(cluster: &Cluster, namespace: &str) -> bool {
     cluster
-        .entry(&Namespace::row().key("", namespace))
+        .entry(&Namespace::resource_type().key("", namespace))
         .is_some_and(|entry| !entry.meta.is_terminating())
 }
 
@@ -49,7 +49,7 @@ mod tests {
             "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a, deletionTimestamp: 2026-01-01T00:00:00Z}}",
         ])
         .await;
-        let key = Namespace::row().key("", "a");
+        let key = Namespace::resource_type().key("", "a");
         let cluster = Cluster::from(store.snapshot());
         let active = cluster.entry(&key).unwrap();
         let terminating = later.snapshot().entry(&key).unwrap();

@@ -52,7 +52,7 @@ impl<'a> OwnerId<'a> {
 
     /// Its dependents of one kind, not decoded.
     pub fn entries<K: Kind>(self, cluster: &'a Cluster) -> impl Iterator<Item = &'a Arc<Entry>> {
-        let kind = K::row().prefix(None);
+        let kind = K::resource_type().prefix(None);
         self.dependents(cluster)
             .filter(move |entry| kind.contains(&entry.key))
     }

@@ -37,9 +37,10 @@ pub struct Harness {
 
 pub fn key_of(object: &Value) -> Key {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let row = kinds::by_api_version(&text(&object["apiVersion"]), &text(&object["kind"])).unwrap();
+    let resource_type =
+        kinds::by_api_version(&text(&object["apiVersion"]), &text(&object["kind"])).unwrap();
     let metadata = &object["metadata"];
-    row.key(&text(&metadata["namespace"]), &text(&metadata["name"]))
+    resource_type.key(&text(&metadata["namespace"]), &text(&metadata["name"]))
 }
 
 fn writes(plan: Plan) -> Vec<Action> {

@@ -262,7 +262,7 @@ fn is_taken(cluster: &Cluster, wanted: &DesiredAttachment) -> bool {
     let by_status = cluster.lookup(&NODES_BY_UNIQUE_NAME, None, &unique);
     let mut nodes = by_volumes.chain(by_status.map(|node| &node.meta.name));
     nodes.any(|node| {
-        let key = VolumeAttachment::row().key("", &attachment_name(driver, handle, node));
+        let key = VolumeAttachment::resource_type().key("", &attachment_name(driver, handle, node));
         cluster.entry(&key).is_some()
     })
 }

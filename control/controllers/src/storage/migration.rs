@@ -50,15 +50,18 @@ fn reconcile(
         |kind, message| Plan::of(vec![status(&migration, kind, message, cluster, context)]);
     let target = migration.spec.clone().unwrap_or_default().resource;
     let catalog = cluster.catalog();
-    let mut rows = catalog.rows().filter(|row| row.is_stored());
-    let Some(row) = rows.find(|row| row.group == *target.group && row.plural == *target.resource)
-    else {
+    let mut resource_types = catalog
+        .resource_types()
+        .filter(|resource_type| resource_type.is_stored());
+    let Some(resource_type) = resource_types.find(|resource_type| {
+        resource_type.group == *target.group && resource_type.plural == *target.resource
+    }) else {
         return Ok(report(
             "Failed",
             "resource does not exist in discovery".to_owned(),
         ));
     };
-    let Some(made) = &row.made else {
+    let Some(made) = &resource_type.made else {
         return Ok(report("Succeeded", String::new()));
     };
     if !is("Running") {
@@ -72,13 +75,13 @@ fn reconcile(
         ));
     }
     let version = made.storage_version();
-    let mut plan = Plan::of(rewrites(cluster, row, version));
+    let mut plan = Plan::of(rewrites(cluster, resource_type, version));
     if !plan.actions.is_empty() {
         plan.again(time::after(context.now, 1));
         return Ok(plan);
     }
-    if let Some(definition) =
-        cluster.get::<CustomResourceDefinition>(&ObjectName::cluster(row.group_resource()))?
+    if let Some(definition) = cluster
+        .get::<CustomResourceDefinition>(&ObjectName::cluster(resource_type.group_resource()))?
     {
         let mut definition = (*definition).clone();
         definition.status.get_or_insert_default().stored_versions = Some(vec![version.to_owned()]);
@@ -89,8 +92,8 @@ fn reconcile(
     Ok(plan)
 }
 
-fn rewrites(cluster: &Cluster, row: &ResourceTypeRef, version: &str) -> Vec<Action> {
-    let current = format!("{}/{version}", row.group);
+fn rewrites(cluster: &Cluster, resource_type: &ResourceTypeRef, version: &str) -> Vec<Action> {
+    let current = format!("{}/{version}", resource_type.group);
     let index = format!("not stored as {current}");
     let terms = move |entry: &Arc<Entry>| {
         let stored = caravel_registry::stored_api_version(&entry.json);
@@ -100,9 +103,11 @@ fn rewrites(cluster: &Cluster, row: &ResourceTypeRef, version: &str) -> Vec<Acti
                 .map(|_| String::new()),
         )
     };
-    let old = cluster.search(row, &index, &terms, "").take(BATCH);
+    let old = cluster
+        .search(resource_type, &index, &terms, "")
+        .take(BATCH);
     old.map(|entry| Action::Rewrite {
-        row: row.clone(),
+        resource_type: resource_type.clone(),
         name: entry.key.object(),
     })
     .collect()

@@ -116,7 +116,10 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
     let mut plan = Plan::nothing();
     let node = annotation(&volume.metadata, ON_NODE).unwrap_or_default();
     // What lay on a node that is gone for good is gone with it.
-    if cluster.entry(&Node::row().key("", node)).is_some() {
+    if cluster
+        .entry(&Node::resource_type().key("", node))
+        .is_some()
+    {
         plan.push(Action::Discard {
             node: NodeName::new(node),
             path,

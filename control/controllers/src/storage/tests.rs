@@ -278,7 +278,7 @@ async fn what_a_volume_comes_to() {
 #[test]
 fn the_deletion_finalizer_follows_the_reclaim_policy() {
     // Policy, phase, is being deleted, has the finalizer, has it afterwards.
-    for row @ (policy, phase, deleted, held, expected) in [
+    for case @ (policy, phase, deleted, held, expected) in [
         ("Delete", "Bound", false, true, true),
         ("Delete", "Bound", false, false, true),
         ("Delete", "Bound", true, true, true),
@@ -306,7 +306,7 @@ fn the_deletion_finalizer_follows_the_reclaim_policy() {
         .unwrap();
         let after = super::reclaim::with_matching_finalizer(&volume).unwrap_or(volume);
         let finalizers = after.metadata.finalizers.unwrap_or_default();
-        assert_eq!(finalizers.len(), usize::from(expected), "{row:?}");
+        assert_eq!(finalizers.len(), usize::from(expected), "{case:?}");
     }
 }
 
@@ -336,18 +336,18 @@ impl World {
         let size = format!("{}Gi", self.random.random_range(1..4));
         let spec = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": ""});
         let (kind, mut object) = if self.random.random_bool(0.5) {
-            let row = PersistentVolumeClaim::row();
+            let resource_type = PersistentVolumeClaim::resource_type();
             let mut spec = spec;
             spec["resources"] = json!({"requests": {"storage": size}});
             if self.random.random_bool(0.2) {
                 spec["volumeName"] = format!("v{}", self.random.random_range(0..4)).into();
             }
             (
-                row,
+                resource_type,
                 json!({"metadata": {"name": format!("c{number}"), "namespace": "a"}, "spec": spec}),
             )
         } else {
-            let row = PersistentVolume::row();
+            let resource_type = PersistentVolume::resource_type();
             let mut spec = spec;
             spec["capacity"] = json!({"storage": size});
             spec["persistentVolumeReclaimPolicy"] = "Retain".into();
@@ -357,7 +357,7 @@ impl World {
                 spec["claimRef"] = json!({"namespace": "a", "name": claim});
             }
             (
-                row,
+                resource_type,
                 json!({"metadata": {"name": format!("v{number}")}, "spec": spec}),
             )
         };
@@ -368,14 +368,14 @@ impl World {
         let name = object["metadata"]["name"].as_str().unwrap().to_owned();
         let action = if self.random.random_bool(0.3) {
             Action::Delete {
-                row: kind.into(),
+                resource_type: kind.into(),
                 name: ObjectName::new(namespace, name),
                 how: Default::default(),
                 note: None,
             }
         } else {
             Action::Create {
-                row: kind.into(),
+                resource_type: kind.into(),
                 namespace: namespace.to_owned(),
                 object,
                 note: None,
@@ -385,13 +385,18 @@ impl World {
     }
 
     /// One decision on one of the latest states, carried out until something is refused.
-    async fn controller(&mut self, row: &'static Controller, key: &str, oldest: usize) -> bool {
+    async fn controller(
+        &mut self,
+        controller: &'static Controller,
+        key: &str,
+        oldest: usize,
+    ) -> bool {
         let epoch = self.store.leadership().borrow().unwrap();
         let back = self
             .random
             .random_range(0..=oldest.min(self.past.len() - 1));
         let snapshot = &self.past[self.past.len() - 1 - back];
-        let plan = decide(row, snapshot, key, &Settings::default());
+        let plan = decide(controller, snapshot, key, &Settings::default());
         let mut wrote = false;
         for action in plan.actions {
             if matches!(action, Action::Emit(_)) {
@@ -450,14 +455,14 @@ impl World {
 
 #[tokio::test]
 async fn no_volume_is_two_claims() {
-    const ROWS: [&Controller; 4] = [
+    const STORAGE_CONTROLLERS: [&Controller; 4] = [
         &claim::CONTROLLER,
         &volume::CONTROLLER,
         &protection::CLAIMS,
         &protection::VOLUMES,
     ];
-    let key = |row: &Controller, number: usize| {
-        if row.name.starts_with("persistentvolumeclaim") {
+    let key = |controller: &Controller, number: usize| {
+        if controller.name.starts_with("persistentvolumeclaim") {
             format!("a/c{number}")
         } else {
             format!("v{number}")
@@ -471,17 +476,19 @@ async fn no_volume_is_two_claims() {
                 world.past.push(world.store.snapshot());
                 continue;
             }
-            let row = ROWS[world.random.random_range(0..4)];
-            let key = key(row, world.random.random_range(0..4));
-            world.controller(row, &key, 6).await;
+            let controller = STORAGE_CONTROLLERS[world.random.random_range(0..4)];
+            let key = key(controller, world.random.random_range(0..4));
+            world.controller(controller, &key, 6).await;
         }
         // In the end nobody waits for what is free.
         let mut rounds = 0;
         loop {
             let mut wrote = false;
-            for row in ROWS {
+            for controller in STORAGE_CONTROLLERS {
                 for number in 0..4 {
-                    wrote |= world.controller(row, &key(row, number), 0).await;
+                    wrote |= world
+                        .controller(controller, &key(controller, number), 0)
+                        .await;
                 }
             }
             if !wrote {

@@ -35,8 +35,8 @@ pub fn controller_of(metadata: &ObjectMeta) -> Option<&OwnerReference> {
 pub fn controller_reference<O: Kind>(owner: &O) -> OwnerReference {
     let metadata = owner.metadata();
     OwnerReference {
-        api_version: O::row().api_version(),
-        kind: O::row().kind.to_string(),
+        api_version: O::resource_type().api_version(),
+        kind: O::resource_type().kind.to_string(),
         name: metadata.name().to_owned(),
         uid: metadata.uid().to_owned(),
         controller: Some(true),

@@ -89,14 +89,14 @@ impl Daemon<'_> {
     }
 }
 
-/// What becomes of the pods: nodes that get one, and pods that go.
+/// The nodes to create a pod on, and the pods to delete.
 #[derive(Default)]
-pub struct Moves {
+pub struct PodChanges {
     pub create: Vec<String>,
     pub delete: Vec<Arc<Pod>>,
 }
 
-impl Moves {
+impl PodChanges {
     fn is_empty(&self) -> bool {
         self.create.is_empty() && self.delete.is_empty()
     }
@@ -212,7 +212,7 @@ fn places(cluster: &Cluster, set: &DaemonSet, mine: &[Arc<Pod>]) -> (Vec<NodePod
     (places, strays.collect())
 }
 
-fn carry_out(daemon: &Daemon<'_>, moves: Moves) -> Vec<Action> {
+fn carry_out(daemon: &Daemon<'_>, moves: PodChanges) -> Vec<Action> {
     let note = |done: (&'static str, &str), failed: (&'static str, &str)| Note {
         about: reference(daemon.set),
         done: (done.0, done.1.to_owned()),

@@ -46,13 +46,13 @@ fn of_ended_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let Some(owner) = changed
         .meta()
         .controller()
-        .filter(|owner| ended && owner.kind == ReplicaSet::row().kind)
+        .filter(|owner| ended && owner.kind == ReplicaSet::resource_type().kind)
     else {
         return Vec::new();
     };
     let set = changed
         .cluster
-        .entry(&ReplicaSet::row().key(&changed.meta().namespace, &owner.name));
+        .entry(&ReplicaSet::resource_type().key(&changed.meta().namespace, &owner.name));
     let deployment = set.and_then(|set| {
         set.meta
             .controller()
@@ -233,7 +233,7 @@ impl<'a> Rollout<'a> {
         );
         let name = name_of(&set);
         if cluster
-            .entry(&ReplicaSet::row().key(&name.namespace, &name.name))
+            .entry(&ReplicaSet::resource_type().key(&name.namespace, &name.name))
             .is_some()
         {
             // The name is taken by another template (or owner): hash differently.

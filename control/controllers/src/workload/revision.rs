@@ -69,7 +69,7 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
     let Some(current) = current else {
         let new = new(owner, wanted, next);
         let name = new.metadata.name();
-        let taken = cluster.entry(&ControllerRevision::row().key(namespace, name));
+        let taken = cluster.entry(&ControllerRevision::resource_type().key(namespace, name));
         return match taken {
             Some(_) => SetChange::Collision,
             None => SetChange::First(vec![Action::create(&new)]),

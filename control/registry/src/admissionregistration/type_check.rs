@@ -41,15 +41,16 @@ pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<
     blocking(|| {
         let params = spec.param_kind.as_ref().map(|kind| {
             let named = kind.api_version.as_deref().zip(kind.kind.as_deref());
-            let row = named.and_then(|(version, kind)| catalog.by_api_version(version, kind));
-            row.map_or(Type::DYN, |row| of_kind(row))
+            let resource_type =
+                named.and_then(|(version, kind)| catalog.by_api_version(version, kind));
+            resource_type.map_or(Type::DYN, |resource_type| of_kind(resource_type))
         });
-        for row in catalog
-            .rows()
-            .filter(|row| is_named(spec, row))
+        for resource_type in catalog
+            .resource_types()
+            .filter(|resource_type| is_named(spec, resource_type))
             .take(MAX_KINDS)
         {
-            let mut environment = Environment::typed(of_kind(row), params.clone());
+            let mut environment = Environment::typed(of_kind(resource_type), params.clone());
             for variable in spec.variables.iter().flatten() {
                 // A variable that does not compile is declared as `dyn`.
                 let _ = environment.declare(variable);
@@ -58,7 +59,7 @@ pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<
                 if let Err(why) = environment.compile(source, *purpose) {
                     found.push(format!(
                         "{}/{}, Kind={}: {why}",
-                        row.group, row.version, row.kind
+                        resource_type.group, resource_type.version, resource_type.kind
                     ));
                 }
             }
@@ -75,7 +76,7 @@ pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<
 }
 
 /// Wildcards name no kind.
-fn is_named(spec: &ValidatingAdmissionPolicySpec, row: &ResourceTypeRef) -> bool {
+fn is_named(spec: &ValidatingAdmissionPolicySpec, resource_type: &ResourceTypeRef) -> bool {
     let has =
         |list: &Option<Vec<String>>, value: &str| list.iter().flatten().any(|one| one == value);
     let rules = spec
@@ -83,18 +84,18 @@ fn is_named(spec: &ValidatingAdmissionPolicySpec, row: &ResourceTypeRef) -> bool
         .iter()
         .flat_map(|it| &it.resource_rules);
     rules.flatten().any(|rule| {
-        has(&rule.api_groups, &row.group)
-            && has(&rule.api_versions, &row.version)
-            && has(&rule.resources, &row.plural)
+        has(&rule.api_groups, &resource_type.group)
+            && has(&rule.api_versions, &resource_type.version)
+            && has(&rule.resources, &resource_type.plural)
     })
 }
 
-fn of_kind(row: &ResourceType) -> Type {
-    let Some(rules) = custom::rules(row) else {
-        return of_shape(types(row), &mut Vec::new());
+fn of_kind(resource_type: &ResourceType) -> Type {
+    let Some(rules) = custom::rules(resource_type) else {
+        return of_shape(types(resource_type), &mut Vec::new());
     };
     // A policy sees all of the metadata, a CRD's own rules only the name.
-    match (rules.cel_type(), types(row).child("metadata")) {
+    match (rules.cel_type(), types(resource_type).child("metadata")) {
         (Type::Object(mut fields), Some(metadata)) => {
             Rc::make_mut(&mut fields)
                 .insert("metadata".to_owned(), of_shape(metadata, &mut Vec::new()));

@@ -11,7 +11,7 @@ use crate::validation::names;
 
 /// All values of a ConfigMap (or Secret) together, in bytes.
 pub const DATA_MAX: usize = 1024 * 1024;
-pub const SEALED: &str = "field is immutable when `immutable` is set";
+pub const IMMUTABLE_MESSAGE: &str = "field is immutable when `immutable` is set";
 
 impl Strategy for ConfigMap {
     fn validate(&self) -> FieldErrors {
@@ -52,7 +52,7 @@ impl Strategy for ConfigMap {
                 ("binaryData", self.binary_data != old.binary_data),
             ] {
                 if changed {
-                    found.forbidden(&At::Root.child(name), SEALED);
+                    found.forbidden(&At::Root.child(name), IMMUTABLE_MESSAGE);
                 }
             }
         }
@@ -88,13 +88,13 @@ mod tests {
             let message = map(given).validate().message();
             assert!(message.contains(want), "{message}");
         }
-        let sealed = map(json!({"immutable": true, "data": {"a": "b"}}));
+        let immutable_map = map(json!({"immutable": true, "data": {"a": "b"}}));
         assert_eq!(
             map(json!({"data": {"a": "c"}}))
-                .validate_update(&sealed)
+                .validate_update(&immutable_map)
                 .len(),
             2
         );
-        assert_eq!(sealed.validate_update(&sealed).len(), 0);
+        assert_eq!(immutable_map.validate_update(&immutable_map).len(), 0);
     }
 }

@@ -6,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
-use super::config_map::{DATA_MAX, SEALED};
+use super::config_map::{DATA_MAX, IMMUTABLE_MESSAGE};
 use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList, default_text};
 use crate::validation::names;
@@ -111,7 +111,7 @@ impl Strategy for Secret {
                 ("data", self.data != old.data),
             ] {
                 if changed {
-                    found.forbidden(&At::Root.child(name), SEALED);
+                    found.forbidden(&At::Root.child(name), IMMUTABLE_MESSAGE);
                 }
             }
         }

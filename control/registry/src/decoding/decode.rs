@@ -47,7 +47,7 @@ pub enum DecodeError {
 impl DecodeError {
     pub(crate) fn stored<K: Strategy>(cause: &serde_json::Error) -> Self {
         DecodeError::Stored {
-            kind: K::row().kind.to_string(),
+            kind: K::resource_type().kind.to_string(),
             cause: cause.to_string(),
         }
     }
@@ -73,15 +73,15 @@ pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
     {
         return checked(object);
     }
-    value(serde_json::from_slice(json).map_err(|cause| explain(K::row(), json, &cause))?)
+    value(serde_json::from_slice(json).map_err(|cause| explain(K::resource_type(), json, &cause))?)
 }
 
 /// Normalised, with quantities that can be read.
 fn checked<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
     for amount in object.amounts() {
         Quantity::parse(&amount.0).map_err(|cause| DecodeError::Type {
-            kind: K::row().kind.to_string(),
-            version: K::row().version.to_string(),
+            kind: K::resource_type().kind.to_string(),
+            version: K::resource_type().version.to_string(),
             cause: cause.to_string(),
         })?;
     }
@@ -91,18 +91,18 @@ fn checked<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
 
 /// A value (a patch's result) as a `K`.
 pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
-    let ty = caravel_schema::Schema::get().of(&K::row().definition);
+    let ty = caravel_schema::Schema::get().of(&K::resource_type().definition);
     footprint::check(&value, ty).map_err(|cause| DecodeError::Type {
-        kind: K::row().kind.to_string(),
-        version: K::row().version.to_string(),
+        kind: K::resource_type().kind.to_string(),
+        version: K::resource_type().version.to_string(),
         cause,
     })?;
     lenient::fill(&mut value, ty);
     if K::QUANTITIES_BY_SCHEMA {
         crate::validation::quantities::canonicalise(&mut value, ty).map_err(|cause| {
             DecodeError::Type {
-                kind: K::row().kind.to_string(),
-                version: K::row().version.to_string(),
+                kind: K::resource_type().kind.to_string(),
+                version: K::resource_type().version.to_string(),
                 cause: cause.to_string(),
             }
         })?;
@@ -111,13 +111,16 @@ pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
         lenient::drop_empties(&mut value, ty);
     }
     let json = value.to_string().into_bytes();
-    checked(caravel_codec::from_slice(&json).map_err(|cause| explain(K::row(), &json, &cause))?)
+    checked(
+        caravel_codec::from_slice(&json)
+            .map_err(|cause| explain(K::resource_type(), &json, &cause))?,
+    )
 }
 
-fn explain(row: &ResourceType, json: &[u8], cause: &serde_json::Error) -> DecodeError {
+fn explain(resource_type: &ResourceType, json: &[u8], cause: &serde_json::Error) -> DecodeError {
     if cause.is_syntax() || cause.is_eof() || cause.is_io() {
         return DecodeError::Syntax {
-            kind: row.kind.to_string(),
+            kind: resource_type.kind.to_string(),
             cause: cause.to_string(),
         };
     }
@@ -129,14 +132,14 @@ fn explain(row: &ResourceType, json: &[u8], cause: &serde_json::Error) -> Decode
         .strip_prefix("invalid value: string \"")
         .and_then(|rest| rest.rsplit_once("\", expected "))
     {
-        if expected == row.kind {
+        if expected == resource_type.kind {
             return DecodeError::Kind {
-                kind: row.kind.to_string(),
-                version: row.version.to_string(),
+                kind: resource_type.kind.to_string(),
+                version: resource_type.version.to_string(),
                 found: found.to_owned(),
             };
         }
-        if expected == row.api_version() {
+        if expected == resource_type.api_version() {
             return DecodeError::Version {
                 found: found.to_owned(),
                 expected: expected.to_owned(),
@@ -145,9 +148,9 @@ fn explain(row: &ResourceType, json: &[u8], cause: &serde_json::Error) -> Decode
     }
     let path = path_at(json, offset(json, cause.line(), cause.column()));
     DecodeError::Type {
-        kind: row.kind.to_string(),
-        version: row.version.to_string(),
-        cause: in_gos_words(&row.kind, &path, text),
+        kind: resource_type.kind.to_string(),
+        version: resource_type.version.to_string(),
+        cause: in_gos_words(&resource_type.kind, &path, text),
     }
 }
 

@@ -7,10 +7,10 @@ use caravel_yaml::Step;
 use crate::extension::custom::{self, Replicas};
 
 /// The types of a kind's fields, for ownership and patches.
-pub fn types(row: &ResourceType) -> TypeRef<'_> {
-    match custom::rules(row) {
+pub fn types(resource_type: &ResourceType) -> TypeRef<'_> {
+    match custom::rules(resource_type) {
         Some(rules) => rules.types(),
-        None => Schema::get().of(&row.definition),
+        None => Schema::get().of(&resource_type.definition),
     }
 }
 
@@ -25,14 +25,14 @@ pub fn is_string(ty: TypeRef<'_>, path: &[Step<'_>]) -> bool {
 }
 
 /// What a strict decoder would refuse in a body: `unknown field "spec.foo"`, `duplicate field "spec.replicas"`.
-pub fn unknown_fields(row: &ResourceType, json: &[u8]) -> Vec<String> {
-    match custom::rules(row) {
+pub fn unknown_fields(resource_type: &ResourceType, json: &[u8]) -> Vec<String> {
+    match custom::rules(resource_type) {
         Some(rules) => rules.unknown(json),
-        None => caravel_schema::unknown_fields(json, types(row)),
+        None => caravel_schema::unknown_fields(json, types(resource_type)),
     }
 }
 
 /// Where a custom resource that can be scaled keeps its replicas.
-pub fn replicas(row: &ResourceType) -> Option<&Replicas> {
-    custom::rules(row)?.replicas()
+pub fn replicas(resource_type: &ResourceType) -> Option<&Replicas> {
+    custom::rules(resource_type)?.replicas()
 }

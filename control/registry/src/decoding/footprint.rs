@@ -86,7 +86,9 @@ mod tests {
                     r#"{{"spec":{{"volumes":[{}]}}}}"#,
                     vec![item; count].join(",")
                 );
-                crate::resource(Pod::row()).decode(body.as_bytes()).err()
+                crate::resource(Pod::resource_type())
+                    .decode(body.as_bytes())
+                    .err()
             };
             assert_eq!(decode(3000), None);
             assert!(

@@ -168,10 +168,10 @@ mod tests {
     use caravel_api::kinds::KINDS;
 
     fn decoded(kind: &str, body: &Value) -> Result<Value, String> {
-        let row = KINDS
+        let resource_type = KINDS
             .iter()
-            .find(|row| row.kind == kind && row.conversion.is_none());
-        let object = crate::resource(row.unwrap()).decode(body.to_string().as_bytes());
+            .find(|resource_type| resource_type.kind == kind && resource_type.conversion.is_none());
+        let object = crate::resource(resource_type.unwrap()).decode(body.to_string().as_bytes());
         Ok(object.map_err(|error| error.to_string())?.to_value())
     }
 
@@ -234,11 +234,14 @@ mod tests {
     #[test]
     fn null_is_accepted_in_every_map_and_list_of_every_kind() {
         let (mut tried, mut refused) = (0, Vec::new());
-        for row in KINDS.iter().filter(|row| row.conversion.is_none()) {
-            let Some(resource) = crate::resource_for(row) else {
+        for resource_type in KINDS
+            .iter()
+            .filter(|resource_type| resource_type.conversion.is_none())
+        {
+            let Some(resource) = crate::resource_for(resource_type) else {
                 continue;
             };
-            for body in nulls(crate::types(row), &mut Vec::new()) {
+            for body in nulls(crate::types(resource_type), &mut Vec::new()) {
                 let result = resource.decode(body.to_string().as_bytes());
                 refused.extend(result.err().map(|error| format!("{body}: {error}")));
                 tried += 1;

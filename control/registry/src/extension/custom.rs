@@ -82,8 +82,9 @@ impl Object for Custom {
 }
 
 /// The rules of a row that a definition made; built when they are first needed, kept as long as the row.
-pub fn rules(row: &ResourceType) -> Option<&Rules> {
-    row.made
+pub fn rules(resource_type: &ResourceType) -> Option<&Rules> {
+    resource_type
+        .made
         .as_ref()?
-        .rules(|| super::blocking::blocking(|| Rules::new(row)))
+        .rules(|| super::blocking::blocking(|| Rules::new(resource_type)))
 }

@@ -44,7 +44,7 @@ pub fn of_claim(
     }
     let pod = pod.filter(|it| it.metadata.namespace == claim.metadata.namespace);
     let charged = pod
-        .map(|it| usage::of_object(Pod::row(), it, now))
+        .map(|it| usage::of_object(Pod::resource_type(), it, now))
         .unwrap_or_default();
     used.retain(|name, count| {
         if let Some(charged) = charged.get(name) {

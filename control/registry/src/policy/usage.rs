@@ -179,8 +179,8 @@ fn crosses_namespaces(pod: &PodSpec) -> bool {
 }
 
 /// What so many objects of a kind use by their number alone.
-pub fn of_count(row: &ResourceType, count: i64) -> ResourceList {
-    let name = row.storage_row().group_resource();
+pub fn of_count(resource_type: &ResourceType, count: i64) -> ResourceList {
+    let name = resource_type.storage_type().group_resource();
     let count = Quantity::from_value(count);
     let mut used = ResourceList::from([(format!("count/{name}"), count)]);
     if COUNTED.contains(&name.as_str()) {
@@ -198,8 +198,8 @@ pub fn counts_until(pod: &Pod) -> Option<Timestamp> {
     ))
 }
 
-pub fn of_object(row: &ResourceType, object: &dyn Any, now: Timestamp) -> ResourceList {
-    let mut used = of_count(row, 1);
+pub fn of_object(resource_type: &ResourceType, object: &dyn Any, now: Timestamp) -> ResourceList {
+    let mut used = of_count(resource_type, 1);
     let one = Quantity::from_value(1);
     if let Some(pod) = object.downcast_ref::<Pod>()
         && let Some(spec) = &caravel_pod::resize::reserved(pod)

@@ -15,7 +15,7 @@ impl Listed {
         let name = name_of(object);
         let encoded = Encoded::new(caravel_codec::to_value(object).to_string())?;
         self.0
-            .insert(K::row().key(&name.namespace, &name.name), encoded);
+            .insert(K::resource_type().key(&name.namespace, &name.name), encoded);
         Ok(())
     }
 

@@ -35,7 +35,7 @@ pub fn complete(view: &mut PodView, pod: &Pod, cluster: &Snapshot) {
 
 /// The namespaces that a selector selects by their labels.
 pub fn namespaces(selector: &Selector, cluster: &Snapshot) -> Vec<String> {
-    let selected = cluster.select(&Namespace::row().prefix(None), selector);
+    let selected = cluster.select(&Namespace::resource_type().prefix(None), selector);
     selected.map(|entry| entry.meta.name.clone()).collect()
 }
 

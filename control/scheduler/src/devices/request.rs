@@ -13,8 +13,9 @@ use caravel_store::Snapshot;
 /// The most devices in one allocation.
 pub const MAX_DEVICES: usize = 32;
 
+/// A ResourceClaim with its device requests resolved.
 #[derive(Debug)]
-pub struct Wanted {
+pub struct ClaimRequests {
     pub claim: Arc<ResourceClaim>,
     /// For each request, its alternatives in order of preference.
     pub requests: Vec<Vec<Request>>,
@@ -45,18 +46,18 @@ impl Request {
     }
 }
 
-impl Wanted {
+impl ClaimRequests {
     /// The error says why no node can satisfy the claim.
-    pub fn read(claim: Arc<ResourceClaim>, objects: &Snapshot) -> Result<Wanted, String> {
+    pub fn read(claim: Arc<ResourceClaim>, objects: &Snapshot) -> Result<ClaimRequests, String> {
         let class = |name: &str| objects.get(&ObjectName::cluster(name)).ok().flatten();
-        Wanted::with_classes(claim, &class)
+        ClaimRequests::with_classes(claim, &class)
     }
 
     pub fn with_classes(
         claim: Arc<ResourceClaim>,
         class: &dyn Fn(&str) -> Option<Arc<DeviceClass>>,
-    ) -> Result<Wanted, String> {
-        let mut wanted = Wanted {
+    ) -> Result<ClaimRequests, String> {
+        let mut wanted = ClaimRequests {
             claim: claim.clone(),
             requests: Vec::new(),
         };

@@ -7,10 +7,10 @@ use k8s_openapi::api::resource::v1::{
     DeviceRequestAllocationResult,
 };
 
-use super::request::{Request, Wanted, spec};
+use super::request::{ClaimRequests, Request, spec};
 use super::search::Pick;
 
-pub fn allocation(wanted: &Wanted, picks: &[&Pick], node: &str) -> AllocationResult {
+pub fn allocation(wanted: &ClaimRequests, picks: &[&Pick], node: &str) -> AllocationResult {
     let request = |pick: &Pick| &wanted.requests[pick.request.0][pick.request.1];
     let mut chosen: Vec<&Request> = picks.iter().map(|pick| request(pick)).collect();
     chosen.dedup_by_key(|it| it.name.clone());
@@ -52,7 +52,7 @@ fn result(request: &Request, pick: &Pick) -> DeviceRequestAllocationResult {
 }
 
 /// Each class's once, then the claim's, which drivers let win.
-fn config(wanted: &Wanted, chosen: &[&Request]) -> Vec<DeviceAllocationConfiguration> {
+fn config(wanted: &ClaimRequests, chosen: &[&Request]) -> Vec<DeviceAllocationConfiguration> {
     let mut all = Vec::new();
     for (index, request) in chosen.iter().enumerate() {
         let same_class =

@@ -12,7 +12,7 @@ use k8s_openapi::api::resource::v1::{DeviceAttribute, DeviceTaintRule};
 
 use super::inventory::{Inventory, PoolId};
 use super::pool::{Fault, Offer, Pool};
-use super::request::{MAX_DEVICES, Request, Wanted, too_many};
+use super::request::{ClaimRequests, MAX_DEVICES, Request, too_many};
 use super::usage::{Usage, Use};
 use crate::volumes::Location;
 
@@ -71,7 +71,7 @@ struct Candidate<'a> {
 }
 
 struct Search<'a> {
-    claims: &'a [Arc<Wanted>],
+    claims: &'a [Arc<ClaimRequests>],
     rules: &'a [Arc<DeviceTaintRule>],
     usage: &'a Usage,
     effort: &'a mut Effort,
@@ -87,7 +87,7 @@ struct Search<'a> {
 }
 
 pub fn allocate(
-    claims: &[Arc<Wanted>],
+    claims: &[Arc<ClaimRequests>],
     rules: &[Arc<DeviceTaintRule>],
     node: Location<'_>,
     inventory: &Inventory,
@@ -161,7 +161,7 @@ impl<'a> Search<'a> {
 
     /// A count that spares the search every combination of too few devices.
     fn has_enough(&self) -> bool {
-        let ordinary = |it: &Arc<Wanted>| it.fewest(|request| !request.admin_access);
+        let ordinary = |it: &Arc<ClaimRequests>| it.fewest(|request| !request.admin_access);
         let free = self.candidates.iter().filter(|it| it.used.is_none());
         free.count() >= self.claims.iter().map(ordinary).sum()
             || self.candidates.iter().any(|it| it.offer.is_shared())
@@ -288,7 +288,7 @@ impl<'a> Search<'a> {
 }
 
 fn alternatives(
-    claims: &[Arc<Wanted>],
+    claims: &[Arc<ClaimRequests>],
     claim: usize,
     index: usize,
 ) -> impl Iterator<Item = At<'_>> {

@@ -15,11 +15,12 @@ fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, sp
     {
         base[key] = value;
     }
-    let namespace = if K::row().kind == "ResourceClaim" || K::row().kind == "Pod" {
-        "ns"
-    } else {
-        ""
-    };
+    let namespace =
+        if K::resource_type().kind == "ResourceClaim" || K::resource_type().kind == "Pod" {
+            "ns"
+        } else {
+            ""
+        };
     serde_json::from_value(
         json!({"metadata": {"name": name, "namespace": namespace, "uid": name}, "spec": base}),
     )

@@ -183,7 +183,7 @@ impl StepExecutor {
                 ..Deletion::default()
             };
             let delete = Action::Delete {
-                row: Pod::row().into(),
+                resource_type: Pod::resource_type().into(),
                 name: name_of(&*victim),
                 how,
                 note: None,

@@ -17,8 +17,9 @@ const HOPELESS_AT_MOST: Duration = Duration::from_secs(300);
 /// Higher priority first, then older, then by name.
 type Turn = (Reverse<i32>, Option<Timestamp>, ObjectName);
 
+/// The state of a pod in the scheduling queue.
 #[derive(Debug)]
-enum Standing {
+enum QueueState {
     Ready,
     /// Until then.
     BackingOff(Instant),
@@ -31,7 +32,7 @@ enum Standing {
 #[derive(Debug)]
 struct Waiting {
     turn: Turn,
-    standing: Standing,
+    standing: QueueState,
     attempts: u32,
     /// Do extenders take part in its scheduling?
     extended: bool,
@@ -70,7 +71,7 @@ impl Queue {
         let turn = (Reverse(priority), age, name.clone());
         let attempts = match self.waiting.get(name) {
             Some(Waiting {
-                standing: Standing::Taken,
+                standing: QueueState::Taken,
                 ..
             }) => return,
             Some(waiting) => waiting.attempts,
@@ -82,7 +83,7 @@ impl Queue {
             name.clone(),
             Waiting {
                 turn,
-                standing: Standing::Taken,
+                standing: QueueState::Taken,
                 attempts,
                 extended,
                 failed,
@@ -115,7 +116,7 @@ impl Queue {
             .min_by(|a, b| a.first().cmp(&b.first()))?
             .pop_first()?;
         let waiting = self.waiting.get_mut(&name)?;
-        waiting.standing = Standing::Taken;
+        waiting.standing = QueueState::Taken;
         waiting.attempts += 1;
         Some(name)
     }
@@ -123,7 +124,7 @@ impl Queue {
     /// From now on, the pod that was taken queues as if it had been created at this time.
     pub fn demote(&mut self, name: &ObjectName, to: Timestamp) {
         if let Some(waiting) = self.waiting.get_mut(name)
-            && matches!(waiting.standing, Standing::Taken)
+            && matches!(waiting.standing, QueueState::Taken)
         {
             waiting.turn.1 = Some(to);
         }
@@ -146,7 +147,7 @@ impl Queue {
             return;
         };
         waiting.failed = Some(now);
-        waiting.standing = Standing::Hopeless(now);
+        waiting.standing = QueueState::Hopeless(now);
         self.hopeless.insert((now, name.clone()));
     }
 
@@ -155,7 +156,7 @@ impl Queue {
         if self
             .waiting
             .get(name)
-            .is_some_and(|waiting| matches!(waiting.standing, Standing::Hopeless(_)))
+            .is_some_and(|waiting| matches!(waiting.standing, QueueState::Hopeless(_)))
         {
             self.leave(name);
             self.ready_or_back_off(name, now);
@@ -203,7 +204,7 @@ impl Queue {
             .map(|failed| failed + self.back_off.after(waiting.attempts));
         match until.filter(|until| *until > now) {
             Some(until) => {
-                waiting.standing = Standing::BackingOff(until);
+                waiting.standing = QueueState::BackingOff(until);
                 self.backing_off.insert((until, name.clone()));
             }
             None => self.make_ready(name),
@@ -212,7 +213,7 @@ impl Queue {
 
     fn make_ready(&mut self, name: &ObjectName) {
         if let Some(waiting) = self.waiting.get_mut(name) {
-            waiting.standing = Standing::Ready;
+            waiting.standing = QueueState::Ready;
             self.ready[usize::from(waiting.extended)].insert(waiting.turn.clone());
         }
     }
@@ -222,16 +223,16 @@ impl Queue {
             return;
         };
         match &waiting.standing {
-            Standing::Ready => {
+            QueueState::Ready => {
                 self.ready[usize::from(waiting.extended)].remove(&waiting.turn);
             }
-            Standing::BackingOff(until) => {
+            QueueState::BackingOff(until) => {
                 self.backing_off.remove(&(*until, name.clone()));
             }
-            Standing::Hopeless(since) => {
+            QueueState::Hopeless(since) => {
                 self.hopeless.remove(&(*since, name.clone()));
             }
-            Standing::Taken => {}
+            QueueState::Taken => {}
         }
     }
 }

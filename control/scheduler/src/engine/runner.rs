@@ -38,16 +38,16 @@ pub async fn run(
     let mut leadership = store.leadership();
     loop {
         let epoch = *leadership.borrow_and_update();
-        let mut reign = JoinSet::new();
+        let mut leader_tasks = JoinSet::new();
         if let Some(epoch) = epoch {
             let (events, records) = mpsc::channel(recorder::WAITING);
-            reign.spawn(recorder::record(
+            leader_tasks.spawn(recorder::record(
                 store.clone(),
                 Arc::new(AsScheduler(executor.clone())),
                 epoch,
                 records,
             ));
-            reign.spawn(schedule(StepExecutor {
+            leader_tasks.spawn(schedule(StepExecutor {
                 store: store.clone(),
                 executor: executor.clone(),
                 config: config.clone(),
@@ -60,15 +60,15 @@ pub async fn run(
             () = cancel.cancelled() => true,
             changed = leadership.changed() => changed.is_err(),
         };
-        reign.shutdown().await;
+        leader_tasks.shutdown().await;
         if ended {
             return;
         }
     }
 }
 
-/// A step that ended.
-type Wrote = (Arc<Pod>, Outcome);
+/// A pod and the outcome of its step.
+type StepResult = (Arc<Pod>, Outcome);
 
 struct Watches {
     pods: Watch,
@@ -112,40 +112,40 @@ async fn begin(world: &StepExecutor, scheduler: &mut Scheduler) -> Result<Watche
     let snapshot = world.store.snapshot();
     let watch = async |range| world.store.watch(range, snapshot.revision()).await;
     let mut storage = Vec::new();
-    for row in [
-        PersistentVolumeClaim::row(),
-        PersistentVolume::row(),
-        StorageClass::row(),
-        CSIDriver::row(),
-        CSINode::row(),
-        CSIStorageCapacity::row(),
-        VolumeAttachment::row(),
+    for resource_type in [
+        PersistentVolumeClaim::resource_type(),
+        PersistentVolume::resource_type(),
+        StorageClass::resource_type(),
+        CSIDriver::resource_type(),
+        CSINode::resource_type(),
+        CSIStorageCapacity::resource_type(),
+        VolumeAttachment::resource_type(),
     ] {
-        storage.push(watch(row.prefix(None)).await?);
+        storage.push(watch(resource_type.prefix(None)).await?);
     }
     let now = Instant::now();
     let mut devices = Vec::new();
-    for row in [
-        ResourceClaim::row(),
-        ResourceSlice::row(),
-        DeviceClass::row(),
-        DeviceTaintRule::row(),
+    for resource_type in [
+        ResourceClaim::resource_type(),
+        ResourceSlice::resource_type(),
+        DeviceClass::resource_type(),
+        DeviceTaintRule::resource_type(),
     ] {
-        devices.push(watch(row.prefix(None)).await?);
-        for entry in snapshot.list(&row.prefix(None)) {
+        devices.push(watch(resource_type.prefix(None)).await?);
+        for entry in snapshot.list(&resource_type.prefix(None)) {
             scheduler.devices_changed(entry, false, &snapshot, now);
         }
     }
     let watches = Watches {
-        pods: watch(Pod::row().prefix(None)).await?,
-        nodes: watch(Node::row().prefix(None)).await?,
+        pods: watch(Pod::resource_type().prefix(None)).await?,
+        nodes: watch(Node::resource_type().prefix(None)).await?,
         storage,
         devices,
     };
-    for entry in snapshot.list(&Node::row().prefix(None)) {
+    for entry in snapshot.list(&Node::resource_type().prefix(None)) {
         scheduler.node_changed(entry, false, now);
     }
-    for entry in snapshot.list(&Pod::row().prefix(None)) {
+    for entry in snapshot.list(&Pod::resource_type().prefix(None)) {
         scheduler.pod_changed(entry, false, &snapshot, now);
     }
     Ok(watches)
@@ -155,7 +155,7 @@ async fn work(
     world: &StepExecutor,
     scheduler: &mut Scheduler,
     watches: &mut Watches,
-    writes: &mut JoinSet<Wrote>,
+    writes: &mut JoinSet<StepResult>,
 ) -> Result<(), Gone> {
     let mut window = Window::new();
     loop {
@@ -250,7 +250,7 @@ fn catch_up(
 fn look(
     world: &StepExecutor,
     scheduler: &mut Scheduler,
-    writes: &mut JoinSet<Wrote>,
+    writes: &mut JoinSet<StepResult>,
     window: &mut Window<Id>,
 ) -> bool {
     let snapshot = world.store.snapshot();
@@ -271,7 +271,7 @@ fn ended(
     world: &StepExecutor,
     scheduler: &mut Scheduler,
     window: &mut Window<Id>,
-    wrote: Result<(Id, Wrote), JoinError>,
+    wrote: Result<(Id, StepResult), JoinError>,
 ) {
     window.finish(&wrote.as_ref().map_or_else(JoinError::id, |(id, _)| *id));
     match wrote {

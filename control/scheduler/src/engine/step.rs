@@ -7,7 +7,7 @@ use caravel_api::{ApiError, Revision};
 use caravel_controllers::{Action, EventRecord};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::decide::Opinion;
+use crate::decide::ExtenderResult;
 use crate::devices::grant::Grants;
 use crate::extender::Proposal;
 
@@ -46,7 +46,7 @@ pub enum Outcome {
     Claimed(Claimed),
     Released,
     Preempted,
-    Ranked(Result<Opinion, String>),
+    Ranked(Result<ExtenderResult, String>),
     Reviewed(Result<Proposal, String>, String),
 }
 

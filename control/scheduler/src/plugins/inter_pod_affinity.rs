@@ -10,11 +10,11 @@ use crate::cache::cluster::{Cluster, NodeView};
 use crate::cache::groups::Group;
 use crate::cache::pod::PodView;
 
-/// Sums by topology key and the value of that label.
+/// Sums by topology key and topology value.
 #[derive(Default)]
-struct Places<'a>(BTreeMap<&'a str, HashMap<&'a str, i64>>);
+struct TopologyCounts<'a>(BTreeMap<&'a str, HashMap<&'a str, i64>>);
 
-impl<'a> Places<'a> {
+impl<'a> TopologyCounts<'a> {
     fn add(
         &mut self,
         term: &'a PodTerm,
@@ -59,7 +59,7 @@ fn present<'a>(node: &NodeView, keys: impl Iterator<Item = &'a str>) -> i64 {
 }
 
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
-    let [mut wanted, mut unwanted, mut repelled] = <[Places<'a>; 3]>::default();
+    let [mut wanted, mut unwanted, mut repelled] = <[TopologyCounts<'a>; 3]>::default();
     for (group, nodes) in cluster.with_terms_for(pod) {
         for term in group.rules.far.iter().filter(|term| pod.matches(term)) {
             repelled.add(term, 1, nodes.clone());
@@ -107,7 +107,7 @@ pub fn score<'a>(pod: &'a PodView, cluster: &'a Cluster, _: &[&'a NodeView]) -> 
     if pod.args.ignore_existing_preferences && pod.pods.preferred.is_empty() {
         return None;
     }
-    let mut places = Places::default();
+    let mut places = TopologyCounts::default();
     for (weight, term) in &pod.pods.preferred {
         places.add(term, *weight, selected(term, cluster));
     }

@@ -9,7 +9,7 @@ use crate::cache::pod::PodView;
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     let needs: Vec<_> = pod.needs().collect();
     Some(Box::new(move |node| {
-        let mut lack = Lack::default();
+        let mut lack = InsufficientResources::default();
         if node.pods.len() as i64 + 1 > node.max_pods {
             lack.reasons.push(Cow::Borrowed("Too many pods"));
         }
@@ -28,14 +28,15 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     }))
 }
 
+/// The resources that a node has too little of for a pod.
 #[derive(Default)]
-struct Lack {
+struct InsufficientResources {
     reasons: Vec<Cow<'static, str>>,
     /// More is asked for than the whole node has.
     helpless: bool,
 }
 
-impl Lack {
+impl InsufficientResources {
     fn check(&mut self, name: &str, wanted: i64, used: i64, has: i64) {
         if wanted > has - used {
             self.reasons.push(match name {

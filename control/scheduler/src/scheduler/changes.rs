@@ -19,22 +19,24 @@ use crate::cache::pod::{self, PodView};
 impl Scheduler {
     /// A claim, a volume or a class changed.
     pub fn storage_changed(&mut self, entry: &Arc<Entry>, snapshot: &Snapshot, now: Instant) {
-        let claims = PersistentVolumeClaim::row().prefix(None);
+        let claims = PersistentVolumeClaim::resource_type().prefix(None);
         let claim = claims.contains(&entry.key).then(|| entry.key.object());
         self.wake(Change::Storage(claim.as_ref()), now);
         // A volume with a `claimRef` concerns only that claim's pods and the pod that it was promised to.
-        let is_volume = PersistentVolume::row().prefix(None).contains(&entry.key);
+        let is_volume = PersistentVolume::resource_type()
+            .prefix(None)
+            .contains(&entry.key);
         let volume = is_volume
             .then(|| entry.decode::<PersistentVolume>().ok())
             .flatten();
         let claim = claim.or_else(|| claim_name(&*volume?));
         let is_unrelated = [
-            VolumeAttachment::row(),
-            CSINode::row(),
-            CSIStorageCapacity::row(),
+            VolumeAttachment::resource_type(),
+            CSINode::resource_type(),
+            CSIStorageCapacity::resource_type(),
         ]
         .iter()
-        .any(|row| row.prefix(None).contains(&entry.key));
+        .any(|resource_type| resource_type.prefix(None).contains(&entry.key));
         if is_unrelated {
             return;
         }

@@ -72,10 +72,16 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        if ResourceClaim::row().prefix(None).contains(&entry.key) {
+        if ResourceClaim::resource_type()
+            .prefix(None)
+            .contains(&entry.key)
+        {
             return self.claim_changed(entry, deleted, snapshot, now);
         }
-        if ResourceSlice::row().prefix(None).contains(&entry.key) {
+        if ResourceSlice::resource_type()
+            .prefix(None)
+            .contains(&entry.key)
+        {
             let slice = entry.decode().ok().filter(|_| !deleted);
             self.cluster.devices.set_slice(&entry.meta.name, slice);
         }
@@ -263,7 +269,7 @@ impl Scheduler {
 
     /// Deletes the claim for extended resources that an earlier attempt has left. True if there is one.
     pub(super) fn discard_leftovers(&mut self, pod: &Arc<Pod>, snapshot: &Snapshot) -> bool {
-        let all = ResourceClaim::row().prefix(None);
+        let all = ResourceClaim::resource_type().prefix(None);
         let owned = snapshot.owned_by(uid_of(pod));
         let owned = owned
             .filter(|it| all.contains(&it.key) && it.meta.namespace == name_of(&**pod).namespace);

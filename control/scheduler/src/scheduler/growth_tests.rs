@@ -42,10 +42,10 @@ async fn put(store: &Store, lines: &str) {
 fn schedule(snapshot: &Snapshot) -> (u64, &'static str) {
     let mut scheduler = Scheduler::default();
     let now = Instant::now();
-    for node in snapshot.list(&Node::row().prefix(None)) {
+    for node in snapshot.list(&Node::resource_type().prefix(None)) {
         scheduler.node_changed(node, false, now);
     }
-    let pods = snapshot.list(&Pod::row().prefix(None));
+    let pods = snapshot.list(&Pod::resource_type().prefix(None));
     let (placed, waiting): (Vec<_>, Vec<_>) = pods.partition(|pod| pod.meta.node.is_some());
     for pod in placed {
         scheduler.pod_changed(pod, false, snapshot, now);

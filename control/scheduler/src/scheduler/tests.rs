@@ -53,12 +53,16 @@ impl Rig {
             match verb {
                 "budget" => {}
                 "node" => self.scheduler.node_changed(
-                    &snapshot.entry(&Node::row().key("", name)).unwrap(),
+                    &snapshot
+                        .entry(&Node::resource_type().key("", name))
+                        .unwrap(),
                     false,
                     self.now,
                 ),
                 _ => self.scheduler.pod_changed(
-                    &snapshot.entry(&Pod::row().key("ns", name)).unwrap(),
+                    &snapshot
+                        .entry(&Pod::resource_type().key("ns", name))
+                        .unwrap(),
                     verb == "delete",
                     &snapshot,
                     self.now,
@@ -326,9 +330,9 @@ async fn a_slow_extender_delays_only_its_own_pods() {
         "node a 1\npod g1 1 {gpu}\npod g2 1 {gpu}\npod p 1\n= g1 asks, p on a"
     ))
     .await;
-    let opinion = Opinion {
+    let opinion = ExtenderResult {
         scores: [("a".to_owned(), 0)].into(),
-        ..Opinion::default()
+        ..ExtenderResult::default()
     };
     rig.end("g1", Outcome::Ranked(Ok(opinion)));
     rig.play("= g1 waits, g2 waits\ndelete p\n= g1 asks").await;

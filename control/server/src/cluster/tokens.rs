@@ -53,7 +53,7 @@ impl Tokens {
         let failed = |error: serde_json::Error| Status::internal(error.to_string());
         let secret = caravel_codec::to_value(&stored.to_secret().map_err(failed)?);
         self.verbs
-            .create(Secret::row(), SECRET_NAMESPACE, secret)
+            .create(Secret::resource_type(), SECRET_NAMESPACE, secret)
             .await
             .map_err(|error| status(&error))?;
         tracing::info!(id = %token.id, role = %scope, "made a join token");
@@ -80,7 +80,7 @@ impl Tokens {
         }
         let (name, options) = (join::secret_name(id), DeleteOptions::default());
         self.verbs
-            .delete(Secret::row(), SECRET_NAMESPACE, &name, &options)
+            .delete(Secret::resource_type(), SECRET_NAMESPACE, &name, &options)
             .await
             .map_err(|error| status(&error))?;
         tracing::info!(id, "revoked a join token");

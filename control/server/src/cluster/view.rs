@@ -30,9 +30,9 @@ pub(crate) struct View {
     pub key: u32,
 }
 
-/// What one server knows of itself.
+/// This server's own status.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Own {
+pub(crate) struct LocalStatus {
     pub id: u64,
     pub stopped: bool,
     /// Writes are refused for want of room on the disk; why.
@@ -78,7 +78,7 @@ pub(crate) fn members(
 }
 
 /// What is wrong.
-pub(crate) fn alarms(members: &[Member], own: &Own) -> Vec<Alarm> {
+pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     let mut raise = |kind: Kind, member: u64, message: String| {
         alarms.push(Alarm {
@@ -158,14 +158,14 @@ pub(crate) fn alarms(members: &[Member], own: &Own) -> Vec<Alarm> {
 mod tests {
     use super::*;
 
-    fn healthy() -> Own {
-        Own {
+    fn healthy() -> LocalStatus {
+        LocalStatus {
             id: 1,
             leader: 1,
             flush: Some(Duration::from_millis(2)),
             disk_bytes: 100 << 30,
             disk_free: 50 << 30,
-            ..Own::default()
+            ..LocalStatus::default()
         }
     }
 
@@ -213,7 +213,7 @@ mod tests {
             ]
         );
         assert_eq!(members[1].lag, Some(10));
-        let own = Own {
+        let own = LocalStatus {
             leader: 0,
             flush: Some(Duration::from_millis(210)),
             disk_free: 100 << 20,

@@ -16,7 +16,7 @@ pub(super) struct Stored(pub Store, pub Mutex<Option<(Instant, Vec<String>)>>);
 
 impl Inventory for Stored {
     fn pods_on(&self, node: &str) -> Vec<Arc<Meta>> {
-        let (snapshot, pods) = (self.0.snapshot(), Pod::row().prefix(None));
+        let (snapshot, pods) = (self.0.snapshot(), Pod::resource_type().prefix(None));
         let bound = snapshot
             .on_node(node)
             .filter(|entry| pods.contains(&entry.key));

@@ -17,8 +17,8 @@ pub(super) struct Claim<'a> {
     pub known: bool,
 }
 
-/// What there is already.
-pub(super) struct Others {
+/// The names and addresses that the cluster already uses.
+pub(super) struct InUse {
     /// Names and addresses of servers.
     pub names: Vec<String>,
     pub servers: Vec<IpAddr>,
@@ -63,7 +63,7 @@ impl Refusal {
 const RESERVED: &[&str] = &["localhost", "kubernetes", "kubernetes.default"];
 
 /// The addresses that are signed with the node's name.
-pub(super) fn granted(claim: &Claim<'_>, others: &Others) -> Result<Vec<IpAddr>, Refusal> {
+pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, Refusal> {
     let name = claim.node;
     let from = claim.from.map(|from| from.to_canonical());
     // Who is on a server's machine has more than any certificate gives.
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_node_gets_what_is_its_own() {
-        let others = Others {
+        let others = InUse {
             names: vec!["s1".into(), "api.example.com".into()],
             servers: vec![ip("192.0.2.1")],
             networks: vec![

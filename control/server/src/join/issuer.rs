@@ -4,7 +4,7 @@
 //! would get: never a server's, a Service's or another node's.
 
 use super::JoinService;
-use super::claims::{self, Claim, Others};
+use super::claims::{self, Claim, InUse};
 use caravel_api::{clock, names};
 use caravel_apiserver::ApiServer;
 use caravel_auth::Attributes;
@@ -53,7 +53,7 @@ impl Issuer for ClusterIssuer {
     }
 }
 
-fn may_serve(request: &Request, others: &Others) -> Result<(), String> {
+fn may_serve(request: &Request, others: &InUse) -> Result<(), String> {
     let node = signers::node_name(request).unwrap_or_default();
     let granted = |name, addresses| {
         let claim = Claim {
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn a_serving_certificate_fits_only_its_node() {
         let ip = |text: &str| text.parse().unwrap();
-        let others = Others {
+        let others = InUse {
             names: vec!["api.example.com".into()],
             servers: vec![ip("192.0.2.1")],
             networks: vec!["10.43.0.0/16".parse().unwrap()],

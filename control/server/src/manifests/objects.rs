@@ -32,7 +32,10 @@ async fn locate(api: &Arc<ApiServer>, object: &Reference) -> Result<Option<Locat
     };
     let catalog = api.store().snapshot().catalog();
     let resource = match catalog.by_api_version(&object.api_version, &object.kind) {
-        Some(row) => Some((row.plural.to_string(), row.is_namespaced())),
+        Some(resource_type) => Some((
+            resource_type.plural.to_string(),
+            resource_type.is_namespaced(),
+        )),
         None => discover(api, &base, &object.kind).await?,
     };
     Ok(resource.map(|(plural, namespaced)| {
@@ -53,9 +56,11 @@ pub(super) async fn locate_existing(
     let mut object = object.clone();
     let catalog = api.store().snapshot().catalog();
     let same = |group: &str, kind: &str| group == object.group() && kind == object.kind;
-    let row = catalog.rows().find(|row| same(&row.group, &row.kind));
-    if let Some(row) = row {
-        object.api_version = row.api_version();
+    let resource_type = catalog
+        .resource_types()
+        .find(|resource_type| same(&resource_type.group, &resource_type.kind));
+    if let Some(resource_type) = resource_type {
+        object.api_version = resource_type.api_version();
     }
     locate(api, &object).await
 }

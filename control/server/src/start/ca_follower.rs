@@ -3,7 +3,7 @@
 //! The peer certificate is replaced last, after it is on disk: other servers take it as proof that this one has switched.
 
 use crate::config::ServerConfig;
-use crate::{authority, bootstrap, node_token, place};
+use crate::{authority, bootstrap, enrollment, node_token};
 use anyhow::{Context as _, Result};
 use caravel_api::Revision;
 use caravel_apiserver::ApiServer;
@@ -80,7 +80,7 @@ impl CaFollower {
         let (config, hash, saved) = (self.config.clone(), self.authority.ca_hash(), tls.clone());
         let save = move || {
             node_token::pin(&config, hash)?;
-            saved.map_or(Ok(()), |tls| place::save_tls(&config.etc_dir, &tls))
+            saved.map_or(Ok(()), |tls| enrollment::save_tls(&config.etc_dir, &tls))
         };
         tokio::task::spawn_blocking(save).await??;
         if let Some(tls) = tls {

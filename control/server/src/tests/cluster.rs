@@ -4,7 +4,7 @@ use crate::bootstrap::bootstrap;
 use crate::config::ServerConfig;
 use crate::executor::ApiExecutor;
 use caravel_api::{Kind, Scope};
-use caravel_apiserver::{ApiServer, Config, Internal, Leader, Leads};
+use caravel_apiserver::{ApiServer, Config, Internal, Leader, LeaderLocation};
 use caravel_auth::authority::DEFAULT_ISSUER;
 use caravel_auth::{Authority, UserInfo};
 use caravel_controllers::Settings;
@@ -42,10 +42,10 @@ impl Cluster {
             audit: None,
             authentication: Default::default(),
             ui: Default::default(),
-            answered: Vec::new(),
+            computed: Vec::new(),
             admission: config.admission,
             leader: Leader {
-                who: Arc::new(|| Leads::Here),
+                who: Arc::new(|| LeaderLocation::Here),
                 tls,
             },
         })
@@ -96,7 +96,7 @@ impl Cluster {
 
     pub(super) async fn create<K: Kind>(&self, object: Value) {
         self.admin
-            .create(<K as Kind>::row(), namespace::<K>(), object)
+            .create(<K as Kind>::resource_type(), namespace::<K>(), object)
             .boxed_local()
             .await
             .unwrap();
@@ -105,7 +105,7 @@ impl Cluster {
     pub(super) async fn merge<K: Kind>(&self, name: &str, subresource: &str, patch: Value) {
         self.admin
             .merge(
-                <K as Kind>::row(),
+                <K as Kind>::resource_type(),
                 namespace::<K>(),
                 name,
                 subresource,
@@ -123,7 +123,7 @@ impl Cluster {
 }
 
 fn namespace<K: Kind>() -> &'static str {
-    if <K as Kind>::row().scope == Scope::Cluster {
+    if <K as Kind>::resource_type().scope == Scope::Cluster {
         ""
     } else {
         "default"

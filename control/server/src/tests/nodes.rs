@@ -66,7 +66,7 @@ impl Nodes {
             };
             cluster
                 .admin
-                .delete(<Pod as Kind>::row(), "default", name, &now)
+                .delete(<Pod as Kind>::resource_type(), "default", name, &now)
                 .boxed_local()
                 .await
                 .unwrap();

@@ -47,7 +47,7 @@ pub struct EncryptionStatus {
 impl EncryptionStatus {
     /// Whether records are left that an older key encrypts.
     #[must_use]
-    pub fn is_resealing(&self) -> bool {
+    pub fn is_reencrypting(&self) -> bool {
         self.old_state || self.old_log_below > 0
     }
 }
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_old_key_sealed_opens_until_that_is_put_aside() {
+    fn an_old_key_decrypts_until_it_is_retired() {
         let encryptor = Encryptor::new(KeyRing::ephemeral());
         let old = encryptor.encrypt("t", b"k", b"x");
         encryptor.hold(2, [7; KEY]).unwrap();

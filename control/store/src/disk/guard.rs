@@ -24,9 +24,9 @@ const SLOT: usize = 4096;
 /// How long an index may be unsynced.
 const SYNC_EVERY: Duration = Duration::from_millis(50);
 
-/// What the guard testifies.
+/// The contents of the guard file.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Testimony {
+pub(crate) struct GuardRecord {
     pub identity: Identity,
     pub vote: Option<Vote>,
     /// The last log index that was flushed, plus one; 0 for an empty log.
@@ -38,7 +38,7 @@ pub(crate) struct Guard {
     sequence: u64,
     /// Where the next write goes. What the other one holds is synced.
     slot: u64,
-    now: Testimony,
+    now: GuardRecord,
     dirty: bool,
     synced: Instant,
 }
@@ -52,7 +52,7 @@ impl Guard {
             .create_new(true)
             .mode(0o600)
             .open(path)?;
-        let now = Testimony {
+        let now = GuardRecord {
             identity,
             vote: None,
             flushed: 0,
@@ -102,7 +102,7 @@ impl Guard {
         })
     }
 
-    pub fn testimony(&self) -> &Testimony {
+    pub fn testimony(&self) -> &GuardRecord {
         &self.now
     }
 
@@ -160,7 +160,7 @@ impl Guard {
     }
 }
 
-fn encode(sequence: u64, testimony: &Testimony) -> Vec<u8> {
+fn encode(sequence: u64, testimony: &GuardRecord) -> Vec<u8> {
     let identity = record::identity(&testimony.identity);
     let vote = testimony
         .vote
@@ -181,7 +181,7 @@ fn encode(sequence: u64, testimony: &Testimony) -> Vec<u8> {
     slot
 }
 
-fn read(file: &File, slot: u64) -> Option<(u64, Testimony)> {
+fn read(file: &File, slot: u64) -> Option<(u64, GuardRecord)> {
     let mut bytes = [0; SLOT];
     file.read_exact_at(&mut bytes, slot * SLOT as u64).ok()?;
     let (body, sum) = bytes.split_last_chunk::<4>()?;
@@ -201,7 +201,7 @@ fn read(file: &File, slot: u64) -> Option<(u64, Testimony)> {
     };
     Some((
         sequence,
-        Testimony {
+        GuardRecord {
             identity: record::read_identity(identity).ok()?,
             vote,
             flushed,
@@ -232,7 +232,7 @@ mod tests {
         let whole = fs::read(&path).unwrap();
         assert_eq!(
             Guard::open(&path).unwrap().testimony(),
-            &Testimony {
+            &GuardRecord {
                 identity: OF,
                 vote,
                 flushed: 11

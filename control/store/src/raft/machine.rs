@@ -35,8 +35,8 @@ use crate::watch::Hub;
 /// Entries applied before readers see the result.
 const TOGETHER: usize = 64;
 
-/// What readers of this replica share with the state machine.
-pub(crate) struct Served {
+/// The state that this replica's readers share with the state machine.
+pub(crate) struct SharedState {
     pub state: RwLock<Arc<State>>,
     pub hub: Arc<Hub>,
     /// Whose entry was applied last.
@@ -47,10 +47,10 @@ pub(crate) struct Served {
     pub forwarded: Forwarded,
 }
 
-impl Served {
+impl SharedState {
     pub fn new(state: State, hub: Hub, applied: Option<LogId>) -> Self {
         let under = applied.as_ref().map(epoch);
-        Served {
+        SharedState {
             state: RwLock::new(Arc::new(state)),
             hub: Arc::new(hub),
             applied_under: watch::Sender::new(under),
@@ -77,7 +77,7 @@ fn epoch(id: &LogId) -> Epoch {
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 
 pub(crate) struct Machine {
-    served: Arc<Served>,
+    served: Arc<SharedState>,
     applied: Option<LogId>,
     membership: Membership,
     io: IoHandle,
@@ -87,7 +87,7 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub fn new(
-        served: Arc<Served>,
+        served: Arc<SharedState>,
         applied: Option<LogId>,
         membership: Membership,
         io: IoHandle,

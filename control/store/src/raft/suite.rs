@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::TypeConfig;
 use super::log::LogStore;
-use super::machine::{Machine, Served};
+use super::machine::{Machine, SharedState};
 use crate::background;
 use crate::config::StoreConfig;
 use crate::disk::backend::memory::MemoryDisk;
@@ -31,7 +31,7 @@ fn parts(found: Recovered, disk: impl FnOnce(crate::disk::io::Writer) -> IoHandl
     let io = disk(writer);
     let config = StoreConfig::memory();
     let hub = Hub::new(Default::default(), state.revision());
-    let served = Arc::new(Served::new(state, hub, applied));
+    let served = Arc::new(SharedState::new(state, hub, applied));
     (
         LogStore::new(tail, io.clone(), config.supports),
         Machine::new(served, applied, membership, io, &config),

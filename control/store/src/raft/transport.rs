@@ -109,8 +109,8 @@ pub trait Transport: Send + Sync + 'static {
     async fn read_index(&self, to: &Target) -> Result<Option<LogId>, ForwardError>;
 }
 
-/// The transport of a cluster of one.
-pub struct Alone;
+/// The transport of a single-server cluster.
+pub struct NoPeers;
 
 fn nobody<E: From<Unreachable<TypeConfig>>>(to: &Target) -> E {
     Unreachable::new(&AnyError::error(format!(
@@ -121,7 +121,7 @@ fn nobody<E: From<Unreachable<TypeConfig>>>(to: &Target) -> E {
 }
 
 #[async_trait]
-impl Transport for Alone {
+impl Transport for NoPeers {
     async fn append(
         &self,
         to: &Target,

@@ -51,8 +51,8 @@ impl Default for Forwarded {
 }
 
 impl Forwarded {
-    /// These transactions as they are to be sent: they happen under `reign`, or not at all.
-    pub fn send(&self, reign: Epoch, txns: impl Iterator<Item = Txn>) -> (Batch, Sent<'_>) {
+    /// These transactions as they are to be sent: they happen under `leader_epoch`, or not at all.
+    pub fn send(&self, leader_epoch: Epoch, txns: impl Iterator<Item = Txn>) -> (Batch, Sent<'_>) {
         let (told, outcomes) = oneshot::channel();
         let mark = {
             let mut waiting = self.waiting.lock();
@@ -66,14 +66,14 @@ impl Forwarded {
             expect: Expect::Absent,
         });
         let under = |txn| Proposal {
-            epoch: Some(reign),
+            epoch: Some(leader_epoch),
             txn,
         };
         let batch = Batch(Arc::new(txns.chain([check]).map(under).collect()));
         let sent = Sent {
             forwarded: self,
             mark,
-            reign,
+            leader_epoch,
             outcomes: Some(outcomes),
         };
         (batch, sent)
@@ -109,7 +109,7 @@ impl Forwarded {
 pub(crate) struct Sent<'a> {
     forwarded: &'a Forwarded,
     mark: Key,
-    reign: Epoch,
+    leader_epoch: Epoch,
     outcomes: Option<oneshot::Receiver<Outcomes>>,
 }
 
@@ -156,8 +156,8 @@ impl Sent<'_> {
         mut applied_under: watch::Receiver<Option<Epoch>>,
         within: Duration,
     ) -> Result<Outcomes, CommitError> {
-        let reign = self.reign;
-        let over = applied_under.wait_for(|under| under.is_some_and(|under| under > reign));
+        let leader_epoch = self.leader_epoch;
+        let over = applied_under.wait_for(|under| under.is_some_and(|under| under > leader_epoch));
         tokio::select! {
             biased;
             told = self.told() => return told.ok_or(CommitError::Unknown),
@@ -184,7 +184,7 @@ mod tests {
     use crate::raft::Refusal;
     use tokio::time::timeout;
 
-    const REIGN: Epoch = Epoch { term: 3, node: 2 };
+    const EPOCH: Epoch = Epoch { term: 3, node: 2 };
 
     /// What this replica's log does after the leader fell silent.
     #[derive(Clone, Copy, Debug)]
@@ -207,16 +207,16 @@ mod tests {
             (vec![later], Err(CommitError::NoQuorum)),
             (vec![other], Err(CommitError::NoQuorum)),
             (vec![JudgesAnothers, later], Err(CommitError::NoQuorum)),
-            (vec![Applies(REIGN)], Err(CommitError::Unknown)),
+            (vec![Applies(EPOCH)], Err(CommitError::Unknown)),
             (vec![JudgesAnothers], Err(CommitError::Unknown)),
             (vec![Jumps, later], Err(CommitError::Unknown)),
             (vec![], Err(CommitError::Unknown)),
         ] {
             let forwarded = Forwarded::default();
             let applied_under = watch::Sender::new(Some(Epoch { term: 2, node: 1 }));
-            let (anothers, _) = Forwarded::default().send(REIGN, [Txn::new()].into_iter());
-            let (batch, mut sent) = forwarded.send(REIGN, [Txn::new()].into_iter());
-            assert!(batch.0.iter().all(|one| one.epoch == Some(REIGN)));
+            let (anothers, _) = Forwarded::default().send(EPOCH, [Txn::new()].into_iter());
+            let (batch, mut sent) = forwarded.send(EPOCH, [Txn::new()].into_iter());
+            assert!(batch.0.iter().all(|one| one.epoch == Some(EPOCH)));
             for step in &steps {
                 match step {
                     Judges => forwarded.judged(&batch, &judged),

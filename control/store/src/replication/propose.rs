@@ -15,7 +15,7 @@ use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
-use crate::raft::machine::{Raft, Served};
+use crate::raft::machine::{Raft, SharedState};
 use crate::raft::transport::{ForwardError, Target, Transport};
 use crate::raft::{Batch, Command, Outcomes, Proposal, Refusal, TypeConfig};
 use crate::sabotage::{self, Sabotage};
@@ -42,7 +42,7 @@ pub(crate) struct Waiting {
 pub(crate) struct Route {
     pub raft: Raft,
     pub transport: Arc<dyn Transport>,
-    pub served: Arc<Served>,
+    pub served: Arc<SharedState>,
     /// How long a leader is waited for, and then for the log to tell what a silent one did.
     pub leader_within: Duration,
 }
@@ -168,12 +168,12 @@ async fn forward(
         served,
         ..
     } = route;
-    let to = target(leader).and_then(|target| Some((reign_of(raft, target.id)?, target)));
-    let Some((reign, target)) = to else {
+    let to = target(leader).and_then(|target| Some((epoch_of(raft, target.id)?, target)));
+    let Some((leader_epoch, target)) = to else {
         return Err(CommitError::NoQuorum);
     };
     let txns = entry.iter().map(|waiting| waiting.proposal.txn.clone());
-    let (batch, mut sent) = served.forwarded.send(reign, txns);
+    let (batch, mut sent) = served.forwarded.send(leader_epoch, txns);
     let answer = tokio::select! {
         biased;
         answer = transport.propose(&target, batch) => answer,
@@ -196,12 +196,12 @@ async fn forward(
     }
 }
 
-/// The reign in which `leader` leads, as far as this replica knows.
-fn reign_of(raft: &Raft, leader: u64) -> Option<Epoch> {
-    let reign = raft.server_metrics().borrow_watched().vote.leader_id;
-    (reign.node_id == leader).then_some(Epoch {
-        term: reign.term,
-        node: reign.node_id,
+/// The epoch in which `leader` leads, as far as this replica knows.
+fn epoch_of(raft: &Raft, leader: u64) -> Option<Epoch> {
+    let leader_epoch = raft.server_metrics().borrow_watched().vote.leader_id;
+    (leader_epoch.node_id == leader).then_some(Epoch {
+        term: leader_epoch.term,
+        node: leader_epoch.node_id,
     })
 }
 

@@ -24,7 +24,7 @@ impl Snapshot {
         namespace: Option<&str>,
         term: &str,
     ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a, K> {
-        let range = K::row().prefix(namespace);
+        let range = K::resource_type().prefix(namespace);
         let groups = vec![vec![term.to_owned()]];
         self.entries(self.postings(index).matching(&range, groups))
     }
@@ -109,12 +109,12 @@ impl Snapshot {
                 (None, None) => {}
             })
         };
-        let kind = V::Kind::row().prefix(None);
+        let kind = V::Kind::resource_type().prefix(None);
         self.derived(&kind.start, Id::Type(TypeId::of::<V>()), update)
     }
 
     /// How many objects of a kind are in `namespace`.
-    pub fn count_in(&self, row: &ResourceType, namespace: &str) -> usize {
+    pub fn count_in(&self, resource_type: &ResourceType, namespace: &str) -> usize {
         let update = || {
             view::update(|counts: &mut imbl::OrdMap<String, usize>, old, new| {
                 let (entry, step) = match (old, new) {
@@ -130,7 +130,7 @@ impl Snapshot {
                 };
             })
         };
-        let kind = row.prefix(None).start;
+        let kind = resource_type.prefix(None).start;
         let counts = self.derived::<imbl::OrdMap<String, usize>>(&kind, Id::Counts, update);
         counts.get(namespace).copied().unwrap_or(0)
     }
@@ -159,7 +159,7 @@ impl Snapshot {
     fn postings<K: Kind>(&self, index: &'static Index<K>) -> Arc<Postings> {
         let id = Id::Static(std::ptr::from_ref(index).addr());
         let update = || index_update(|entry| index.terms(entry));
-        self.derived(&K::row().prefix(None).start, id, update)
+        self.derived(&K::resource_type().prefix(None).start, id, update)
     }
 
     fn derived<V: Default + Send + Sync + 'static>(

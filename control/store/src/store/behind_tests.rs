@@ -18,7 +18,7 @@ use crate::disk::encryption::KeyRing;
 use crate::disk::io::{COMMITTED_AFTER, Job, Wait};
 use crate::disk::open::open_disk;
 use crate::disk::record::Applied;
-use crate::raft::transport::Alone;
+use crate::raft::transport::NoPeers;
 use crate::raft::{Batch, Command, LogEntry, LogId, Proposal, Vote};
 use crate::replication::digests::Digests;
 use crate::simulation::Disk;
@@ -48,7 +48,7 @@ fn config(digests: &Digests) -> StoreConfig {
 
 async fn open(disk: &Disk, digests: &Digests) -> Store {
     let latency = Arc::new(|| Duration::from_micros(300));
-    Store::open_simulated(config(digests), Arc::new(Alone), disk, latency)
+    Store::open_simulated(config(digests), Arc::new(NoPeers), disk, latency)
         .await
         .unwrap()
 }

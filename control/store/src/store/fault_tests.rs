@@ -16,7 +16,7 @@ use crate::disk::backend::memory::MemoryDisk;
 use crate::disk::encryption::{Encryptor, KeyRing};
 use crate::disk::open::{OpenError, open_memory};
 use crate::disk::record;
-use crate::raft::transport::Alone;
+use crate::raft::transport::NoPeers;
 use crate::raft::{Batch, Command, LogEntry, LogId, Proposal};
 use crate::replication::level::Level;
 use crate::replication::splice::Splice;
@@ -50,7 +50,7 @@ async fn try_open(disk: MemoryDisk) -> Result<Store, OpenError> {
         ..StoreConfig::memory()
     };
     let found = open_memory(&config, disk, KeyRing::fixed())?;
-    Store::start(config, found, Arc::new(Alone), Owner::Sender).await
+    Store::start(config, found, Arc::new(NoPeers), Owner::Sender).await
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use crate::keys::{KEY, KeyError};
 
 impl Store {
     /// What this replica encrypts its records with.
-    pub fn sealing(&self) -> EncryptionStatus {
+    pub fn encryption_status(&self) -> EncryptionStatus {
         self.inner.encryptor.status()
     }
 
@@ -44,12 +44,12 @@ impl Store {
         chosen.await.map_err(failed)?
     }
 
-    /// Puts a key aside. Only when [`EncryptionStatus::is_resealing`] is false.
+    /// Puts a key aside. Only when [`EncryptionStatus::is_reencrypting`] is false.
     ///
     /// # Errors
     /// The key in use; one that records may need; a key ring that cannot be written.
     pub fn retire_key(&self, id: u32) -> Result<(), KeyError> {
-        if self.sealing().is_resealing() {
+        if self.encryption_status().is_reencrypting() {
             return Err(KeyError::Unknown(id));
         }
         self.inner.encryptor.retire(id)

@@ -51,11 +51,11 @@ struct Waiting {
 
 enum Turn {
     Passed(Result<(), NoQuorum>),
-    Run(Baton),
+    Run(RoundPermit),
 }
 
-/// The right to run the next round. Dropped, also by a caller that goes away in the middle, it is somebody else's.
-struct Baton {
+/// The permit to run the next round. When it is dropped, also by a cancelled caller, it passes to another caller.
+struct RoundPermit {
     rounds: Option<Rounds>,
     /// Whom this round is for.
     served: Vec<oneshot::Sender<Turn>>,
@@ -97,7 +97,7 @@ impl Rounds {
     }
 
     /// The baton if nobody runs; else one's turn.
-    fn come(&self) -> Result<Baton, oneshot::Receiver<Turn>> {
+    fn come(&self) -> Result<RoundPermit, oneshot::Receiver<Turn>> {
         let mut waiting = self.0.lock();
         if waiting.running {
             let (sender, turn) = oneshot::channel();
@@ -109,15 +109,15 @@ impl Rounds {
         }
     }
 
-    fn baton(&self) -> Baton {
-        Baton {
+    fn baton(&self) -> RoundPermit {
+        RoundPermit {
             rounds: Some(self.clone()),
             served: Vec::new(),
         }
     }
 }
 
-impl Drop for Baton {
+impl Drop for RoundPermit {
     fn drop(&mut self) {
         let Some(rounds) = self.rounds.take() else {
             return;

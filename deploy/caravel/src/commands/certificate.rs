@@ -5,7 +5,7 @@ mod ca;
 use crate::cli::{CertificateCommand, Output};
 use crate::commands::member;
 use anyhow::bail;
-use caravel_diagnostics::certificate::{Shown, all};
+use caravel_diagnostics::certificate::{CertificateStatus, all};
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
 use caravel_rpc::cluster::v1::{RotateKeysRequest, SealingRequest, SealingResponse};
 use k8s_openapi::jiff::Timestamp;
@@ -159,7 +159,7 @@ fn when(seconds: i64) -> String {
     Timestamp::from_second(seconds).map_or_else(|_| seconds.to_string(), |at| at.to_string())
 }
 
-fn table(shown: &[Shown]) -> String {
+fn table(shown: &[CertificateStatus]) -> String {
     let now = Timestamp::now().as_second();
     let mut text = format!("{:<28} {:<22} DAYS LEFT\n", "CERTIFICATE", "ENDS");
     for one in shown {
@@ -172,7 +172,7 @@ fn table(shown: &[Shown]) -> String {
     text
 }
 
-fn document(shown: &[Shown]) -> serde_json::Value {
+fn document(shown: &[CertificateStatus]) -> serde_json::Value {
     let all = shown.iter().map(|one| match &one.span {
         Ok(span) => {
             json!({ "certificate": one.whose, "begins": when(span.from), "ends": when(span.until) })

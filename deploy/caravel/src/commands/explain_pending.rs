@@ -85,7 +85,7 @@ async fn list<K: Kind>(client: &kube::Client, objects: &mut Listed) -> Result<()
             Ok(page) => page.map_err(Into::into),
             Err(_) => Err(anyhow!("no answer within {} s", DEADLINE.as_secs())),
         };
-        let page = page.with_context(|| format!("list {}", K::row().plural))?;
+        let page = page.with_context(|| format!("list {}", K::resource_type().plural))?;
         for mut object in page.items {
             object.metadata_mut().managed_fields = None;
             objects.add(&object)?;

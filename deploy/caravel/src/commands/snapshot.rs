@@ -200,7 +200,7 @@ fn when(seconds: u64) -> String {
     at.map_or_else(|| seconds.to_string(), |at| at.to_string())
 }
 
-fn table(found: &[backups::Found]) -> String {
+fn table(found: &[backups::BackupFile]) -> String {
     let mut text = format!(
         "{:<22} {:<12} {:<10} {:<10} FILE\n",
         "TAKEN", "REVISION", "OBJECTS", "MIB"
@@ -220,7 +220,7 @@ fn table(found: &[backups::Found]) -> String {
     text
 }
 
-fn document(found: &[backups::Found]) -> serde_json::Value {
+fn document(found: &[backups::BackupFile]) -> serde_json::Value {
     let all = found.iter().map(|one| {
         json!({
             "path": one.path,

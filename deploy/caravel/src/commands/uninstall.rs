@@ -29,8 +29,8 @@ const LOG_LINKS: &str = "/var/log/containers";
 /// A server hands over its leadership before it ends.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Where things lie on this machine, as its configuration has it.
-struct Places {
+/// The installation's paths on this machine, from its configuration.
+struct InstallPaths {
     node: PathBuf,
     pods: String,
     bridge: String,
@@ -38,7 +38,7 @@ struct Places {
     etc: PathBuf,
 }
 
-impl Places {
+impl InstallPaths {
     fn read(config: &Path) -> anyhow::Result<Self> {
         let text = match caravel_yaml::read_file(config) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
@@ -87,7 +87,7 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         nix::unistd::geteuid().is_root(),
         "what is to be removed belongs to root: run it as root"
     );
-    let places = Places::read(config)?;
+    let places = InstallPaths::read(config)?;
     let (mut going, data) = (places.of_the_node(), places.data());
     let loses_data = !args.keep_data && data.iter().any(|owned| !owned.paths().is_empty());
     if !args.keep_data {

@@ -1,6 +1,6 @@
 //! `--api-address`: makes this server a candidate for the API's virtual IP while it can reach the quorum.
 
-use caravel_network::announce::{Delivery, Wanted, announce};
+use caravel_network::announce::{Announcements, Delivery, announce};
 use caravel_network::links::Links;
 use caravel_server::ServerConfig;
 use std::collections::BTreeSet;
@@ -39,7 +39,7 @@ pub async fn run_server(config: ServerConfig, shutdown: CancellationToken) -> an
     );
     let longest = CONTACT.max(Duration::from_millis(config.election_ms.saturating_mul(4)));
     let (wanted, owned) = (
-        watch::Sender::<Wanted>::default(),
+        watch::Sender::<Announcements>::default(),
         watch::Sender::<BTreeSet<IpAddr>>::default(),
     );
     let follow = async {
@@ -47,9 +47,9 @@ pub async fn run_server(config: ServerConfig, shutdown: CancellationToken) -> an
         loop {
             let is_in_touch = contact.borrow().is_some_and(|at| at.elapsed() < longest);
             let addresses = is_in_touch.then_some((address, None)).into_iter().collect();
-            let new = Wanted {
+            let new = Announcements {
                 addresses,
-                ..Wanted::default()
+                ..Announcements::default()
             };
             wanted.send_if_modified(|it| std::mem::replace(it, new.clone()) != new);
             if holds == owned.borrow().is_empty() {

@@ -9,7 +9,10 @@ use serde_json::Value;
 pub fn decode(bytes: &[u8]) -> Result<Vec<Pod>, String> {
     let is_string = |path: &[Step<'_>]| {
         let in_pod = path.strip_prefix(&[Step::Key("items".into()), Step::Item]);
-        caravel_registry::is_string(caravel_registry::types(Pod::row()), in_pod.unwrap_or(path))
+        caravel_registry::is_string(
+            caravel_registry::types(Pod::resource_type()),
+            in_pod.unwrap_or(path),
+        )
     };
     let mut pods = Vec::new();
     for json in caravel_yaml::documents_to_json(bytes, &is_string).map_err(|e| e.to_string())? {
@@ -28,8 +31,11 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Pod>, String> {
 }
 
 fn pod(value: Value) -> Result<Pod, String> {
-    let (row, rules) = (Pod::row(), caravel_registry::resource(Pod::row()));
-    let unknown = caravel_registry::unknown_fields(row, value.to_string().as_bytes());
+    let (resource_type, rules) = (
+        Pod::resource_type(),
+        caravel_registry::resource(Pod::resource_type()),
+    );
+    let unknown = caravel_registry::unknown_fields(resource_type, value.to_string().as_bytes());
     if !unknown.is_empty() {
         return Err(unknown.join(", "));
     }
@@ -41,7 +47,7 @@ fn pod(value: Value) -> Result<Pod, String> {
     let errors = rules.validate(&*pod);
     if !errors.is_empty() {
         let name = pod.meta().name.as_deref().unwrap_or_default();
-        return Err(caravel_api::ApiError::invalid(row, name, &errors).message);
+        return Err(caravel_api::ApiError::invalid(resource_type, name, &errors).message);
     }
     pod.typed::<Pod>().cloned().ok_or_else(|| "no Pod".into())
 }

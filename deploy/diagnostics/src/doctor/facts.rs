@@ -2,7 +2,7 @@
 //!
 //! A failed request is recorded as a fact, not returned as an error.
 
-use crate::certificate::{self, Shown, Span};
+use crate::certificate::{self, CertificateStatus, Span};
 use crate::{check, member};
 use caravel_client::Api;
 use caravel_client::{Kubeconfig, connect, grpc};
@@ -89,7 +89,9 @@ pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
         members,
         servers,
         nodes,
-        certificates: own.map(|Shown { whose, span }| (whose, span)).collect(),
+        certificates: own
+            .map(|CertificateStatus { whose, span }| (whose, span))
+            .collect(),
         lacking: Vec::new(),
     }
 }

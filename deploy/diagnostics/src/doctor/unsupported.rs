@@ -36,16 +36,24 @@ pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
 
 async fn search(kubeconfig: &Kubeconfig, found: &mut Vec<Finding>) -> anyhow::Result<()> {
     let client = connect::connect(&kubeconfig.config()).await?;
-    let rows = KINDS.iter().filter(|row| row.conversion.is_none());
-    for row in rows.filter(|row| support::pod_in(row).is_some()) {
-        let kind = GroupVersionKind::gvk(&row.group, &row.version, &row.kind);
-        let resource = ApiResource::from_gvk_with_plural(&kind, &row.plural);
+    let resource_types = KINDS
+        .iter()
+        .filter(|resource_type| resource_type.conversion.is_none());
+    for resource_type in
+        resource_types.filter(|resource_type| support::pod_in(resource_type).is_some())
+    {
+        let kind = GroupVersionKind::gvk(
+            &resource_type.group,
+            &resource_type.version,
+            &resource_type.kind,
+        );
+        let resource = ApiResource::from_gvk_with_plural(&kind, &resource_type.plural);
         let api = Api::<DynamicObject>::all_with(client.clone(), &resource);
         let mut page = Some(ListParams::default().limit(PAGE));
         while let Some(params) = page {
             let list = api.list(&params).await?;
             for object in &list.items {
-                found.extend(of_object(row, &serde_json::to_value(object)?));
+                found.extend(of_object(resource_type, &serde_json::to_value(object)?));
             }
             let token = list.metadata.continue_.filter(|token| !token.is_empty());
             page = token.map(|token| params.continue_token(&token));
@@ -55,24 +63,30 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Vec<Finding>) -> anyhow::Re
 }
 
 /// What a built-in controller made from a template is reported at that template.
-fn of_object(row: &ResourceType, object: &Value) -> Vec<Finding> {
+fn of_object(resource_type: &ResourceType, object: &Value) -> Vec<Finding> {
     let mut owners = object["metadata"]["ownerReferences"]
         .as_array()
         .into_iter()
         .flatten();
     let from_template = owners.any(|owner| {
-        let is_it = |row: &&ResourceType| {
-            owner["kind"] == row.kind.as_str() && owner["apiVersion"] == row.api_version()
+        let is_it = |resource_type: &&ResourceType| {
+            owner["kind"] == resource_type.kind.as_str()
+                && owner["apiVersion"] == resource_type.api_version()
         };
-        let row = KINDS.iter().copied().find(is_it);
-        owner["controller"] == true && row.and_then(support::pod_in).is_some()
+        let resource_type = KINDS.iter().copied().find(is_it);
+        owner["controller"] == true && resource_type.and_then(support::pod_in).is_some()
     });
     if from_template {
         return Vec::new();
     }
     let meta = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
-    let subject = format!("{} {}/{}", row.kind, meta("namespace"), meta("name"));
-    let fields = support::unsupported(row, object).into_iter();
+    let subject = format!(
+        "{} {}/{}",
+        resource_type.kind,
+        meta("namespace"),
+        meta("name")
+    );
+    let fields = support::unsupported(resource_type, object).into_iter();
     let findings = fields.map(|field| Finding {
         severity: match field.blocks {
             true => Severity::Problem,
@@ -102,7 +116,7 @@ mod tests {
         for (owner, listed) in [("apps/v1", false), ("example.com/v1", true)] {
             let owners = json!([{"apiVersion": owner, "kind": "ReplicaSet", "controller": true}]);
             let pod = json!({"metadata": {"namespace": "a", "name": "b", "ownerReferences": owners}, "spec": {"schedulingGroup": {}}});
-            let found = of_object(Pod::row(), &pod);
+            let found = of_object(Pod::resource_type(), &pod);
             assert_eq!(found.len(), usize::from(listed));
             assert!(
                 found

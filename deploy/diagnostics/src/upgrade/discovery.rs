@@ -16,9 +16,11 @@ const WITHIN: Duration = Duration::from_secs(60);
 pub struct Served(BTreeSet<(String, String)>);
 
 impl Served {
-    pub fn has(&self, row: &ResourceType) -> bool {
-        self.0
-            .contains(&(row.api_version(), row.plural.to_string()))
+    pub fn has(&self, resource_type: &ResourceType) -> bool {
+        self.0.contains(&(
+            resource_type.api_version(),
+            resource_type.plural.to_string(),
+        ))
     }
 }
 
@@ -53,10 +55,14 @@ fn root(api_version: &str) -> String {
 /// Visits every object of a kind, a page at a time.
 pub async fn each(
     client: &kube::Client,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     mut visit: impl FnMut(Value),
 ) -> anyhow::Result<()> {
-    let first = format!("{}/{}?limit={PAGE}", root(&row.api_version()), row.plural);
+    let first = format!(
+        "{}/{}?limit={PAGE}",
+        root(&resource_type.api_version()),
+        resource_type.plural
+    );
     let mut path = first.clone();
     loop {
         let mut list = get(client, &path).await?;
@@ -86,7 +92,13 @@ pub async fn served(client: &kube::Client) -> anyhow::Result<Served> {
         let list = match get(client, &root(version)).await {
             Ok(list) => list,
             // An aggregated API server that is down does not concern the upgrade.
-            Err(_) if !kinds::KINDS.iter().any(|row| row.api_version() == version) => continue,
+            Err(_)
+                if !kinds::KINDS
+                    .iter()
+                    .any(|resource_type| resource_type.api_version() == version) =>
+            {
+                continue;
+            }
             Err(error) => return Err(error),
         };
         let names = items(&list["resources"]).map(|it| text(it, "/name"));
@@ -102,16 +114,22 @@ pub async fn removed(
     served: &Served,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let row = |kind: &str| {
-        let mut rows = kinds::KINDS.iter().copied();
-        rows.find(|row| row.kind == kind && served.has(row))
+    let resource_type = |kind: &str| {
+        let mut resource_types = kinds::KINDS.iter().copied();
+        resource_types.find(|resource_type| resource_type.kind == kind && served.has(resource_type))
     };
     let mut extensions = Extensions::default();
-    if let Some(row) = row("CustomResourceDefinition") {
-        each(client, row, |crd| extensions.add_crd(&crd, report)).await?;
+    if let Some(resource_type) = resource_type("CustomResourceDefinition") {
+        each(client, resource_type, |crd| {
+            extensions.add_crd(&crd, report)
+        })
+        .await?;
     }
-    if let Some(row) = row("APIService") {
-        each(client, row, |service| extensions.add_service(&service)).await?;
+    if let Some(resource_type) = resource_type("APIService") {
+        each(client, resource_type, |service| {
+            extensions.add_service(&service)
+        })
+        .await?;
     }
     extensions.report_removed(served, report);
     Ok(())
@@ -124,7 +142,10 @@ struct Extensions(BTreeSet<String>);
 impl Extensions {
     fn add_crd(&mut self, crd: &Value, report: &mut Report) {
         let name = text(crd, "/metadata/name");
-        if kinds::KINDS.iter().any(|row| row.group_resource() == name) {
+        if kinds::KINDS
+            .iter()
+            .any(|resource_type| resource_type.group_resource() == name)
+        {
             let why = "this kind is built in now: the CRD is no longer served, and its objects take effect";
             let subject = format!("CustomResourceDefinition {name}");
             report.add(Severity::Change, "built-in-kind", subject, why);

@@ -76,11 +76,11 @@ fn has_limit(pod: &Value, prefix: &str) -> bool {
     all.any(|container| has_key(&container["resources"]["limits"], prefix))
 }
 
-fn subject(row: &ResourceType, object: &Value) -> String {
+fn subject(resource_type: &ResourceType, object: &Value) -> String {
     let name = text(object, "/metadata/name");
     match text(object, "/metadata/namespace") {
-        "" => format!("{} {name}", row.kind),
-        namespace => format!("{} {namespace}/{name}", row.kind),
+        "" => format!("{} {name}", resource_type.kind),
+        namespace => format!("{} {namespace}/{name}", resource_type.kind),
     }
 }
 
@@ -88,7 +88,7 @@ fn subject(row: &ResourceType, object: &Value) -> String {
 pub async fn nodes(client: &kube::Client, report: &mut Report) -> anyhow::Result<Option<Version>> {
     let mut oldest = None;
     let visit = |node: Value| {
-        let subject = subject(Node::row(), &node);
+        let subject = subject(Node::resource_type(), &node);
         let version = Version::parse(text(&node, "/status/nodeInfo/kubeletVersion"));
         let shown = version.map_or_else(|| "another program".to_owned(), |it| it.to_string());
         if version > Some(Version::own()) {
@@ -103,7 +103,7 @@ pub async fn nodes(client: &kube::Client, report: &mut Report) -> anyhow::Result
             report.add(Severity::Warning, "node-not-ready", subject, why);
         }
     };
-    each(client, Node::row(), visit).await?;
+    each(client, Node::resource_type(), visit).await?;
     Ok(oldest)
 }
 
@@ -115,28 +115,31 @@ pub async fn check(
     report: &mut Report,
 ) -> anyhow::Result<()> {
     let fields = NewlyEnforced::by(releases);
-    let stored = KINDS.iter().copied().filter(|row| {
-        row.is_stored() && row.is_storage_version() && row.has_verb("list") && row.kind != "Event"
+    let stored = KINDS.iter().copied().filter(|resource_type| {
+        resource_type.is_stored()
+            && resource_type.is_storage_version()
+            && resource_type.has_verb("list")
+            && resource_type.kind != "Event"
     });
-    for row in stored.filter(|row| served.has(row)) {
+    for resource_type in stored.filter(|resource_type| served.has(resource_type)) {
         let visit = |object: Value| {
             report.objects += 1;
-            let subject = subject(row, &object);
-            for change in changes(row, &object, releases, &fields) {
+            let subject = subject(resource_type, &object);
+            for change in changes(resource_type, &object, releases, &fields) {
                 report.add(Severity::Change, "behaviour", &subject, change);
             }
-            if let Err(why) = validate(row, object) {
+            if let Err(why) = validate(resource_type, object) {
                 let why = format!("its next update is refused: {why}");
                 report.add(Severity::Change, "invalid-object", subject, why);
             }
         };
-        each(client, row, visit).await?;
+        each(client, resource_type, visit).await?;
     }
     Ok(())
 }
 
 fn changes(
-    row: &ResourceType,
+    resource_type: &ResourceType,
     object: &Value,
     releases: &[&str],
     fields: &NewlyEnforced,
@@ -144,11 +147,11 @@ fn changes(
     if releases.is_empty() || is_from_template(object) {
         return Vec::new();
     }
-    let pod = support::pod_in(row).and_then(|pointer| object.pointer(pointer));
-    let (kind, part) = pod.map_or((row.kind.as_str(), object), |pod| ("Pod", pod));
+    let pod = support::pod_in(resource_type).and_then(|pointer| object.pointer(pointer));
+    let (kind, part) = pod.map_or((resource_type.kind.as_str(), object), |pod| ("Pod", pod));
     let mut found = Vec::new();
     if matches!(kind, "Pod" | "Service") {
-        let all = fields.in_object(row, object).into_iter();
+        let all = fields.in_object(resource_type, object).into_iter();
         found.extend(all.map(|(path, effect)| format!("{path}: {effect}")));
     }
     for (release, of, applies, effect) in CHANGES {
@@ -162,14 +165,14 @@ fn changes(
 /// Such an object is reported at its controller's template.
 fn is_from_template(object: &Value) -> bool {
     items(&object["metadata"]["ownerReferences"]).any(|owner| {
-        let row = kinds::by_api_version(text(owner, "/apiVersion"), text(owner, "/kind"));
-        owner["controller"] == true && row.and_then(support::pod_in).is_some()
+        let resource_type = kinds::by_api_version(text(owner, "/apiVersion"), text(owner, "/kind"));
+        owner["controller"] == true && resource_type.and_then(support::pod_in).is_some()
     })
 }
 
 /// As an update that changes nothing.
-fn validate(row: &'static ResourceType, object: Value) -> Result<(), String> {
-    let rules = caravel_registry::resource(row);
+fn validate(resource_type: &'static ResourceType, object: Value) -> Result<(), String> {
+    let rules = caravel_registry::resource(resource_type);
     let mut object = rules.from_value(object).map_err(|it| it.to_string())?;
     rules.apply_defaults(&mut *object);
     let errors = rules.validate_update(&*object, &*object);
@@ -177,7 +180,7 @@ fn validate(row: &'static ResourceType, object: Value) -> Result<(), String> {
         return Ok(());
     }
     let name = object.meta().name.as_deref().unwrap_or_default();
-    Err(ApiError::invalid(row, name, &errors).message)
+    Err(ApiError::invalid(resource_type, name, &errors).message)
 }
 
 #[cfg(test)]
@@ -206,19 +209,24 @@ mod tests {
             ("v1", "Service", &pending, last, 1),
             ("v1", "Service", &classed, last, 0),
         ] {
-            let row = kinds::by_api_version(version, kind).unwrap();
-            let found = changes(row, object, releases, &NewlyEnforced::by(releases));
+            let resource_type = kinds::by_api_version(version, kind).unwrap();
+            let found = changes(
+                resource_type,
+                object,
+                releases,
+                &NewlyEnforced::by(releases),
+            );
             assert_eq!(found.len(), count, "{object} {found:?}");
         }
     }
 
     #[test]
     fn an_object_that_cannot_be_updated_is_found() {
-        let row = kinds::by_api_version("v1", "ConfigMap").unwrap();
+        let resource_type = kinds::by_api_version("v1", "ConfigMap").unwrap();
         for (key, valid) in [("a", true), ("a b", false)] {
             let meta = json!({"name": "a", "namespace": "b", "resourceVersion": "1"});
             let object = json!({"metadata": meta, "data": {key: ""}});
-            assert_eq!(validate(row, object).is_ok(), valid, "{key}");
+            assert_eq!(validate(resource_type, object).is_ok(), valid, "{key}");
         }
     }
 }

@@ -34,10 +34,10 @@ pub fn after(
     lacks_calls: bool,
     is_served: impl Fn(&ResourceType) -> bool,
 ) -> Vec<&'static str> {
-    let has_whole_api = !lacks_calls && KINDS.iter().all(|row| is_served(row));
+    let has_whole_api = !lacks_calls && KINDS.iter().all(|resource_type| is_served(resource_type));
     let has_runtime_classes = KINDS
         .iter()
-        .any(|row| row.kind == "RuntimeClass" && is_served(row));
+        .any(|resource_type| resource_type.kind == "RuntimeClass" && is_served(resource_type));
     lacking(
         oldest.unwrap_or_default(),
         has_runtime_classes,

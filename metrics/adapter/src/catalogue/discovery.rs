@@ -29,16 +29,22 @@ impl Catalogue {
         let objects = &objects;
         let of_namespace = self.namespaces.values().map(|names: &Arc<Names>| {
             names.custom.iter().flat_map(move |(metric, sources)| {
-                let rows = sources.iter().flat_map(|(rule, family)| {
+                let resource_types = sources.iter().flat_map(|(rule, family)| {
                     family
                         .labels
                         .iter()
                         .filter_map(|label| objects[*rule].get(label))
                 });
-                let rows: BTreeSet<_> = rows
-                    .map(|row| (row.group_resource(), row.is_namespaced()))
+                let resource_types: BTreeSet<_> = resource_types
+                    .map(|resource_type| {
+                        (
+                            resource_type.group_resource(),
+                            resource_type.is_namespaced(),
+                        )
+                    })
                     .collect();
-                rows.into_iter()
+                resource_types
+                    .into_iter()
                     .map(move |(resource, namespaced)| (format!("{resource}/{metric}"), namespaced))
             })
         });

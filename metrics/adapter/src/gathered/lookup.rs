@@ -5,7 +5,7 @@ use std::cell::Cell;
 use caravel_scrape::{NAME, Selector};
 
 use super::{Gathered, Kept, STALE_MS};
-use crate::promql::{Found, Labels, Lookup, Query, Value, evaluate};
+use crate::promql::{Labels, Lookup, Query, SelectedSeries, Value, evaluate};
 
 /// The memory of what one query selects, where each series that is only compared counts as [`VISIT`].
 const BUDGET: usize = 128 << 20;
@@ -51,7 +51,7 @@ impl At<'_> {
 }
 
 impl Lookup for At<'_> {
-    fn find(&self, selector: &Selector, by_service: bool) -> Vec<Found<'_>> {
+    fn find(&self, selector: &Selector, by_service: bool) -> Vec<SelectedSeries<'_>> {
         let fresh = self.named(selector).into_iter().flatten().filter(|kept| {
             let newest = kept.pod.times.last();
             newest.is_some_and(|time| time + STALE_MS >= self.now)
@@ -73,7 +73,7 @@ impl Lookup for At<'_> {
                     self.spend(
                         SERIES + LABEL * labels.len() + kept.series.size() + 8 * times.len(),
                     );
-                    found.push(Found {
+                    found.push(SelectedSeries {
                         labels,
                         ages_ms: times
                             .iter()

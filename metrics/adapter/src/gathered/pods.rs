@@ -28,10 +28,11 @@ pub trait Inventory: Send + Sync {
 /// The pods that are on one node or recently were, by namespace and name, and when each was last seen there. The
 /// node's Ingress proxy counts as a pod without a name in each namespace that it serves.
 #[derive(Debug, Default)]
-pub(crate) struct Pods(HashMap<String, HashMap<String, Seen>>);
+pub(crate) struct Pods(HashMap<String, HashMap<String, PodRecord>>);
 
+/// A pod's metadata, and when it was last observed.
 #[derive(Debug)]
-struct Seen {
+struct PodRecord {
     meta: Arc<Meta>,
     at: u64,
     is_deleted: bool,
@@ -62,7 +63,7 @@ impl Pods {
             let pods = self.0.entry(meta.namespace.clone()).or_default();
             pods.insert(
                 meta.name.clone(),
-                Seen {
+                PodRecord {
                     meta,
                     at: now,
                     is_deleted: false,

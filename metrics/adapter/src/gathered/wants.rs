@@ -18,20 +18,22 @@ const MOST_BYTES: usize = 384 * 1024;
 #[error("more than {MOST} series are in use by this namespace's metrics already")]
 pub struct TooMany;
 
+/// The series that are requested from the nodes, by namespace.
 #[derive(Debug, Default)]
-pub(super) struct Wants {
-    by_namespace: BTreeMap<String, BTreeMap<Want, Wanted>>,
+pub(super) struct Subscriptions {
+    by_namespace: BTreeMap<String, BTreeMap<Want, Subscription>>,
     serial: u64,
 }
 
+/// When a series was first requested and last used.
 #[derive(Debug)]
-struct Wanted {
+struct Subscription {
     /// Rises with each new want.
     serial: u64,
     used: u64,
 }
 
-impl Wants {
+impl Subscriptions {
     /// The newest serial among `wants`.
     pub fn add(&mut self, namespace: &str, wants: &[Want], now: u64) -> Result<u64, TooMany> {
         let known = self.by_namespace.entry(namespace.to_owned()).or_default();
@@ -42,7 +44,7 @@ impl Wants {
             }
             let wanted = known.entry(want.clone()).or_insert_with(|| {
                 self.serial += 1;
-                Wanted {
+                Subscription {
                     serial: self.serial,
                     used: now,
                 }

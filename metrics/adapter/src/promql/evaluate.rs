@@ -9,9 +9,9 @@ use super::{Aggregate, Grouping, Operator, Query};
 
 pub type Labels = BTreeMap<String, String>;
 
-/// A series that a selector chose.
+/// A series that a selector matched.
 #[derive(Clone, Debug)]
-pub struct Found<'a> {
+pub struct SelectedSeries<'a> {
     pub labels: Labels,
     /// How long ago each value was read, oldest first.
     pub ages_ms: Vec<u64>,
@@ -20,7 +20,7 @@ pub struct Found<'a> {
 
 pub trait Lookup {
     /// With `by_service`, a series whose pod several Services choose is there once for each of them.
-    fn find(&self, selector: &Selector, by_service: bool) -> Vec<Found<'_>>;
+    fn find(&self, selector: &Selector, by_service: bool) -> Vec<SelectedSeries<'_>>;
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -42,12 +42,12 @@ pub fn evaluate(query: &Query, lookup: &impl Lookup) -> Value {
     value(query, &|selector| lookup.find(selector, by_service))
 }
 
-fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<Found<'a>>) -> Value {
+fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>) -> Value {
     match query {
         Query::Number(number) => Value::Number(*number),
         Query::Series(selector) => {
             // Gone from the newest page: gone.
-            let newest = |found: Found<'_>| {
+            let newest = |found: SelectedSeries<'_>| {
                 let value = *found.values.last().filter(|value| !is_missing(**value))?;
                 let age_ms = *found.ages_ms.last()?;
                 Some(Sample {
@@ -59,7 +59,7 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<Found<'a>>) -> Valu
             Value::Vector(find(selector).into_iter().filter_map(newest).collect())
         }
         Query::Over(function, selector, range) => {
-            let result = |mut found: Found<'_>| {
+            let result = |mut found: SelectedSeries<'_>| {
                 let newest = *found.ages_ms.last()?;
                 // As of the pod's newest page: pods are not read all at one time.
                 let points = found.ages_ms.iter().zip(found.values);
@@ -172,7 +172,7 @@ mod tests {
     const AGES: [u64; 5] = [61_000, 46_000, 31_000, 16_000, 1_000];
 
     impl Lookup for Page {
-        fn find(&self, selector: &Selector, _: bool) -> Vec<Found<'_>> {
+        fn find(&self, selector: &Selector, _: bool) -> Vec<SelectedSeries<'_>> {
             let label = |labels: &Labels, name: &str| labels.get(name).cloned().unwrap_or_default();
             let chosen = self.0.iter().filter(|(labels, _)| {
                 selector
@@ -181,7 +181,7 @@ mod tests {
                     .all(|one| one.matches(&label(labels, &one.label)))
             });
             chosen
-                .map(|(labels, values)| Found {
+                .map(|(labels, values)| SelectedSeries {
                     labels: labels.clone(),
                     ages_ms: AGES.to_vec(),
                     values,

@@ -272,7 +272,10 @@ impl<'de> Deserialize<'de> for Object {
         };
         let kinds = Catalog::built_in();
         // A custom resource may be defined after the server has started.
-        let custom = group.contains('.') && kinds.rows().all(|row| row.group != group.as_str());
+        let custom = group.contains('.')
+            && kinds
+                .resource_types()
+                .all(|resource_type| resource_type.group != group.as_str());
         (custom || resource(&kinds, &full).is_some())
             .then(|| Self(full.clone()))
             .ok_or_else(|| D::Error::custom(format!("this cluster has no resource {full}")))

@@ -23,10 +23,10 @@ pub fn resource<'a>(kinds: &'a Catalog, text: &str) -> Option<&'a ResourceTypeRe
         Some((name, group)) => (name, Some(group)),
         None => (text, None),
     };
-    kinds.rows().find(|row| {
-        row.is_stored()
-            && (row.plural == name || row.singular == name)
-            && group.is_none_or(|group| row.group == group)
+    kinds.resource_types().find(|resource_type| {
+        resource_type.is_stored()
+            && (resource_type.plural == name || resource_type.singular == name)
+            && group.is_none_or(|group| resource_type.group == group)
     })
 }
 
@@ -43,8 +43,8 @@ impl Resources {
             namespaced,
         };
         let kinds = Catalog::built_in();
-        if let Some(label) =
-            resource(&kinds, "namespaces").and_then(|row| resources.label_of(&kinds, row))
+        if let Some(label) = resource(&kinds, "namespaces")
+            .and_then(|resource_type| resources.label_of(&kinds, resource_type))
         {
             resources.namespace_label = label;
         }
@@ -59,13 +59,18 @@ impl Resources {
             .filter_map(|(label, name)| Some((label.clone(), resource(kinds, name)?)))
             .collect();
         let mut labels = BTreeMap::new();
-        for row in kinds.rows().filter(|row| row.is_stored()) {
-            let overridden = overrides.iter().any(|(_, other)| same(row, other));
+        for resource_type in kinds
+            .resource_types()
+            .filter(|resource_type| resource_type.is_stored())
+        {
+            let overridden = overrides
+                .iter()
+                .any(|(_, other)| same(resource_type, other));
             if let Some(template) = self.template.as_ref().filter(|_| !overridden) {
-                let group = row.group.replace(['.', '-'], "_");
+                let group = resource_type.group.replace(['.', '-'], "_");
                 labels
-                    .entry(template.label(&group, &row.singular))
-                    .or_insert(row);
+                    .entry(template.label(&group, &resource_type.singular))
+                    .or_insert(resource_type);
             }
         }
         // An override keeps its label while its kind is not defined.
@@ -74,9 +79,9 @@ impl Resources {
         labels
     }
 
-    pub fn label_of(&self, kinds: &Catalog, row: &ResourceType) -> Option<String> {
+    pub fn label_of(&self, kinds: &Catalog, resource_type: &ResourceType) -> Option<String> {
         let mut labels = self.labels(kinds).into_iter();
-        labels.find_map(|(label, known)| same(known, row).then_some(label))
+        labels.find_map(|(label, known)| same(known, resource_type).then_some(label))
     }
 }
 
@@ -99,7 +104,8 @@ mod tests {
             ("pods.apps", None),
             ("brands.cheese.io", None),
         ] {
-            let found = resource(&Catalog::built_in(), text).map(|row| row.group_resource());
+            let found = resource(&Catalog::built_in(), text)
+                .map(|resource_type| resource_type.group_resource());
             assert_eq!(found.as_deref(), expected, "{text}");
         }
     }
@@ -118,7 +124,7 @@ mod tests {
             resources
                 .labels(&kinds)
                 .get(label)
-                .map(|row| row.group_resource())
+                .map(|resource_type| resource_type.group_resource())
         };
         assert_eq!(
             of("kube_apps_deployment").as_deref(),

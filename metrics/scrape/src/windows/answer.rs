@@ -5,7 +5,7 @@ use std::hash::BuildHasher;
 
 use super::{KEEP_MS, MISSING, MOST_KEEP_MS, Recorded, Window, Windows};
 use crate::share::{self, Demands};
-use crate::wire::{Answer, Ask, Family, PodSeries, Values, Want, WireSelector};
+use crate::wire::{Answer, Family, PodSeries, SeriesRequest, Values, Want, WireSelector};
 use crate::{NAME, Selector, Series, TARGET_LABELS};
 
 /// The list of what exists, by [`Family::size`].
@@ -16,7 +16,7 @@ const VALUE_BYTES: usize = 24 << 20;
 type Group<'a> = (&'a str, &'a str);
 
 impl Windows {
-    pub fn answer(&mut self, ask: &Ask, now: u64) -> Answer {
+    pub fn answer(&mut self, ask: &SeriesRequest, now: u64) -> Answer {
         self.keep_ms = ask.keep_ms.clamp(KEEP_MS, MOST_KEEP_MS);
         let known = self
             .families

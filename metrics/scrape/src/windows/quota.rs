@@ -16,9 +16,9 @@ const BYTES: usize = 512;
 /// What a page counts beside its series, so that the number of pages is bounded too.
 const PAGE: usize = 50;
 
-/// What there is room for.
+/// How much of a scrape fits into the quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Room {
+pub(super) enum Capacity {
     /// The page, and the series that earlier scrapes of it had.
     All,
     PageOnly,
@@ -37,7 +37,7 @@ impl Windows {
         &mut self,
         of: &Recorded,
         page: &HashMap<Series, f64>,
-    ) -> Result<Room, String> {
+    ) -> Result<Capacity, String> {
         let earlier = self
             .pods
             .get(&of.key)
@@ -45,8 +45,8 @@ impl Windows {
             .flat_map(|window| window.series.keys());
         let vanished = earlier.filter(|series| !page.contains_key(series));
         let (room, victims) = match self.victims(of, cost(of, page.keys().chain(vanished))) {
-            Ok(victims) => (Room::All, victims),
-            Err(_) => (Room::PageOnly, self.victims(of, cost(of, page.keys()))?),
+            Ok(victims) => (Capacity::All, victims),
+            Err(_) => (Capacity::PageOnly, self.victims(of, cost(of, page.keys()))?),
         };
         for key in victims {
             self.pods.remove(&key);

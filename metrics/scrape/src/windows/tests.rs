@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::exposition::{Format, parse};
-use crate::wire::{Ask, Want};
+use crate::wire::{SeriesRequest, Want};
 use crate::{Matcher, Operator, Selector};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -20,19 +20,19 @@ fn page(text: &str) -> HashMap<Series, f64> {
     parse(Format::Text, text.as_bytes(), true, 100).unwrap()
 }
 
-fn ask(series: &str, namespace: &str) -> Ask {
+fn ask(series: &str, namespace: &str) -> SeriesRequest {
     let any = |label, operator| Matcher::new(label, operator, "").unwrap();
     let selectors = [
         Selector(vec![any("namespace", Operator::NotEqual)]),
         Selector(vec![any("service", Operator::NotEqual)]),
     ];
-    Ask {
+    SeriesRequest {
         wants: vec![Want {
             series: series.into(),
             namespace: namespace.into(),
         }],
         selectors: selectors.iter().map(Into::into).collect(),
-        ..Ask::default()
+        ..SeriesRequest::default()
     }
 }
 

@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use caravel_pod::apparmor::{Profile, of_container};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
+use crate::context::NodeContext;
 use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 const DEFAULT_NAME: &str = "caravel-default";
 const DEFAULT: &str = include_str!("apparmor.profile");
@@ -24,7 +24,7 @@ pub(crate) fn is_enabled() -> bool {
 ///
 /// Earlier releases ran pods with `RuntimeDefault` on every node, so one that cannot have it gets a warning and runs.
 pub(crate) async fn profile(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     container: &Container,
 ) -> Result<Option<String>, String> {
@@ -46,7 +46,7 @@ pub(crate) async fn profile(
         },
     };
     let message = format!("{missing}; the container runs unconfined");
-    (world.events).container(pod, &container.name, Kind::Warning, "AppArmor", message);
+    (context.events).container(pod, &container.name, Kind::Warning, "AppArmor", message);
     Ok(None)
 }
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::{NodeRuntimeHandler, NodeRuntimeHandlerFeatures, Pod};
 use k8s_openapi::api::node::v1::RuntimeClass;
 
+use crate::context::NodeContext;
 use crate::sources::api::told;
-use crate::world::NodeContext;
 
 /// Each program in it is the handler of its name. `default` also runs the pods without a class.
 const DIRECTORY: &str = "/etc/caravel/runtimes";
@@ -15,13 +15,13 @@ const DIRECTORY: &str = "/etc/caravel/runtimes";
 const BUILT_IN: [&str; 4] = ["caravel", "crun", "runc", "youki"];
 
 /// None for the node's own. A pod that asks for a sandbox such as gVisor's must not run as an ordinary container.
-pub(crate) async fn runtime(world: &NodeContext, pod: &Pod) -> Result<Option<PathBuf>, String> {
+pub(crate) async fn runtime(context: &NodeContext, pod: &Pod) -> Result<Option<PathBuf>, String> {
     let name = (pod.spec.as_ref()).and_then(|spec| spec.runtime_class_name.as_deref());
     let Some(name) = name.filter(|name| !name.is_empty()) else {
         return Ok(default());
     };
-    let classes = caravel_client::Api::<RuntimeClass>::all(world.api.client());
-    let class = world.api.request(classes.get(name)).await;
+    let classes = caravel_client::Api::<RuntimeClass>::all(context.api.client());
+    let class = context.api.request(classes.get(name)).await;
     let class = class.map_err(|error| format!("read RuntimeClass {name:?}: {}", told(&error)))?;
     find(Path::new(DIRECTORY), &class.handler)
 }

@@ -13,9 +13,9 @@ const LONGEST_NAME: usize = 63;
 const MAX_SERVERS: usize = 3;
 const MAX_SEARCH: usize = 32;
 
-/// What the machine and the cluster contribute.
+/// The node's and the cluster's inputs to a pod's `hosts` and `resolv.conf`.
 #[derive(Clone, Debug)]
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct DnsEnvironment<'a> {
     pub cluster_domain: &'a str,
     pub cluster_dns: IpAddr,
     /// The machine's own files.
@@ -24,7 +24,7 @@ pub(crate) struct Surroundings<'a> {
     pub host_name: &'a str,
 }
 
-pub(crate) fn hostname(pod: &Pod, around: &Surroundings<'_>) -> String {
+pub(crate) fn hostname(pod: &Pod, around: &DnsEnvironment<'_>) -> String {
     let spec = pod.spec.as_ref();
     if spec.and_then(|s| s.host_network) == Some(true) {
         return around.host_name.to_owned();
@@ -50,7 +50,7 @@ pub(crate) fn hostname(pod: &Pod, around: &Surroundings<'_>) -> String {
     }
 }
 
-fn domain(pod: &Pod, around: &Surroundings<'_>) -> Option<String> {
+fn domain(pod: &Pod, around: &DnsEnvironment<'_>) -> Option<String> {
     let subdomain = pod
         .spec
         .as_ref()
@@ -65,7 +65,7 @@ fn domain(pod: &Pod, around: &Surroundings<'_>) -> Option<String> {
     ))
 }
 
-pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], around: &Surroundings<'_>) -> String {
+pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], around: &DnsEnvironment<'_>) -> String {
     let spec = pod.spec.as_ref();
     let mut text = if spec.and_then(|s| s.host_network) == Some(true) {
         format!(
@@ -109,7 +109,7 @@ pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], around: &Surroundings<'_>) -> Str
     text
 }
 
-pub(crate) fn resolv_conf(pod: &Pod, around: &Surroundings<'_>) -> String {
+pub(crate) fn resolv_conf(pod: &Pod, around: &DnsEnvironment<'_>) -> String {
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
     let host = ResolvConf::parse(around.host_resolv);
@@ -125,7 +125,7 @@ pub(crate) fn resolv_conf(pod: &Pod, around: &Surroundings<'_>) -> String {
 }
 
 /// A nameserver on the host's loopback or link is out of a pod's reach. Cluster DNS stands in for it, and forwards to it.
-fn seen_from_pod(mut host: ResolvConf, around: &Surroundings<'_>) -> ResolvConf {
+fn seen_from_pod(mut host: ResolvConf, around: &DnsEnvironment<'_>) -> ResolvConf {
     for server in host
         .nameservers
         .iter_mut()
@@ -136,7 +136,7 @@ fn seen_from_pod(mut host: ResolvConf, around: &Surroundings<'_>) -> ResolvConf 
     host
 }
 
-fn in_cluster(host: ResolvConf, pod: &Pod, around: &Surroundings<'_>) -> ResolvConf {
+fn in_cluster(host: ResolvConf, pod: &Pod, around: &DnsEnvironment<'_>) -> ResolvConf {
     let namespace = pod.metadata.namespace();
     let domain = around.cluster_domain;
     let mut search = vec![
@@ -194,7 +194,7 @@ mod tests {
         serde_json::from_value(value).unwrap()
     }
 
-    const AROUND: Surroundings<'static> = Surroundings {
+    const AROUND: DnsEnvironment<'static> = DnsEnvironment {
         cluster_domain: "cluster.local",
         cluster_dns: IpAddr::V4(std::net::Ipv4Addr::new(10, 43, 0, 10)),
         host_resolv: "# x\nsearch lan.\nnameserver 9.9.9.9\noptions edns0\n",
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn cluster_dns_stands_in_for_nameservers_that_only_the_host_reaches() {
-        let around = Surroundings {
+        let around = DnsEnvironment {
             host_resolv: "nameserver 127.0.0.1 # dnsmasq\nnameserver fe80::1%eth0\nnameserver 9.9.9.9\n",
             ..AROUND
         };

@@ -6,10 +6,10 @@ use caravel_volumes::{KernelMounter, image};
 use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
 use parking_lot::Mutex;
 
+use crate::context::NodeContext;
 use crate::pod::plan::PullPolicy;
 use crate::pod::steps::{self, NoImage, pod_directory};
 use crate::spawn::blocking;
-use crate::world::NodeContext;
 
 /// Containers that share a volume start at the same time.
 static MOUNTING: Mutex<()> = Mutex::new(());
@@ -21,17 +21,22 @@ pub(crate) fn source<'a>(pod: &'a Pod, volume: &str) -> Option<&'a ImageVolumeSo
 
 /// Pulls the images of the volumes that the pod has not mounted yet.
 pub(crate) async fn pull(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     container: &Container,
 ) -> Result<(), NoImage> {
     for mount in container.volume_mounts.iter().flatten() {
         if let Some(source) = source(pod, &mount.name)
-            && image::mounted(&pod_directory(world, pod), &mount.name, &mut KernelMounter).is_none()
+            && image::mounted(
+                &pod_directory(context, pod),
+                &mount.name,
+                &mut KernelMounter,
+            )
+            .is_none()
         {
             let reference = source.reference.as_deref().unwrap_or_default();
             let policy = PullPolicy::of(source.pull_policy.as_deref());
-            steps::image(world, pod, &container.name, reference, policy).await?;
+            steps::image(context, pod, &container.name, reference, policy).await?;
         }
     }
     Ok(())
@@ -39,14 +44,16 @@ pub(crate) async fn pull(
 
 /// Returns where the volume is mounted.
 pub(crate) async fn mount(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     volume: &str,
     source: &ImageVolumeSource,
 ) -> Result<PathBuf, String> {
-    let (directory, volume) = (pod_directory(world, pod), volume.to_owned());
+    let (directory, volume) = (pod_directory(context, pod), volume.to_owned());
     let reference = source.reference.as_deref().unwrap_or_default();
-    let lookup = world.verified_images.lookup(&world.images, pod, reference);
+    let lookup = context
+        .verified_images
+        .lookup(&context.images, pod, reference);
     blocking(move || {
         let _one = MOUNTING.lock();
         if let Some(path) = image::mounted(&directory, &volume, &mut KernelMounter) {

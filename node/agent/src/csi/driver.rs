@@ -9,9 +9,9 @@ use caravel_kubelet::csi::node_client::NodeClient;
 
 use super::client::{Driver, TIMEOUT};
 use super::node_info;
+use crate::context::NodeContext;
 use crate::plugins::is_driver_name;
 use crate::plugins::socket::{call, channel};
-use crate::world::NodeContext;
 
 /// After a restart of the daemon or the driver, registration takes a moment.
 const REGISTRATION: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ impl Drop for Registered<'_> {
 }
 
 pub(crate) async fn register<'a>(
-    world: &'a NodeContext,
+    context: &'a NodeContext,
     name: &str,
     endpoint: &Path,
     versions: &[String],
@@ -50,16 +50,16 @@ pub(crate) async fn register<'a>(
         max_volumes: info.max_volumes.into(),
         channel,
     });
-    (world.csi.drivers).send_modify(|all| all.push(driver.clone()));
-    let registered = Registered(world, driver);
-    node_info::add(world, &registered.1).await?;
+    (context.csi.drivers).send_modify(|all| all.push(driver.clone()));
+    let registered = Registered(context, driver);
+    node_info::add(context, &registered.1).await?;
     tracing::info!(driver = name, "CSI driver registered");
     Ok(registered)
 }
 
-pub(super) async fn find(world: &NodeContext, name: &str) -> Result<Arc<Driver>, String> {
+pub(super) async fn find(context: &NodeContext, name: &str) -> Result<Arc<Driver>, String> {
     let named = |all: &Vec<Arc<Driver>>| all.iter().rfind(|it| it.name == name).cloned();
-    let mut drivers = world.csi.drivers.subscribe();
+    let mut drivers = context.csi.drivers.subscribe();
     let _ = tokio::time::timeout(REGISTRATION, drivers.wait_for(|it| named(it).is_some())).await;
     let found = named(&drivers.borrow());
     found.ok_or_else(|| {

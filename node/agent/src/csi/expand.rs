@@ -16,10 +16,10 @@ use tonic::Code;
 use super::client::{Driver, TIMEOUT};
 use super::request;
 use super::volume::Volume;
+use crate::context::NodeContext;
 use crate::plugins::socket::call;
 use crate::sources::api::told;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 const STORAGE: &str = "storage";
 const ERROR: &str = "NodeResizeError";
@@ -55,7 +55,7 @@ pub(super) fn capacity(volume: &Volume) -> Option<&Text> {
 
 /// With the volume's lock held. A failure is an event: the volume is usable at its old size.
 pub(super) async fn if_pending(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     volume: &Volume,
     driver: &Driver,
@@ -68,17 +68,17 @@ pub(super) async fn if_pending(
     };
     let grown = async {
         let claim = report(
-            world,
+            context,
             &claimed.claim,
             Some("NodeResizeInProgress"),
             None,
             None,
         )
         .await?;
-        let message = message(world, pod, volume, features, size).await?;
+        let message = message(context, pod, volume, features, size).await?;
         let mut client = driver.client();
         let Err(failure) = call(TIMEOUT, message, |it| client.node_expand_volume(it)).await else {
-            return report(world, &claim, None, Some(size), None).await;
+            return report(context, &claim, None, Some(size), None).await;
         };
         let stage = match failure.code {
             Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
@@ -88,11 +88,11 @@ pub(super) async fn if_pending(
         };
         if failure.is_final() && failure.code != Code::FailedPrecondition {
             let why = format!("failed to expand pvc with {failure}");
-            report(world, &claim, Some(stage), None, Some(why)).await?;
+            report(context, &claim, Some(stage), None, Some(why)).await?;
         }
         Err(failure.into())
     };
-    let (name, node) = (&volume.name, &world.config.name);
+    let (name, node) = (&volume.name, &context.config.name);
     let (kind, reason, message) = match grown.await {
         Ok(_) => (
             Kind::Normal,
@@ -105,12 +105,12 @@ pub(super) async fn if_pending(
             format!("NodeExpandVolume.NodeExpandVolume failed for volume {name:?} : {why}"),
         ),
     };
-    world.events.pod(pod, kind, reason, message);
+    context.events.pod(pod, kind, reason, message);
 }
 
 /// A volume that several nodes have mounted is grown on each, although the first one finishes the claim.
 pub(super) async fn follow_other_node(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     volume: &Volume,
     driver: &Driver,
@@ -120,7 +120,7 @@ pub(super) async fn follow_other_node(
     let key = "volume.kubernetes.io/node-expansion-not-required";
     let is_exempt = (volume.claimed.iter()).any(|it| annotation(&it.claim.metadata, key).is_some());
     if let Some(size) = capacity(volume).filter(|_| is_shared && !is_exempt && !volume.read_only) {
-        let message = message(world, pod, volume, features, size).await?;
+        let message = message(context, pod, volume, features, size).await?;
         let mut client = driver.client();
         call(TIMEOUT, message, |it| client.node_expand_volume(it)).await?;
     }
@@ -128,13 +128,13 @@ pub(super) async fn follow_other_node(
 }
 
 async fn message(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     volume: &Volume,
     features: &[Feature],
     size: &Text,
 ) -> Result<Expand, String> {
-    let (directory, uid) = (&world.config.kubelet_dir, pod.metadata.uid.as_deref());
+    let (directory, uid) = (&context.config.kubelet_dir, pod.metadata.uid.as_deref());
     let staging = (features.contains(&Feature::Stage)).then(|| volume.staging_path(directory));
     let target = volume.target_path(directory, uid.unwrap_or_default());
     let required_bytes = bytes(size);
@@ -144,13 +144,13 @@ async fn message(
         size: Some(Size { required_bytes }),
         staging_path: staging.unwrap_or_default().display().to_string(),
         access: Some(volume.access(features, None)),
-        secrets: request::secrets(world, volume.source.node_expand_secret_ref.as_ref()).await?,
+        secrets: request::secrets(context, volume.source.node_expand_secret_ref.as_ref()).await?,
     })
 }
 
 /// Fails if the claim has changed since it was read. With a `capacity`, the resize is over.
 async fn report(
-    world: &NodeContext,
+    context: &NodeContext,
     claim: &Claim,
     stage: Option<&str>,
     capacity: Option<&Text>,
@@ -180,8 +180,8 @@ async fn report(
     if let Some(size) = capacity {
         patch["status"]["capacity"] = json!({STORAGE: size.0});
     }
-    let claims = (world.api).namespaced::<Claim>(meta.namespace());
+    let claims = (context.api).namespaced::<Claim>(meta.namespace());
     let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
     let written = claims.patch_status(meta.name(), &params, &patch);
-    world.api.request(written).await.map_err(|it| told(&it))
+    context.api.request(written).await.map_err(|it| told(&it))
 }

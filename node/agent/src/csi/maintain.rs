@@ -13,11 +13,11 @@ use super::client::TIMEOUT;
 use super::driver;
 use super::publish::is_ready;
 use super::{Use, expand, request, volume};
+use crate::context::NodeContext;
 use crate::plugins::socket::call;
 use crate::sources::claims;
 use crate::status::events::Kind;
 use crate::status::pods::VolumeUsage;
-use crate::world::NodeContext;
 
 /// A node may not watch claims, so it reads them this often.
 const PERIOD: Duration = Duration::from_secs(15);
@@ -27,17 +27,17 @@ const SLOW_EVERY: u32 = 4;
 const LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns once the pod has no such volume.
-pub(crate) async fn keep(world: &NodeContext, pod: &Pod) {
+pub(crate) async fn keep(context: &NodeContext, pod: &Pod) {
     let uid = pod.metadata.uid();
-    let each = world.csi.uses_of(uid).into_iter();
+    let each = context.csi.uses_of(uid).into_iter();
     let each = each.map(|(target, used)| async move {
         let mut size = None;
         for round in (0..SLOW_EVERY).cycle() {
             tokio::time::sleep(PERIOD).await;
-            if !is_published(world, uid, &target) {
+            if !is_published(context, uid, &target) {
                 return;
             }
-            if let Err(error) = once(world, pod, (&target, &used), round == 0, &mut size).await {
+            if let Err(error) = once(context, pod, (&target, &used), round == 0, &mut size).await {
                 tracing::debug!(error, pod = pod.metadata.name, "CSI volume not maintained");
             }
         }
@@ -45,20 +45,20 @@ pub(crate) async fn keep(world: &NodeContext, pod: &Pod) {
     futures::future::join_all(each).await;
 }
 
-fn is_published(world: &NodeContext, uid: &str, target: &Path) -> bool {
-    (world.csi.uses_of(uid).get(target)).is_some_and(|it| is_ready(world, it))
+fn is_published(context: &NodeContext, uid: &str, target: &Path) -> bool {
+    (context.csi.uses_of(uid).get(target)).is_some_and(|it| is_ready(context, it))
 }
 
 /// `size` is the claim's capacity in the round before.
 async fn once(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     (target, used): (&Path, &Use),
     is_slow_round: bool,
     size: &mut Option<Quantity>,
 ) -> Result<(), String> {
     let uid = pod.metadata.uid();
-    let driver = driver::find(world, &used.driver).await?;
+    let driver = driver::find(context, &used.driver).await?;
     let (features, mut client) = (driver.features().await?, driver.client());
     let mut settings = Default::default();
     if is_slow_round {
@@ -68,10 +68,10 @@ async fn once(
                 path: target.display().to_string(),
             };
             let stats = call(PERIOD, location, |it| client.node_get_volume_stats(it)).await;
-            let stats = stats.ok().filter(|_| is_published(world, uid, target));
-            world.pods.report_volume(target, stats.map(usage));
+            let stats = stats.ok().filter(|_| is_published(context, uid, target));
+            context.pods.report_volume(target, stats.map(usage));
         }
-        settings = request::settings(world, &used.driver).await?;
+        settings = request::settings(context, &used.driver).await?;
     }
     let republishes = settings.requires_republish == Some(true);
     if !republishes && !features.contains(&Feature::Expand) {
@@ -81,33 +81,35 @@ async fn once(
     let mut alone = pod.clone();
     let volumes = alone.spec.iter_mut().filter_map(|it| it.volumes.as_mut());
     volumes.for_each(|all| all.retain(|it| is_this(&it.name)));
-    let claims = claims::of_pod(&world.api, &alone).await;
+    let claims = claims::of_pod(&context.api, &alone).await;
     let objects = Objects {
         claims: claims.map_err(|it| it.to_string())?,
         ..Objects::default()
     };
     for volume in volume::of_pod(pod, &objects, is_this).map_err(|it| it.to_string())? {
         let name = used.unique_name();
-        let turn = tokio::time::timeout(LOCK_WAIT, world.csi.volumes.lock(&name)).await;
-        if turn.is_err() || !is_published(world, uid, target) {
+        let turn = tokio::time::timeout(LOCK_WAIT, context.csi.volumes.lock(&name)).await;
+        if turn.is_err() || !is_published(context, uid, target) {
             break;
         }
         if republishes {
             let published = async {
-                let message = request::publish(world, pod, (&volume, used), &settings, &features);
+                let message = request::publish(context, pod, (&volume, used), &settings, &features);
                 let message = message.await?;
                 Ok::<_, String>(call(TIMEOUT, message, |it| client.node_publish_volume(it)).await?)
             };
             if let Err(why) = published.await {
                 let name = &volume.name;
                 let message = format!("MountVolume.SetUp failed for volume {name:?} : {why}");
-                world.events.pod(pod, Kind::Warning, "FailedMount", message);
+                context
+                    .events
+                    .pod(pod, Kind::Warning, "FailedMount", message);
             }
         }
-        expand::if_pending(world, pod, &volume, &driver, &features).await;
+        expand::if_pending(context, pod, &volume, &driver, &features).await;
         let now = expand::capacity(&volume).cloned();
         if size.is_some() && *size != now && features.contains(&Feature::Expand) {
-            expand::follow_other_node(world, pod, &volume, &driver, &features).await?;
+            expand::follow_other_node(context, pod, &volume, &driver, &features).await?;
         }
         *size = now;
     }

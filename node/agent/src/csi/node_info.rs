@@ -16,9 +16,9 @@ use tokio::time::Instant;
 
 use super::client::Driver;
 use super::{attachment, request};
+use crate::context::NodeContext;
 use crate::plugins::socket::call;
 use crate::sources::api::{code, told};
-use crate::world::NodeContext;
 
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 /// After the daemon's start, drivers have this long to register again before they are removed.
@@ -26,9 +26,9 @@ const SETTLE: Duration = Duration::from_secs(10);
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// Fails if the driver's topology contradicts the node's labels.
-pub(super) async fn add(world: &NodeContext, driver: &Driver) -> Result<(), String> {
-    let nodes = caravel_client::Api::<Node>::all(world.api.client());
-    let node = world.api.request(nodes.get(&world.config.name)).await;
+pub(super) async fn add(context: &NodeContext, driver: &Driver) -> Result<(), String> {
+    let nodes = caravel_client::Api::<Node>::all(context.api.client());
+    let node = context.api.request(nodes.get(&context.config.name)).await;
     let node = node.map_err(|it| told(&it))?;
     for (key, value) in &driver.topology {
         let labels = node.metadata.labels.as_ref();
@@ -38,27 +38,27 @@ pub(super) async fn add(world: &NodeContext, driver: &Driver) -> Result<(), Stri
             ));
         }
     }
-    write(world, &node, true).await.map_err(|it| told(&it))
+    write(context, &node, true).await.map_err(|it| told(&it))
 }
 
 /// Also repairs `volumesInUse`. Never returns.
-pub(crate) async fn keep(world: Arc<NodeContext>, nodes: Store<Node>) {
-    let mut changes = world.csi.drivers.subscribe();
+pub(crate) async fn keep(context: Arc<NodeContext>, nodes: Store<Node>) {
+    let mut changes = context.csi.drivers.subscribe();
     let (mut written, mut refreshed) = (None, BTreeMap::new());
     tokio::time::sleep(SETTLE).await;
     loop {
         changes.mark_unchanged();
-        if let Some(node) = nodes.get(&ObjectRef::new(&world.config.name)) {
-            refresh_limits(&world, &mut refreshed).await;
+        if let Some(node) = nodes.get(&ObjectRef::new(&context.config.name)) {
+            refresh_limits(&context, &mut refreshed).await;
             // A Node that was deleted and has registered again has another UID.
-            let wanted = Some((node.metadata.uid.clone(), entries(&world)));
+            let wanted = Some((node.metadata.uid.clone(), entries(&context)));
             if written != wanted {
-                match write(&world, &node, false).await {
+                match write(&context, &node, false).await {
                     Ok(()) => written = wanted,
                     Err(error) => tracing::debug!(%error, "CSINode not written"),
                 }
             }
-            attachment::repair_in_use(&world, &node).await;
+            attachment::repair_in_use(&context, &node).await;
         }
         if tokio::time::timeout(PERIOD, changes.changed())
             .await
@@ -70,14 +70,14 @@ pub(crate) async fn keep(world: Arc<NodeContext>, nodes: Store<Node>) {
 }
 
 /// Asks the drivers with `nodeAllocatableUpdatePeriodSeconds` for their limit again.
-async fn refresh_limits(world: &NodeContext, due: &mut BTreeMap<String, Instant>) {
-    let drivers = world.csi.drivers.borrow().clone();
+async fn refresh_limits(context: &NodeContext, due: &mut BTreeMap<String, Instant>) {
+    let drivers = context.csi.drivers.borrow().clone();
     due.retain(|name, at| *at > Instant::now() && drivers.iter().any(|it| it.name == *name));
     for driver in drivers {
         if due.contains_key(&driver.name) {
             continue;
         }
-        let settings = request::settings(world, &driver.name).await;
+        let settings = request::settings(context, &driver.name).await;
         let period = settings.unwrap_or_default();
         let period = period.node_allocatable_update_period_seconds;
         let seconds = period.map_or(60, |it| it.unsigned_abs().min(86_400));
@@ -94,7 +94,7 @@ async fn refresh_limits(world: &NodeContext, due: &mut BTreeMap<String, Instant>
     }
 }
 
-fn entries(world: &NodeContext) -> BTreeMap<String, CSINodeDriver> {
+fn entries(context: &NodeContext) -> BTreeMap<String, CSINodeDriver> {
     let entry = |driver: &Arc<Driver>| {
         let limit = i32::try_from(*driver.max_volumes.lock()).unwrap_or(i32::MAX);
         let entry = CSINodeDriver {
@@ -106,13 +106,13 @@ fn entries(world: &NodeContext) -> BTreeMap<String, CSINodeDriver> {
         };
         (driver.name.clone(), entry)
     };
-    world.csi.drivers.borrow().iter().map(entry).collect()
+    context.csi.drivers.borrow().iter().map(entry).collect()
 }
 
 /// With `only_add`, drivers that are not registered stay listed.
-async fn write(world: &NodeContext, node: &Node, only_add: bool) -> kube::Result<()> {
-    let _turn = world.csi.writing_node_info.lock().await;
-    let (api, name, params) = (&world.api, &world.config.name, PostParams::default());
+async fn write(context: &NodeContext, node: &Node, only_add: bool) -> kube::Result<()> {
+    let _turn = context.csi.writing_node_info.lock().await;
+    let (api, name, params) = (&context.api, &context.config.name, PostParams::default());
     let objects = caravel_client::Api::<CSINode>::all(api.client());
     let owners = Some(vec![OwnerReference {
         api_version: "v1".into(),
@@ -130,7 +130,7 @@ async fn write(world: &NodeContext, node: &Node, only_add: bool) -> kube::Result
         }
         found => found?,
     };
-    let mut wanted = entries(world);
+    let mut wanted = entries(context);
     for old in object.spec.drivers.iter().filter(|_| only_add) {
         wanted.entry(old.name.clone()).or_insert(old.clone());
     }
@@ -138,7 +138,7 @@ async fn write(world: &NodeContext, node: &Node, only_add: bool) -> kube::Result
 
     let ids = BTreeMap::from_iter(wanted.iter().map(|it| (&it.name, &it.node_id)));
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
-    let drivers = world.csi.drivers.borrow().clone();
+    let drivers = context.csi.drivers.borrow().clone();
     let labels = BTreeMap::from_iter(drivers.iter().flat_map(|it| &it.topology));
     if ids.is_some() || caravel_api::storage::annotation(&node.metadata, NODE_IDS).is_some() {
         let patch = json!({"metadata": {"labels": labels, "annotations": {NODE_IDS: ids}}});

@@ -14,21 +14,21 @@ use super::client::{Driver, TIMEOUT};
 use super::driver;
 use super::volume::{self, Volume};
 use super::{Use, attachment, expand, request};
+use crate::context::NodeContext;
 use crate::plugins::socket::call;
 use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 /// Returns each volume's path by its name in the pod. A volume that is ready needs neither its driver nor its claim again.
 pub(crate) async fn all(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Arc<Pod>,
     objects: &Objects,
 ) -> Result<BTreeMap<String, PathBuf>, String> {
     let uid = pod.metadata.uid();
     let mut paths = BTreeMap::new();
-    for (target, used) in world.csi.uses_of(uid) {
-        if is_usable(world, &target, &used) {
+    for (target, used) in context.csi.uses_of(uid) {
+        if is_usable(context, &target, &used) {
             paths.extend(used.names.into_iter().map(|name| (name, target.clone())));
         }
     }
@@ -36,7 +36,7 @@ pub(crate) async fn all(
     let missing = missing.map_err(|it| it.to_string())?;
     let mut targets = BTreeSet::from_iter(paths.values().cloned());
     for volume in &missing {
-        if !targets.insert(volume.target_path(&world.config.kubelet_dir, uid)) {
+        if !targets.insert(volume.target_path(&context.config.kubelet_dir, uid)) {
             let name = &volume.name;
             return Err(format!(
                 "the inline volume {name:?} has the name of one of the pod's PersistentVolumes"
@@ -44,7 +44,7 @@ pub(crate) async fn all(
         }
     }
     // No call is cancelled: that would release its volume's lock while the driver still works.
-    let results = futures::future::join_all(missing.iter().map(|it| one(world, pod, it))).await;
+    let results = futures::future::join_all(missing.iter().map(|it| one(context, pod, it))).await;
     for (volume, result) in missing.iter().zip(results) {
         let target = result
             .map_err(|(step, why)| format!("{step} failed for volume {:?} : {why}", volume.name))?;
@@ -53,13 +53,13 @@ pub(crate) async fn all(
     Ok(paths)
 }
 
-pub(super) fn is_ready(world: &NodeContext, used: &Use) -> bool {
-    used.ready_in.as_ref() == Some(&world.machine.boot_id)
+pub(super) fn is_ready(context: &NodeContext, used: &Use) -> bool {
+    used.ready_in.as_ref() == Some(&context.machine.boot_id)
 }
 
 /// Mounts can vanish without a reboot, and a container would then write to the node's own disk.
-fn is_usable(world: &NodeContext, target: &Path, used: &Use) -> bool {
-    is_ready(world, used) && (!used.mounted || is_mounted(target))
+fn is_usable(context: &NodeContext, target: &Path, used: &Use) -> bool {
+    is_ready(context, used) && (!used.mounted || is_mounted(target))
 }
 
 /// Not on the shared thread pool: the volume's server may be dead.
@@ -81,14 +81,14 @@ fn is_mounted(path: &Path) -> bool {
 
 /// The error names the step as the kubelet does.
 async fn one(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Arc<Pod>,
     volume: &Volume,
 ) -> Result<PathBuf, (&'static str, String)> {
     let at = |step| move |why: String| (step, why);
     let set_up = at("MountVolume.SetUp");
     let (uid, source) = (pod.metadata.uid(), &volume.source);
-    let settings = request::settings(world, &source.driver).await;
+    let settings = request::settings(context, &source.driver).await;
     let settings = settings.map_err(set_up)?;
     let mode = volume
         .claimed
@@ -106,7 +106,7 @@ async fn one(
             "volume mode {mode:?} not supported by driver {driver} (only supports {modes:?})"
         )));
     }
-    let target = volume.target_path(&world.config.kubelet_dir, uid);
+    let target = volume.target_path(&context.config.kubelet_dir, uid);
     let mut used = Use {
         driver: source.driver.clone(),
         handle: source.volume_handle.clone(),
@@ -116,25 +116,27 @@ async fn one(
     };
     let name = used.unique_name();
     // Another pod's clean-up may have handed its staging over to this use, so the record is read under the lock.
-    let recorded = || world.csi.uses_of(uid).remove(&target);
+    let recorded = || context.csi.uses_of(uid).remove(&target);
     if used.attached {
-        let turn = world.csi.volumes.lock(&name).await;
+        let turn = context.csi.volumes.lock(&name).await;
         if recorded().is_none() {
-            (world.csi.record(uid, &target, &used).await).map_err(set_up)?;
+            (context.csi.record(uid, &target, &used).await).map_err(set_up)?;
         }
         drop(turn);
-        (attachment::wait(world, uid, &used).await).map_err(at("MountVolume.WaitForAttach"))?;
+        (attachment::wait(context, uid, &used).await).map_err(at("MountVolume.WaitForAttach"))?;
     }
-    let driver = driver::find(world, &source.driver).await.map_err(set_up)?;
-    let _turn = world.csi.volumes.lock(&name).await;
+    let driver = driver::find(context, &source.driver)
+        .await
+        .map_err(set_up)?;
+    let _turn = context.csi.volumes.lock(&name).await;
     if let Some(old) = recorded() {
         (used.staged, used.published) = (old.staged, old.published);
     }
     let features = driver.features().await.map_err(|it| set_up(it.into()))?;
-    let message = request::publish(world, pod, (volume, &used), &settings, &features).await;
+    let message = request::publish(context, pod, (volume, &used), &settings, &features).await;
     let message = message.map_err(set_up)?;
     let mut progress = Progress {
-        world,
+        context,
         driver: &driver,
         uid,
         target: &target,
@@ -147,19 +149,19 @@ async fn one(
         // As in the kubelet, the pod starts anyway: NFS servers that squash root refuse this.
         if let Err(error) = apply_fs_group(&target, pod).await {
             let message = format!("applyFSGroup failed for volume {:?}: {error}", volume.name);
-            (world.events).pod(pod, Kind::Warning, "FailedFSGroup", message);
+            (context.events).pod(pod, Kind::Warning, "FailedFSGroup", message);
         }
     }
     progress.used.mounted = is_mounted(&target);
-    expand::if_pending(world, pod, volume, &driver, &features).await;
-    progress.used.ready_in = Some(world.machine.boot_id.clone());
+    expand::if_pending(context, pod, volume, &driver, &features).await;
+    progress.used.ready_in = Some(context.machine.boot_id.clone());
     progress.save().await.map_err(set_up)?;
     Ok(target)
 }
 
 /// A step is recorded before its call, and taken back only if the driver has failed for good and mounted nothing.
 struct Progress<'a> {
-    world: &'a NodeContext,
+    context: &'a NodeContext,
     driver: &'a Driver,
     uid: &'a str,
     target: &'a Path,
@@ -168,13 +170,13 @@ struct Progress<'a> {
 
 impl Progress<'_> {
     async fn save(&self) -> Result<(), String> {
-        (self.world.csi.record(self.uid, self.target, &self.used)).await
+        (self.context.csi.record(self.uid, self.target, &self.used)).await
     }
 
     fn is_staged_for_another(&self) -> bool {
-        let uses = self.world.csi.uses.lock();
+        let uses = self.context.csi.uses.lock();
         let mut all = uses.values().flatten();
-        all.any(|(target, it)| it.staged == self.used.staged && is_usable(self.world, target, it))
+        all.any(|(target, it)| it.staged == self.used.staged && is_usable(self.context, target, it))
     }
 
     async fn stage(&mut self, volume: &Volume, publish: &Publish) -> Result<(), String> {
@@ -183,7 +185,7 @@ impl Progress<'_> {
         }
         let path = PathBuf::from(&publish.staging_path);
         let secrets = volume.source.node_stage_secret_ref.as_ref();
-        let secrets = request::secrets(self.world, secrets).await?;
+        let secrets = request::secrets(self.context, secrets).await?;
         let before = self.used.staged.replace(path.clone());
         self.save().await?;
         if self.is_staged_for_another() {
@@ -218,7 +220,7 @@ impl Progress<'_> {
             // Some drivers and backup tools read the kubelet's description of a volume.
             let data = serde_json::json!({
                 "specVolID": volume.name, "volumeHandle": self.used.handle, "driverName": self.used.driver,
-                "nodeName": self.world.config.name,
+                "nodeName": self.context.config.name,
                 "volumeLifecycleMode": volume.claimed.as_ref().map_or("Ephemeral", |_| "Persistent"),
             });
             let _ = tokio::fs::write(parent.join("vol_data.json"), data.to_string()).await;

@@ -11,41 +11,41 @@ use k8s_openapi::api::core::v1::Pod;
 use super::client::TIMEOUT;
 use super::driver;
 use super::{Use, attachment};
+use crate::context::NodeContext;
 use crate::plugins::socket::{Failure, call};
 use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 /// The pod's containers are gone. After an error, trying again is right.
-pub(crate) async fn all(world: &NodeContext, pod: &Pod) -> Result<(), String> {
+pub(crate) async fn all(context: &NodeContext, pod: &Pod) -> Result<(), String> {
     let uid = pod.metadata.uid();
-    let uses = world.csi.uses_of(uid);
+    let uses = context.csi.uses_of(uid);
     if uses.is_empty() {
         return Ok(());
     }
     // A subPath would keep its volume's device busy.
-    let directory = world.config.pod_dir(uid).join("volume-subpaths");
+    let directory = context.config.pod_dir(uid).join("volume-subpaths");
     let unmounted = blocking(move || caravel_volumes::teardown(&directory, &mut KernelMounter));
     unmounted.await.map_err(|it| it.to_string())?;
     let each = uses.iter().map(|(target, used)| async move {
-        let result = one(world, uid, target, used).await;
+        let result = one(context, uid, target, used).await;
         result.map_err(|why| {
             let name = used.names.first().map_or("", String::as_str);
             let message = format!("UnmountVolume failed for volume {name:?} : {why}");
-            (world.events).pod(pod, Kind::Warning, "FailedUnmount", message.clone());
+            (context.events).pod(pod, Kind::Warning, "FailedUnmount", message.clone());
             message
         })
     });
     let results = futures::future::join_all(each).await;
     if uses.values().any(|it| it.attached) {
         // If this fails, `node_info::keep` repairs it.
-        let _ = attachment::report_in_use(world).await;
+        let _ = attachment::report_in_use(context).await;
     }
     results.into_iter().collect()
 }
 
-async fn one(world: &NodeContext, uid: &str, target: &Path, known: &Use) -> Result<(), String> {
-    let csi = &world.csi;
+async fn one(context: &NodeContext, uid: &str, target: &Path, known: &Use) -> Result<(), String> {
+    let csi = &context.csi;
     let _turn = csi.volumes.lock(&known.unique_name()).await;
     let Some(mut used) = csi.uses_of(uid).remove(target) else {
         return Ok(());
@@ -54,13 +54,13 @@ async fn one(world: &NodeContext, uid: &str, target: &Path, known: &Use) -> Resu
     let record = async |used: &Use| drop(csi.record(uid, target, used).await);
     used.ready_in = None;
     record(&used).await;
-    world.pods.report_volume(target, None);
+    context.pods.report_volume(target, None);
     let location = |path: &Path| Location {
         volume_id: known.handle.clone(),
         path: path.display().to_string(),
     };
     if used.published {
-        let mut client = driver::find(world, &used.driver).await?.client();
+        let mut client = driver::find(context, &used.driver).await?.client();
         call(TIMEOUT, location(target), |it| {
             client.node_unpublish_volume(it)
         })
@@ -77,9 +77,9 @@ async fn one(world: &NodeContext, uid: &str, target: &Path, known: &Use) -> Resu
     used.published = false;
     record(&used).await;
     if let Some(path) = &used.staged
-        && !hand_over(world, (uid, target), &used)
+        && !hand_over(context, (uid, target), &used)
     {
-        let mut client = driver::find(world, &used.driver).await?.client();
+        let mut client = driver::find(context, &used.driver).await?.client();
         let unstaged = call(TIMEOUT, location(path), |it| client.node_unstage_volume(it)).await;
         if unstaged.as_ref().is_err_and(Failure::is_final) {
             // Some drivers count each publish, also the one after a reboot, and refuse to unstage until as many have been undone.
@@ -102,9 +102,9 @@ async fn one(world: &NodeContext, uid: &str, target: &Path, known: &Use) -> Resu
 }
 
 /// Leaves the unstaging to the volume's other users, if it has any.
-fn hand_over(world: &NodeContext, own: (&str, &Path), used: &Use) -> bool {
+fn hand_over(context: &NodeContext, own: (&str, &Path), used: &Use) -> bool {
     let mut found = false;
-    for (uid, uses) in world.csi.uses.lock().iter_mut() {
+    for (uid, uses) in context.csi.uses.lock().iter_mut() {
         for (target, other) in uses.iter_mut().filter(|it| it.1.is_same_volume(used)) {
             let fits = other.staged.is_none() || other.staged == used.staged;
             if fits && (uid.as_str(), target.as_path()) != own {

@@ -11,23 +11,23 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::edits::Edits;
 use super::{Allocation, Plugin, cdi};
+use crate::context::NodeContext;
 use crate::plugins::socket::call;
 use crate::spawn::blocking;
-use crate::world::NodeContext;
 
 const ABSENT: &str = "its device plugin is not registered";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the container's device plugins and DRA drivers want added to it. It keeps its devices until its pod ends.
 pub(crate) async fn of_container(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     container: &Container,
 ) -> Result<Edits, String> {
     let mut edits = Edits::default();
     for (resource, amount) in limited(container.resources.as_ref()) {
         let count = usize::try_from(amount.value()).unwrap_or(0);
-        let has_plugin = world.devices.state.lock().resources.contains(&resource);
+        let has_plugin = context.devices.state.lock().resources.contains(&resource);
         if count == 0 || !has_plugin || crate::dra::references::covers(pod, &resource) {
             continue;
         }
@@ -36,13 +36,13 @@ pub(crate) async fn of_container(
             container: container.name.clone(),
             resource: resource.clone(),
             reusable: is_init_that_ends(pod, container),
-            boot: world.machine.boot_id.clone(),
+            boot: context.machine.boot_id.clone(),
             ..Allocation::default()
         };
-        let given = allocate(world, wanted, count).await;
+        let given = allocate(context, wanted, count).await;
         edits.merge(given.map_err(|why| format!("cannot allocate {resource}: {why}"))?);
     }
-    let claims = world.dra.of_container(pod, container)?.into_iter();
+    let claims = context.dra.of_container(pod, container)?.into_iter();
     let cdi = claims.flat_map(|it| it.devices).flat_map(|it| it.cdi);
     edits.cdi.extend(cdi.map(|it| it.name));
     // As containerd does. If this fails, the start of the container says why.
@@ -61,8 +61,12 @@ fn is_init_that_ends(pod: &Pod, container: &Container) -> bool {
         && container.restart_policy.as_deref() != Some("Always")
 }
 
-async fn allocate(world: &NodeContext, mut new: Allocation, count: usize) -> Result<Edits, String> {
-    let (devices, resource) = (&world.devices, new.resource.clone());
+async fn allocate(
+    context: &NodeContext,
+    mut new: Allocation,
+    count: usize,
+) -> Result<Edits, String> {
+    let (devices, resource) = (&context.devices, new.resource.clone());
     let _turn = devices.allocating.lock(&resource).await;
     let registered = devices.resources.lock().get(&resource).and_then(|it| {
         let healthy = BTreeSet::from_iter(it.healthy().map(|it| it.0.clone()));

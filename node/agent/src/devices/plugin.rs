@@ -17,9 +17,9 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::{Device, Plugin, Resource};
+use crate::context::NodeContext;
 use crate::plugins::socket::{self, Failure, call};
 use crate::spawn;
-use crate::world::NodeContext;
 
 const VERSION: &str = "v1beta1";
 const CONNECT: Duration = Duration::from_secs(10);
@@ -69,12 +69,12 @@ fn check(resource: &str, versions: &[String]) -> Result<(), String> {
 }
 
 /// Until the plugin stops answering, or another has registered its resource.
-pub(crate) async fn follow(world: &NodeContext, plugin: Plugin) {
-    let following = Following(world, Arc::new(plugin));
+pub(crate) async fn follow(context: &NodeContext, plugin: Plugin) {
+    let following = Following(context, Arc::new(plugin));
     let resource = &following.1.resource;
     if let Err(why) = following.run().await {
         let message = format!("the device plugin of {resource} has stopped: {why}");
-        (world.events).warn_node(&world.config.name, "DevicePluginStopped", message);
+        (context.events).warn_node(&context.config.name, "DevicePluginStopped", message);
     }
 }
 
@@ -160,8 +160,8 @@ impl Registration for Registrar {
 }
 
 /// Serves `kubelet.sock`. Never returns.
-pub(crate) async fn keep(world: Arc<NodeContext>) {
-    let directory = world.config.kubelet_dir.join("device-plugins");
+pub(crate) async fn keep(context: Arc<NodeContext>) {
+    let directory = context.config.kubelet_dir.join("device-plugins");
     // A plugin registers again when its own socket or the node's is removed.
     caravel_threads::blocking(|| {
         for entry in std::fs::read_dir(&directory)
@@ -175,22 +175,22 @@ pub(crate) async fn keep(world: Arc<NodeContext>) {
         }
     });
     let (sender, mut registered) = mpsc::channel(8);
-    let routes = Routes::new(RegistrationServer::new(Registrar(world.clone(), sender)));
+    let routes = Routes::new(RegistrationServer::new(Registrar(context.clone(), sender)));
     let followed = async {
         let mut running = JoinSet::new();
         while let Some(plugin) = registered.recv().await {
             while running.try_join_next().is_some() {}
-            let world = world.clone();
-            spawn::step(&mut running, async move { follow(&world, plugin).await });
+            let context = context.clone();
+            spawn::step(&mut running, async move { follow(&context, plugin).await });
         }
     };
     let path = directory.join("kubelet.sock");
-    tokio::join!(socket::serve(&path, routes), followed, expire(&world));
+    tokio::join!(socket::serve(&path, routes), followed, expire(&context));
 }
 
 /// A resource without a plugin drops to zero, and is forgotten once no pod asks for it.
-async fn expire(world: &NodeContext) {
-    let devices = &world.devices;
+async fn expire(context: &NodeContext) {
+    let devices = &context.devices;
     loop {
         tokio::time::sleep(SETTLE).await;
         let known = devices.state.lock().resources.clone();
@@ -202,7 +202,9 @@ async fn expire(world: &NodeContext) {
             let expired = all.extract_if(.., |name, it| {
                 let is_over = it.plugin.as_ref().is_err_and(|at| at.elapsed() > GRACE);
                 // Zero is reported for one round first.
-                is_over && std::mem::take(&mut it.devices).is_empty() && !is_requested(world, name)
+                is_over
+                    && std::mem::take(&mut it.devices).is_empty()
+                    && !is_requested(context, name)
             });
             Vec::from_iter(expired.map(|it| it.0))
         });
@@ -211,8 +213,8 @@ async fn expire(world: &NodeContext) {
     }
 }
 
-fn is_requested(world: &NodeContext, resource: &str) -> bool {
-    let pods = world.pods.list();
+fn is_requested(context: &NodeContext, resource: &str) -> bool {
+    let pods = context.pods.list();
     let mut specs = pods.iter().filter_map(|it| it.pod.spec.as_ref());
     specs.any(|it| caravel_pod::resources::requests(it).contains_key(resource))
 }

@@ -15,14 +15,17 @@ use tonic::{Request, Response, Status};
 
 use super::Device;
 use crate::PodView;
+use crate::context::NodeContext;
 use crate::plugins::socket;
-use crate::world::NodeContext;
 
 struct Lister(Arc<NodeContext>);
 
-pub(crate) async fn serve(world: Arc<NodeContext>) {
-    let path = world.config.kubelet_dir.join("pod-resources/kubelet.sock");
-    let routes = Routes::new(PodResourcesListerServer::new(Lister(world)));
+pub(crate) async fn serve(context: Arc<NodeContext>) {
+    let path = context
+        .config
+        .kubelet_dir
+        .join("pod-resources/kubelet.sock");
+    let routes = Routes::new(PodResourcesListerServer::new(Lister(context)));
     socket::serve(&path, routes).await;
 }
 

@@ -11,9 +11,9 @@ use kube::api::{DeleteParams, ListParams};
 use tokio::time::Instant;
 
 use super::client::Driver;
+use crate::context::NodeContext;
 use crate::plugins::socket::channel;
 use crate::sources::api::code;
-use crate::world::NodeContext;
 
 /// After a restart of the daemon or the driver, registration takes a moment.
 const REGISTRATION: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ impl Drop for Registered<'_> {
 }
 
 pub(crate) fn register<'a>(
-    world: &'a NodeContext,
+    context: &'a NodeContext,
     name: &str,
     endpoint: &Path,
     versions: &[String],
@@ -51,13 +51,13 @@ pub(crate) fn register<'a>(
         is_beta: !has("v1.DRAPlugin"),
         channel: channel(endpoint)?,
     });
-    (world.dra.drivers).send_modify(|all| all.push(driver.clone()));
+    (context.dra.drivers).send_modify(|all| all.push(driver.clone()));
     tracing::info!(driver = name, "DRA driver registered");
-    Ok(Registered(world, driver))
+    Ok(Registered(context, driver))
 }
 
-pub(super) async fn find(world: &NodeContext, name: &str) -> Result<Arc<Driver>, String> {
-    let mut drivers = world.dra.drivers.subscribe();
+pub(super) async fn find(context: &NodeContext, name: &str) -> Result<Arc<Driver>, String> {
+    let mut drivers = context.dra.drivers.subscribe();
     let registered = drivers.wait_for(|all| all.iter().any(|it| it.name == name));
     let _ = tokio::time::timeout(REGISTRATION, registered).await;
     let mut named = drivers.borrow().clone();
@@ -71,10 +71,10 @@ pub(super) async fn find(world: &NodeContext, name: &str) -> Result<Arc<Driver>,
 }
 
 /// Never returns.
-pub(crate) async fn delete_orphaned_slices(world: Arc<NodeContext>) {
-    let mut drivers = world.dra.drivers.subscribe();
+pub(crate) async fn delete_orphaned_slices(context: Arc<NodeContext>) {
+    let mut drivers = context.dra.drivers.subscribe();
     let published = loop {
-        match slices(&world).await {
+        match slices(&context).await {
             Ok(found) => break found,
             Err(_) => tokio::time::sleep(GRACE).await,
         }
@@ -94,7 +94,7 @@ pub(crate) async fn delete_orphaned_slices(world: Arc<NodeContext>) {
         }
         let gone = last_seen.iter().filter(|it| it.1.elapsed() >= GRACE);
         for name in Vec::from_iter(gone.map(|it| it.0.clone())) {
-            match delete_slices(&world, &name).await {
+            match delete_slices(&context, &name).await {
                 Ok(()) => drop(last_seen.remove(&name)),
                 Err(error) => tracing::warn!(%error, driver = name, "ResourceSlices not deleted"),
             }
@@ -103,18 +103,18 @@ pub(crate) async fn delete_orphaned_slices(world: Arc<NodeContext>) {
     }
 }
 
-async fn slices(world: &NodeContext) -> kube::Result<Vec<ResourceSlice>> {
-    let api = caravel_client::Api::<ResourceSlice>::all(world.api.client());
-    let own = ListParams::default().fields(&format!("spec.nodeName={}", world.config.name));
-    Ok(world.api.request(api.list(&own)).await?.items)
+async fn slices(context: &NodeContext) -> kube::Result<Vec<ResourceSlice>> {
+    let api = caravel_client::Api::<ResourceSlice>::all(context.api.client());
+    let own = ListParams::default().fields(&format!("spec.nodeName={}", context.config.name));
+    Ok(context.api.request(api.list(&own)).await?.items)
 }
 
-async fn delete_slices(world: &NodeContext, driver: &str) -> kube::Result<()> {
-    let api = caravel_client::Api::<ResourceSlice>::all(world.api.client());
-    let all = slices(world).await?;
+async fn delete_slices(context: &NodeContext, driver: &str) -> kube::Result<()> {
+    let api = caravel_client::Api::<ResourceSlice>::all(context.api.client());
+    let all = slices(context).await?;
     for slice in all.iter().filter(|it| it.spec.driver == driver) {
         let name = slice.metadata.name();
-        match (world
+        match (context
             .api
             .request(api.delete(name, &DeleteParams::default())))
         .await

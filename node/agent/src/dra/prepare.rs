@@ -8,23 +8,23 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 
 use super::{Claim, Device, driver, references};
+use crate::context::NodeContext;
 use crate::sources::api::told;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
-pub(crate) async fn all(world: &NodeContext, pod: &Pod) -> Result<(), String> {
-    let api = world
+pub(crate) async fn all(context: &NodeContext, pod: &Pod) -> Result<(), String> {
+    let api = context
         .api
         .namespaced::<ResourceClaim>(pod.metadata.namespace());
     let mut claims = Vec::new();
     for (name, is_generated) in references::of_pod(pod)? {
-        let claim = world.api.request(api.get(name)).await;
+        let claim = context.api.request(api.get(name)).await;
         let claim = claim.map_err(|it| format!("fetch ResourceClaim {name}: {}", told(&it)))?;
         check(pod, &claim, is_generated).map_err(|why| format!("ResourceClaim {name} {why}"))?;
         claims.push(claim);
     }
     for claim in claims {
-        prepare(world, pod, &claim).await?;
+        prepare(context, pod, &claim).await?;
     }
     Ok(())
 }
@@ -66,8 +66,8 @@ fn check_predecessor(
     }
 }
 
-async fn prepare(world: &NodeContext, pod: &Pod, claim: &ResourceClaim) -> Result<(), String> {
-    let (dra, meta) = (&world.dra, &claim.metadata);
+async fn prepare(context: &NodeContext, pod: &Pod, claim: &ResourceClaim) -> Result<(), String> {
+    let (dra, meta) = (&context.dra, &claim.metadata);
     let uid = meta.uid().to_owned();
     let _turn = dra.turns.lock(&uid).await;
     check_predecessor(&dra.claims.lock(), claim)?;
@@ -87,16 +87,16 @@ async fn prepare(world: &NodeContext, pod: &Pod, claim: &ResourceClaim) -> Resul
     }
     record.allocation = allocation;
     record.pods.extend(pod.metadata.uid.clone());
-    let is_prepared = record.prepared_in.as_ref() == Some(&world.machine.boot_id);
+    let is_prepared = record.prepared_in.as_ref() == Some(&context.machine.boot_id);
     if !is_prepared {
         // A driver that is absent has nothing to unprepare, so it is not recorded and does not hold up the pod's deletion.
         let mut drivers = Vec::new();
         for name in names {
-            drivers.push(driver::find(world, &name).await?);
+            drivers.push(driver::find(context, &name).await?);
             record.drivers.entry(name).or_default();
         }
         record.prepared_in = None;
-        save(world, &uid, &record).await?;
+        save(context, &uid, &record).await?;
         for driver in drivers {
             let devices = driver.prepare(record.message(&uid)).await.map_err(|why| {
                 let name = &record.name;
@@ -111,9 +111,9 @@ async fn prepare(world: &NodeContext, pod: &Pod, claim: &ResourceClaim) -> Resul
             });
             (record.drivers).insert(driver.name.clone(), devices.collect());
         }
-        record.prepared_in = Some(world.machine.boot_id.clone());
+        record.prepared_in = Some(context.machine.boot_id.clone());
     }
-    save(world, &uid, &record).await
+    save(context, &uid, &record).await
 }
 
 /// The claim's drivers, and its devices as `driver/pool/device`.
@@ -127,33 +127,33 @@ fn allocated(claim: &ResourceClaim) -> (BTreeSet<String>, BTreeSet<String>) {
 }
 
 /// The pod's containers are gone.
-pub(crate) async fn release(world: &NodeContext, pod: &Pod) -> Result<(), String> {
+pub(crate) async fn release(context: &NodeContext, pod: &Pod) -> Result<(), String> {
     let pod_uid = pod.metadata.uid();
     let used = {
-        let all = world.dra.claims.lock();
+        let all = context.dra.claims.lock();
         let used = all.iter().filter(|it| it.1.pods.contains(pod_uid));
         Vec::from_iter(used.map(|it| it.0.clone()))
     };
     let mut outcome = Ok(());
     for uid in used {
-        outcome = outcome.and(leave(world, &uid, pod_uid).await);
+        outcome = outcome.and(leave(context, &uid, pod_uid).await);
     }
     outcome.inspect_err(|why| {
         let reason = "FailedUnprepareDynamicResources";
-        world.events.pod(pod, Kind::Warning, reason, why.clone());
+        context.events.pod(pod, Kind::Warning, reason, why.clone());
     })
 }
 
-async fn leave(world: &NodeContext, uid: &str, pod: &str) -> Result<(), String> {
-    let _turn = world.dra.turns.lock(uid).await;
-    let Some(mut record) = world.dra.claims.lock().get(uid).cloned() else {
+async fn leave(context: &NodeContext, uid: &str, pod: &str) -> Result<(), String> {
+    let _turn = context.dra.turns.lock(uid).await;
+    let Some(mut record) = context.dra.claims.lock().get(uid).cloned() else {
         return Ok(());
     };
     if record.pods.iter().all(|it| it == pod) {
         record.prepared_in = None;
         while let Some(name) = record.drivers.keys().next().cloned() {
-            save(world, uid, &record).await?;
-            let driver = driver::find(world, &name).await?;
+            save(context, uid, &record).await?;
+            let driver = driver::find(context, &name).await?;
             driver.unprepare(record.message(uid)).await.map_err(|why| {
                 let name = &record.name;
                 format!("NodeUnprepareResources failed for ResourceClaim {name}: {why}")
@@ -162,15 +162,15 @@ async fn leave(world: &NodeContext, uid: &str, pod: &str) -> Result<(), String> 
         }
     }
     record.pods.remove(pod);
-    save(world, uid, &record).await
+    save(context, uid, &record).await
 }
 
-async fn save(world: &NodeContext, uid: &str, record: &Claim) -> Result<(), String> {
+async fn save(context: &NodeContext, uid: &str, record: &Claim) -> Result<(), String> {
     match record.pods.is_empty() {
-        true => world.dra.claims.lock().remove(uid),
-        false => (world.dra.claims.lock()).insert(uid.to_owned(), record.clone()),
+        true => context.dra.claims.lock().remove(uid),
+        false => (context.dra.claims.lock()).insert(uid.to_owned(), record.clone()),
     };
-    world.dra.claims.save().await
+    context.dra.claims.save().await
 }
 
 impl Claim {

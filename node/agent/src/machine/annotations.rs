@@ -9,18 +9,18 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::{ObjectRef, Store};
 
-use crate::world::NodeContext;
+use crate::context::NodeContext;
 
 /// Finds what somebody else has changed, and repeats a failed write. It costs no request.
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// Never returns.
-pub(crate) async fn keep(world: Arc<NodeContext>, nodes: Store<Node>) {
-    tokio::join!(write(&world, nodes), free_space::keep(&world));
+pub(crate) async fn keep(context: Arc<NodeContext>, nodes: Store<Node>) {
+    tokio::join!(write(&context, nodes), free_space::keep(&context));
 }
 
-async fn write(world: &NodeContext, nodes: Store<Node>) {
-    let (name, mut changes) = (&world.config.name, world.annotations.subscribe());
+async fn write(context: &NodeContext, nodes: Store<Node>) {
+    let (name, mut changes) = (&context.config.name, context.annotations.subscribe());
     let mut was_changed = false;
     loop {
         let wanted = changes.borrow_and_update().clone();
@@ -31,10 +31,10 @@ async fn write(world: &NodeContext, nodes: Store<Node>) {
             if differs || was_changed {
                 let patch = serde_json::json!({"metadata": {"annotations": wanted}});
                 let (api, params) = (
-                    caravel_client::Api::<Node>::all(world.api.client()),
+                    caravel_client::Api::<Node>::all(context.api.client()),
                     PatchParams::default(),
                 );
-                let written = world
+                let written = context
                     .api
                     .request(api.patch(name, &params, &Patch::Merge(&patch)))
                     .await;

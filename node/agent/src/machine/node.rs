@@ -16,6 +16,7 @@ use kube::runtime::reflector::{ObjectRef, Store};
 use tokio::time::Instant;
 
 use crate::container::handler;
+use crate::context::NodeContext;
 use crate::machine::Machine;
 use crate::machine::extended_resources;
 use crate::machine::health::Health;
@@ -23,7 +24,6 @@ use crate::machine::node_status;
 use crate::sources::api::code;
 use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 const RETRY: Duration = Duration::from_secs(1);
 /// How often the machine is looked at.
@@ -32,21 +32,21 @@ const LOOK: Duration = Duration::from_secs(10);
 const GLANCE: Duration = Duration::from_secs(1);
 
 /// Creates the Node, or brings a known one's labels up to date. Goes on until it is done.
-pub(crate) async fn register(world: &NodeContext) -> Option<Node> {
-    let mut labels = node_status::labels(&world.config);
+pub(crate) async fn register(context: &NodeContext) -> Option<Node> {
+    let mut labels = node_status::labels(&context.config);
     loop {
-        match register_once(world, &labels).await {
+        match register_once(context, &labels).await {
             Ok(node) => return Some(node),
             Err(kube::Error::Api(status)) => {
                 tracing::warn!(
                     error = status.message,
-                    node = world.config.name,
+                    node = context.config.name,
                     "node not registered yet"
                 );
                 for key in super::refused_labels::refused(
                     status.code,
                     &status.message,
-                    &world.config.labels,
+                    &context.config.labels,
                 ) {
                     if labels.remove(&key).is_some() {
                         let message =
@@ -58,28 +58,28 @@ pub(crate) async fn register(world: &NodeContext) -> Option<Node> {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, node = world.config.name, "node not registered yet")
+                tracing::warn!(%error, node = context.config.name, "node not registered yet")
             }
         }
         tokio::select! {
-            () = world.shutdown.cancelled() => return None,
+            () = context.shutdown.cancelled() => return None,
             () = tokio::time::sleep(RETRY) => {}
         }
     }
 }
 
 async fn register_once(
-    world: &NodeContext,
+    context: &NodeContext,
     labels: &std::collections::BTreeMap<String, String>,
 ) -> kube::Result<Node> {
-    let nodes = caravel_client::Api::<Node>::all(world.api.client());
-    let name = &world.config.name;
-    let node = match world.api.request(nodes.get(name)).await {
+    let nodes = caravel_client::Api::<Node>::all(context.api.client());
+    let name = &context.config.name;
+    let node = match context.api.request(nodes.get(name)).await {
         Ok(node) => node,
         Err(error) if code(&error) == Some(404) => {
-            let taints = Some(world.config.taints.clone()).filter(|t| !t.is_empty());
-            let health = world.health.borrow().clone();
-            let wanted = world.annotations.borrow().clone().into_iter();
+            let taints = Some(context.config.taints.clone()).filter(|t| !t.is_empty());
+            let health = context.health.borrow().clone();
+            let wanted = context.annotations.borrow().clone().into_iter();
             let annotations = wanted
                 .filter_map(|(key, value)| Some((key.to_owned(), value?)))
                 .collect();
@@ -97,24 +97,24 @@ async fn register_once(
                 status: None,
             };
             node.status = Some(node_status::status(
-                &world.config,
-                &world.machine,
+                &context.config,
+                &context.machine,
                 &[],
                 &health,
                 &node,
                 caravel_api::time::now(),
             ));
             // A Node that was deleted while it had volumes mounted must not come back without them.
-            let in_use = Vec::from_iter(world.csi.in_use());
+            let in_use = Vec::from_iter(context.csi.in_use());
             node.status.get_or_insert_default().volumes_in_use =
                 (!in_use.is_empty()).then_some(in_use);
-            match world
+            match context
                 .api
                 .request(nodes.create(&PostParams::default(), &node))
                 .await
             {
                 Err(error) if code(&error) == Some(409) => {
-                    world.api.request(nodes.get(name)).await?
+                    context.api.request(nodes.get(name)).await?
                 }
                 other => other?,
             }
@@ -129,38 +129,38 @@ async fn register_once(
         return Ok(node);
     }
     let patch = serde_json::json!({"metadata": {"labels": labels}});
-    world
+    context
         .api
         .request(nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
         .await
 }
 
 /// Keeps the status true until the daemon ends. `nodes` tells what others made of it: a node that was cut off is called unknown.
-pub(crate) async fn report(world: Arc<NodeContext>, mut node: Node, nodes: Store<Node>) {
-    let mut changes = world.health.subscribe();
+pub(crate) async fn report(context: Arc<NodeContext>, mut node: Node, nodes: Store<Node>) {
+    let mut changes = context.health.subscribe();
     if is_ready(&node) {
         // A restart of the daemon must not make the node NotReady for a moment: its pods would leave their Services.
         let ready = tokio::time::timeout(LOOK, changes.wait_for(Health::is_ready));
-        world.shutdown.run_until_cancelled(ready).await;
+        context.shutdown.run_until_cancelled(ready).await;
     }
-    announce_reboot(&world, &node);
+    announce_reboot(&context, &node);
     let mut last: Option<(Health, Vec<Image>, _)> = None;
     let mut due = Instant::now();
     let mut listed = false;
-    let mut devices = world.devices.counts.subscribe();
+    let mut devices = context.devices.counts.subscribe();
     let mut told_devices = BTreeMap::new();
-    world
+    context
         .events
         .node(&node, Kind::Normal, "Starting", "Starting kubelet.");
     loop {
         let health = changes.borrow_and_update().clone();
-        let machine = caravel_threads::blocking(|| Machine::read(&world.config.kubelet_dir));
-        let store = world.images.clone();
+        let machine = caravel_threads::blocking(|| Machine::read(&context.config.kubelet_dir));
+        let store = context.images.clone();
         let images = blocking(move || store.list()).await.unwrap_or_default();
         let changed = last
             .as_ref()
             .is_none_or(|(h, i, size)| *h != health || *i != images || *size != machine.size());
-        let own = nodes.get(&ObjectRef::new(&world.config.name));
+        let own = nodes.get(&ObjectRef::new(&context.config.name));
         // Somebody deleted it: a write finds that out, and registers this machine anew.
         let gone = std::mem::replace(&mut listed, own.is_some()) && !listed;
         if let Some(newer) = own
@@ -168,13 +168,13 @@ pub(crate) async fn report(world: Arc<NodeContext>, mut node: Node, nodes: Store
         {
             node = (*newer).clone();
         }
-        let extended = extended_resources::changes(&node, |name| world.devices.manages(name));
+        let extended = extended_resources::changes(&node, |name| context.devices.manages(name));
         let denied = gone || !node_status::says(&node, &health) || !extended.is_empty();
         let counts = devices.borrow_and_update().clone();
         if changed || denied || counts != told_devices || Instant::now() >= due {
             let became_ready = health.is_ready() && !is_ready(&node);
             let mut status = node_status::status(
-                &world.config,
+                &context.config,
                 &machine,
                 &images,
                 &health,
@@ -182,7 +182,7 @@ pub(crate) async fn report(world: Arc<NodeContext>, mut node: Node, nodes: Store
                 caravel_api::time::now(),
             );
             status.runtime_handlers = Some(caravel_threads::blocking(handler::all));
-            let nodes = caravel_client::Api::<Node>::all(world.api.client());
+            let nodes = caravel_client::Api::<Node>::all(context.api.client());
             let mut patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
             node_status::replace_addresses(&mut patch["status"], &node);
             for (resource, amount) in extended {
@@ -192,10 +192,10 @@ pub(crate) async fn report(world: Arc<NodeContext>, mut node: Node, nodes: Store
                 patch["status"]["capacity"][resource] = capacity.to_string().into();
                 patch["status"]["allocatable"][resource] = allocatable.to_string().into();
             }
-            match world
+            match context
                 .api
                 .request(nodes.patch_status(
-                    &world.config.name,
+                    &context.config.name,
                     &PatchParams::default(),
                     &Patch::Strategic(&patch),
                 ))
@@ -204,60 +204,62 @@ pub(crate) async fn report(world: Arc<NodeContext>, mut node: Node, nodes: Store
                 Ok(written) => {
                     node = written;
                     told_devices = counts;
-                    due = Instant::now() + world.config.status_report;
-                    world.reported_health.send_replace(health.clone());
+                    due = Instant::now() + context.config.status_report;
+                    context.reported_health.send_replace(health.clone());
                     last = Some((health, images, machine.size()));
                     if became_ready {
-                        world.events.node(
+                        context.events.node(
                             &node,
                             Kind::Normal,
                             "NodeReady",
-                            format!("Node {} status is now: NodeReady", world.config.name),
+                            format!("Node {} status is now: NodeReady", context.config.name),
                         );
                     }
                 }
                 Err(error) => {
                     tracing::warn!(%error, "node status not written");
                     if code(&error) == Some(404) {
-                        match register(&world).await {
+                        match register(&context).await {
                             Some(again) => node = again,
                             None => return,
                         }
                         last = None;
                     }
                     tokio::select! {
-                        () = world.shutdown.cancelled() => return,
+                        () = context.shutdown.cancelled() => return,
                         () = tokio::time::sleep(RETRY) => continue,
                     }
                 }
             }
         }
         tokio::select! {
-            () = world.shutdown.cancelled() => return,
+            () = context.shutdown.cancelled() => return,
             _ = changes.changed() => {}
             // A plugin may report a change every moment.
             _ = devices.changed() => tokio::time::sleep(GLANCE / 4).await,
-            () = contradicted(&world, &nodes, &node) => {}
+            () = contradicted(&context, &nodes, &node) => {}
             () = tokio::time::sleep(LOOK) => {}
         }
     }
 }
 
-fn announce_reboot(world: &NodeContext, node: &Node) {
+fn announce_reboot(context: &NodeContext, node: &Node) {
     let info = node.status.as_ref().and_then(|it| it.node_info.as_ref());
-    let boot_id = &world.machine.boot_id;
+    let boot_id = &context.machine.boot_id;
     if info.is_some_and(|info| !info.boot_id.is_empty() && info.boot_id != *boot_id) {
-        let name = &world.config.name;
+        let name = &context.config.name;
         let message = format!("Node {name} has been rebooted, boot id: {boot_id}");
-        world.events.node(node, Kind::Warning, "Rebooted", message);
+        context
+            .events
+            .node(node, Kind::Warning, "Rebooted", message);
     }
 }
 
 /// Until a newer Node than `known` says that this one is not ready any more, which evicts its pods, or has other extended resources.
-async fn contradicted(world: &NodeContext, nodes: &Store<Node>, known: &Node) {
-    let name = ObjectRef::new(&world.config.name);
+async fn contradicted(context: &NodeContext, nodes: &Store<Node>, known: &Node) {
+    let name = ObjectRef::new(&context.config.name);
     let denies = |own: Arc<Node>| {
-        let extended = || extended_resources::changes(&own, |name| world.devices.manages(name));
+        let extended = || extended_resources::changes(&own, |name| context.devices.manages(name));
         revision(&own) > revision(known) && (!is_ready(&own) || !extended().is_empty())
     };
     loop {

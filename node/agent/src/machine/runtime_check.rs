@@ -9,7 +9,7 @@ use caravel_runtime::trial::TrialError;
 
 use super::health::{self, Part};
 use crate::container::handler;
-use crate::world::NodeContext;
+use crate::context::NodeContext;
 
 const RETRY: Duration = Duration::from_secs(10);
 /// A pod that fails by its own fault causes at most one trial in this time.
@@ -19,32 +19,32 @@ const TOLERANCE: usize = 3;
 
 /// Returns the task for the trials, which never returns. Only a node without containers waits for the first one: any other has
 /// merely restarted its daemon, and one failure must not take its pods out of their Services.
-pub(crate) async fn start(world: Arc<NodeContext>) -> impl Future<Output = ()> {
-    let is_proven = world
+pub(crate) async fn start(context: Arc<NodeContext>) -> impl Future<Output = ()> {
+    let is_proven = context
         .runtime
         .sandboxes()
         .await
         .is_ok_and(|sandboxes| !sandboxes.is_empty());
     let mut failures = 0;
-    if !is_proven && let Some(first) = problem(&world).await {
+    if !is_proven && let Some(first) = problem(&context).await {
         failures = TOLERANCE;
-        health::report(&world.health, Part::Runtime, Some(first));
+        health::report(&context.health, Part::Runtime, Some(first));
     }
     async move {
         if is_proven {
-            failures = usize::from(problem(&world).await.is_some());
+            failures = usize::from(problem(&context).await.is_some());
         }
         loop {
             if failures == 0 {
                 tokio::time::sleep(REST).await;
-                world.start_failed.notified().await;
+                context.start_failed.notified().await;
             } else {
                 tokio::time::sleep(RETRY).await;
             }
-            let found = problem(&world).await;
+            let found = problem(&context).await;
             failures = found.as_ref().map_or(0, |_| failures + 1);
             health::report(
-                &world.health,
+                &context.health,
                 Part::Runtime,
                 found.filter(|_| failures >= TOLERANCE),
             );
@@ -52,8 +52,8 @@ pub(crate) async fn start(world: Arc<NodeContext>) -> impl Future<Output = ()> {
     }
 }
 
-async fn problem(world: &NodeContext) -> Option<String> {
-    match world
+async fn problem(context: &NodeContext) -> Option<String> {
+    match context
         .runtime
         .trial(caravel_threads::blocking(handler::default).is_some())
         .await

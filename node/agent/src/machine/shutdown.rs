@@ -12,12 +12,12 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use crate::admission::Refusal;
+use crate::context::NodeContext;
 use crate::machine::health::{self, Health, Part};
 use crate::pod::plan;
 use crate::sources::static_pods::is_static;
 use crate::status::pods::PodView;
 use crate::status::termination::{Cause, Demand, Termination};
-use crate::world::NodeContext;
 
 /// Beyond a grace period: the minimum that sidecars and hooks get, and the time to notice an exit.
 const SLACK: Duration = Duration::from_secs(5);
@@ -28,27 +28,27 @@ const UNMOUNT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Waits for the machine's shutdown and stops the pods then. Returns early if only the daemon stops.
-pub(crate) async fn drain_on_request(world: Arc<NodeContext>) {
-    let drain = &world.config.drain;
+pub(crate) async fn drain_on_request(context: Arc<NodeContext>) {
+    let drain = &context.config.drain;
     if drain.grace.is_zero() {
         return;
     }
     let work = async {
         let _pending = drain.pending.lock().await;
         drain.requested.cancelled().await;
-        stop_pods(&world, drain.grace).await;
+        stop_pods(&context, drain.grace).await;
     };
-    world.shutdown.run_until_cancelled(work).await;
+    context.shutdown.run_until_cancelled(work).await;
 }
 
-async fn stop_pods(world: &NodeContext, budget: Duration) {
+async fn stop_pods(context: &NodeContext, budget: Duration) {
     let problem = "node is shutting down".to_owned();
-    health::report(&world.health, Part::Shutdown, Some(problem));
+    health::report(&context.health, Part::Shutdown, Some(problem));
     let deadline = Instant::now() + budget;
     let mut stopped = BTreeSet::new();
     loop {
         let mut by_priority: BTreeMap<i32, Vec<Arc<PodView>>> = BTreeMap::new();
-        for view in world.pods.list() {
+        for view in context.pods.list() {
             if !stopped.contains(&view.uid) {
                 let priority = view.pod.spec.as_ref().map_or(0, priority);
                 by_priority.entry(priority).or_default().push(view);
@@ -63,32 +63,32 @@ async fn stop_pods(world: &NodeContext, budget: Duration) {
         tracing::info!(priority, pods = group.len(), grace, "stopping pods");
         for view in &group {
             stopped.insert(view.uid.clone());
-            world.demand(&view.uid, demand(&view.pod, grace));
+            context.demand(&view.uid, demand(&view.pod, grace));
         }
         let until = Instant::now() + Duration::from_secs(grace.unsigned_abs());
         let has_stopped = |view: &PodView| !stopped.contains(&view.uid) || !view.runs;
-        wait_for_all(world, until.min(deadline) + SLACK, has_stopped).await;
+        wait_for_all(context, until.min(deadline) + SLACK, has_stopped).await;
         // While the drivers still run: they have a higher priority.
         let until = (Instant::now() + UNMOUNT).min(deadline + SLACK);
-        let unmounted = futures::future::join_all(group.iter().map(|it| unmount(world, it)));
+        let unmounted = futures::future::join_all(group.iter().map(|it| unmount(context, it)));
         let _ = tokio::time::timeout_at(until, unmounted).await;
     }
     let is_reported = |view: &PodView| !view.runs && view.reported;
     let until = Instant::now() + REPORT;
-    wait_for_all(world, until, is_reported).await;
-    let mut node = world.reported_health.subscribe();
+    wait_for_all(context, until, is_reported).await;
+    let mut node = context.reported_health.subscribe();
     let _ = tokio::time::timeout_at(until, node.wait_for(Health::is_shutting_down)).await;
 }
 
-async fn unmount(world: &NodeContext, view: &PodView) {
-    if world.pods.by_uid(&view.uid).is_none_or(|it| !it.runs) {
+async fn unmount(context: &NodeContext, view: &PodView) {
+    if context.pods.by_uid(&view.uid).is_none_or(|it| !it.runs) {
         // A failure is an event, and the volume stays recorded for the next boot.
-        let _ = crate::csi::unpublish::all(world, &view.pod).await;
+        let _ = crate::csi::unpublish::all(context, &view.pod).await;
     }
 }
 
-async fn wait_for_all(world: &NodeContext, until: Instant, holds: impl Fn(&PodView) -> bool) {
-    while Instant::now() < until && !world.pods.list().iter().all(|view| holds(view)) {
+async fn wait_for_all(context: &NodeContext, until: Instant, holds: impl Fn(&PodView) -> bool) {
+    while Instant::now() < until && !context.pods.list().iter().all(|view| holds(view)) {
         tokio::time::sleep(POLL).await;
     }
 }

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::socket::{call, channel};
-use crate::world::NodeContext;
+use crate::context::NodeContext;
 use crate::{csi, devices, dra, spawn};
 
 const SCAN: Duration = Duration::from_secs(1);
@@ -28,8 +28,8 @@ const MAX_DEPTH: usize = 3;
 type Socket = (PathBuf, u64, i64, i64);
 
 /// Never returns.
-pub(crate) async fn keep(world: Arc<NodeContext>) {
-    let directory = world.config.kubelet_dir.join("plugins_registry");
+pub(crate) async fn keep(context: Arc<NodeContext>) {
+    let directory = context.config.kubelet_dir.join("plugins_registry");
     let (mut running, mut known) = (JoinSet::new(), BTreeMap::<Socket, AbortHandle>::new());
     loop {
         let mut found = Vec::new();
@@ -39,7 +39,7 @@ pub(crate) async fn keep(world: Arc<NodeContext>) {
         }
         while running.try_join_next().is_some() {}
         for socket in found {
-            let follow = follow(world.clone(), socket.0.clone());
+            let follow = follow(context.clone(), socket.0.clone());
             (known.entry(socket)).or_insert_with(|| spawn::step(&mut running, follow));
         }
         tokio::time::sleep(SCAN).await;
@@ -61,10 +61,10 @@ fn scan(directory: &Path, depth: usize, found: &mut Vec<Socket>) {
     }
 }
 
-async fn follow(world: Arc<NodeContext>, socket: PathBuf) {
+async fn follow(context: Arc<NodeContext>, socket: PathBuf) {
     let mut backoff = SCAN;
     loop {
-        match register(&world, &socket).await {
+        match register(&context, &socket).await {
             Ok(registered) => {
                 registered.await;
                 backoff = SCAN;
@@ -79,14 +79,17 @@ async fn follow(world: Arc<NodeContext>, socket: PathBuf) {
 }
 
 /// The plugin is registered until the future ends or is dropped.
-async fn register<'a>(world: &'a NodeContext, socket: &Path) -> Result<BoxFuture<'a, ()>, String> {
+async fn register<'a>(
+    context: &'a NodeContext,
+    socket: &Path,
+) -> Result<BoxFuture<'a, ()>, String> {
     let mut client = RegistrationClient::new(channel(socket)?);
     let info = call(CALL, Empty {}, |it| client.get_info(it)).await?;
-    let accepted = accept(world, socket, &info).await;
+    let accepted = accept(context, socket, &info).await;
     let error = accepted.as_ref().err().cloned().unwrap_or_default();
     if accepted.is_err() {
         let message = format!("the plugin at {} was refused: {error}", socket.display());
-        (world.events).warn_node(&world.config.name, "PluginRegistrationFailed", message);
+        (context.events).warn_node(&context.config.name, "PluginRegistrationFailed", message);
     }
     let registered = accepted.is_ok();
     let outcome = Outcome { registered, error };
@@ -102,7 +105,7 @@ fn hold<'a>(registered: impl Send + 'a) -> BoxFuture<'a, ()> {
 }
 
 async fn accept<'a>(
-    world: &'a NodeContext,
+    context: &'a NodeContext,
     socket: &Path,
     info: &Info,
 ) -> Result<BoxFuture<'a, ()>, String> {
@@ -113,13 +116,13 @@ async fn accept<'a>(
     let (name, versions) = (&info.name, &info.versions);
     match info.kind.as_str() {
         "CSIPlugin" => {
-            let registered = csi::driver::register(world, name, endpoint, versions).await?;
+            let registered = csi::driver::register(context, name, endpoint, versions).await?;
             Ok(hold(registered))
         }
-        "DRAPlugin" => dra::driver::register(world, name, endpoint, versions).map(hold),
+        "DRAPlugin" => dra::driver::register(context, name, endpoint, versions).map(hold),
         "DevicePlugin" => {
             let plugin = devices::plugin::connect(name, endpoint, versions).await?;
-            Ok(devices::plugin::follow(world, plugin).boxed())
+            Ok(devices::plugin::follow(context, plugin).boxed())
         }
         other => Err(format!("plugins of type {other:.40?} are not supported")),
     }

@@ -3,8 +3,8 @@
 //! One task per pod; every step is a task of its set and ends with it. Level, not edge: whatever wakes it, it looks at
 //! everything again. What came of its steps is in `outcomes`.
 
-mod demands;
-mod look;
+mod inspect;
+mod node_stop;
 mod outcomes;
 mod resizing;
 mod view;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
-use caravel_runtime::{Container as Found, ContainerExit};
+use caravel_runtime::{Container as RuntimeContainer, ContainerExit};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
 use tokio::sync::{broadcast, mpsc, watch};
@@ -28,7 +28,7 @@ use super::marker;
 use super::observed::{ImageState, Observed, Stage, label};
 use super::order;
 use super::plan::{self, Step, plan};
-use super::probe::{Verdict, Which};
+use super::probe::{ProbeType, Verdict};
 use super::recovery;
 use super::resize::Change;
 use super::start;
@@ -36,12 +36,12 @@ use super::status::{self, SHOW_PULL_ERROR, status};
 use super::steps;
 use crate::admission::{Pending, Refusal};
 use crate::container::image_volumes;
+use crate::context::NodeContext;
 use crate::metrics::{self, METRICS};
 use crate::sources::api::code;
 use crate::sources::static_pods::is_static;
 use crate::spawn;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 /// A status goes out at most this often, after a short burst.
 const WRITE_EVERY: Duration = Duration::from_millis(250);
@@ -53,33 +53,33 @@ const REFRESH: Duration = Duration::from_secs(60);
 /// The actor looks at everything this often even if nothing happens: a lost hint must not last.
 const LOOK: Duration = Duration::from_secs(60);
 
-/// What the API server last said of the pod.
+/// The latest state of a pod from its source.
 #[derive(Clone, Debug)]
-pub(crate) struct Handed {
+pub(crate) struct PodUpdate {
     pub pod: Arc<Pod>,
     pub gone: bool,
     /// A resize that is not admitted. `pod` has the resources from before it.
     pub pending: Option<Pending>,
 }
 
-impl Handed {
+impl PodUpdate {
     pub fn new(pod: Arc<Pod>, gone: bool) -> Self {
         let pending = None;
         Self { pod, gone, pending }
     }
 }
 
-/// What this machine makes of a pod that is handed to it.
-pub(crate) struct Taken {
+/// The state that a pod's actor starts from: what the runtime already has, and the result of admission.
+pub(crate) struct InitialState {
     /// Containers that the runtime already has of it, and its sandbox.
-    pub found: Vec<Found>,
+    pub found: Vec<RuntimeContainer>,
     pub sandbox: Option<caravel_runtime::Sandbox>,
     pub refused: Option<Refusal>,
 }
 
-/// What became of a step.
-enum Done {
-    Sandbox(Result<steps::Made, steps::NoSandbox>),
+/// The result of a step.
+enum StepResult {
+    Sandbox(Result<steps::CreatedSandbox, steps::NoSandbox>),
     Volumes(Result<BTreeMap<String, PathBuf>, String>),
     Image(String, Result<(), steps::NoImage>),
     Started(Box<start::Start>, Result<start::Running, start::StartError>),
@@ -96,10 +96,10 @@ enum Done {
 }
 
 /// Whether a container has passed its startup probe, and the tasks that probe it.
-type Probing = (watch::Sender<bool>, Vec<(Which, AbortHandle)>);
+type Probing = (watch::Sender<bool>, Vec<(ProbeType, AbortHandle)>);
 
 pub(crate) struct Actor {
-    world: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     pod: Arc<Pod>,
     seen: Observed,
     netns: Option<PathBuf>,
@@ -113,7 +113,7 @@ pub(crate) struct Actor {
     replaced_by: Option<Timestamp>,
     tokens: u32,
     token_at: Instant,
-    jobs: JoinSet<Done>,
+    jobs: JoinSet<StepResult>,
     deadlines: BTreeMap<String, watch::Sender<Instant>>,
     probes: BTreeMap<String, Probing>,
     verdicts: (mpsc::Sender<Verdict>, mpsc::Receiver<Verdict>),
@@ -144,33 +144,33 @@ fn has_new_image(old: &PodSpec, new: &PodSpec) -> bool {
 }
 
 impl Actor {
-    pub fn new(world: Arc<NodeContext>, handed: &Handed, taken: Taken) -> Self {
-        let Taken {
+    pub fn new(context: Arc<NodeContext>, handed: &PodUpdate, taken: InitialState) -> Self {
+        let InitialState {
             found,
             sandbox,
             refused,
         } = taken;
         let pod = handed.pod.clone();
         let (node_ip, now) = (
-            (world.config.node_ip, world.config.second_ip),
+            (context.config.node_ip, context.config.second_ip),
             caravel_api::time::now(),
         );
         let mut seen = Observed {
             gone: handed.gone,
             refused,
-            suspended: world.health.borrow().is_shutting_down().then_some(0),
+            suspended: context.health.borrow().is_shutting_down().then_some(0),
             ..recovery::recover(&pod, &found, sandbox.as_ref(), node_ip, now)
         };
-        world
+        context
             .verified_images
-            .adopt(&pod, found.iter().map(Found::labels));
+            .adopt(&pod, found.iter().map(RuntimeContainer::labels));
         seen.resize.pending.clone_from(&handed.pending);
         if seen.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
             let uid = pod.metadata.uid();
             seen.termination =
-                caravel_threads::blocking(|| marker::termination(&world.config.data_dir, uid));
+                caravel_threads::blocking(|| marker::termination(&context.config.data_dir, uid));
         }
-        let stop_signal = |container: &Found| {
+        let stop_signal = |container: &RuntimeContainer| {
             let label = |name| container.labels().get(name).filter(|it| !it.is_empty());
             label(label::CONTAINER)
                 .cloned()
@@ -182,7 +182,7 @@ impl Actor {
             first_seen: seen.attempts.is_empty().then(std::time::Instant::now),
             looked: None,
             written: pod.status.clone(),
-            world,
+            context,
             pod,
             seen,
             netns: sandbox.and_then(|sandbox| sandbox.netns),
@@ -208,18 +208,18 @@ impl Actor {
     }
 
     /// Until the pod has ended and is gone, or the daemon ends.
-    pub async fn run(mut self, mut handed: watch::Receiver<Handed>) {
-        let mut exits = self.world.runtime.exits();
-        let shutdown = self.world.shutdown.clone();
+    pub async fn run(mut self, mut handed: watch::Receiver<PodUpdate>) {
+        let mut exits = self.context.runtime.exits();
+        let shutdown = self.context.shutdown.clone();
         let uid = self.uid().to_owned();
-        let outdated = self.world.objects.waker(&uid);
-        let mut demands = self.world.demands.subscribe();
-        let mut health = self.world.health.subscribe();
-        let mut network = self.world.network.clone();
-        let mut devices = self.world.devices.counts.subscribe();
-        let log_directory = logs::log_directory(&self.world, &self.pod);
+        let outdated = self.context.objects.waker(&uid);
+        let mut demands = self.context.demands.subscribe();
+        let mut health = self.context.health.subscribe();
+        let mut network = self.context.network.clone();
+        let mut devices = self.context.devices.counts.subscribe();
+        let log_directory = logs::log_directory(&self.context, &self.pod);
         caravel_threads::blocking(|| {
-            marker::create(&self.world.config.data_dir, &uid, &log_directory)
+            marker::create(&self.context.config.data_dir, &uid, &log_directory)
         });
         self.adopt_probes();
         self.watch_limits();
@@ -228,7 +228,7 @@ impl Actor {
             self.look().await;
             let now = caravel_api::time::now_micro();
             super::restart_all::observe(&self.pod, &mut self.seen, now);
-            self.seen.holds_claims = self.world.dra.is_used_by(&uid);
+            self.seen.holds_claims = self.context.dra.is_used_by(&uid);
             let demand = demands.borrow_and_update().get(&uid).cloned();
             if let Some(demand) = demand {
                 self.follow(demand, now);
@@ -278,12 +278,12 @@ impl Actor {
             }
         }
         // Logs go with the pod, as upstream's do.
-        let (world, pod) = (self.world.clone(), self.pod.clone());
-        spawn::blocking(move || logs::remove_all(&world, &pod)).await;
-        caravel_threads::blocking(|| marker::remove(&self.world.config.data_dir, &uid));
-        self.world.pods.remove(self.uid());
+        let (context, pod) = (self.context.clone(), self.pod.clone());
+        spawn::blocking(move || logs::remove_all(&context, &pod)).await;
+        caravel_threads::blocking(|| marker::remove(&self.context.config.data_dir, &uid));
+        self.context.pods.remove(self.uid());
         // Nobody needs to be woken for this.
-        self.world.demands.send_if_modified(|all| {
+        self.context.demands.send_if_modified(|all| {
             all.remove(&uid);
             false
         });
@@ -327,7 +327,7 @@ impl Actor {
             self.token_at = Instant::now();
         }
         // While the node is NotReady, the node controller is right to mark its pods as not ready.
-        let may_object = !self.writing && self.world.health.borrow().is_ready();
+        let may_object = !self.writing && self.context.health.borrow().is_ready();
         if may_object && std::mem::take(&mut self.misrepresented) {
             self.written = None;
         }
@@ -340,15 +340,18 @@ impl Actor {
         if is_due && !self.writing && self.tokens > 0 {
             self.tokens -= 1;
             self.writing = true;
-            let (world, pod, status) =
-                (self.world.clone(), self.pod.clone(), Box::new(new.clone()));
+            let (context, pod, status) = (
+                self.context.clone(),
+                self.pod.clone(),
+                Box::new(new.clone()),
+            );
             spawn::step(&mut self.jobs, async move {
-                let result = outcomes::write(&world, &pod, &status).await;
+                let result = outcomes::write(&context, &pod, &status).await;
                 // What was refused is not asked for again at once; a pod that is not there any more is another matter.
                 if matches!(&result, Err(error) if code(error) != Some(404)) {
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
-                Done::Wrote(status, result)
+                StepResult::Wrote(status, result)
             });
         }
         self.last = Some(new);
@@ -377,14 +380,14 @@ impl Actor {
                     .container(container)
                     .and_then(|container| container.image)
                     .unwrap_or_default();
-                self.world.events.container(
+                self.context.events.container(
                     &self.pod,
                     container,
                     Kind::Normal,
                     "BackOff",
                     format!("Back-off pulling image \"{image}\""),
                 );
-                self.world.events.container(
+                self.context.events.container(
                     &self.pod,
                     container,
                     Kind::Warning,
@@ -396,7 +399,7 @@ impl Actor {
         next
     }
 
-    fn handed(&mut self, new: Handed) {
+    fn handed(&mut self, new: PodUpdate) {
         self.seen.gone |= new.gone;
         let downward = self.pod.metadata.labels != new.pod.metadata.labels
             || self.pod.metadata.annotations != new.pod.metadata.annotations;
@@ -404,7 +407,7 @@ impl Actor {
         let specs = self.pod.spec.as_ref().zip(new.pod.spec.as_ref());
         let resized = specs.is_some_and(|(old, new)| caravel_pod::resize::is_resized(old, new));
         if resized {
-            (self.world.events).pod(
+            (self.context.events).pod(
                 &new.pod,
                 Kind::Normal,
                 "ResizeStarted",
@@ -435,26 +438,26 @@ impl Actor {
     }
 
     fn begin(&mut self, step: Step) {
-        let (world, pod) = (self.world.clone(), self.pod.clone());
+        let (context, pod) = (self.context.clone(), self.pod.clone());
         match step {
             Step::CreateSandbox => {
                 self.seen.sandbox = Stage::Making;
                 spawn::step(&mut self.jobs, async move {
-                    let result = steps::sandbox(&world, &pod).await;
+                    let result = steps::sandbox(&context, &pod).await;
                     metrics::count(&METRICS.started_pods, &[]);
                     if result.is_err() {
                         metrics::count(&METRICS.started_pods_errors, &[]);
                     }
-                    Done::Sandbox(result)
+                    StepResult::Sandbox(result)
                 });
             }
             Step::SetUpVolumes => {
                 self.seen.volumes = Stage::Making;
                 spawn::step(&mut self.jobs, async move {
                     let began = std::time::Instant::now();
-                    let result = steps::volumes(&world, &pod).await;
+                    let result = steps::volumes(&context, &pod).await;
                     METRICS.mounted(&pod, began, result.is_ok());
-                    Done::Volumes(result)
+                    StepResult::Volumes(result)
                 });
             }
             Step::Resize => self.resize(),
@@ -468,11 +471,11 @@ impl Actor {
                     .insert(container.clone(), ImageState::Pulling);
                 let whole = self.container(&container).unwrap_or_default();
                 spawn::step(&mut self.jobs, async move {
-                    let mut result = steps::image(&world, &pod, &container, &image, policy).await;
+                    let mut result = steps::image(&context, &pod, &container, &image, policy).await;
                     if result.is_ok() {
-                        result = image_volumes::pull(&world, &pod, &whole).await;
+                        result = image_volumes::pull(&context, &pod, &whole).await;
                     }
-                    Done::Image(container, result)
+                    StepResult::Image(container, result)
                 });
             }
             Step::Start {
@@ -492,21 +495,21 @@ impl Actor {
                 self.seen.probes.remove(&id);
                 self.seen.resize.containers.remove(&id);
                 spawn::step(&mut self.jobs, async move {
-                    if let Err(error) = world.runtime.remove(&id).await {
+                    if let Err(error) = context.runtime.remove(&id).await {
                         tracing::warn!(container = id, %error, "old container not removed");
                     }
                     if let Some(old) = removed {
                         spawn::blocking(move || {
-                            logs::remove_attempt(&world, &pod, &container, old.restart)
+                            logs::remove_attempt(&context, &pod, &container, old.restart)
                         })
                         .await;
                     }
-                    Done::Removed
+                    StepResult::Removed
                 });
             }
             Step::BackingOff { container, message } => {
                 if self.told.insert(container.clone()) {
-                    self.world.events.container(
+                    self.context.events.container(
                         &self.pod,
                         &container,
                         Kind::Warning,
@@ -518,8 +521,8 @@ impl Actor {
             Step::Unprepare => {
                 self.seen.unpreparing = true;
                 spawn::step(&mut self.jobs, async move {
-                    steps::unprepare(&world, &pod).await;
-                    Done::Probed
+                    steps::unprepare(&context, &pod).await;
+                    StepResult::Probed
                 });
             }
             Step::CleanUp => {
@@ -532,15 +535,15 @@ impl Actor {
                     .map(|a| a.id.clone())
                     .collect();
                 spawn::step(&mut self.jobs, async move {
-                    steps::clean_up(&world, &pod, ids).await;
-                    Done::CleanedUp
+                    steps::clean_up(&context, &pod, ids).await;
+                    StepResult::CleanedUp
                 });
             }
             Step::DeleteObject => {
                 self.seen.deleting = true;
                 spawn::step(&mut self.jobs, async move {
-                    steps::delete(&world, &pod).await;
-                    Done::Deleted
+                    steps::delete(&context, &pod).await;
+                    StepResult::Deleted
                 });
             }
             Step::Again(_) => {}

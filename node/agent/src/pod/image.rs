@@ -7,10 +7,10 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use super::plan::PullPolicy;
+use crate::context::NodeContext;
 use crate::sources::credentials;
 use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 /// Why a container has no image, with the reason it waits for.
 pub(crate) struct NoImage {
@@ -19,14 +19,14 @@ pub(crate) struct NoImage {
 }
 
 pub(crate) async fn ensure(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     container: &str,
     image: &str,
     policy: PullPolicy,
 ) -> Result<(), NoImage> {
     let event = |kind, reason: &str, message: String| {
-        world
+        context
             .events
             .container(pod, container, kind, reason, message)
     };
@@ -43,7 +43,7 @@ pub(crate) async fn ensure(
         )
     };
     let present = |found: Image| {
-        world.verified_images.insert(pod, image, &found);
+        context.verified_images.insert(pod, image, &found);
         event(
             Kind::Normal,
             "Pulled",
@@ -61,20 +61,20 @@ pub(crate) async fn ensure(
         )
     })?;
 
-    let mut found = find(world, image, &[]).await;
+    let mut found = find(context, image, &[]).await;
     if let Ok(None) = found {
         // It may be in an archive that is being imported. The sender is gone when the node stops.
-        let _ = world.imported.clone().wait_for(|done| *done).await;
-        found = find(world, image, &[]).await;
+        let _ = context.imported.clone().wait_for(|done| *done).await;
+        found = find(context, image, &[]).await;
     }
     let may_reuse = !matches!(policy, PullPolicy::Always);
     if may_reuse && let Some(found) = found.map_err(uninspected)? {
         return present(found);
     }
     // A restart must not depend on the API server, nor on a Secret that is gone. Only a tag that has moved is checked again.
-    let store = world.images.clone();
+    let store = context.images.clone();
     let tag = image.to_owned();
-    let lookup = world.verified_images.lookup(&store, pod, image);
+    let lookup = context.verified_images.lookup(&store, pod, image);
     let lookups = blocking(move || Ok::<_, StoreError>((lookup()?, store.get(&tag)?)));
     let (verified, current) = lookups.await.unwrap_or_default();
     let verified = verified.filter(|_| may_reuse);
@@ -83,9 +83,9 @@ pub(crate) async fn ensure(
     {
         return present(current);
     }
-    let credentials = Box::pin(credentials::of_pod(world, pod, &name)).await;
+    let credentials = Box::pin(credentials::of_pod(context, pod, &name)).await;
     if may_reuse
-        && let Some(found) = find(world, image, &credentials)
+        && let Some(found) = find(context, image, &credentials)
             .await
             .map_err(uninspected)?
             .or(verified)
@@ -104,7 +104,7 @@ pub(crate) async fn ensure(
         format!("Pulling image \"{image}\""),
     );
     let begun = Instant::now();
-    let pulled = world
+    let pulled = context
         .images
         .pull(image, &credentials)
         .await
@@ -116,7 +116,7 @@ pub(crate) async fn ensure(
                 format!("Failed to pull image \"{image}\": {error}"),
             )
         })?;
-    world.verified_images.insert(pod, image, &pulled);
+    context.verified_images.insert(pod, image, &pulled);
     let took = begun.elapsed().as_millis();
     let size = pulled.size;
     event(
@@ -130,11 +130,11 @@ pub(crate) async fn ensure(
 }
 
 async fn find(
-    world: &NodeContext,
+    context: &NodeContext,
     image: &str,
     credentials: &[Credential],
 ) -> Result<Option<Image>, StoreError> {
-    let store = world.images.clone();
+    let store = context.images.clone();
     let name = image.to_owned();
     let credentials = credentials.to_vec();
     blocking(move || store.get_for(&name, &credentials)).await

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::steps::pod_directory;
-use crate::world::NodeContext;
+use crate::context::NodeContext;
 
 /// Bytes of a termination message; bytes and lines of a log that stands in for one. All as upstream.
 const MESSAGE: u64 = 4096;
@@ -16,10 +16,10 @@ const LOG_LINES: usize = 80;
 /// Enough for those with their time stamps, and for the longest line before them.
 const LOG_READ: u64 = 64 * 1024;
 
-pub(crate) fn log_directory(world: &NodeContext, pod: &Pod) -> PathBuf {
+pub(crate) fn log_directory(context: &NodeContext, pod: &Pod) -> PathBuf {
     let meta = &pod.metadata;
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    world.config.pod_logs.join(format!(
+    context.config.pod_logs.join(format!(
         "{}_{}_{}",
         text(&meta.namespace),
         text(&meta.name),
@@ -27,50 +27,50 @@ pub(crate) fn log_directory(world: &NodeContext, pod: &Pod) -> PathBuf {
     ))
 }
 
-pub(crate) fn log_path(world: &NodeContext, pod: &Pod, container: &str, restart: u32) -> PathBuf {
-    log_directory(world, pod)
+pub(crate) fn log_path(context: &NodeContext, pod: &Pod, container: &str, restart: u32) -> PathBuf {
+    log_directory(context, pod)
         .join(container)
         .join(format!("{restart}.log"))
 }
 
 /// `/var/log/containers`
-pub(crate) fn links(world: &NodeContext) -> PathBuf {
-    world.config.pod_logs.with_file_name("containers")
+pub(crate) fn links(context: &NodeContext) -> PathBuf {
+    context.config.pod_logs.with_file_name("containers")
 }
 
 pub(crate) fn message_path(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     container: &str,
     restart: u32,
 ) -> PathBuf {
-    pod_directory(world, pod)
+    pod_directory(context, pod)
         .join("containers")
         .join(container)
         .join(format!("termination-{restart}"))
 }
 
 /// Removes the files of one attempt, rotated logs too. Blocks.
-pub(crate) fn remove_attempt(world: &NodeContext, pod: &Pod, container: &str, restart: u32) {
+pub(crate) fn remove_attempt(context: &NodeContext, pod: &Pod, container: &str, restart: u32) {
     let log = format!("{restart}.log");
-    for file in entries(&log_directory(world, pod).join(container)) {
+    for file in entries(&log_directory(context, pod).join(container)) {
         if file.file_name().to_string_lossy().starts_with(&log) {
             let _ = fs::remove_file(file.path());
         }
     }
-    let _ = fs::remove_file(message_path(world, pod, container, restart));
-    remove_links(world, &log_path(world, pod, container, restart));
+    let _ = fs::remove_file(message_path(context, pod, container, restart));
+    remove_links(context, &log_path(context, pod, container, restart));
 }
 
 /// Blocks.
-pub(crate) fn remove_all(world: &NodeContext, pod: &Pod) {
-    let directory = log_directory(world, pod);
+pub(crate) fn remove_all(context: &NodeContext, pod: &Pod) {
+    let directory = log_directory(context, pod);
     let _ = caravel_tree::remove(&directory);
-    remove_links(world, &directory);
+    remove_links(context, &directory);
 }
 
-fn remove_links(world: &NodeContext, below: &Path) {
-    for link in entries(&links(world)) {
+fn remove_links(context: &NodeContext, below: &Path) {
+    for link in entries(&links(context)) {
         if fs::read_link(link.path()).is_ok_and(|to| to.starts_with(below)) {
             let _ = fs::remove_file(link.path());
         }

@@ -62,7 +62,7 @@ pub(crate) struct Observed {
     /// Containers being stopped, by id: when at the latest they get SIGKILL.
     pub stopping: BTreeMap<String, Timestamp>,
     /// Running containers that must not go on, by id.
-    pub condemned: BTreeMap<String, Condemned>,
+    pub condemned: BTreeMap<String, KillRequest>,
     /// Container names whose start is under way.
     pub starting: std::collections::BTreeSet<String>,
     /// When the pod began to end: its containers share one grace period.
@@ -156,9 +156,9 @@ pub(crate) struct Attempt {
     pub superseded: bool,
 }
 
-/// Why a container must not go on, and how long it may take to end.
+/// Why a container must be killed, and its grace period.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Condemned {
+pub(crate) struct KillRequest {
     pub message: String,
     pub grace: Option<i64>,
 }

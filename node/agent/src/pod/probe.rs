@@ -9,18 +9,19 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use tokio::sync::{mpsc, watch};
 
+use crate::context::NodeContext;
 use crate::probes::handler;
 use crate::status::events::Kind as EventKind;
-use crate::world::NodeContext;
 
+/// The type of a container's probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Which {
+pub(crate) enum ProbeType {
     Startup,
     Readiness,
     Liveness,
 }
 
-impl Which {
+impl ProbeType {
     pub fn of(self, container: &Container) -> Option<&Probe> {
         match self {
             Self::Startup => container.startup_probe.as_ref(),
@@ -42,7 +43,7 @@ impl Which {
 #[derive(Clone, Debug)]
 pub(crate) struct Verdict {
     pub id: String,
-    pub which: Which,
+    pub which: ProbeType,
     pub healthy: bool,
 }
 
@@ -84,12 +85,12 @@ impl Tally {
 }
 
 pub(crate) struct Watched {
-    pub world: Arc<NodeContext>,
+    pub context: Arc<NodeContext>,
     pub pod: Arc<Pod>,
     pub container: Container,
     pub id: String,
     pub ip: Option<IpAddr>,
-    pub which: Which,
+    pub which: ProbeType,
     /// Readiness and liveness wait for the startup probe.
     pub started: watch::Receiver<bool>,
     pub verdicts: mpsc::Sender<Verdict>,
@@ -117,7 +118,7 @@ pub(crate) async fn watch(mut watched: Watched) {
     {
         tokio::time::sleep(Duration::from_secs(delay)).await;
     }
-    if watched.which != Which::Startup
+    if watched.which != ProbeType::Startup
         && watched.started.wait_for(|started| *started).await.is_err()
     {
         return;
@@ -129,7 +130,7 @@ pub(crate) async fn watch(mut watched: Watched) {
     loop {
         tick.tick().await;
         let answer = ask(&watched, &probe, timeout).await;
-        watched.world.pods.count_probe(
+        watched.context.pods.count_probe(
             &watched.pod,
             (
                 watched.container.name.clone(),
@@ -139,7 +140,7 @@ pub(crate) async fn watch(mut watched: Watched) {
         );
         if let Err(message) = &answer {
             let title = watched.which.title();
-            watched.world.events.container(
+            watched.context.events.container(
                 &watched.pod,
                 &watched.container.name,
                 EventKind::Warning,
@@ -160,7 +161,7 @@ pub(crate) async fn watch(mut watched: Watched) {
             healthy,
         };
         if watched.verdicts.send(verdict).await.is_err()
-            || (watched.which == Which::Startup && healthy)
+            || (watched.which == ProbeType::Startup && healthy)
         {
             return;
         }
@@ -174,7 +175,7 @@ async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), 
         let command = crate::container::expand::probe_command(container, command)?;
         let shown = command.join(" ");
         return match watched
-            .world
+            .context
             .runtime
             .exec_sync(&watched.id, command, timeout, handler::OUTPUT)
             .await
@@ -194,7 +195,7 @@ async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), 
             let (title, body) = (watched.which.title(), String::from_utf8_lossy(&body));
             let message =
                 format!("{title} probe warning: Probe terminated redirects, Response body: {body}");
-            let (events, name) = (&watched.world.events, &container.name);
+            let (events, name) = (&watched.context.events, &container.name);
             events.container(
                 &watched.pod,
                 name,

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use caravel_runtime::{Container as Found, ContainerState, Exit, Sandbox};
+use caravel_runtime::{Container as RuntimeContainer, ContainerState, Exit, Sandbox};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
 
@@ -18,7 +18,7 @@ const SCHEME: &str = "caravel://";
 
 pub(super) fn recover(
     pod: &Pod,
-    found: &[Found],
+    found: &[RuntimeContainer],
     sandbox: Option<&Sandbox>,
     (node_ip, second_node_ip): (IpAddr, Option<IpAddr>),
     now: Timestamp,
@@ -106,7 +106,7 @@ fn id_of(container_id: &Option<String>) -> Option<&str> {
     ((1..=64).contains(&id.len()) && id.bytes().all(|it| it.is_ascii_alphanumeric())).then_some(id)
 }
 
-fn recorded(found: &Found, now: Timestamp) -> Attempt {
+fn recorded(found: &RuntimeContainer, now: Timestamp) -> Attempt {
     let text = |name: &str| found.labels().get(name).cloned().unwrap_or_default();
     let mut attempt = Attempt {
         id: found.id().to_owned(),

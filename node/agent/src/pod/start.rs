@@ -24,9 +24,9 @@ use crate::container::expand::expand_text;
 use crate::container::hosts;
 use crate::container::spec::{self, Parts, SpecError};
 use crate::container::{image_volumes, qos};
+use crate::context::NodeContext;
 use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 const SERVICES: Duration = Duration::from_secs(10);
 
@@ -57,8 +57,8 @@ pub(crate) struct Running {
     pub stop_signal: String,
 }
 
-pub(crate) async fn start(world: &NodeContext, order: &Start) -> Result<Running, StartError> {
-    let spec = caravel_threads::offload(build(world, order))
+pub(crate) async fn start(context: &NodeContext, order: &Start) -> Result<Running, StartError> {
+    let spec = caravel_threads::offload(build(context, order))
         .await
         .map_err(StartError::Spec)?;
     let label = |name: &str| spec.labels.get(name).cloned().unwrap_or_default();
@@ -69,17 +69,17 @@ pub(crate) async fn start(world: &NodeContext, order: &Start) -> Result<Running,
         .log
         .path
         .clone()
-        .map(|log| (container_log_link(world, order), log));
-    match world.runtime.start(spec).await {
+        .map(|log| (container_log_link(context, order), log));
+    match context.runtime.start(spec).await {
         Ok(started) => {
-            world.events.container(
+            context.events.container(
                 &order.pod,
                 name,
                 Kind::Normal,
                 "Created",
                 format!("Created container: {name}"),
             );
-            world.events.container(
+            context.events.container(
                 &order.pod,
                 name,
                 Kind::Normal,
@@ -99,7 +99,7 @@ pub(crate) async fn start(world: &NodeContext, order: &Start) -> Result<Running,
                 stop_signal,
             })
         }
-        Err(RuntimeError::Exists(_)) => match world.runtime.state(&order.id).await {
+        Err(RuntimeError::Exists(_)) => match context.runtime.state(&order.id).await {
             Ok(ContainerState::Running(started)) => Ok(Running {
                 started,
                 image,
@@ -116,9 +116,9 @@ pub(crate) async fn start(world: &NodeContext, order: &Start) -> Result<Running,
             message: error.to_string(),
         })),
         Err(error) => {
-            world.start_failed.notify_one();
-            let _ = world.runtime.remove(&order.id).await;
-            world.events.container(
+            context.start_failed.notify_one();
+            let _ = context.runtime.remove(&order.id).await;
+            context.events.container(
                 &order.pod,
                 name,
                 Kind::Warning,
@@ -131,7 +131,7 @@ pub(crate) async fn start(world: &NodeContext, order: &Start) -> Result<Running,
 }
 
 async fn build(
-    world: &NodeContext,
+    context: &NodeContext,
     order: &Start,
 ) -> Result<caravel_runtime::ContainerSpec, SpecError> {
     let (pod, container) = (&order.pod, &order.container);
@@ -139,11 +139,11 @@ async fn build(
         order.target.clone().transpose().map_err(|name| {
             SpecError::config(format!("the target container {name} is not running"))
         })?;
-    confinement::admit_ephemeral(pod, &container.name, world.machine.has_selinux)
+    confinement::admit_ephemeral(pod, &container.name, context.machine.has_selinux)
         .map_err(SpecError::config)?;
     unsupported::admit_ephemeral(pod, container, apparmor::is_enabled())
         .map_err(SpecError::config)?;
-    let mut known = world.services_known.clone();
+    let mut known = context.services_known.clone();
     if !matches!(
         tokio::time::timeout(SERVICES, known.wait_for(|known| *known)).await,
         Ok(Ok(_))
@@ -152,13 +152,13 @@ async fn build(
             "services have not yet been read at least once, cannot construct envvars",
         ));
     }
-    let objects = world
+    let objects = context
         .objects
-        .of_environment(&world.api, pod, container)
+        .of_environment(&context.api, pod, container)
         .await
         .map_err(|e| SpecError::config(e.to_string()))?;
-    let facts = world.facts(&order.ips);
-    let services = world.services.state();
+    let facts = context.facts(&order.ips);
+    let services = context.services.state();
     let env = env::environment(
         pod,
         container,
@@ -169,7 +169,7 @@ async fn build(
     .map_err(|e| SpecError::config(e.0))?;
 
     let name = container.image.as_deref().unwrap_or_default();
-    let image = match blocking(world.verified_images.lookup(&world.images, pod, name)).await {
+    let image = match blocking(context.verified_images.lookup(&context.images, pod, name)).await {
         Ok(Some(image)) => image,
         _ => {
             return Err(SpecError {
@@ -178,11 +178,11 @@ async fn build(
             });
         }
     };
-    let directory = pod_directory(world, pod);
+    let directory = pod_directory(context, pod);
     let mut sources = Vec::new();
     for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
         let volume = match image_volumes::source(pod, &mount.name) {
-            Some(source) => image_volumes::mount(world, pod, &mount.name, source).await,
+            Some(source) => image_volumes::mount(context, pod, &mount.name, source).await,
             None => (order.volumes.get(&mount.name).cloned())
                 .ok_or_else(|| format!("volume \"{}\" is not set up", mount.name)),
         };
@@ -229,13 +229,13 @@ async fn build(
         };
         sources.push(source);
     }
-    let log = log_path(world, pod, &container.name, order.restart);
-    let files = pod_files(world, order, &directory, &log).map_err(|e| SpecError {
+    let log = log_path(context, pod, &container.name, order.restart);
+    let files = pod_files(context, order, &directory, &log).map_err(|e| SpecError {
         reason: "CreateContainerError",
         message: format!("write the pod's files in {}: {e}", directory.display()),
     })?;
     let edits = Box::pin(crate::devices::allocate::of_container(
-        world, pod, container,
+        context, pod, container,
     ))
     .await;
     let edits = edits.map_err(SpecError::config)?;
@@ -250,18 +250,18 @@ async fn build(
         files: files.0,
         termination: files.1,
         log,
-        machine_memory: world.machine.memory,
-        seccomp_root: world.config.kubelet_dir.join("seccomp"),
+        machine_memory: context.machine.memory,
+        seccomp_root: context.config.kubelet_dir.join("seccomp"),
     };
     let mut spec = spec::container(pod, container, parts)?;
     let of_pod = pod
         .spec
         .iter()
-        .flat_map(|it| qos::closed_page_sizes(it, &world.machine.huge_pages));
+        .flat_map(|it| qos::closed_page_sizes(it, &context.machine.huge_pages));
     for size in of_pod {
         spec.resources.hugepages.entry(size).or_default();
     }
-    let profile = apparmor::profile(world, pod, container).await;
+    let profile = apparmor::profile(context, pod, container).await;
     spec.security.apparmor = profile.map_err(|message| SpecError {
         reason: "CreateContainerError",
         message,
@@ -286,13 +286,13 @@ type Files = (Vec<(PathBuf, &'static str)>, PathBuf);
 
 /// The files that the kubelet manages in each container; written anew with each start.
 fn pod_files(
-    world: &NodeContext,
+    context: &NodeContext,
     order: &Start,
     directory: &Path,
     log: &Path,
 ) -> std::io::Result<Files> {
-    let machine = world.machine_files();
-    let around = world.surroundings(&machine);
+    let machine = context.machine_files();
+    let around = context.surroundings(&machine);
     let write = |name: &str, text: String| -> std::io::Result<PathBuf> {
         let path = directory.join(name);
         std::fs::write(&path, text)?;
@@ -329,7 +329,7 @@ fn pod_files(
 }
 
 /// Where log collectors look: `/var/log/containers/<pod>_<namespace>_<container>-<id>.log`.
-fn container_log_link(world: &NodeContext, order: &Start) -> PathBuf {
+fn container_log_link(context: &NodeContext, order: &Start) -> PathBuf {
     let meta = &order.pod.metadata;
     let name = format!(
         "{}_{}_{}-{}",
@@ -339,5 +339,5 @@ fn container_log_link(world: &NodeContext, order: &Start) -> PathBuf {
         order.id
     );
     // A file name has at most 255 bytes. The kubelet cuts it the same way.
-    links(world).join(format!("{name:.251}.log"))
+    links(context).join(format!("{name:.251}.log"))
 }

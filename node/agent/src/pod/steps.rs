@@ -16,20 +16,21 @@ use kube::api::{DeleteParams, Preconditions};
 
 pub(crate) use super::image::{NoImage, ensure as image};
 use crate::container::{apparmor, handler, hosts, qos, spec};
+use crate::context::NodeContext;
 use crate::csi;
 use crate::machine::network::policies;
 use crate::sources::api::code;
 use crate::sources::claims;
 use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 /// A pod waits this long for the node's network before it says why it does.
 const NETWORK: Duration = Duration::from_secs(20);
 /// Between two tries to give things back.
 const RETRY: Duration = Duration::from_secs(2);
 
-pub(crate) struct Made {
+/// The network and resources of a pod's new sandbox.
+pub(crate) struct CreatedSandbox {
     pub netns: Option<PathBuf>,
     pub ip: Option<IpAddr>,
     pub second_ip: Option<IpAddr>,
@@ -47,7 +48,7 @@ pub(crate) struct NoSandbox {
 }
 
 /// The devices of its claims, then namespaces, cgroup and address.
-pub(crate) async fn sandbox(world: &NodeContext, pod: &Pod) -> Result<Made, NoSandbox> {
+pub(crate) async fn sandbox(context: &NodeContext, pod: &Pod) -> Result<CreatedSandbox, NoSandbox> {
     let failed = |reason, step| {
         move |message| NoSandbox {
             reason,
@@ -55,57 +56,57 @@ pub(crate) async fn sandbox(world: &NodeContext, pod: &Pod) -> Result<Made, NoSa
             message,
         }
     };
-    let prepared = Box::pin(crate::dra::prepare::all(world, pod)).await;
+    let prepared = Box::pin(crate::dra::prepare::all(context, pod)).await;
     prepared.map_err(failed(
         "FailedPrepareDynamicResources",
         "prepare dynamic resources",
     ))?;
-    let created = caravel_threads::offload(create_sandbox(world, pod)).await;
+    let created = caravel_threads::offload(create_sandbox(context, pod)).await;
     created.map_err(failed("FailedCreatePodSandBox", "create pod sandbox"))
 }
 
-async fn create_sandbox(world: &NodeContext, pod: &Pod) -> Result<Made, String> {
+async fn create_sandbox(context: &NodeContext, pod: &Pod) -> Result<CreatedSandbox, String> {
     crate::admission::unsupported::admit(pod, apparmor::is_enabled())?;
-    let runtime = handler::runtime(world, pod).await?;
+    let runtime = handler::runtime(context, pod).await?;
     let hostname = {
-        let files = world.machine_files();
-        hosts::hostname(pod, &world.surroundings(&files))
+        let files = context.machine_files();
+        hosts::hostname(pod, &context.surroundings(&files))
     };
     let mut spec = spec::sandbox(pod, hostname);
-    spec.resources.pids = world.config.pod_max_pids;
+    spec.resources.pids = context.config.pod_max_pids;
     let huge_pages = pod
         .spec
         .iter()
-        .flat_map(|it| qos::huge_pages_of_pod(it, &world.machine.huge_pages));
+        .flat_map(|it| qos::huge_pages_of_pod(it, &context.machine.huge_pages));
     spec.resources.hugepages = huge_pages.collect();
     spec.runtime = runtime;
     let (uid, host_network) = (spec.pod_uid.clone(), spec.host_network);
-    let sandbox = world
+    let sandbox = context
         .runtime
         .create_sandbox(spec)
         .await
         .map_err(|e| e.to_string())?;
     let resources = super::resize::cpu_and_memory(&sandbox.spec.resources);
     if host_network {
-        return Ok(Made {
+        return Ok(CreatedSandbox {
             resources,
             netns: None,
-            ip: Some(world.config.node_ip),
-            second_ip: world.config.second_ip,
+            ip: Some(context.config.node_ip),
+            second_ip: context.config.second_ip,
         });
     }
     let Some(netns) = sandbox.netns else {
         return Err("the sandbox has no network namespace".into());
     };
-    let network = open_network(world).await;
+    let network = open_network(context).await;
     let network =
         network.ok_or("network is not ready: the node has no pod range yet (spec.podCIDR)")?;
     let attached = network
         .attach(&netns, &uid)
         .await
         .map_err(|e| e.to_string())?;
-    policies::cover(world, pod, attached).await?;
-    Ok(Made {
+    policies::cover(context, pod, attached).await?;
+    Ok(CreatedSandbox {
         resources,
         netns: Some(netns),
         ip: Some(attached.ip),
@@ -113,35 +114,35 @@ async fn create_sandbox(world: &NodeContext, pod: &Pod) -> Result<Made, String> 
     })
 }
 
-async fn open_network(world: &NodeContext) -> Option<Arc<PodNetwork>> {
-    let mut network = world.network.clone();
+async fn open_network(context: &NodeContext) -> Option<Arc<PodNetwork>> {
+    let mut network = context.network.clone();
     let opened = tokio::time::timeout(NETWORK, network.wait_for(Option::is_some)).await;
     opened.ok()?.ok()?.clone()
 }
 
-pub(crate) fn pod_directory(world: &NodeContext, pod: &Pod) -> PathBuf {
-    world
+pub(crate) fn pod_directory(context: &NodeContext, pod: &Pod) -> PathBuf {
+    context
         .config
         .pod_dir(pod.metadata.uid.as_deref().unwrap_or("unknown"))
 }
 
 /// Every volume; name -> path on this machine.
 pub(crate) async fn volumes(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Arc<Pod>,
 ) -> Result<BTreeMap<String, PathBuf>, String> {
-    let mut objects = world
+    let mut objects = context
         .objects
-        .of_volumes(&world.api, pod)
+        .of_volumes(&context.api, pod)
         .await
         .map_err(|e| e.to_string())?;
-    objects.claims = claims::of_pod(&world.api, pod)
+    objects.claims = claims::of_pod(&context.api, pod)
         .await
         .map_err(|e| e.to_string())?;
-    claims::check_node_affinity(&world.api, &world.config.name, &objects.claims).await?;
-    (world.exclusive_claims).take(pod, &objects.claims, || world.all_pods())?;
-    objects.published = Box::pin(csi::publish::all(world, pod, &objects)).await?;
-    let (directory, facts, pod) = (pod_directory(world, pod), world.facts(&[]), pod.clone());
+    claims::check_node_affinity(&context.api, &context.config.name, &objects.claims).await?;
+    (context.exclusive_claims).take(pod, &objects.claims, || context.all_pods())?;
+    objects.published = Box::pin(csi::publish::all(context, pod, &objects)).await?;
+    let (directory, facts, pod) = (pod_directory(context, pod), context.facts(&[]), pod.clone());
     blocking(move || caravel_volumes::setup(&directory, &pod, &objects, &facts, &mut KernelMounter))
         .await
         .map_err(|e| e.to_string())
@@ -149,16 +150,16 @@ pub(crate) async fn volumes(
 
 /// Brings live volumes up to date.
 pub(crate) async fn refresh(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Arc<Pod>,
     ips: &[IpAddr],
 ) -> Result<(), String> {
-    let objects = world
+    let objects = context
         .objects
-        .of_volumes(&world.api, pod)
+        .of_volumes(&context.api, pod)
         .await
         .map_err(|e| e.to_string())?;
-    let (directory, facts, pod) = (pod_directory(world, pod), world.facts(ips), pod.clone());
+    let (directory, facts, pod) = (pod_directory(context, pod), context.facts(ips), pod.clone());
     blocking(move || caravel_volumes::refresh(&directory, &pod, &objects, &facts))
         .await
         .map(drop)
@@ -166,12 +167,12 @@ pub(crate) async fn refresh(
 }
 
 /// Gives back everything the pod holds; goes on until it is done.
-pub(crate) async fn clean_up(world: &NodeContext, pod: &Pod, containers: Vec<String>) {
-    until_done(pod, || clean_up_once(world, pod, &containers)).await;
+pub(crate) async fn clean_up(context: &NodeContext, pod: &Pod, containers: Vec<String>) {
+    until_done(pod, || clean_up_once(context, pod, &containers)).await;
 }
 
-pub(crate) async fn unprepare(world: &NodeContext, pod: &Pod) {
-    until_done(pod, || crate::dra::prepare::release(world, pod)).await;
+pub(crate) async fn unprepare(context: &NodeContext, pod: &Pod) {
+    until_done(pod, || crate::dra::prepare::release(context, pod)).await;
 }
 
 async fn until_done<F: Future<Output = Result<(), String>>>(pod: &Pod, attempt: impl Fn() -> F) {
@@ -189,37 +190,41 @@ async fn until_done<F: Future<Output = Result<(), String>>>(pod: &Pod, attempt: 
 }
 
 async fn clean_up_once(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     containers: &[String],
 ) -> Result<(), String> {
     let uid = pod.metadata.uid().to_owned();
     for id in containers {
-        world.runtime.remove(id).await.map_err(|e| e.to_string())?;
+        context
+            .runtime
+            .remove(id)
+            .await
+            .map_err(|e| e.to_string())?;
     }
     // Right after the daemon's start the network may not be open yet.
-    let network = match caravel_threads::blocking(|| world.config.address_dir().join(&uid).exists())
-    {
-        true => open_network(world).await,
-        false => world.network.borrow().clone(),
-    };
+    let network =
+        match caravel_threads::blocking(|| context.config.address_dir().join(&uid).exists()) {
+            true => open_network(context).await,
+            false => context.network.borrow().clone(),
+        };
     if let Some(network) = network {
         network.detach(&uid).await.map_err(|e| e.to_string())?;
     }
-    world
+    context
         .runtime
         .remove_sandbox(&uid)
         .await
         .map_err(|e| e.to_string())?;
-    world.devices.release(&uid).await;
+    context.devices.release(&uid).await;
     // A DRA driver that is absent must not keep a volume attached.
-    let unprepared = Box::pin(crate::dra::prepare::release(world, pod)).await;
-    Box::pin(csi::unpublish::all(world, pod)).await?;
+    let unprepared = Box::pin(crate::dra::prepare::release(context, pod)).await;
+    Box::pin(csi::unpublish::all(context, pod)).await?;
     unprepared?;
-    let directory = pod_directory(world, pod);
+    let directory = pod_directory(context, pod);
     let removed = blocking(move || caravel_volumes::teardown(&directory, &mut KernelMounter)).await;
     let warn = |message| {
-        world
+        context
             .events
             .pod(pod, Kind::Warning, "FailedUnmount", message)
     };
@@ -230,17 +235,17 @@ async fn clean_up_once(
             "Volume {name:?} is detached from the pod, but its disk or server has not confirmed its last writes"
         ));
     }
-    world.objects.forget(&world.api, &uid);
-    world.verified_images.forget(&uid);
-    world.rules_changed.notify_one();
-    world.policy_feed.changed.notify_one();
+    context.objects.forget(&context.api, &uid);
+    context.verified_images.forget(&uid);
+    context.rules_changed.notify_one();
+    context.policy_feed.changed.notify_one();
     Ok(())
 }
 
 /// Takes the object away, if it is still this pod.
-pub(crate) async fn delete(world: &NodeContext, pod: &Pod) {
+pub(crate) async fn delete(context: &NodeContext, pod: &Pod) {
     let meta = &pod.metadata;
-    let pods = world.api.namespaced::<Pod>(meta.namespace());
+    let pods = context.api.namespaced::<Pod>(meta.namespace());
     let params = DeleteParams {
         grace_period_seconds: Some(0),
         preconditions: Some(Preconditions {
@@ -250,7 +255,7 @@ pub(crate) async fn delete(world: &NodeContext, pod: &Pod) {
         ..DeleteParams::default()
     };
     loop {
-        match world.api.request(pods.delete(meta.name(), &params)).await {
+        match context.api.request(pods.delete(meta.name(), &params)).await {
             Ok(_) => return,
             Err(error) if matches!(code(&error), Some(404 | 409)) => return,
             Err(error) => {

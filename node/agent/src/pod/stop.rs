@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::context::NodeContext;
 use crate::probes::handler;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 /// The least that a container gets between SIGTERM and SIGKILL after its hook has used the time up.
 const LEAST: Duration = Duration::from_secs(2);
@@ -29,11 +29,11 @@ pub(crate) struct Order {
 }
 
 pub(crate) async fn stop(
-    world: &NodeContext,
+    context: &NodeContext,
     order: Order,
     mut deadline: watch::Receiver<Instant>,
 ) -> Result<(), RuntimeError> {
-    let mut exits = world.runtime.exits();
+    let mut exits = context.runtime.exits();
     let begun = Instant::now();
     let hook = order
         .container
@@ -43,14 +43,14 @@ pub(crate) async fn stop(
     if let (Some(hook), Some(container)) = (hook, &order.container)
         && *deadline.borrow() > begun
     {
-        let run = handler::run(world, &order.id, container, order.ip, hook);
+        let run = handler::run(context, &order.id, container, order.ip, hook);
         tokio::pin!(run);
         loop {
             let until = *deadline.borrow_and_update();
             tokio::select! {
                 result = &mut run => {
                     if let Err(message) = result {
-                        world.events.container(&order.pod, &container.name, Kind::Warning, "FailedPreStopHook", format!("PreStopHook failed: {message}"));
+                        context.events.container(&order.pod, &container.name, Kind::Warning, "FailedPreStopHook", format!("PreStopHook failed: {message}"));
                     }
                     break;
                 }
@@ -61,7 +61,7 @@ pub(crate) async fn stop(
     }
     let hooked = hook.is_some();
     if *deadline.borrow() > begun {
-        world.runtime.signal(&order.id, order.signal).await?;
+        context.runtime.signal(&order.id, order.signal).await?;
     }
     let least = if hooked {
         Instant::now() + LEAST
@@ -69,7 +69,7 @@ pub(crate) async fn stop(
         begun
     };
     loop {
-        if !world
+        if !context
             .runtime
             .state(&order.id)
             .await
@@ -88,10 +88,10 @@ pub(crate) async fn stop(
             _ = deadline.changed() => {}
         }
     }
-    world.runtime.signal(&order.id, libc::SIGKILL).await?;
+    context.runtime.signal(&order.id, libc::SIGKILL).await?;
     let end = Instant::now() + Duration::from_secs(30);
     while matches!(
-        world.runtime.state(&order.id).await,
+        context.runtime.state(&order.id).await,
         Ok(ContainerState::Running(_) | ContainerState::Creating)
     ) {
         if Instant::now() > end {

@@ -14,36 +14,36 @@ use caravel_runtime::cgroup::stats::disk;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
 use super::{logs, steps};
+use crate::context::NodeContext;
 use crate::metrics::{self, METRICS};
 use crate::spawn::blocking;
-use crate::world::NodeContext;
 
 const EVERY: Duration = Duration::from_secs(10);
 const RESOURCE: &str = "ephemeral-storage";
 
 /// Returns why the pod must go, or nothing if it has nothing to watch or has ended.
-pub(crate) async fn watch(world: &NodeContext, pod: &Pod) -> Option<String> {
+pub(crate) async fn watch(context: &NodeContext, pod: &Pod) -> Option<String> {
     tokio::select! {
-        Some(why) = over_limit(world, pod) => Some(why),
-        Some(never) = async { monitor::watch(world, pod).await; None } => never,
+        Some(why) = over_limit(context, pod) => Some(why),
+        Some(never) = async { monitor::watch(context, pod).await; None } => never,
         else => None,
     }
 }
 
-async fn over_limit(world: &NodeContext, pod: &Pod) -> Option<String> {
+async fn over_limit(context: &NodeContext, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let total = limits(spec).remove(RESOURCE);
     total.or_else(|| on_disk(spec).into_iter().find_map(|(_, limit)| limit))?;
     loop {
         tokio::time::sleep(EVERY).await;
-        let view = world
+        let view = context
             .pods
             .by_uid(pod.metadata.uid.as_ref()?)
             .filter(|view| caravel_pod::status::is_active(&view.pod))?;
         let mut sum = 0;
         for (name, limit) in on_disk(spec) {
             let used = size(
-                steps::pod_directory(world, pod)
+                steps::pod_directory(context, pod)
                     .join("volumes/kubernetes.io~empty-dir")
                     .join(name),
             )
@@ -68,8 +68,8 @@ async fn over_limit(world: &NodeContext, pod: &Pod) -> Option<String> {
             else {
                 continue;
             };
-            let used = world.runtime.written(id).await.unwrap_or_default().bytes
-                + size(logs::log_directory(world, pod).join(name)).await;
+            let used = context.runtime.written(id).await.unwrap_or_default().bytes
+                + size(logs::log_directory(context, pod).join(name)).await;
             if let Some(limit) =
                 exceeded(limited(container.resources.as_ref()).remove(RESOURCE), used)
             {

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use super::observed::{Attempt, Condemned, ImageState, Observed, Probes, Stage, StartFailure};
+use super::observed::{Attempt, ImageState, KillRequest, Observed, Probes, Stage, StartFailure};
 use super::plan::{Step, plan};
 use super::status::status;
 
@@ -183,7 +183,7 @@ fn plans() {
         let mut seen = with(ready(), "main", vec![running(0)]);
         seen.condemned.insert(
             "id0".into(),
-            Condemned {
+            KillRequest {
                 message: "unhealthy".into(),
                 grace: Some(7),
             },

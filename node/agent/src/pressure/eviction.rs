@@ -15,12 +15,12 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Node;
 use tokio::time::Instant;
 
+use crate::context::NodeContext;
 use crate::pod::logs;
 use crate::pressure::image_collection::Collector;
 use crate::spawn::blocking;
 use crate::status::events::Kind;
 use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
-use crate::world::NodeContext;
 use policy::Signal;
 use pressure::{History, Shortage};
 
@@ -29,7 +29,7 @@ const PERIOD: Duration = Duration::from_secs(10);
 const CLEANUP: Duration = Duration::from_secs(30);
 
 struct Manager {
-    world: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     images: Arc<Collector>,
     node: Node,
     history: History,
@@ -38,10 +38,10 @@ struct Manager {
 }
 
 /// Until the daemon stops.
-pub(crate) async fn keep(world: Arc<NodeContext>, images: Arc<Collector>, node: Node) {
-    let shutdown = world.shutdown.clone();
+pub(crate) async fn keep(context: Arc<NodeContext>, images: Arc<Collector>, node: Node) {
+    let shutdown = context.shutdown.clone();
     let mut manager = Manager {
-        world,
+        context,
         images,
         node,
         history: History::default(),
@@ -59,7 +59,7 @@ pub(crate) async fn keep(world: Arc<NodeContext>, images: Arc<Collector>, node: 
 impl Manager {
     async fn synchronize(&mut self) {
         let mut due = self.observe();
-        if !self.world.pods_known.load(Ordering::Acquire) {
+        if !self.context.pods_known.load(Ordering::Acquire) {
             return;
         }
         let mut resources: Vec<_> = due.iter().map(|it| it.signal.resource()).collect();
@@ -67,7 +67,7 @@ impl Manager {
         resources.dedup();
         for resource in resources {
             let message = format!("Attempting to reclaim {resource}");
-            (self.world.events).node(&self.node, Kind::Warning, "EvictionThresholdMet", message);
+            (self.context.events).node(&self.node, Kind::Warning, "EvictionThresholdMet", message);
         }
         if due.iter().any(|shortage| shortage.signal.is_disk()) {
             self.reclaim_disk(&due).await;
@@ -83,48 +83,48 @@ impl Manager {
     }
 
     fn observe(&mut self) -> Vec<Shortage> {
-        let (config, now) = (&self.world.config, Instant::now());
+        let (config, now) = (&self.context.config, Instant::now());
         let levels =
             caravel_threads::blocking(|| measure::levels(&config.kubelet_dir, &config.data_dir));
         let due = self.history.observe(&config.eviction, &levels, now);
         let pressures = self.history.pressures(config.eviction.transition, now);
-        (self.world.health)
+        (self.context.health)
             .send_if_modified(|it| std::mem::replace(&mut it.pressures, pressures) != pressures);
         due
     }
 
     /// Deletes the logs of evicted pods, the writable layers of exited containers, and unused images.
     async fn reclaim_disk(&self, due: &[Shortage]) {
-        let world = &self.world;
-        let frees = |path| (due.iter()).any(|it| measure::is_measured_by(world, it.signal, path));
+        let context = &self.context;
+        let frees = |path| (due.iter()).any(|it| measure::is_measured_by(context, it.signal, path));
         self.delete_logs(due, |reason| reason == Some("Evicted"))
             .await;
-        if frees(&world.config.data_dir) {
-            if let Err(error) = world.runtime.prune().await {
+        if frees(&context.config.data_dir) {
+            if let Err(error) = context.runtime.prune().await {
                 tracing::warn!(%error, "exited containers not collected");
             }
-            self.images.delete_unused(world).await;
+            self.images.delete_unused(context).await;
         }
     }
 
     /// Deletes the logs of the terminated pods that `selects` accepts by their `status.reason`, if that helps.
     async fn delete_logs(&self, due: &[Shortage], selects: fn(Option<&str>) -> bool) {
-        let logs = &self.world.config.pod_logs;
+        let logs = &self.context.config.pod_logs;
         if !due
             .iter()
-            .any(|it| measure::is_measured_by(&self.world, it.signal, logs))
+            .any(|it| measure::is_measured_by(&self.context, it.signal, logs))
         {
             return;
         }
-        let world = self.world.clone();
+        let context = self.context.clone();
         blocking(move || {
-            for view in world.pods.list() {
+            for view in context.pods.list() {
                 let reason = view.pod.status.as_ref().and_then(|it| it.reason.as_deref());
                 if view.cleaned
                     && selects(reason)
-                    && logs::log_directory(&world, &view.pod).exists()
+                    && logs::log_directory(&context, &view.pod).exists()
                 {
-                    logs::remove_all(&world, &view.pod);
+                    logs::remove_all(&context, &view.pod);
                 }
             }
         })
@@ -134,7 +134,7 @@ impl Manager {
     /// Whether the last eviction has yet to take effect. A hard threshold does not wait for a soft eviction.
     fn is_waiting(&self, shortage: Shortage) -> bool {
         self.last.as_ref().is_some_and(|(uid, at, soft)| {
-            let view = self.world.pods.by_uid(uid).filter(|view| !view.cleaned);
+            let view = self.context.pods.by_uid(uid).filter(|view| !view.cleaned);
             view.is_some_and(|view| match soft {
                 true => shortage.soft && (view.runs || at.elapsed() < CLEANUP),
                 false => at.elapsed() < CLEANUP,
@@ -144,15 +144,15 @@ impl Manager {
 
     async fn evict_one(&mut self, shortage: Shortage) -> bool {
         let Shortage { signal, soft, .. } = shortage;
-        let grace = match self.world.config.eviction.max_pod_grace {
+        let grace = match self.context.config.eviction.max_pod_grace {
             _ if !soft => IMMEDIATE,
             ..0 => i64::MAX,
             limit => limit.max(IMMEDIATE),
         };
-        let mut candidates = measure::candidates(&self.world, signal).await;
+        let mut candidates = measure::candidates(&self.context, signal).await;
         // A pod that cannot be stopped must not be selected for ever.
         candidates.retain(|one| {
-            let demands = self.world.demands.borrow();
+            let demands = self.context.demands.borrow();
             demands.get(&one.uid).is_none_or(|it| it.grace() > grace)
         });
         let Some(victim) = rank::first(candidates) else {
@@ -177,7 +177,7 @@ impl Manager {
             message,
             grace,
         };
-        self.world
+        self.context
             .demand(&victim.uid, Demand::Terminate(termination));
         self.last = Some((victim.uid, Instant::now(), soft));
         true

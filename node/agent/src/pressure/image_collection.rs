@@ -13,10 +13,10 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
+use crate::context::NodeContext;
 use crate::machine::{self, Disk};
 use crate::pod::order;
 use crate::spawn::blocking;
-use crate::world::NodeContext;
 
 /// How often it is looked.
 const PERIOD: Duration = Duration::from_secs(300);
@@ -36,9 +36,9 @@ impl Default for ImageThresholds {
     }
 }
 
-/// One image as the decision needs it.
+/// One image, as image garbage collection sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Seen {
+struct ImageRecord {
     id: String,
     size: u64,
     pinned: bool,
@@ -60,7 +60,7 @@ struct Plan {
 fn plan(
     disk: Disk,
     limits: ImageThresholds,
-    mut images: Vec<Seen>,
+    mut images: Vec<ImageRecord>,
     now: Timestamp,
 ) -> Option<Plan> {
     let (total, free) = (i128::from(disk.total), i128::from(disk.free));
@@ -105,7 +105,7 @@ impl Records {
         used: &dyn Fn(&Image) -> bool,
         pinned: &BTreeSet<String>,
         now: Timestamp,
-    ) -> Vec<Seen> {
+    ) -> Vec<ImageRecord> {
         let first = self.begun.then_some(now);
         self.begun = true;
         self.images
@@ -116,7 +116,7 @@ impl Records {
             if in_use {
                 record.1 = Some(now);
             }
-            Seen {
+            ImageRecord {
                 id: image.id.clone(),
                 size: image.size,
                 pinned: pinned.contains(&image.id),
@@ -135,40 +135,40 @@ pub(crate) struct Collector(tokio::sync::Mutex<Records>);
 
 impl Collector {
     /// Deletes every image that may be collected, however full the disk is.
-    pub async fn delete_unused(&self, world: &NodeContext) {
+    pub async fn delete_unused(&self, context: &NodeContext) {
         let everything = ImageThresholds { high: 0, low: 0 };
-        if let Err(message) = once(world, &mut *self.0.lock().await, everything).await {
+        if let Err(message) = once(context, &mut *self.0.lock().await, everything).await {
             tracing::warn!(message, "images not collected");
         }
     }
 }
 
 /// Until the daemon ends.
-pub(crate) async fn keep(world: Arc<NodeContext>, collector: Arc<Collector>) {
+pub(crate) async fn keep(context: Arc<NodeContext>, collector: Arc<Collector>) {
     // Not at once: the pods of this node are not known yet.
     let mut tick = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
     loop {
         tokio::select! {
-            () = world.shutdown.cancelled() => return,
+            () = context.shutdown.cancelled() => return,
             _ = tick.tick() => {}
         }
-        let store = world.images.clone();
+        let store = context.images.clone();
         if let Err(error) = blocking(move || store.collect_leftovers()).await {
             tracing::warn!(%error, "leftovers of image pulls not collected");
         }
-        let limits = world.config.image_thresholds;
-        match once(&world, &mut *collector.0.lock().await, limits).await {
+        let limits = context.config.image_thresholds;
+        match once(&context, &mut *collector.0.lock().await, limits).await {
             Ok(None) => {}
             Ok(Some(shortfall)) => {
-                world
+                context
                     .events
-                    .warn_node(&world.config.name, "FreeDiskSpaceFailed", shortfall)
+                    .warn_node(&context.config.name, "FreeDiskSpaceFailed", shortfall)
             }
             Err(message) => {
                 tracing::warn!(message, "images not collected");
-                world
+                context
                     .events
-                    .warn_node(&world.config.name, "ImageGCFailed", message);
+                    .warn_node(&context.config.name, "ImageGCFailed", message);
             }
         }
     }
@@ -176,27 +176,27 @@ pub(crate) async fn keep(world: Arc<NodeContext>, collector: Arc<Collector>) {
 
 /// Returns a message if less was freed than `limits` ask for.
 async fn once(
-    world: &NodeContext,
+    context: &NodeContext,
     records: &mut Records,
     limits: ImageThresholds,
 ) -> Result<Option<String>, String> {
-    let containers = world.runtime.list().await.map_err(|e| e.to_string())?;
+    let containers = context.runtime.list().await.map_err(|e| e.to_string())?;
     let layers: BTreeSet<PathBuf> = containers
         .iter()
         .flat_map(|c| c.spec.lower.iter().cloned())
-        .chain(world.pods.list().iter().flat_map(|view| {
+        .chain(context.pods.list().iter().flat_map(|view| {
             caravel_threads::blocking(|| {
-                caravel_volumes::image::layers(&world.config.pod_dir(&view.uid))
+                caravel_volumes::image::layers(&context.config.pod_dir(&view.uid))
             })
         }))
         .collect();
-    let names: BTreeSet<String> = world
+    let names: BTreeSet<String> = context
         .pods
         .list()
         .iter()
         .flat_map(|view| names(&view.pod))
         .collect();
-    let store = world.images.clone();
+    let store = context.images.clone();
     let (found, named, pinned) = blocking(move || {
         let found = store.list().map_err(|e| e.to_string())?;
         let named: BTreeSet<String> = names
@@ -210,7 +210,7 @@ async fn once(
         named.contains(&image.id) || image.layers.first().is_some_and(|top| layers.contains(top))
     };
     let seen = records.look(&found, &used, &pinned, caravel_api::time::now());
-    let disk = caravel_threads::blocking(|| machine::disk(&world.config.data_dir))
+    let disk = caravel_threads::blocking(|| machine::disk(&context.config.data_dir))
         .ok_or("the image file system cannot be read")?;
     let Some(plan) = plan(disk, limits, seen, caravel_api::time::now()) else {
         return Ok(None);
@@ -221,7 +221,7 @@ async fn once(
         .flat_map(|image| image.references)
         .collect();
     tracing::info!(wanted = plan.wanted, images = ?references, "the image file system is above its high threshold: images are taken away");
-    let store = world.images.clone();
+    let store = context.images.clone();
     let freed = blocking(move || {
         for reference in &references {
             store.remove(reference).map_err(|e| e.to_string())?;
@@ -259,8 +259,8 @@ mod tests {
         Timestamp::from_second(1_800_000_000 + seconds).unwrap()
     }
 
-    fn seen(id: &str, first: Option<i64>, used: Option<i64>) -> Seen {
-        Seen {
+    fn seen(id: &str, first: Option<i64>, used: Option<i64>) -> ImageRecord {
+        ImageRecord {
             id: id.into(),
             size: 10,
             pinned: false,
@@ -270,7 +270,7 @@ mod tests {
         }
     }
 
-    fn planned(free: i64, images: Vec<Seen>) -> Option<Vec<String>> {
+    fn planned(free: i64, images: Vec<ImageRecord>) -> Option<Vec<String>> {
         let disk = Disk {
             total: 1000,
             free,

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use url::{Position, Url};
 
 use super::client::{self, Protocol};
-use crate::world::NodeContext;
+use crate::context::NodeContext;
 
 /// Output of a command that is kept, as upstream.
 pub(crate) const OUTPUT: usize = 10 * 1024;
@@ -26,7 +26,7 @@ const REDIRECTS: usize = 10;
 
 /// Runs a lifecycle hook.
 pub(crate) async fn run(
-    world: &NodeContext,
+    context: &NodeContext,
     id: &str,
     container: &Container,
     ip: Option<IpAddr>,
@@ -35,7 +35,7 @@ pub(crate) async fn run(
     if let Some(exec) = &hook.exec {
         let command = exec.command.clone().unwrap_or_default();
         let shown = command.join(" ");
-        let out = world
+        let out = context
             .runtime
             .exec_sync(id, command, HOOK, OUTPUT)
             .await

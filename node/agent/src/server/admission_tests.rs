@@ -70,7 +70,7 @@ async fn node(authority: &Authority) -> Node {
         Arc::new(Reviews),
         Registry::new(),
         Arc::new(crate::scraping::Scraped::new("n1", "/nonexistent".as_ref())),
-        Places {
+        NodePaths {
             disk: "/".into(),
             volumes: "/nonexistent".into(),
             data: "/nonexistent".into(),

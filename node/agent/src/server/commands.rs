@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use caravel_runtime::{ExecSpec, RuntimeError, Session, Size};
-use caravel_streaming::{Outcome, Process, Purpose, RemoteCommand, Wanted, negotiate, run_command};
+use caravel_streaming::{
+    Outcome, Process, Purpose, RemoteCommand, StreamOptions, negotiate, run_command,
+};
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
@@ -66,9 +68,9 @@ pub(super) async fn attach(
 }
 
 /// The API server's words for its own users' `stdin`, `stdout`, `stderr`; both are understood.
-fn wanted(query: &Query) -> Wanted {
+fn wanted(query: &Query) -> StreamOptions {
     let flag = |a: &str, b: &str| query.flag(a) || query.flag(b);
-    Wanted {
+    StreamOptions {
         stdin: flag("input", "stdin"),
         stdout: flag("output", "stdout"),
         stderr: flag("error", "stderr"),
@@ -80,7 +82,7 @@ fn wanted(query: &Query) -> Wanted {
 fn open(
     state: &Arc<State>,
     (namespace, pod, container): Named<'_>,
-    wanted: Wanted,
+    wanted: StreamOptions,
     work: Work,
     mut request: Request<Incoming>,
 ) -> Response<Body> {
@@ -152,7 +154,7 @@ fn failure(what: &str, error: &RuntimeError) -> Outcome {
     Outcome::Failed(format!("{what}{error}"))
 }
 
-fn process(session: Session, wanted: Wanted, attach: bool) -> Process {
+fn process(session: Session, wanted: StreamOptions, attach: bool) -> Process {
     let Session {
         stdin,
         stdout,

@@ -23,15 +23,15 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::admission::{self, Refusal};
-use crate::pod::actor::{Actor, Handed, Taken};
+use crate::context::NodeContext;
+use crate::pod::actor::{Actor, InitialState, PodUpdate};
 use crate::pod::marker;
 use crate::pod::observed::label;
 use crate::pod::status::pod_format;
 use crate::sources::static_pods::mirror::{self, Mirrors};
-use crate::sources::static_pods::{Wanted, is_static};
+use crate::sources::static_pods::{DesiredPods, is_static};
 use crate::spawn;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 /// Before a watch that failed is begun again.
 const AGAIN: Duration = Duration::from_millis(500);
@@ -39,11 +39,11 @@ const AGAIN: Duration = Duration::from_millis(500);
 const RESTART: Duration = Duration::from_secs(10);
 
 pub(crate) struct Bound {
-    world: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     nodes: Store<Node>,
     /// The Node as it was registered, until the watch knows it.
     registered: Node,
-    actors: BTreeMap<String, watch::Sender<Handed>>,
+    actors: BTreeMap<String, watch::Sender<PodUpdate>>,
     /// Each yields its pod's UID, and whether its actor panicked.
     running: JoinSet<(String, bool)>,
     /// Of the actors' pods, those that this node has refused: they take no room.
@@ -55,40 +55,40 @@ pub(crate) struct Bound {
     sandboxes: BTreeMap<String, Sandbox>,
     /// Pods that left an address or directories. Of one that finished or never started, nothing else remains after a reboot.
     leftovers: BTreeMap<String, Option<marker::Name>>,
-    statics: watch::Receiver<Wanted>,
+    statics: watch::Receiver<DesiredPods>,
     mirrors: watch::Sender<Mirrors>,
 }
 
 impl Bound {
     pub async fn open(
-        world: Arc<NodeContext>,
+        context: Arc<NodeContext>,
         nodes: Store<Node>,
         registered: Node,
-        statics: watch::Receiver<Wanted>,
+        statics: watch::Receiver<DesiredPods>,
         mirrors: watch::Sender<Mirrors>,
     ) -> Result<Self, caravel_runtime::RuntimeError> {
         let mut containers: BTreeMap<String, Vec<Container>> = BTreeMap::new();
-        for container in world.runtime.list().await? {
+        for container in context.runtime.list().await? {
             containers
                 .entry(container.spec.pod_uid.clone())
                 .or_default()
                 .push(container);
         }
-        let sandboxes = world
+        let sandboxes = context
             .runtime
             .sandboxes()
             .await?
             .into_iter()
             .map(|s| (s.spec.pod_uid.clone(), s))
             .collect();
-        let addressed = caravel_network::ipam::holders(&world.config.address_dir());
-        let marked = marker::all(&world.config.data_dir).into_iter();
+        let addressed = caravel_network::ipam::holders(&context.config.address_dir());
+        let marked = marker::all(&context.config.data_dir).into_iter();
         let leftovers = (addressed.into_iter().map(|uid| (uid, None)))
             .chain(marked.map(|(uid, name)| (uid, Some(name))))
             .collect();
         Ok(Self {
             leftovers,
-            world,
+            context,
             nodes,
             registered,
             actors: BTreeMap::new(),
@@ -104,11 +104,11 @@ impl Bound {
 
     /// Until the daemon ends.
     pub async fn run(mut self) {
-        let shutdown = self.world.shutdown.clone();
+        let shutdown = self.context.shutdown.clone();
         loop {
-            let pods = caravel_client::Api::<Pod>::all(self.world.api.client());
+            let pods = caravel_client::Api::<Pod>::all(self.context.api.client());
             let config = watcher::Config::default()
-                .fields(&format!("spec.nodeName={}", self.world.config.name));
+                .fields(&format!("spec.nodeName={}", self.context.config.name));
             let mut events = pods.watcher(config);
             let mut listed = BTreeMap::new();
             loop {
@@ -131,8 +131,8 @@ impl Bound {
                         Some(Err(error)) => {
                             tracing::warn!(%error, "watch of this node's pods interrupted");
                             // A request of its own finds out whether another server has to be sought.
-                            let probe = self.world.api.client();
-                            let _ = self.world.api.request(probe.apiserver_version()).await;
+                            let probe = self.context.api.client();
+                            let _ = self.context.api.request(probe.apiserver_version()).await;
                             break;
                         }
                         None => break,
@@ -174,7 +174,7 @@ impl Bound {
                     .as_ref()
                     .and_then(|uid| self.actors.get(uid))
                 {
-                    actor.send_replace(Handed::new(Arc::new(pod), true));
+                    actor.send_replace(PodUpdate::new(Arc::new(pod), true));
                 }
             }
         }
@@ -207,14 +207,14 @@ impl Bound {
         {
             return None;
         }
-        let health = self.world.health.borrow().clone();
+        let health = self.context.health.borrow().clone();
         if health.is_shutting_down() {
             return crate::machine::shutdown::refusal(pod);
         }
         if let Some(refusal) = crate::pressure::eviction::admission::refusal(pod, health.pressures)
         {
             let message = refusal.message.clone();
-            self.world
+            self.context
                 .events
                 .pod(pod, Kind::Warning, &refusal.reason, message);
             return Some(refusal);
@@ -225,52 +225,54 @@ impl Bound {
             .filter_map(|(uid, a)| self.counts(uid, a))
             .collect();
         let others: Vec<&Pod> = others.iter().map(AsRef::as_ref).collect();
-        let name = &self.world.config.name;
+        let name = &self.context.config.name;
         let known = self.nodes.get(&ObjectRef::new(name));
         let node = known.as_deref().unwrap_or(&self.registered);
-        let sysctls = &self.world.config.sysctls;
-        let mut refusal = admission::confinement::admit(pod, self.world.machine.has_selinux)
+        let sysctls = &self.context.config.sysctls;
+        let mut refusal = admission::confinement::admit(pod, self.context.machine.has_selinux)
             .and_then(|()| admission::admit(pod, node, &others, sysctls))
             .err()?;
         if refusal.depends_on_node() {
             // Somebody may just have changed the Node, and this watch not have told it yet.
-            let nodes = caravel_client::Api::<Node>::all(self.world.api.client());
-            match self.world.api.request(nodes.get(name)).await {
+            let nodes = caravel_client::Api::<Node>::all(self.context.api.client());
+            match self.context.api.request(nodes.get(name)).await {
                 Ok(newest) => refusal = admission::admit(pod, &newest, &others, sysctls).err()?,
                 Err(error) => tracing::warn!(%error, "the node's own object not read"),
             }
         }
         tracing::info!(pod = %pod_format(pod), reason = refusal.reason, refusal.message, "pod refused");
         let event = (refusal.reason.as_str(), refusal.message.clone());
-        self.world.events.pod(pod, Kind::Warning, event.0, event.1);
+        self.context
+            .events
+            .pod(pod, Kind::Warning, event.0, event.1);
         Some(refusal)
     }
 
     /// The pod, while it takes room on this node.
-    fn counts(&self, uid: &str, actor: &watch::Sender<Handed>) -> Option<Arc<Pod>> {
+    fn counts(&self, uid: &str, actor: &watch::Sender<PodUpdate>) -> Option<Arc<Pod>> {
         let handed = actor.borrow();
-        let seen = self.world.pods.by_uid(uid);
+        let seen = self.context.pods.by_uid(uid);
         let status = |pod: &Pod| pod.status.as_ref().and_then(|s| s.phase.clone());
         let over = |phase: Option<String>| matches!(phase.as_deref(), Some("Succeeded" | "Failed"));
         let ended = over(status(&handed.pod)) || seen.is_some_and(|view| over(status(&view.pod)));
         (!handed.gone && !ended && !self.refused.contains(uid)).then(|| handed.pod.clone())
     }
 
-    fn begin(&mut self, uid: String, handed: Handed, refused: Option<Refusal>) {
+    fn begin(&mut self, uid: String, handed: PodUpdate, refused: Option<Refusal>) {
         if refused.is_some() {
             self.refused.insert(uid.clone());
         }
         self.leftovers.remove(&uid);
-        let taken = Taken {
+        let taken = InitialState {
             found: self.containers.remove(&uid).unwrap_or_default(),
             sandbox: self.sandboxes.remove(&uid),
             refused,
         };
-        let actor = Actor::new(self.world.clone(), &handed, taken);
+        let actor = Actor::new(self.context.clone(), &handed, taken);
         actor.show_if_running();
         let (sender, receiver) = watch::channel(handed);
         self.actors.insert(uid.clone(), sender);
-        let shutdown = self.world.shutdown.clone();
+        let shutdown = self.context.shutdown.clone();
         spawn::step(&mut self.running, async move {
             let run = AssertUnwindSafe(Box::pin(actor.run(receiver)));
             let panicked = run.catch_unwind().await.is_err();
@@ -285,8 +287,8 @@ impl Bound {
     }
 
     /// Without an actor a pod would ignore deletion, eviction and shutdown.
-    async fn restart(&mut self, uid: String, handed: Handed) {
-        let runtime = &self.world.runtime;
+    async fn restart(&mut self, uid: String, handed: PodUpdate) {
+        let runtime = &self.context.runtime;
         let (Ok(mut containers), Ok(sandboxes)) = (runtime.list().await, runtime.sandboxes().await)
         else {
             return tracing::error!(uid, "the runtime cannot be read: restart the daemon");
@@ -323,9 +325,9 @@ impl Bound {
         }
         self.end_orphans(|uid| !is_static(uid));
         self.follow_statics().await;
-        self.world.pods_known.store(true, Ordering::Release);
-        self.world.rules_changed.notify_one();
-        self.world.policy_feed.changed.notify_one();
+        self.context.pods_known.store(true, Ordering::Release);
+        self.context.rules_changed.notify_one();
+        self.context.policy_feed.changed.notify_one();
     }
 
     /// Takes down what the runtime has, and no actor has taken.
@@ -368,7 +370,7 @@ impl Bound {
                 spec: Some(Default::default()),
                 status: None,
             };
-            self.begin(uid, Handed::new(Arc::new(pod), true), None);
+            self.begin(uid, PodUpdate::new(Arc::new(pod), true), None);
         }
     }
 }

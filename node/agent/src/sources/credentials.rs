@@ -5,13 +5,13 @@ use caravel_api::ObjectMetaExt;
 use caravel_images::{Account, Credential, Keyring, KeyringError, Owner, Provider, Reference};
 use k8s_openapi::api::core::v1::{Pod, Secret, ServiceAccount};
 
+use crate::context::NodeContext;
 use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
-pub(crate) async fn of_pod(world: &NodeContext, pod: &Pod, image: &Reference) -> Vec<Credential> {
-    let settings = world.images.settings();
-    let mut credentials = pull_secrets(world, pod).await.lookup(image);
+pub(crate) async fn of_pod(context: &NodeContext, pod: &Pod, image: &Reference) -> Vec<Credential> {
+    let settings = context.images.settings();
+    let mut credentials = pull_secrets(context, pod).await.lookup(image);
     let files = settings.docker_configs.clone();
     credentials.extend(
         blocking(move || Keyring::of_node(&files))
@@ -19,7 +19,7 @@ pub(crate) async fn of_pod(world: &NodeContext, pod: &Pod, image: &Reference) ->
             .lookup(image),
     );
     for provider in settings.providers.matching(image) {
-        match provided(world, pod, provider, image).await {
+        match provided(context, pod, provider, image).await {
             Ok(provided) => credentials.extend(provided),
             Err(error) => {
                 // A plugin's messages are for the node's administrator, not for the pod's owner.
@@ -27,7 +27,7 @@ pub(crate) async fn of_pod(world: &NodeContext, pod: &Pod, image: &Reference) ->
                 tracing::error!(provider, %image, error = format!("{error:#}"), "credential provider failed");
                 let message =
                     format!("Credential provider {provider} failed; the node's log has the cause.");
-                world.events.pod(
+                context.events.pod(
                     pod,
                     Kind::Warning,
                     "FailedToRetrieveImagePullSecret",
@@ -39,9 +39,9 @@ pub(crate) async fn of_pod(world: &NodeContext, pod: &Pod, image: &Reference) ->
     credentials
 }
 
-async fn pull_secrets(world: &NodeContext, pod: &Pod) -> Keyring {
+async fn pull_secrets(context: &NodeContext, pod: &Pod) -> Keyring {
     let mut keyring = Keyring::default();
-    let secrets = world.api.namespaced::<Secret>(pod.metadata.namespace());
+    let secrets = context.api.namespaced::<Secret>(pod.metadata.namespace());
     let references = pod
         .spec
         .iter()
@@ -50,7 +50,7 @@ async fn pull_secrets(world: &NodeContext, pod: &Pod) -> Keyring {
         .map(|reference| &reference.name)
         .filter(|name| !name.is_empty())
     {
-        let problem = match world.api.request(secrets.get(name)).await {
+        let problem = match context.api.request(secrets.get(name)).await {
             Ok(secret) => {
                 let added;
                 (added, keyring) =
@@ -68,7 +68,7 @@ async fn pull_secrets(world: &NodeContext, pod: &Pod) -> Keyring {
         };
         if let Some(problem) = problem {
             let message = format!("{problem}; attempting to pull the image may not succeed.");
-            world.events.pod(
+            context.events.pod(
                 pod,
                 Kind::Warning,
                 "FailedToRetrieveImagePullSecret",
@@ -90,7 +90,7 @@ fn add_secret(keyring: &mut Keyring, secret: &Secret) -> Result<(), KeyringError
 }
 
 async fn provided(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     provider: &Provider,
     image: &Reference,
@@ -105,10 +105,10 @@ async fn provided(
     ) else {
         return Ok(provider.credentials(image, None).await?);
     };
-    let accounts = world
+    let accounts = context
         .api
         .namespaced::<ServiceAccount>(pod.metadata.namespace());
-    let metadata = world.api.request(accounts.get(name)).await?.metadata;
+    let metadata = context.api.request(accounts.get(name)).await?.metadata;
     let Some(annotations) = attributes.annotations(&metadata.annotations.unwrap_or_default())
     else {
         return Ok(Vec::new());
@@ -117,7 +117,7 @@ async fn provided(
         audience: attributes.service_account_token_audience.clone(),
         expiration_seconds: 3600,
     };
-    let (_, token) = world.objects.token(&world.api, pod, request).await;
+    let (_, token) = context.objects.token(&context.api, pod, request).await;
     let account = Account {
         uid: metadata.uid.unwrap_or_default(),
         token: token.map_err(anyhow::Error::msg)?,

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 use crate::container::env;
 use crate::sources::api::{Api, code};
-use crate::sources::followed::{self, Followed, Key, Kind};
+use crate::sources::watch_manager::{self, Key, Kind, WatchManager};
 
 /// In every namespace, and in every pod that has a token.
 const ROOT_CA: &str = "kube-root-ca.crt";
@@ -27,7 +27,7 @@ const BUNDLES_PERIOD: SignedDuration = SignedDuration::from_secs(60);
 
 #[derive(Default)]
 pub(crate) struct ObjectCache {
-    followed: Followed,
+    followed: WatchManager,
     tokens: Mutex<BTreeMap<(String, TokenRequest), Token>>,
     /// When each pod that projects ClusterTrustBundles reads them again.
     bundles_due: Mutex<BTreeMap<String, Timestamp>>,
@@ -216,7 +216,7 @@ fn version(objects: &Objects, key: &Key) -> Option<u64> {
         Kind::ConfigMap => &objects.config_maps.get(&key.name)?.metadata,
         Kind::Secret => &objects.secrets.get(&key.name)?.metadata,
     };
-    Some(followed::number(metadata.resource_version.as_deref()))
+    Some(watch_manager::number(metadata.resource_version.as_deref()))
 }
 
 async fn fetch(

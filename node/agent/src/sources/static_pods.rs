@@ -25,8 +25,9 @@ const OF_FILE: char = 'f';
 /// Fields by which a pod reads objects of the API.
 const REFERENCES: &str = "configMap configMapKeyRef configMapRef ephemeral imagePullSecrets persistentVolumeClaim secret secretKeyRef secretRef serviceAccount serviceAccountName serviceAccountToken";
 
+/// The static pods that this node should run.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredPods {
     /// By UID.
     pub pods: BTreeMap<String, Arc<Pod>>,
     /// Whether the directory was listed, and whether the URL has answered, since the daemon began.
@@ -34,7 +35,7 @@ pub(crate) struct Wanted {
     pub has_url: bool,
 }
 
-impl Wanted {
+impl DesiredPods {
     /// Whether the source of this static pod was read, and does not have it.
     pub fn lacks(&self, uid: &str) -> bool {
         let is_read = if uid.starts_with(OF_URL) {
@@ -134,9 +135,9 @@ mod tests {
 
     #[test]
     fn a_silent_url_protects_only_its_own_pods() {
-        let wanted = Wanted {
+        let wanted = DesiredPods {
             has_files: true,
-            ..Wanted::default()
+            ..DesiredPods::default()
         };
         let uid = |source| {
             let pod = for_node(Pod::default(), "n", source).unwrap();

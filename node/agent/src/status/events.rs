@@ -30,8 +30,9 @@ pub(crate) enum Kind {
     Warning,
 }
 
+/// An Event that waits to be recorded.
 #[derive(Clone, Debug)]
-pub(crate) struct Told {
+pub(crate) struct QueuedEvent {
     about: ObjectReference,
     kind: Kind,
     reason: String,
@@ -41,10 +42,10 @@ pub(crate) struct Told {
 }
 
 #[derive(Clone)]
-pub(crate) struct Events(mpsc::Sender<Told>);
+pub(crate) struct Events(mpsc::Sender<QueuedEvent>);
 
 impl Events {
-    pub fn new() -> (Self, mpsc::Receiver<Told>) {
+    pub fn new() -> (Self, mpsc::Receiver<QueuedEvent>) {
         let (sender, receiver) = mpsc::channel(QUEUE);
         (Self(sender), receiver)
     }
@@ -118,7 +119,7 @@ impl Events {
         }
         if self
             .0
-            .try_send(Told {
+            .try_send(QueuedEvent {
                 about,
                 kind,
                 reason: reason.to_owned(),
@@ -166,8 +167,8 @@ impl Recorder {
         allowed
     }
 
-    pub async fn record(&mut self, api: &Api, host: &str, told: Told) {
-        let Told {
+    pub async fn record(&mut self, api: &Api, host: &str, told: QueuedEvent) {
+        let QueuedEvent {
             about,
             kind,
             reason,

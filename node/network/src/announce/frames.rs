@@ -20,8 +20,9 @@ const MAGIC: &[u8] = b"caravel1";
 const CLAIMS: usize = 64;
 const CLAIM_CODES: [Claim; 4] = [Claim::Released, Claim::Poor, Claim::Claiming, Claim::Held];
 
+/// A decoded frame from the link.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(super) enum ReceivedFrame {
     /// A host asks where `target` is.
     Request { target: IpAddr, from: (Mac, IpAddr) },
     Claims {
@@ -34,20 +35,20 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
-pub(super) fn parse(frame: &[u8]) -> Option<Heard> {
+pub(super) fn parse(frame: &[u8]) -> Option<ReceivedFrame> {
     let body = frame.get(14..)?;
     match u16::from_be_bytes(field(frame, 12)?) {
         ARP if field(body, 0)? == ARP_HEAD && field(body, 6)? == [0, 1] => {
             let (from, target) = (field::<4>(body, 14)?, field::<4>(body, 24)?);
             let (is_announcement, from) = (from == target, (field(body, 8)?, from.into()));
-            (!is_announcement).then_some(Heard::Request {
+            (!is_announcement).then_some(ReceivedFrame::Request {
                 target: target.into(),
                 from,
             })
         }
         // A hop limit of 255 shows that no router has passed it on.
         IPV6 if field(body, 6)? == [58, 255] && field(body, 40)? == [SOLICITATION, 0] => {
-            Some(Heard::Request {
+            Some(ReceivedFrame::Request {
                 target: field::<16>(body, 48)?.into(),
                 from: (field(frame, 6)?, field::<16>(body, 8)?.into()),
             })
@@ -59,7 +60,7 @@ pub(super) fn parse(frame: &[u8]) -> Option<Heard> {
                 let address = IpAddr::from(field::<16>(body, 10 + index * 17)?);
                 Some((address.to_canonical(), *code))
             };
-            Some(Heard::Claims {
+            Some(ReceivedFrame::Claims {
                 sender: u64::from_be_bytes(field(body, 0)?),
                 claims: (0..usize::from(*body.get(8)?)).filter_map(claim).collect(),
             })
@@ -167,7 +168,7 @@ mod tests {
             .collect();
         let mut received = Vec::new();
         for frame in claims(OWN, 7, &sent) {
-            let Some(Heard::Claims { sender: 7, claims }) = parse(&frame) else {
+            let Some(ReceivedFrame::Claims { sender: 7, claims }) = parse(&frame) else {
                 panic!("{frame:?}")
             };
             received.extend(claims);
@@ -181,7 +182,7 @@ mod tests {
         let (asker, target) = (Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 9));
         let heard = parse(&arp(BROADCAST, 1, (OWN, asker), ([0; 6], target)));
         let (target, from) = (target.into(), (OWN, asker.into()));
-        assert_eq!(heard, Some(Heard::Request { target, from }));
+        assert_eq!(heard, Some(ReceivedFrame::Request { target, from }));
         assert_eq!(parse(&location(OWN, target, None)), None);
         assert_eq!(parse(&location(OWN, target, Some(from))), None);
     }

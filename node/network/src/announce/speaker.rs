@@ -9,7 +9,7 @@ use futures::future::{OptionFuture, select_all};
 use tokio::sync::watch;
 
 use super::election::{Claim, Election, Fitness, INTERVAL};
-use super::frames::{self, Heard, Mac};
+use super::frames::{self, Mac, ReceivedFrame};
 use super::wire::{self, Wire};
 use crate::Monitor;
 use crate::links::{Interface, LinkError, Links};
@@ -29,8 +29,9 @@ pub enum Delivery {
     Local,
 }
 
+/// The addresses to announce, and how fit this node is to hold them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct Announcements {
     /// What this machine stands for. An address that is on none of its segments goes to the link that has the second address.
     pub addresses: BTreeMap<IpAddr, Option<IpAddr>>,
     pub fitness: Fitness,
@@ -60,7 +61,7 @@ struct Speaker {
 pub async fn announce(
     name: &str,
     delivery: Delivery,
-    mut wanted: watch::Receiver<Wanted>,
+    mut wanted: watch::Receiver<Announcements>,
     owned: &watch::Sender<BTreeSet<IpAddr>>,
     stop: impl Future<Output = ()>,
 ) -> Result<(), LinkError> {
@@ -213,15 +214,15 @@ impl Speaker {
         for ((link, _), wire) in &self.wires {
             for heard in wire.receive() {
                 match heard {
-                    Heard::Request { target, from } => {
+                    ReceivedFrame::Request { target, from } => {
                         let entry = self.entries.get(&target).filter(|it| it.link.0 == *link);
                         if let Some(entry) = entry.filter(|it| it.election.is_owner()) {
                             wire.send(&frames::location(entry.link.1, target, Some(from)));
                         }
                     }
                     // A machine may have two links on one segment.
-                    Heard::Claims { sender, .. } if sender == self.id => {}
-                    Heard::Claims { sender, claims } => {
+                    ReceivedFrame::Claims { sender, .. } if sender == self.id => {}
+                    ReceivedFrame::Claims { sender, claims } => {
                         for (address, claim) in claims {
                             if let Some(entry) = self
                                 .entries

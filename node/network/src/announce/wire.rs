@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd as _;
 use socket2::{Domain, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
-use super::frames::{self, Heard};
+use super::frames::{self, ReceivedFrame};
 
 /// Frames that are read at a time, so that a flood does not hold up advertisements.
 const BATCH: usize = 256;
@@ -52,7 +52,7 @@ impl Wire {
     }
 
     /// What has arrived, without waiting.
-    pub fn receive(&self) -> Vec<Heard> {
+    pub fn receive(&self) -> Vec<ReceivedFrame> {
         let mut buffer = [0; FRAME];
         let next = || {
             let length = self.0.get_ref().read(&mut buffer).ok()?;

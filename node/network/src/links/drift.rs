@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags};
 
-use super::{Doing, LinkError, Links, exists};
+use super::{ErrorContext, LinkError, Links, exists};
 
 impl Links {
     /// The links that are up and attached to a bridge, with that bridge's index and their MTU.

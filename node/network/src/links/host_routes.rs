@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteProtocol, RouteType};
 
 use super::routing::{Observed, blank, to};
-use super::{Doing, Interface, LinkError, Links, exists};
+use super::{ErrorContext, Interface, LinkError, Links, exists};
 use crate::routes::PROTOCOL;
 
 /// Any route of the administrator's for the same range wins.

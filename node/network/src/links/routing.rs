@@ -13,7 +13,7 @@ use rtnetlink::packet_route::route::{
     RouteType,
 };
 
-use super::{Doing, LinkError, Links, exists};
+use super::{ErrorContext, LinkError, Links, exists};
 use crate::routes::{PROTOCOL, Route};
 
 /// A unicast route of the main table, other than a default route.

@@ -9,7 +9,7 @@ use rtnetlink::packet_route::address::{AddressHeaderFlags, AddressScope};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType};
 
 use super::drift::address_of;
-use super::{Doing, LinkError, Links};
+use super::{ErrorContext, LinkError, Links};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interface {

@@ -12,7 +12,7 @@ use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 
-use super::{Doing, LinkError, Links, exists};
+use super::{ErrorContext, LinkError, Links, exists};
 use crate::ipam::gateway;
 use crate::tunnel::{LINK, Remote, Tunnel, VNI, mac};
 

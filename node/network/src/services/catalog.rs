@@ -34,15 +34,15 @@ pub struct Catalog {
     /// For each key that has changed since the last sync, what it was then.
     pub(super) before: BTreeMap<Key, Inputs>,
     balancers: BTreeSet<Key>,
-    services: Seen<Service>,
-    slices: Seen<EndpointSlice>,
+    services: ObjectCache<Service>,
+    slices: ObjectCache<EndpointSlice>,
 }
 
 /// Objects by their own name. A watch's store replaces an object that changes, so comparing addresses finds the changes.
 #[derive(Default)]
-struct Seen<T>(HashMap<ObjectName, Arc<T>>);
+struct ObjectCache<T>(HashMap<ObjectName, Arc<T>>);
 
-impl<T: Metadata<Ty = ObjectMeta>> Seen<T> {
+impl<T: Metadata<Ty = ObjectMeta>> ObjectCache<T> {
     /// Returns the previous object, or `None` if nothing changes.
     fn set(&mut self, name: ObjectName, new: Option<&Arc<T>>) -> Option<Option<Arc<T>>> {
         let old = match new {

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use super::connection::{Closer, Connection, Stream, StreamWriter};
 use crate::command::{Channel, OPEN, Outgoing, RemoteCommand, Sent, Size};
-use crate::{StreamError, Wanted, spawn};
+use crate::{StreamError, StreamOptions, spawn};
 
 struct Out {
     error: StreamWriter,
@@ -52,7 +52,7 @@ impl Outgoing for Out {
 
 pub(crate) async fn open(
     connection: Connection,
-    wanted: Wanted,
+    wanted: StreamOptions,
     status: bool,
     resizable: bool,
 ) -> Result<RemoteCommand, StreamError> {

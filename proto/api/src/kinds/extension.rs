@@ -7,15 +7,15 @@ use super::line::*;
 use super::*;
 use crate::pod_preset::PodPreset;
 
-pub(super) const ROWS: &[ResourceType] = &[
+pub(super) const RESOURCE_TYPES: &[ResourceType] = &[
     ResourceType {
         group: Text::new("apiextensions.k8s.io"),
         version: Text::new("v1"),
         kind: Text::new("CustomResourceDefinition"),
         plural: Text::new("customresourcedefinitions"),
         singular: Text::new("customresourcedefinition"),
-        short_names: Words::Fixed(&["crd", "crds"]),
-        categories: Words::Fixed(&["api-extensions"]),
+        short_names: NameList::Fixed(&["crd", "crds"]),
+        categories: NameList::Fixed(&["api-extensions"]),
         scope: Scope::Cluster,
         verbs: ALL,
         subresources: &[Subresource {
@@ -36,8 +36,8 @@ pub(super) const ROWS: &[ResourceType] = &[
         kind: Text::new("APIService"),
         plural: Text::new("apiservices"),
         singular: Text::new("apiservice"),
-        short_names: Words::Fixed(&[]),
-        categories: Words::Fixed(&["api-extensions"]),
+        short_names: NameList::Fixed(&[]),
+        categories: NameList::Fixed(&["api-extensions"]),
         scope: Scope::Cluster,
         verbs: ALL,
         subresources: &[Subresource {
@@ -56,8 +56,8 @@ pub(super) const ROWS: &[ResourceType] = &[
         kind: Text::new("PodPreset"),
         plural: Text::new("podpresets"),
         singular: Text::new("podpreset"),
-        short_names: Words::Fixed(&[]),
-        categories: Words::Fixed(&[]),
+        short_names: NameList::Fixed(&[]),
+        categories: NameList::Fixed(&[]),
         scope: Scope::Namespaced,
         verbs: ALL,
         subresources: &[],
@@ -71,10 +71,10 @@ pub(super) const ROWS: &[ResourceType] = &[
 macro_rules! typed {
     ($($Type:ident)*) => {$(
         impl Kind for $Type {
-            fn row() -> &'static ResourceType {
+            fn resource_type() -> &'static ResourceType {
                 use k8s_openapi::Resource;
-                static ROW: std::sync::OnceLock<&'static ResourceType> = std::sync::OnceLock::new();
-                ROW.get_or_init(|| by_kind(Self::GROUP, Self::VERSION, Self::KIND).expect("the table above has it"))
+                static RESOURCE_TYPE: std::sync::OnceLock<&'static ResourceType> = std::sync::OnceLock::new();
+                RESOURCE_TYPE.get_or_init(|| by_kind(Self::GROUP, Self::VERSION, Self::KIND).expect("the table above has it"))
             }
         }
     )*};

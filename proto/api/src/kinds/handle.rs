@@ -14,10 +14,12 @@ pub enum ResourceTypeRef {
 }
 
 impl ResourceTypeRef {
-    /// As [`ResourceType::typed_row`], to be kept.
+    /// As [`ResourceType::typed_version`], to be kept.
     pub fn typed(&self) -> ResourceTypeRef {
         match self {
-            ResourceTypeRef::BuiltIn(row) => ResourceTypeRef::BuiltIn(row.typed_row()),
+            ResourceTypeRef::BuiltIn(resource_type) => {
+                ResourceTypeRef::BuiltIn(resource_type.typed_version())
+            }
             ResourceTypeRef::Made(_) => self.clone(),
         }
     }
@@ -27,15 +29,15 @@ impl Deref for ResourceTypeRef {
     type Target = ResourceType;
     fn deref(&self) -> &ResourceType {
         match self {
-            ResourceTypeRef::BuiltIn(row) => row,
-            ResourceTypeRef::Made(row) => row,
+            ResourceTypeRef::BuiltIn(resource_type) => resource_type,
+            ResourceTypeRef::Made(resource_type) => resource_type,
         }
     }
 }
 
 impl From<&'static ResourceType> for ResourceTypeRef {
-    fn from(row: &'static ResourceType) -> ResourceTypeRef {
-        ResourceTypeRef::BuiltIn(row)
+    fn from(resource_type: &'static ResourceType) -> ResourceTypeRef {
+        ResourceTypeRef::BuiltIn(resource_type)
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) const PROXY: &[&str] = &["create", "delete", "get", "patch", "update"
 
 pub(super) const SCALE: (&str, &str, &str) = ("autoscaling", "v1", "Scale");
 
-/// Writes the rows of one neighbourhood, `ROWS`, and the [`Kind`] of each stored type.
+/// Writes the rows of one neighbourhood, `RESOURCE_TYPES`, and the [`Kind`] of each stored type.
 macro_rules! kinds {
     ($( $module:ident $version:ident $group:literal in $dir:literal {
         $( kind $Kind:ident $plural:literal $singular:literal $scope:ident [$($short:literal)*] [$($category:literal)*] $verbs:ident
@@ -31,15 +31,15 @@ macro_rules! kinds {
            { $( own $own:literal $own_verbs:ident )* $( other $other:literal $other_verbs:ident $other_kind:expr ;)* } )*
         $( review $Review:ident $rplural:literal $rsingular:literal $rscope:ident )*
     } )*) => {
-        pub(super) const ROWS: &[ResourceType] = &[$(
+        pub(super) const RESOURCE_TYPES: &[ResourceType] = &[$(
             $( ResourceType {
                 group: Text::new($group),
                 version: Text::new(stringify!($version)),
                 kind: Text::new(stringify!($Kind)),
                 plural: Text::new($plural),
                 singular: Text::new($singular),
-                short_names: Words::Fixed(&[$($short),*]),
-                categories: Words::Fixed(&[$($category),*]),
+                short_names: NameList::Fixed(&[$($short),*]),
+                categories: NameList::Fixed(&[$($category),*]),
                 scope: Scope::$scope,
                 verbs: $verbs,
                 subresources: &[
@@ -57,8 +57,8 @@ macro_rules! kinds {
                 kind: Text::new(stringify!($Review)),
                 plural: Text::new($rplural),
                 singular: Text::new($rsingular),
-                short_names: Words::Fixed(&[]),
-                categories: Words::Fixed(&[]),
+                short_names: NameList::Fixed(&[]),
+                categories: NameList::Fixed(&[]),
                 scope: Scope::$rscope,
                 verbs: CREATE,
                 subresources: &[],
@@ -70,9 +70,9 @@ macro_rules! kinds {
         )*];
 
         $($( impl Kind for k8s_openapi::api::$module::$version::$Kind {
-            fn row() -> &'static ResourceType {
-                static ROW: std::sync::OnceLock<&'static ResourceType> = std::sync::OnceLock::new();
-                ROW.get_or_init(|| {
+            fn resource_type() -> &'static ResourceType {
+                static RESOURCE_TYPE: std::sync::OnceLock<&'static ResourceType> = std::sync::OnceLock::new();
+                RESOURCE_TYPE.get_or_init(|| {
                     by_kind($group, stringify!($version), stringify!($Kind)).expect("the same line of the table wrote the row")
                 })
             }

@@ -4,15 +4,15 @@
 //! (`versions/`). Their types are in `caravel_schema`'s `data/older.tsv`, unless `k8s-openapi` knows them. Everything
 //! else is as the stored kind's row has it. Other groups' lines come after the groups that people mean.
 
-use super::{ResourceType, Storage, Text, Words};
+use super::{NameList, ResourceType, Storage, Text};
 use crate::conversion::Conversion;
 use crate::versions::{autoscaling as hpa, beta, ingress};
 
 /// Writes rows of the lines of each stored kind.
 macro_rules! older {
     ($( $stored:ident $kind:literal { $( $module:literal $version:literal $group:literal $conversion:path; )* } )*) => {
-        pub(super) const ROWS: &[ResourceType] = &[$($(
-            named(super::$stored::ROWS, $kind).older(
+        pub(super) const RESOURCE_TYPES: &[ResourceType] = &[$($(
+            named(super::$stored::RESOURCE_TYPES, $kind).older(
                 $group,
                 $version,
                 concat!("io.k8s.api.", $module, ".", $version, ".", $kind),
@@ -102,8 +102,8 @@ impl ResourceType {
             kind: Text::new(self.kind.fixed()),
             plural: Text::new(self.plural.fixed()),
             singular: Text::new(self.singular.fixed()),
-            short_names: Words::Fixed(short_names),
-            categories: Words::Fixed(categories),
+            short_names: NameList::Fixed(short_names),
+            categories: NameList::Fixed(categories),
             scope: self.scope,
             verbs: self.verbs,
             subresources: self.subresources,
@@ -115,11 +115,11 @@ impl ResourceType {
     }
 }
 
-const fn named(rows: &'static [ResourceType], kind: &str) -> &'static ResourceType {
+const fn named(resource_types: &'static [ResourceType], kind: &str) -> &'static ResourceType {
     let mut at = 0;
-    while at < rows.len() {
-        if same(rows[at].kind.fixed(), kind) {
-            return &rows[at];
+    while at < resource_types.len() {
+        if same(resource_types[at].kind.fixed(), kind) {
+            return &resource_types[at];
         }
         at += 1;
     }

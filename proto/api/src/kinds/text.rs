@@ -87,18 +87,18 @@ macro_rules! compares_with {
 }
 compares_with!(str &str String);
 
-/// Several words: short names, categories.
+/// A list of names: short names or categories.
 #[derive(Debug)]
-pub enum Words {
+pub enum NameList {
     Fixed(&'static [&'static str]),
     Made(Vec<String>),
 }
 
-impl Words {
+impl NameList {
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         let (fixed, made) = match self {
-            Words::Fixed(words) => (*words, &[][..]),
-            Words::Made(words) => (&[][..], words.as_slice()),
+            NameList::Fixed(words) => (*words, &[][..]),
+            NameList::Made(words) => (&[][..], words.as_slice()),
         };
         fixed.iter().copied().chain(made.iter().map(String::as_str))
     }
@@ -106,8 +106,8 @@ impl Words {
     /// As [`Text::fixed`].
     pub(super) const fn fixed(&self) -> &'static [&'static str] {
         match self {
-            Words::Fixed(words) => words,
-            Words::Made(_) => panic!("words that were made at run time"),
+            NameList::Fixed(words) => words,
+            NameList::Made(_) => panic!("words that were made at run time"),
         }
     }
 
@@ -120,7 +120,7 @@ impl Words {
     }
 }
 
-impl Serialize for Words {
+impl Serialize for NameList {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.iter())
     }

@@ -363,12 +363,12 @@ mod tests {
     use crate::kinds::{ResourceType, by_kind};
     use crate::versions::{from_storage, to_storage};
 
-    fn row(version: &str) -> &'static ResourceType {
+    fn resource_type(version: &str) -> &'static ResourceType {
         by_kind("autoscaling", version, "HorizontalPodAutoscaler").unwrap()
     }
 
     fn stored(version: &str, mut object: Value) -> Value {
-        to_storage(row(version), &mut object).unwrap();
+        to_storage(resource_type(version), &mut object).unwrap();
         object
     }
 
@@ -399,7 +399,7 @@ mod tests {
     fn nothing_is_lost_on_the_way_out_and_back() {
         for version in ["v1", "v2beta1", "v2beta2"] {
             let mut object = all();
-            from_storage(row(version), &mut object);
+            from_storage(resource_type(version), &mut object);
             assert_eq!(object["apiVersion"], format!("autoscaling/{version}"));
             assert_eq!(stored(version, object), all(), "{version}");
         }
@@ -408,7 +408,7 @@ mod tests {
     #[test]
     fn v1_says_the_cpu_and_keeps_the_rest_in_annotations() {
         let mut object = all();
-        from_storage(row("v1"), &mut object);
+        from_storage(resource_type("v1"), &mut object);
         let spec = json!({"scaleTargetRef": {"kind": "Deployment", "name": "a"}, "maxReplicas": 3, "targetCPUUtilizationPercentage": 50});
         assert_eq!(object["spec"], spec);
         assert_eq!(
@@ -428,7 +428,7 @@ mod tests {
         );
         let mut broken = json!({"metadata": {"annotations": {METRICS: "["}}});
         assert!(
-            to_storage(row("v1"), &mut broken)
+            to_storage(resource_type("v1"), &mut broken)
                 .unwrap_err()
                 .starts_with("metadata.annotations[autoscaling.alpha")
         );

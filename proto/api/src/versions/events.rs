@@ -44,17 +44,17 @@ mod tests {
 
     #[test]
     fn events_convert_there_and_back() {
-        let row = by_kind("events.k8s.io", "v1", "Event").unwrap();
+        let resource_type = by_kind("events.k8s.io", "v1", "Event").unwrap();
         let new = json!({"apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": {"name": "a"}, "regarding": {"name": "p"}, "note": "n",
             "reportingController": "c", "deprecatedCount": 2, "reason": "R"});
         let mut object = new.clone();
-        to_storage(row, &mut object).unwrap();
+        to_storage(resource_type, &mut object).unwrap();
         assert_eq!(
             object,
             json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": "a"}, "involvedObject": {"name": "p"}, "message": "n",
                 "reportingComponent": "c", "count": 2, "reason": "R"})
         );
-        from_storage(row, &mut object);
+        from_storage(resource_type, &mut object);
         assert_eq!(object, new);
     }
 }

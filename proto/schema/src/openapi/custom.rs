@@ -4,7 +4,7 @@
 
 use std::sync::OnceLock;
 
-use caravel_api::definition::Made;
+use caravel_api::definition::CustomResourceInfo;
 use caravel_api::kinds::ResourceType;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -24,11 +24,15 @@ pub(super) fn base(dialect: Dialect) -> &'static Map<String, Value> {
 }
 
 /// The schemas of a kind and of its list, by their names.
-pub(super) fn definitions(row: &ResourceType, dialect: Dialect) -> [(String, Value); 2] {
-    let mut kind = kind(row, dialect);
-    let mut list = list(row, dialect);
-    kind["x-kubernetes-group-version-kind"] = json!([gvk(&row.group, &row.version, &row.kind)]);
-    let fields = row.made.as_ref().map(|made| made.version());
+pub(super) fn definitions(resource_type: &ResourceType, dialect: Dialect) -> [(String, Value); 2] {
+    let mut kind = kind(resource_type, dialect);
+    let mut list = list(resource_type, dialect);
+    kind["x-kubernetes-group-version-kind"] = json!([gvk(
+        &resource_type.group,
+        &resource_type.version,
+        &resource_type.kind
+    )]);
+    let fields = resource_type.made.as_ref().map(|made| made.version());
     let fields = fields.and_then(|version| version.selectable_fields.as_ref());
     if let Some(fields) = fields.filter(|fields| !fields.is_empty()) {
         let fields = fields
@@ -39,18 +43,18 @@ pub(super) fn definitions(row: &ResourceType, dialect: Dialect) -> [(String, Val
         list["x-kubernetes-selectable-fields"] = fields;
     }
     [
-        (row.definition.to_string(), kind),
-        (list_definition(row), list),
+        (resource_type.definition.to_string(), kind),
+        (list_definition(resource_type), list),
     ]
 }
 
-fn kind(row: &ResourceType, dialect: Dialect) -> Value {
-    let schema = row.made.as_ref().and_then(|made| stored(made));
+fn kind(resource_type: &ResourceType, dialect: Dialect) -> Value {
+    let schema = resource_type.made.as_ref().and_then(|made| stored(made));
     let whole = || json!({"type": "object"});
     let Some(Value::Object(mut schema)) = schema else {
         return whole();
     };
-    let anything = row
+    let anything = resource_type
         .made
         .as_ref()
         .is_some_and(|made| made.definition.spec.preserve_unknown_fields == Some(true));
@@ -64,7 +68,7 @@ fn kind(row: &ResourceType, dialect: Dialect) -> Value {
 }
 
 /// The schema as it was written, descriptions included.
-fn stored(made: &Made) -> Option<Value> {
+fn stored(made: &CustomResourceInfo) -> Option<Value> {
     #[derive(Deserialize)]
     struct Stored {
         spec: Spec,

@@ -53,7 +53,7 @@ impl Source {
     /// The definitions of some kinds and all that they refer to.
     pub(super) fn definitions(
         &self,
-        rows: &[&ResourceType],
+        resource_types: &[&ResourceType],
         others: &[String],
         dialect: Dialect,
     ) -> Map<String, Value> {
@@ -67,7 +67,11 @@ impl Source {
         ] {
             wanted.push(format!("{META}{name}"));
         }
-        wanted.extend(rows.iter().map(|row| row.definition.to_string()));
+        wanted.extend(
+            resource_types
+                .iter()
+                .map(|resource_type| resource_type.definition.to_string()),
+        );
         let mut definitions = Map::new();
         let mut seen = BTreeSet::new();
         while let Some(name) = wanted.pop() {
@@ -79,13 +83,16 @@ impl Source {
                 definitions.insert(name.clone(), self.definition(&name, raw, dialect));
             }
         }
-        for row in rows {
-            if let Some(definition) = definitions.get_mut(row.definition.as_str()) {
-                definition["x-kubernetes-group-version-kind"] =
-                    json!([gvk(&row.group, &row.version, &row.kind)]);
+        for resource_type in resource_types {
+            if let Some(definition) = definitions.get_mut(resource_type.definition.as_str()) {
+                definition["x-kubernetes-group-version-kind"] = json!([gvk(
+                    &resource_type.group,
+                    &resource_type.version,
+                    &resource_type.kind
+                )]);
             }
-            if row.has_verb("list") {
-                definitions.insert(list_definition(row), list(row, dialect));
+            if resource_type.has_verb("list") {
+                definitions.insert(list_definition(resource_type), list(resource_type, dialect));
             }
         }
         for name in ["DeleteOptions", "Status"] {
@@ -233,25 +240,31 @@ fn references(value: &Value, found: &mut Vec<String>) {
 }
 
 /// The name of the schema of a kind's lists.
-pub(super) fn list_definition(row: &ResourceType) -> String {
-    match &row.made {
-        Some(_) => schema_name(&row.group, &row.version, &row.list_kind()),
-        None => format!("{}List", row.definition),
+pub(super) fn list_definition(resource_type: &ResourceType) -> String {
+    match &resource_type.made {
+        Some(_) => schema_name(
+            &resource_type.group,
+            &resource_type.version,
+            &resource_type.list_kind(),
+        ),
+        None => format!("{}List", resource_type.definition),
     }
 }
 
-pub(super) fn list(row: &ResourceType, dialect: Dialect) -> Value {
+pub(super) fn list(resource_type: &ResourceType, dialect: Dialect) -> Value {
     let string = |description: &str| json!({"type": "string", "description": description});
     let item = match dialect {
-        Dialect::V2 => dialect.reference(&row.definition),
-        Dialect::V3 => json!({"allOf": [dialect.reference(&row.definition)], "default": {}}),
+        Dialect::V2 => dialect.reference(&resource_type.definition),
+        Dialect::V3 => {
+            json!({"allOf": [dialect.reference(&resource_type.definition)], "default": {}})
+        }
     };
     let metadata = written(
         &json!({"$ref": format!("{META}ListMeta"), "description": "Standard list metadata."}),
         dialect,
     );
     json!({
-        "description": format!("{} is a list of {} objects.", row.list_kind(), row.kind),
+        "description": format!("{} is a list of {} objects.", resource_type.list_kind(), resource_type.kind),
         "type": "object",
         "properties": {
             "apiVersion": string("APIVersion defines the versioned schema of this representation of an object."),
@@ -260,7 +273,7 @@ pub(super) fn list(row: &ResourceType, dialect: Dialect) -> Value {
             "items": {"type": "array", "items": item, "description": "Items is the list of objects."},
         },
         "required": ["items"],
-        "x-kubernetes-group-version-kind": [gvk(&row.group, &row.version, &row.list_kind())],
+        "x-kubernetes-group-version-kind": [gvk(&resource_type.group, &resource_type.version, &resource_type.list_kind())],
     })
 }
 

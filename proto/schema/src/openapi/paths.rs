@@ -126,13 +126,13 @@ pub(super) fn root(group: &str, version: &str) -> String {
 pub(super) fn paths(
     group: &str,
     version: &str,
-    rows: &[&ResourceType],
+    resource_types: &[&ResourceType],
     knows: &dyn Fn(&str) -> bool,
 ) -> Map<String, Value> {
     let root = root(group, version);
     let mut paths = Map::new();
     let resources = Shape {
-        row: None,
+        gvk: None,
         definition: format!("{META}APIResourceList"),
         patches: PATCHES,
         knows,
@@ -141,28 +141,32 @@ pub(super) fn paths(
         format!("{root}/"),
         json!({"get": resources.operation("get", "get", "getAPIResources", &[], None)}),
     );
-    for row in rows {
+    for resource_type in resource_types {
         let shape = Shape {
-            row: Some(gvk(&row.group, &row.version, &row.kind)),
-            definition: row.definition.to_string(),
-            patches: patches(row),
+            gvk: Some(gvk(
+                &resource_type.group,
+                &resource_type.version,
+                &resource_type.kind,
+            )),
+            definition: resource_type.definition.to_string(),
+            patches: patches(resource_type),
             knows,
         };
-        let collection = if row.is_namespaced() {
-            format!("{root}/namespaces/{{namespace}}/{}", row.plural)
+        let collection = if resource_type.is_namespaced() {
+            format!("{root}/namespaces/{{namespace}}/{}", resource_type.plural)
         } else {
-            format!("{root}/{}", row.plural)
+            format!("{root}/{}", resource_type.plural)
         };
-        let name = operation_name(row);
-        let scope = if row.is_namespaced() {
+        let name = operation_name(resource_type);
+        let scope = if resource_type.is_namespaced() {
             "Namespaced"
         } else {
             ""
         };
         let mut on_all = Map::new();
-        if row.has_verb("list") {
+        if resource_type.has_verb("list") {
             let listed = Shape {
-                definition: list_definition(row),
+                definition: list_definition(resource_type),
                 ..shape.clone()
             };
             on_all.insert(
@@ -175,7 +179,7 @@ pub(super) fn paths(
                     None,
                 ),
             );
-            if row.is_namespaced() {
+            if resource_type.is_namespaced() {
                 let operation = listed.operation(
                     "get",
                     "list",
@@ -184,19 +188,19 @@ pub(super) fn paths(
                     None,
                 );
                 paths.insert(
-                    format!("{root}/{}", row.plural),
+                    format!("{root}/{}", resource_type.plural),
                     item(json!({"get": operation}), false, false),
                 );
             }
         }
-        if row.has_verb("create") {
+        if resource_type.has_verb("create") {
             let id = format!("create{}{scope}{}", name.0, name.1);
             on_all.insert(
                 "post".into(),
                 shape.operation("post", "post", &id, WRITING, Some(&shape.definition)),
             );
         }
-        if row.has_verb("deletecollection") {
+        if resource_type.has_verb("deletecollection") {
             let id = format!("delete{}Collection{scope}{}", name.0, name.1);
             let gone = Shape {
                 definition: format!("{META}Status"),
@@ -216,20 +220,20 @@ pub(super) fn paths(
         }
         paths.insert(
             collection.clone(),
-            item(Value::Object(on_all), row.is_namespaced(), false),
+            item(Value::Object(on_all), resource_type.is_namespaced(), false),
         );
-        let on_one = one(row.verbs, &shape, &name, scope, "");
+        let on_one = one(resource_type.verbs, &shape, &name, scope, "");
         if !on_one.is_empty() {
             paths.insert(
                 format!("{collection}/{{name}}"),
-                item(Value::Object(on_one), row.is_namespaced(), true),
+                item(Value::Object(on_one), resource_type.is_namespaced(), true),
             );
         }
-        for sub in row.subresources {
-            let operations = subresource(row, sub, &name, scope, knows);
+        for sub in resource_type.subresources {
+            let operations = subresource(resource_type, sub, &name, scope, knows);
             paths.insert(
                 format!("{collection}/{{name}}/{}", sub.name),
-                item(operations, row.is_namespaced(), true),
+                item(operations, resource_type.is_namespaced(), true),
             );
         }
     }
@@ -237,23 +241,23 @@ pub(super) fn paths(
 }
 
 fn subresource(
-    row: &ResourceType,
+    resource_type: &ResourceType,
     sub: &Subresource,
     name: &(String, String),
     scope: &str,
     knows: &dyn Fn(&str) -> bool,
 ) -> Value {
-    let (group, version, kind) = sub.kind_in(row);
+    let (group, version, kind) = sub.kind_in(resource_type);
     let own = sub.kind.is_none();
     let definition = if own {
-        row.definition.to_string()
+        resource_type.definition.to_string()
     } else {
         definition_of(group, version, kind)
     };
     let shape = Shape {
-        row: Some(gvk(group, version, kind)),
+        gvk: Some(gvk(group, version, kind)),
         definition,
-        patches: patches(row),
+        patches: patches(resource_type),
         knows,
     };
     let suffix = camel(sub.name);
@@ -322,15 +326,15 @@ fn one(
     operations
 }
 
-fn patches(row: &ResourceType) -> &'static [&'static str] {
-    let known = PATCHES.len() - usize::from(row.made.is_some());
+fn patches(resource_type: &ResourceType) -> &'static [&'static str] {
+    let known = PATCHES.len() - usize::from(resource_type.made.is_some());
     &PATCHES[..known]
 }
 
 /// What an operation is about.
 #[derive(Clone)]
 struct Shape<'a> {
-    row: Option<Value>,
+    gvk: Option<Value>,
     /// What it answers.
     definition: String,
     patches: &'static [&'static str],
@@ -389,7 +393,7 @@ impl Shape<'_> {
                 .map(|(name, kind, text)| query(name, kind, text))
                 .collect();
         }
-        if let Some(gvk) = &self.row {
+        if let Some(gvk) = &self.gvk {
             operation["x-kubernetes-group-version-kind"] = gvk.clone();
         }
         if let Some(body) = body {
@@ -434,16 +438,16 @@ fn item(mut operations: Value, namespaced: bool, named: bool) -> Value {
 }
 
 /// (`AppsV1`, `Deployment`): the parts of an operation's id around the scope.
-fn operation_name(row: &ResourceType) -> (String, String) {
-    let group = if row.group.is_empty() {
+fn operation_name(resource_type: &ResourceType) -> (String, String) {
+    let group = if resource_type.group.is_empty() {
         "core"
     } else {
-        row.group.trim_end_matches(".k8s.io")
+        resource_type.group.trim_end_matches(".k8s.io")
     };
     let group: String = group.split('.').map(camel).collect();
     (
-        format!("{group}{}", camel(&row.version)),
-        row.kind.to_string(),
+        format!("{group}{}", camel(&resource_type.version)),
+        resource_type.kind.to_string(),
     )
 }
 

@@ -7,23 +7,25 @@ use super::definitions::{Dialect, Source};
 use super::{custom, paths};
 
 pub(super) fn document(source: &Source) -> Value {
-    let rows: Vec<&ResourceType> = KINDS.to_vec();
+    let resource_types: Vec<&ResourceType> = KINDS.to_vec();
     let groups = super::group_versions();
     let knows = |definition: &str| source.knows(definition);
-    let others = super::subresource_definitions(&rows);
+    let others = super::subresource_definitions(&resource_types);
     json!({
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": super::VERSION},
         "paths": paths(&groups, &knows),
-        "definitions": source.definitions(&rows, &others, Dialect::V2),
+        "definitions": source.definitions(&resource_types, &others, Dialect::V2),
     })
 }
 
 /// What kinds that definitions made add to the document.
 pub(super) fn addition(groups: &[(&str, &str, Vec<&ResourceType>)]) -> Value {
-    let rows = groups.iter().flat_map(|(_, _, rows)| rows);
-    let definitions: Map<String, Value> = rows
-        .flat_map(|row| custom::definitions(row, Dialect::V2))
+    let resource_types = groups
+        .iter()
+        .flat_map(|(_, _, resource_types)| resource_types);
+    let definitions: Map<String, Value> = resource_types
+        .flat_map(|resource_type| custom::definitions(resource_type, Dialect::V2))
         .collect();
     let base = custom::base(Dialect::V2);
     let knows = |name: &str| definitions.contains_key(name) || base.contains_key(name);
@@ -34,9 +36,9 @@ fn paths(
     groups: &[(&str, &str, Vec<&ResourceType>)],
     knows: &dyn Fn(&str) -> bool,
 ) -> Map<String, Value> {
-    let items = groups
-        .iter()
-        .flat_map(|(group, version, rows)| paths::paths(group, version, rows, knows));
+    let items = groups.iter().flat_map(|(group, version, resource_types)| {
+        paths::paths(group, version, resource_types, knows)
+    });
     items.map(|(path, item)| (path, path_item(item))).collect()
 }
 

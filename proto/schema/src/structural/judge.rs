@@ -42,11 +42,12 @@ struct Fault {
     message: String,
     /// The field that it is about; some are about the whole object.
     name: Option<String>,
-    what: What,
+    what: ViolationKind,
 }
 
+/// The rule of a schema that a value violates.
 #[derive(Clone, Debug, PartialEq)]
-enum What {
+enum ViolationKind {
     Required,
     Enum(Value, Vec<String>),
     TooLong(i64),
@@ -131,7 +132,7 @@ impl Structural {
                 judged.right += 1;
                 if formats::is_known(self.format()) {
                     if !formats::holds(self.format(), text) {
-                        let what = What::Type(value.clone());
+                        let what = ViolationKind::Type(value.clone());
                         judged.add(fault(
                             at,
                             format!("must be of type {}: {text:?}", self.format()),
@@ -214,7 +215,7 @@ impl Structural {
             judged.add(fault(
                 at,
                 message,
-                What::Enum(value.clone(), values.collect()),
+                ViolationKind::Enum(value.clone(), values.collect()),
             ));
         }
     }
@@ -228,14 +229,14 @@ impl Structural {
                     at.name()
                 ),
                 name: None,
-                what: What::Other(Value::from("")),
+                what: ViolationKind::Other(Value::from("")),
             });
         }
         let Some(limits) = self.limits.as_deref() else {
             return;
         };
         let is = number.as_f64().unwrap_or_default();
-        let other = || What::Other(value.clone());
+        let other = || ViolationKind::Other(value.clone());
         if let Some(factor) = limits.multiple_of {
             let multiple = if factor < 1.0 {
                 1.0 / factor * is
@@ -251,7 +252,7 @@ impl Structural {
                 judged.add(Fault {
                     message,
                     name: Some(at.name()),
-                    what: What::Other(factor.into()),
+                    what: ViolationKind::Other(factor.into()),
                 });
             } else if !is_whole(multiple) {
                 let message = format!("should be a multiple of {}", go(factor));
@@ -319,11 +320,15 @@ impl Structural {
         let size = length(items.len());
         if let Some(least) = limits.min_items.filter(|least| size < *least) {
             let message = format!("should have at least {least} items");
-            judged.add(fault(at, message, What::Other(size.into())));
+            judged.add(fault(at, message, ViolationKind::Other(size.into())));
         }
         if let Some(most) = limits.max_items.filter(|most| size > *most) {
             let message = format!("should have at most {most} items");
-            judged.add(fault(at, message, What::TooMany(items.len(), most)));
+            judged.add(fault(
+                at,
+                message,
+                ViolationKind::TooMany(items.len(), most),
+            ));
         }
     }
 
@@ -341,14 +346,18 @@ impl Structural {
             .filter(|least| size < *least)
         {
             let message = format!("should have at least {least} properties");
-            judged.add(fault(at, message, What::Other(size.into())));
+            judged.add(fault(at, message, ViolationKind::Other(size.into())));
         }
         if let Some(most) = limits
             .and_then(|limits| limits.max_properties)
             .filter(|most| size > *most)
         {
             let message = format!("should have at most {most} properties");
-            judged.add(fault(at, message, What::TooMany(members.len(), most)));
+            judged.add(fault(
+                at,
+                message,
+                ViolationKind::TooMany(members.len(), most),
+            ));
         }
         let root = matches!(at, At::Root);
         let before = |key: &str| {
@@ -371,7 +380,7 @@ impl Structural {
                     judged.add(Fault {
                         message,
                         name: Some(at.name()),
-                        what: What::Other(key.as_str().into()),
+                        what: ViolationKind::Other(key.as_str().into()),
                     });
                 }
                 _ => {}
@@ -382,7 +391,7 @@ impl Structural {
                 judged.add(fault(
                     &At::Key(at, name),
                     "is required".to_owned(),
-                    What::Required,
+                    ViolationKind::Required,
                 ));
             }
         }
@@ -398,7 +407,7 @@ impl Structural {
         let whole = |message: String| Fault {
             message,
             name: None,
-            what: What::Other(Value::from("")),
+            what: ViolationKind::Other(Value::from("")),
         };
         if !limits.any_of.is_empty() {
             let (valid, best) = best(limits.any_of.iter().map(judge), true);
@@ -473,11 +482,11 @@ fn best(judged: impl Iterator<Item = Judged>, one_is_enough: bool) -> (usize, Ju
 
 fn text_faults(limits: &Limits, text: &str, at: &At<'_>, judged: &mut Judged) {
     let length = length(text.chars().count());
-    let other = || What::Other(text.into());
+    let other = || ViolationKind::Other(text.into());
     // Upstream tells the first only.
     if let Some(most) = limits.max_length.filter(|most| length > *most) {
         let message = format!("should be at most {most} chars long");
-        judged.add(fault(at, message, What::TooLong(most)));
+        judged.add(fault(at, message, ViolationKind::TooLong(most)));
     } else if let Some(least) = limits.min_length.filter(|least| length < *least) {
         let message = format!("should be at least {least} chars long");
         judged.add(fault(at, message, other()));
@@ -491,7 +500,7 @@ fn text_faults(limits: &Limits, text: &str, at: &At<'_>, judged: &mut Judged) {
     }
 }
 
-fn fault(at: &At<'_>, message: String, what: What) -> Fault {
+fn fault(at: &At<'_>, message: String, what: ViolationKind) -> Fault {
     let name = at.name();
     Fault {
         message: format!("{name} in body {message}"),
@@ -504,7 +513,7 @@ fn of_type(at: &At<'_>, wanted: &str, is: &str) -> Fault {
     fault(
         at,
         format!("must be of type {wanted}: {is:?}"),
-        What::Type(is.into()),
+        ViolationKind::Type(is.into()),
     )
 }
 
@@ -516,19 +525,19 @@ impl Fault {
             name => path.child(name),
         };
         match self.what {
-            What::Required => FieldError::required(&path, ""),
-            What::Enum(value, values) => {
+            ViolationKind::Required => FieldError::required(&path, ""),
+            ViolationKind::Enum(value, values) => {
                 let values: Vec<&str> = values.iter().map(String::as_str).collect();
                 FieldError::not_supported(&path, value, &values)
             }
-            What::TooLong(most) => {
+            ViolationKind::TooLong(most) => {
                 FieldError::too_long(&path, usize::try_from(most).unwrap_or_default())
             }
-            What::TooMany(actual, most) => {
+            ViolationKind::TooMany(actual, most) => {
                 FieldError::too_many(&path, actual, usize::try_from(most).unwrap_or_default())
             }
-            What::Type(value) => FieldError::type_invalid(&path, value, self.message),
-            What::Other(value) => FieldError::invalid(&path, value, self.message),
+            ViolationKind::Type(value) => FieldError::type_invalid(&path, value, self.message),
+            ViolationKind::Other(value) => FieldError::invalid(&path, value, self.message),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::configuration::Expression;
 use super::request::{Objects, Request};
-use crate::filters::rights;
+use crate::filters::authorization;
 use caravel_api::selector::parse_fields;
 use caravel_auth::{Attributes, UserInfo};
 use caravel_cel::{AccessCheck, Budget, Failure, Host, Value};
@@ -175,7 +175,7 @@ impl Host for Scope<'_> {
                 &check.path,
             )
         };
-        let decision = rights::decide(self.request.caller.api, &attributes);
+        let decision = authorization::decide(self.request.caller.api, &attributes);
         (decision.is_allowed(), decision.reason().to_owned())
     }
 }

@@ -81,7 +81,7 @@ type Compile = fn(&Arc<Entry>) -> Result<Compiled, Undecodable>;
 /// The keys of each kind, whether it is mutating, and its compiler.
 static KINDS: LazyLock<[(KeyRange, bool, Compile); 6]> = LazyLock::new(|| {
     fn kind<K: Kind>(mutating: bool, compile: Compile) -> (KeyRange, bool, Compile) {
-        (K::row().prefix(None), mutating, compile)
+        (K::resource_type().prefix(None), mutating, compile)
     }
     [
         kind::<MutatingWebhookConfiguration>(true, mutating_webhooks),

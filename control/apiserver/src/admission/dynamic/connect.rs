@@ -68,7 +68,11 @@ fn options(context: &RequestContext, target: &Target) -> Value {
     let query = &context.query;
     let mut options = match target.subresource {
         "proxy" => {
-            let skipped = if target.row.is_namespaced() { 8 } else { 6 };
+            let skipped = if target.resource_type.is_namespaced() {
+                8
+            } else {
+                6
+            };
             let path = context.info.path.splitn(skipped + 1, '/').nth(skipped);
             json!({"path": path.map(|path| format!("/{path}"))})
         }

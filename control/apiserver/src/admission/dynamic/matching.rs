@@ -84,31 +84,35 @@ impl Matcher {
                 .map_or(unknown_name, |name| names.iter().any(|one| one == name)),
         };
         let mut versions = subject.versions.iter().take(count);
-        versions.find(|row| {
+        versions.find(|resource_type| {
             rules
                 .iter()
-                .any(|rule| named(rule) && matches(rule, row, subject))
+                .any(|rule| named(rule) && matches(rule, resource_type, subject))
         })
     }
 }
 
-fn matches(rule: &NamedRuleWithOperations, row: &ResourceType, subject: &Subject<'_, '_>) -> bool {
+fn matches(
+    rule: &NamedRuleWithOperations,
+    resource_type: &ResourceType,
+    subject: &Subject<'_, '_>,
+) -> bool {
     let covers = |pattern: &str, value: &str| pattern == "*" || pattern == value;
     let lists = |list: &Option<Vec<String>>, value: &str| {
         list.iter().flatten().any(|one| covers(one, value))
     };
-    let scope = if row.is_namespaced() {
+    let scope = if resource_type.is_namespaced() {
         "Namespaced"
     } else {
         "Cluster"
     };
-    lists(&rule.api_groups, &row.group)
+    lists(&rule.api_groups, &resource_type.group)
         && lists(&rule.operations, subject.operation)
-        && lists(&rule.api_versions, &row.version)
+        && lists(&rule.api_versions, &resource_type.version)
         && covers(rule.scope.as_deref().unwrap_or("*"), scope)
         && rule.resources.iter().flatten().any(|entry| {
             let (resource, subresource) = entry.split_once('/').unwrap_or((entry, ""));
-            covers(resource, &row.plural) && covers(subresource, subject.subresource)
+            covers(resource, &resource_type.plural) && covers(subresource, subject.subresource)
         })
 }
 
@@ -162,7 +166,7 @@ mod tests {
                 };
                 Matcher::new(Some(resources))
                     .version(&subject)
-                    .map(|row| row.group.as_str())
+                    .map(|resource_type| resource_type.group.as_str())
             };
             assert_eq!(
                 chosen(&resources, "CREATE", Some("a")),

@@ -87,7 +87,7 @@ pub(super) async fn round(
             objects = adopt(
                 request,
                 &objects,
-                &Objects::new(shown.row.clone(), patched, shown.old.clone()),
+                &Objects::new(shown.resource_type.clone(), patched, shown.old.clone()),
             )
             .await?;
         }
@@ -102,10 +102,14 @@ async fn adopt(
     objects: &Objects,
     mutated: &Objects,
 ) -> Result<Arc<Objects>, ApiError> {
-    let alone = Objects::new(mutated.row.clone(), mutated.new.clone(), Arc::default());
-    let converted = request.in_version(&alone, &objects.row).await?;
+    let alone = Objects::new(
+        mutated.resource_type.clone(),
+        mutated.new.clone(),
+        Arc::default(),
+    );
+    let converted = request.in_version(&alone, &objects.resource_type).await?;
     Ok(Objects::new(
-        objects.row.clone(),
+        objects.resource_type.clone(),
         converted.new.clone(),
         objects.old.clone(),
     ))

@@ -22,8 +22,8 @@ async fn selected(
 ) -> Result<Option<Arc<Objects>>, ApiError> {
     let identity = Identity::of_json(request, objects);
     match request.matched(&policy.matcher, &identity)? {
-        Some(row) if request.matched(&binding.matcher, &identity)?.is_some() => {
-            request.in_version(objects, row).await.map(Some)
+        Some(resource_type) if request.matched(&binding.matcher, &identity)?.is_some() => {
+            request.in_version(objects, resource_type).await.map(Some)
         }
         _ => Ok(None),
     }
@@ -46,14 +46,14 @@ async fn params(
         kind.kind.as_deref().unwrap_or_default(),
     );
     let snapshot = api.store.snapshot();
-    let row = snapshot
+    let resource_type = snapshot
         .catalog()
         .by_api_version(version, kind)
-        .filter(|row| row.is_stored())
+        .filter(|resource_type| resource_type.is_stored())
         .cloned();
-    let row = row.ok_or_else(|| format!("failed to configure policy: failed to find resource referenced by paramKind: '{version}, Kind={kind}'"))?;
+    let resource_type = resource_type.ok_or_else(|| format!("failed to configure policy: failed to find resource referenced by paramKind: '{version}, Kind={kind}'"))?;
     let namespace = match (
-        row.is_namespaced(),
+        resource_type.is_namespaced(),
         wanted.namespace.as_deref().unwrap_or_default(),
     ) {
         (true, "") if request.target.namespace.is_empty() => {
@@ -72,13 +72,13 @@ async fn params(
     let found: Vec<_> = match &wanted.selector {
         None => Vec::from_iter(
             snapshot
-                .entry(&row.key(namespace, wanted.name.as_deref().unwrap_or_default()))
+                .entry(&resource_type.key(namespace, wanted.name.as_deref().unwrap_or_default()))
                 .map(|entry| entry.json.clone()),
         ),
         Some(selector) => {
             let selector = Selector::from_label_selector(Some(selector))
                 .map_err(|why| failed(&why.to_string()))?;
-            let range = row.prefix(row.is_namespaced().then_some(namespace));
+            let range = resource_type.prefix(resource_type.is_namespaced().then_some(namespace));
             snapshot
                 .select(&range, &selector)
                 .map(|entry| entry.json.clone())
@@ -90,12 +90,12 @@ async fn params(
             "no params found for policy binding with `Deny` parameterNotFoundAction",
         ));
     }
-    let found = conversion::read_all(api, &row, found)
+    let found = conversion::read_all(api, &resource_type, found)
         .await
         .map_err(|error| failed(&error.message))?;
     let values = found.into_iter().map(|json| {
-        let json =
-            shape::versioned(&row, json, Revision(0)).map_err(|error| failed(&error.message))?;
+        let json = shape::versioned(&resource_type, json, Revision(0))
+            .map_err(|error| failed(&error.message))?;
         let json = serde_json::from_slice(&json).map_err(|error| failed(&error.to_string()))?;
         Ok(Value::from_json(&json))
     });

@@ -43,7 +43,7 @@ pub(super) struct Request<'a> {
 
 /// The object as it is to be and as it is, in one version. An absent one is null.
 pub(super) struct Objects {
-    pub row: ResourceTypeRef,
+    pub resource_type: ResourceTypeRef,
     pub new: Value,
     pub old: Arc<Value>,
     /// `object`, `oldObject`, `request` and `namespaceObject` in CEL, each made on first use.
@@ -51,9 +51,9 @@ pub(super) struct Objects {
 }
 
 impl Objects {
-    pub(super) fn new(row: ResourceTypeRef, new: Value, old: Arc<Value>) -> Arc<Self> {
+    pub(super) fn new(resource_type: ResourceTypeRef, new: Value, old: Arc<Value>) -> Arc<Self> {
         Arc::new(Self {
-            row,
+            resource_type,
             new,
             old,
             variables: Default::default(),
@@ -123,11 +123,11 @@ impl<'a> Request<'a> {
     ) -> Self {
         let (own, subresource) = (&target.version, target.subresource);
         let catalog = snapshot.catalog();
-        let others = catalog.rows().filter(|row| {
+        let others = catalog.resource_types().filter(|resource_type| {
             own.is_stored()
-                && row.storage == own.storage
-                && *row != own
-                && (subresource.is_empty() || row.subresource(subresource).is_some())
+                && resource_type.storage == own.storage
+                && *resource_type != own
+                && (subresource.is_empty() || resource_type.subresource(subresource).is_some())
         });
         let body_kind = match (own.plural.as_str(), subresource) {
             (_, "scale") => Some(("autoscaling", "v1", "Scale")),
@@ -172,19 +172,24 @@ impl<'a> Request<'a> {
     }
 
     fn is_namespace(&self) -> bool {
-        *self.target.row == *Namespace::row()
+        *self.target.resource_type == *Namespace::resource_type()
     }
 
     /// The Namespace that the object is in.
     pub(super) fn namespace(&self) -> Result<Option<Arc<Entry>>, ApiError> {
-        let (row, name) = (Namespace::row(), &self.target.namespace);
+        let (resource_type, name) = (Namespace::resource_type(), &self.target.namespace);
         if name.is_empty() {
             return Ok(None);
         }
-        let found = self.caller.api.store.snapshot().entry(&row.key("", name));
+        let found = self
+            .caller
+            .api
+            .store
+            .snapshot()
+            .entry(&resource_type.key("", name));
         found
             .map(Some)
-            .ok_or_else(|| ApiError::not_found(row, name))
+            .ok_or_else(|| ApiError::not_found(resource_type, name))
     }
 
     /// The version in which `matcher` wants this request, if its rules and selectors match.
@@ -193,7 +198,7 @@ impl<'a> Request<'a> {
         matcher: &Matcher,
         identity: &Identity,
     ) -> Result<Option<&ResourceTypeRef>, ApiError> {
-        let Some(row) = matcher.version(&self.subject(Some(&identity.name))) else {
+        let Some(resource_type) = matcher.version(&self.subject(Some(&identity.name))) else {
             return Ok(None);
         };
         if !matcher.objects.is_empty()
@@ -217,12 +222,15 @@ impl<'a> Request<'a> {
             self.namespace()?
                 .is_none_or(|namespace| matcher.namespaces.matches(&namespace.meta.labels))
         };
-        Ok(selected.then_some(row))
+        Ok(selected.then_some(resource_type))
     }
 
-    fn kind<'s>(&self, row: &'s ResourceType) -> (&'s str, &'s str, &'s str) {
-        self.body_kind
-            .unwrap_or((&row.group, &row.version, &row.kind))
+    fn kind<'s>(&self, resource_type: &'s ResourceType) -> (&'s str, &'s str, &'s str) {
+        self.body_kind.unwrap_or((
+            &resource_type.group,
+            &resource_type.version,
+            &resource_type.kind,
+        ))
     }
 
     /// `apiVersion` and `kind` of the request's body.
@@ -234,23 +242,23 @@ impl<'a> Request<'a> {
         )
     }
 
-    pub(super) fn types<'s>(&self, row: &'s ResourceType) -> caravel_schema::TypeRef<'s> {
+    pub(super) fn types<'s>(&self, resource_type: &'s ResourceType) -> caravel_schema::TypeRef<'s> {
         match self.body_kind {
             Some(_) => caravel_schema::Schema::untyped(),
-            None => caravel_registry::types(row),
+            None => caravel_registry::types(resource_type),
         }
     }
 
     /// An AdmissionRequest without its uid and its objects.
     pub(super) fn attributes(&self, objects: &Objects) -> Value {
-        let kind = |row: &ResourceType| {
-            let (group, version, kind) = self.kind(row);
+        let kind = |resource_type: &ResourceType| {
+            let (group, version, kind) = self.kind(resource_type);
             json!({"group": group, "version": version, "kind": kind})
         };
-        let resource = |row: &ResourceType| json!({"group": row.group.as_str(), "version": row.version.as_str(), "resource": row.plural.as_str()});
+        let resource = |resource_type: &ResourceType| json!({"group": resource_type.group.as_str(), "version": resource_type.version.as_str(), "resource": resource_type.plural.as_str()});
         let mut attributes = json!({
-            "kind": kind(&objects.row),
-            "resource": resource(&objects.row),
+            "kind": kind(&objects.resource_type),
+            "resource": resource(&objects.resource_type),
             "requestKind": kind(&self.target.version),
             "requestResource": resource(&self.target.version),
             "operation": self.operation,
@@ -281,12 +289,12 @@ impl<'a> Request<'a> {
 
     /// `pods "x" is forbidden: why`.
     pub(super) fn forbidden(&self, objects: &Objects, why: &str) -> ApiError {
-        let (row, meta) = (&self.target.version, &objects.new["metadata"]);
+        let (resource_type, meta) = (&self.target.version, &objects.new["metadata"]);
         let name = match self.name(meta["name"].as_str()) {
             "" => meta["generateName"].as_str().unwrap_or_default(),
             name => name,
         };
-        ApiError::forbidden_because(&row.group, &row.plural, name, why)
+        ApiError::forbidden_because(&resource_type.group, &resource_type.plural, name, why)
     }
 
     /// The objects in the version of the request.
@@ -295,20 +303,21 @@ impl<'a> Request<'a> {
         new: Option<&dyn Object>,
         old: Option<&dyn Object>,
     ) -> Result<Arc<Objects>, ApiError> {
-        let row = &self.target.version;
+        let resource_type = &self.target.version;
         let shown = |object: Option<&dyn Object>| match object {
             None => Ok(Value::Null),
             Some(object) if self.body_kind.is_some() => {
-                scale::of(&self.target.row, &object.to_value()).map_err(ApiError::internal)
+                scale::of(&self.target.resource_type, &object.to_value())
+                    .map_err(ApiError::internal)
             }
-            Some(object) => Ok(version::shown(row, object)),
+            Some(object) => Ok(version::shown(resource_type, object)),
         };
         let (new, mut old) = (shown(new)?, shown(old)?);
         // A deletion reads a custom resource in the version that it is stored in.
-        if self.operation == "DELETE" && conversion::applies(row) {
-            old = self.convert(old, row, row).await?;
+        if self.operation == "DELETE" && conversion::applies(resource_type) {
+            old = self.convert(old, resource_type, resource_type).await?;
         }
-        Ok(Objects::new(row.clone(), new, Arc::new(old)))
+        Ok(Objects::new(resource_type.clone(), new, Arc::new(old)))
     }
 
     /// `object` as a mutation of its presented form has left it.
@@ -333,7 +342,7 @@ impl<'a> Request<'a> {
             )
         })?;
         let mut value = object.to_value();
-        scale::set_replicas(&self.target.row, &mut value, number);
+        scale::set_replicas(&self.target.resource_type, &mut value, number);
         self.target
             .resource()
             .from_value(value)
@@ -341,7 +350,11 @@ impl<'a> Request<'a> {
     }
 
     /// Decodes and defaults the result of a mutation.
-    pub(super) fn defaulted(&self, row: &ResourceType, mutated: Value) -> Result<Value, String> {
+    pub(super) fn defaulted(
+        &self,
+        resource_type: &ResourceType,
+        mutated: Value,
+    ) -> Result<Value, String> {
         if mutated.to_string().len() > crate::connection::body::MAX_BODY {
             return Err("the mutated object is too large".to_owned());
         }
@@ -350,24 +363,31 @@ impl<'a> Request<'a> {
                 .filter(Value::is_object)
                 .ok_or_else(|| "the result is not an object".to_owned());
         }
-        let mut object = version::from_value(row, mutated).map_err(|error| error.to_string())?;
-        caravel_registry::resource(row).apply_defaults(&mut *object);
-        Ok(version::shown(row, &*object))
+        let mut object =
+            version::from_value(resource_type, mutated).map_err(|error| error.to_string())?;
+        caravel_registry::resource(resource_type).apply_defaults(&mut *object);
+        Ok(version::shown(resource_type, &*object))
     }
 
     pub(super) async fn in_version(
         &self,
         objects: &Arc<Objects>,
-        row: &ResourceTypeRef,
+        resource_type: &ResourceTypeRef,
     ) -> Result<Arc<Objects>, ApiError> {
-        if objects.row == *row {
+        if objects.resource_type == *resource_type {
             return Ok(objects.clone());
         }
-        let new = self.convert(objects.new.clone(), &objects.row, row).await?;
-        let old = self
-            .convert((*objects.old).clone(), &objects.row, row)
+        let new = self
+            .convert(objects.new.clone(), &objects.resource_type, resource_type)
             .await?;
-        Ok(Objects::new(row.clone(), new, Arc::new(old)))
+        let old = self
+            .convert(
+                (*objects.old).clone(),
+                &objects.resource_type,
+                resource_type,
+            )
+            .await?;
+        Ok(Objects::new(resource_type.clone(), new, Arc::new(old)))
     }
 
     async fn convert(

@@ -28,8 +28,10 @@ fn ignores_failures(hook: &Webhook) -> bool {
 fn is_heartbeat(request: &Request<'_>) -> bool {
     let target = &request.target;
     request.caller.user.as_node().is_some()
-        && (target.row.group.as_str(), target.row.plural.as_str())
-            == ("coordination.k8s.io", "leases")
+        && (
+            target.resource_type.group.as_str(),
+            target.resource_type.plural.as_str(),
+        ) == ("coordination.k8s.io", "leases")
         && target.namespace == "kube-node-lease"
 }
 
@@ -39,13 +41,15 @@ pub(super) async fn selected(
     hook: &Webhook,
     objects: &Arc<Objects>,
 ) -> Result<Option<Arc<Objects>>, ApiError> {
-    if is_heartbeat(request) || request.target.row.group == super::CONFIGURATION {
+    if is_heartbeat(request) || request.target.resource_type.group == super::CONFIGURATION {
         return Ok(None);
     }
-    let Some(row) = request.matched(&hook.matcher, &Identity::of_json(request, objects))? else {
+    let Some(resource_type) =
+        request.matched(&hook.matcher, &Identity::of_json(request, objects))?
+    else {
         return Ok(None);
     };
-    let objects = request.in_version(objects, row).await?;
+    let objects = request.in_version(objects, resource_type).await?;
     if hook.conditions.is_empty() {
         return Ok(Some(objects));
     }
@@ -149,7 +153,7 @@ fn decide(
             ));
         }
         Err(error) => Err(error.to_string()),
-        Ok(patched) => request.defaulted(&objects.row, patched),
+        Ok(patched) => request.defaulted(&objects.resource_type, patched),
     };
     Ok(patched.map(Some).map_err(|why| {
         failed(&format!(

@@ -34,14 +34,15 @@ fn status(api: &ApiServer, service: &str) -> ServingStatus {
     }
 }
 
-struct Watching {
+/// The state of one gRPC health watch.
+struct HealthWatch {
     api: Arc<ApiServer>,
     service: String,
     last: Option<ServingStatus>,
     tick: Interval,
 }
 
-impl Watching {
+impl HealthWatch {
     async fn next(mut self) -> Option<(Result<HealthCheckResponse, Status>, Self)> {
         let ending = self.api.ending.clone();
         loop {
@@ -84,14 +85,14 @@ impl Health for HealthService {
         let api = server(&request)?;
         let mut tick = interval(LOOK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let watching = Watching {
+        let watching = HealthWatch {
             api,
             service: request.into_inner().service,
             last: None,
             tick,
         };
         Ok(Response::new(
-            stream::unfold(watching, Watching::next).boxed(),
+            stream::unfold(watching, HealthWatch::next).boxed(),
         ))
     }
 }

@@ -57,16 +57,17 @@ struct ListMeta {
     next: String,
 }
 
+/// One event of a JSON watch stream.
 #[derive(Deserialize)]
-struct Line<'a> {
+struct RawWatchEvent<'a> {
     #[serde(rename = "type")]
     kind: String,
     #[serde(borrow)]
     object: &'a RawValue,
 }
 
-/// A watch over HTTP on its way to being one over gRPC.
-struct Watching {
+/// Relays an HTTP watch as a gRPC stream.
+struct WatchRelay {
     body: Body,
     read: BytesMut,
     /// Bytes at the beginning that hold no end of a line.
@@ -75,7 +76,7 @@ struct Watching {
     ended: bool,
 }
 
-impl Watching {
+impl WatchRelay {
     async fn next(mut self) -> Option<(Result<WatchObjectsResponse, Status>, Self)> {
         loop {
             if let Some(line) = self.lines.pop_front() {
@@ -118,7 +119,7 @@ impl Watching {
 }
 
 fn event(line: &[u8]) -> Result<WatchObjectsResponse, Status> {
-    let line: Line<'_> =
+    let line: RawWatchEvent<'_> =
         serde_json::from_slice(line).map_err(|error| Status::internal(error.to_string()))?;
     let object = line.object.get().as_bytes();
     if line.kind != "ERROR" {
@@ -215,7 +216,7 @@ impl Objects for ObjectsService {
             ],
         );
         let response = call.send(Method::GET, uri, None).await?;
-        let watching = Watching {
+        let watching = WatchRelay {
             body: response.into_body(),
             read: BytesMut::new(),
             scanned: 0,
@@ -223,7 +224,7 @@ impl Objects for ObjectsService {
             ended: false,
         };
         Ok(Response::new(
-            stream::unfold(watching, Watching::next).boxed(),
+            stream::unfold(watching, WatchRelay::next).boxed(),
         ))
     }
 
@@ -363,14 +364,14 @@ mod tests {
             stream::iter(frames.map(|data| {
                 Ok::<_, body::BoxError>(http_body::Frame::data(Bytes::from_static(data)))
             }));
-        let watching = Watching {
+        let watching = WatchRelay {
             body: http_body_util::StreamBody::new(frames).boxed_unsync(),
             read: BytesMut::new(),
             scanned: 0,
             lines: VecDeque::new(),
             ended: false,
         };
-        let events: Vec<_> = stream::unfold(watching, Watching::next).collect().await;
+        let events: Vec<_> = stream::unfold(watching, WatchRelay::next).collect().await;
         assert_eq!(events.len(), 3);
         let first = events[0].as_ref().unwrap();
         assert_eq!(

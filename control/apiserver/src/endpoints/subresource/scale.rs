@@ -16,8 +16,8 @@ use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
 /// The path at which a custom resource should say how many replicas it wants.
-fn replicas_path(row: &ResourceType) -> &str {
-    caravel_registry::replicas(row).map_or("", |replicas| replicas.path())
+fn replicas_path(resource_type: &ResourceType) -> &str {
+    caravel_registry::replicas(resource_type).map_or("", |replicas| replicas.path())
 }
 
 /// From the scale there is to the one that is wanted.
@@ -36,14 +36,14 @@ pub(crate) async fn scale(
             .await?
             .entry(&target.key())
             .ok_or_else(|| {
-                let scale = format!("{}/scale", target.row.plural);
-                ApiError::not_found_in(&target.row.group, &scale, &target.name)
+                let scale = format!("{}/scale", target.resource_type.plural);
+                ApiError::not_found_in(&target.resource_type.group, &scale, &target.name)
             })?;
-        let json = conversion::read(api, &target.row, entry.json.clone()).await?;
+        let json = conversion::read(api, &target.resource_type, entry.json.clone()).await?;
         let value: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
-        let scale = scale_of(&target.row, &value).map_err(ApiError::internal)?;
+        let scale = scale_of(&target.resource_type, &value).map_err(ApiError::internal)?;
         if scale["spec"]["replicas"].is_null() {
-            let path = replicas_path(&target.row);
+            let path = replicas_path(&target.resource_type);
             return Err(ApiError::internal(format!(
                 "the spec replicas field {path:?} does not exist"
             )));
@@ -61,7 +61,7 @@ pub(crate) async fn scale(
     )?;
     let mut applies = false;
     let change: Change = if verb == "patch" {
-        let mut patch = Patch::read(context, &target.row, body).await?;
+        let mut patch = Patch::read(context, &target.resource_type, body).await?;
         patch::check_options(&writer.options, patch.form)?;
         applies = patch.form == Form::Apply;
         if applies {
@@ -79,10 +79,11 @@ pub(crate) async fn scale(
     let done = writer
         .update(target, Part::Main, |current: &Current<'_>| {
             let mut value = current.old.to_value();
-            let wanted = change(&scale_of(&target.row, &value).map_err(ApiError::internal)?)?;
+            let wanted =
+                change(&scale_of(&target.resource_type, &value).map_err(ApiError::internal)?)?;
             let replicas = match wanted.pointer("/spec/replicas") {
                 Some(Value::Null) if verb == "patch" => {
-                    let path = replicas_path(&target.row);
+                    let path = replicas_path(&target.resource_type);
                     return Err(ApiError::bad_request(format!(
                         "the spec replicas field {path:?} cannot be empty"
                     )));
@@ -109,7 +110,7 @@ pub(crate) async fn scale(
             if applies {
                 value = patch::merged(&writer, target, Some(&value), &applied(target, number))?;
             } else {
-                set_replicas(&target.row, &mut value, number);
+                set_replicas(&target.resource_type, &mut value, number);
             }
             value["metadata"]["resourceVersion"] = wanted
                 .pointer("/metadata/resourceVersion")
@@ -123,14 +124,14 @@ pub(crate) async fn scale(
         })
         .await?;
     let value: Value = serde_json::from_slice(&done.json).map_err(ApiError::internal)?;
-    let scale = scale_of(&target.row, &value).map_err(ApiError::bad_request)?;
+    let scale = scale_of(&target.resource_type, &value).map_err(ApiError::bad_request)?;
     answer(context, &scale)
 }
 
 /// kubectl sends the object's own kind.
 fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
     same_value(target, "Scale", scale)?;
-    let is_scale = scale["kind"] == "Scale" || scale["kind"] == target.row.kind.as_str();
+    let is_scale = scale["kind"] == "Scale" || scale["kind"] == target.resource_type.kind.as_str();
     if is_scale && !scale["spec"]["replicas"].is_null() {
         return Ok(());
     }
@@ -141,9 +142,9 @@ fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
 
 /// What a manager applies to the whole object when it applies a scale: so it owns the replicas, and meets their other owners.
 fn applied(target: &Target, replicas: i32) -> Value {
-    let row = &target.row;
-    let mut object = json!({"apiVersion": row.api_version(), "kind": row.kind.as_str(), "metadata": {"name": target.name}});
-    set_replicas(row, &mut object, replicas);
+    let resource_type = &target.resource_type;
+    let mut object = json!({"apiVersion": resource_type.api_version(), "kind": resource_type.kind.as_str(), "metadata": {"name": target.name}});
+    set_replicas(resource_type, &mut object, replicas);
     object
 }
 

@@ -36,7 +36,7 @@ pub(crate) async fn token(
     let view = View(&snapshot);
     let uid = view
         .service_account_uid(namespace, name)
-        .ok_or_else(|| ApiError::not_found(&target.row, name))?;
+        .ok_or_else(|| ApiError::not_found(&target.resource_type, name))?;
     let writer = Writer {
         api,
         user: &context.user,
@@ -126,8 +126,8 @@ fn restrict(
     let change = Change {
         user: admission.user,
         operation: Operation::Create,
-        group: &target.row.group,
-        resource: &target.row.plural,
+        group: &target.resource_type.group,
+        resource: &target.resource_type.plural,
         subresource: target.subresource,
         namespace: &target.namespace,
         name: &target.name,
@@ -152,8 +152,9 @@ fn bound(
     let kind = reference.kind.as_deref().unwrap_or_default();
     let name = reference.name.clone().unwrap_or_default();
     let found = |plural: &str, uid: Option<String>| -> Result<String, ApiError> {
-        let row = kinds::by_resource("", "v1", plural).ok_or_else(ApiError::no_such_resource)?;
-        let uid = uid.ok_or_else(|| ApiError::not_found(row, &name))?;
+        let resource_type =
+            kinds::by_resource("", "v1", plural).ok_or_else(ApiError::no_such_resource)?;
+        let uid = uid.ok_or_else(|| ApiError::not_found(resource_type, &name))?;
         if reference
             .uid
             .as_deref()
@@ -163,7 +164,7 @@ fn bound(
             let why = format!(
                 "the UID in the bound object reference ({wanted}) does not match the UID in record. The object might have been deleted and then recreated"
             );
-            return Err(ApiError::conflict(row, &name, why));
+            return Err(ApiError::conflict(resource_type, &name, why));
         }
         Ok(uid)
     };

@@ -7,7 +7,7 @@ use crate::encoding::respond;
 use crate::encoding::shape;
 use crate::endpoints::verbs::list;
 use crate::endpoints::verbs::patch::duplicate_keys;
-use crate::filters::rights;
+use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::negotiate::{self, Encoding};
@@ -29,7 +29,7 @@ const PARALLEL: usize = 64;
 /// The object in a request's body, and the warnings about its fields.
 async fn object(
     context: &RequestContext,
-    row: &ResourceTypeRef,
+    resource_type: &ResourceTypeRef,
     body: Body,
     validation: Validation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
@@ -43,8 +43,8 @@ async fn object(
         warnings = duplicate_keys(&yaml, validation)?;
         body = full(yaml);
     }
-    let json = json_body(context, body, caravel_registry::types(row)).await?;
-    let (object, unknown) = decode(row, &json, validation)?;
+    let json = json_body(context, body, caravel_registry::types(resource_type)).await?;
+    let (object, unknown) = decode(resource_type, &json, validation)?;
     warnings.extend(unknown);
     Ok((object, warnings))
 }
@@ -95,7 +95,7 @@ pub(crate) async fn replace(
             .await;
         let done = match done {
             Err(error) if error.is_not_found() && creates => {
-                rights::also(api, context, "create")?;
+                authorization::also(api, context, "create")?;
                 writer.create(target.clone(), new(&*object), true).await
             }
             done => done,
@@ -106,7 +106,7 @@ pub(crate) async fn replace(
             done => return written(context, target, done?, warnings),
         }
     }
-    Err(ApiError::stale(&target.row, &target.name))
+    Err(ApiError::stale(&target.resource_type, &target.name))
 }
 
 fn is_conditional(object: &dyn Object) -> bool {
@@ -121,9 +121,18 @@ fn unconditional(target: &Target) -> ApiError {
         0,
         "must be specified for an update",
     )];
-    let Target { row, name, .. } = target;
+    let Target {
+        resource_type,
+        name,
+        ..
+    } = target;
     // Upstream names the resource here, where a kind should stand.
-    ApiError::invalid_kind(&row.group, &row.plural, name, &FieldErrors(errors))
+    ApiError::invalid_kind(
+        &resource_type.group,
+        &resource_type.plural,
+        name,
+        &FieldErrors(errors),
+    )
 }
 
 /// The same, not seen before.
@@ -172,13 +181,13 @@ pub(crate) async fn delete(
 async fn after_deletion(
     api: &ApiServer,
     context: &RequestContext,
-    row: &ResourceTypeRef,
+    resource_type: &ResourceTypeRef,
     json: Bytes,
 ) -> Result<Bytes, ApiError> {
-    conversion::read(api, row, json.clone()).await.or_else(|error| {
+    conversion::read(api, resource_type, json.clone()).await.or_else(|error| {
         context.annotations.warn(&error.message);
         let stored: serde_json::Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
-        let shown = json!({"apiVersion": row.api_version(), "kind": row.kind.as_str(), "metadata": stored["metadata"]});
+        let shown = json!({"apiVersion": resource_type.api_version(), "kind": resource_type.kind.as_str(), "metadata": stored["metadata"]});
         Ok(shown.to_string().into())
     })
 }
@@ -188,7 +197,7 @@ pub(crate) fn answer_deleted(
     target: &Target,
     done: Written,
 ) -> Result<Response<Body>, ApiError> {
-    if !done.deleted || SHOWN.contains(&target.row.plural.as_str()) {
+    if !done.deleted || SHOWN.contains(&target.resource_type.plural.as_str()) {
         return written(context, target, done, Vec::new());
     }
     let uid = uid_of(&done.json);
@@ -197,7 +206,7 @@ pub(crate) fn answer_deleted(
         "apiVersion": "v1",
         "metadata": {},
         "status": "Success",
-        "details": { "name": target.name, "group": target.row.group, "kind": target.row.plural, "uid": uid },
+        "details": { "name": target.name, "group": target.resource_type.group, "kind": target.resource_type.plural, "uid": uid },
     });
     Ok(respond::document(
         StatusCode::OK,
@@ -216,20 +225,22 @@ fn uid_of(json: &[u8]) -> String {
 pub(crate) async fn delete_collection(
     api: &ApiServer,
     context: &RequestContext,
-    row: &ResourceTypeRef,
+    resource_type: &ResourceTypeRef,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let options = delete_options(context, body).await?;
     let mut writer = writer(api, context, "DeleteOptions")?;
     writer.options.dry_run |= options.dry_run;
-    let selection = Selection::of(row, context)?;
+    let selection = Selection::of(resource_type, context)?;
     let snapshot = freshness::current(&api.store).await?;
     let range = selection.range(&context.info.namespace);
     let mut entries = selection.find(&snapshot, &range, usize::MAX).await;
     offload::reserve(entries.iter().map(|entry| entry.json.len()).sum()).await;
     if selection.needs_conversion() {
         let stored = entries.iter().map(|entry| entry.json.clone()).collect();
-        let mut converted = conversion::read_all(api, row, stored).await?.into_iter();
+        let mut converted = conversion::read_all(api, resource_type, stored)
+            .await?
+            .into_iter();
         entries.retain(|_| {
             converted
                 .next()
@@ -240,7 +251,7 @@ pub(crate) async fn delete_collection(
         .into_iter()
         .map(|entry| {
             Target::new(
-                row,
+                resource_type,
                 entry.meta.namespace.clone(),
                 entry.meta.name.clone(),
                 "",
@@ -252,8 +263,8 @@ pub(crate) async fn delete_collection(
         .map(|target| async move {
             match writer.delete(&target, options).await {
                 Ok(done) => {
-                    let json = after_deletion(api, context, row, done.json).await?;
-                    shape::versioned(row, json, done.revision).map(Some)
+                    let json = after_deletion(api, context, resource_type, done.json).await?;
+                    shape::versioned(resource_type, json, done.revision).map(Some)
                 }
                 Err(error) if error.is_not_found() => Ok(None),
                 Err(error) => Err(error),
@@ -263,5 +274,10 @@ pub(crate) async fn delete_collection(
         .try_filter_map(|found| async move { Ok(found) })
         .try_collect()
         .await?;
-    list::deleted(context, row, api.store.snapshot().revision(), deleted)
+    list::deleted(
+        context,
+        resource_type,
+        api.store.snapshot().revision(),
+        deleted,
+    )
 }

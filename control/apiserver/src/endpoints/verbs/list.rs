@@ -84,17 +84,17 @@ impl Token {
 pub(crate) async fn list(
     api: &ApiServer,
     context: &RequestContext,
-    row: &ResourceTypeRef,
+    resource_type: &ResourceTypeRef,
 ) -> Result<Response<Body>, ApiError> {
     api.outbox.room()?;
-    let selection = Selection::of(row, context)?;
+    let selection = Selection::of(resource_type, context)?;
     let whole = selection.range(&context.info.namespace);
     let limit = limit(&context.query)?.unwrap_or(usize::MAX);
     let Start {
         snapshot,
         range,
         remaining,
-    } = start(api, context, row, &whole).await?;
+    } = start(api, context, resource_type, &whole).await?;
     let mut found = selection
         .find(&snapshot, &range, limit.saturating_add(1))
         .await;
@@ -109,10 +109,10 @@ pub(crate) async fn list(
         snapshot.revision().to_string().into(),
     );
     if let Some(next) = next {
-        api.pages.keep(row, &snapshot);
+        api.pages.keep(resource_type, &snapshot);
         let start = next
             .key
-            .strip_prefix(row.prefix(None).start.as_str())
+            .strip_prefix(resource_type.prefix(None).start.as_str())
             .unwrap_or(&next.key);
         let remaining = selection.is_everything().then(|| {
             let total = remaining.unwrap_or_else(|| snapshot.count(&range));
@@ -129,27 +129,31 @@ pub(crate) async fn list(
     }
     let costs = found
         .iter()
-        .map(|entry| encoding_cost(row, context.accepted, entry));
+        .map(|entry| encoding_cost(resource_type, context.accepted, entry));
     offload::reserve(costs.sum()).await;
-    if conversion::applies(row) {
+    if conversion::applies(resource_type) {
         let stored = found.into_iter().map(|entry| entry.json.clone()).collect();
-        let mut objects = conversion::read_all(api, row, stored).await?;
+        let mut objects = conversion::read_all(api, resource_type, stored).await?;
         objects.retain(|object| selection.matches_converted(object));
-        return answer(context, row, objects, Value::Object(meta));
+        return answer(context, resource_type, objects, Value::Object(meta));
     }
     let objects = found
         .into_iter()
-        .map(|entry| shape::versioned(row, entry.json.clone(), entry.revision))
+        .map(|entry| shape::versioned(resource_type, entry.json.clone(), entry.revision))
         .collect::<Result<Vec<_>, _>>()?;
-    answer(context, row, objects, Value::Object(meta))
+    answer(context, resource_type, objects, Value::Object(meta))
 }
 
 /// The cost of showing a stored object in the form that a client accepts, as [`offload`] counts.
-pub(super) fn encoding_cost(row: &ResourceType, accepted: Accepted, entry: &Entry) -> usize {
+pub(super) fn encoding_cost(
+    resource_type: &ResourceType,
+    accepted: Accepted,
+    entry: &Entry,
+) -> usize {
     let bytes = entry.json.len();
     let is_decoded = accepted.shape == Shape::Table
         || accepted.encoding == Encoding::Yaml
-        || !shape::is_served_as_stored(row, &entry.json, entry.revision);
+        || !shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
     if is_decoded {
         bytes
     } else if accepted.shape == Shape::Object
@@ -164,13 +168,13 @@ pub(super) fn encoding_cost(row: &ResourceType, accepted: Accepted, entry: &Entr
 
 fn answer(
     context: &RequestContext,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     items: Vec<Bytes>,
     meta: Value,
 ) -> Result<Response<Body>, ApiError> {
     if context.accepted.shape == Shape::Table {
         let include = Include::parse(context.query.get("includeObject"))?;
-        let table = shape::table(row, &items, meta, include, true)?;
+        let table = shape::table(resource_type, &items, meta, include, true)?;
         return Ok(respond::document(StatusCode::OK, table, context.accepted));
     }
     if matches!(
@@ -180,11 +184,11 @@ fn answer(
         return metadata_list(&meta, items.iter().map(|item| &item[..]))?.respond(context.accepted);
     }
     let list = List {
-        api_version: &row.api_version(),
-        kind: &row.list_kind(),
+        api_version: &resource_type.api_version(),
+        kind: &resource_type.list_kind(),
         metadata: &meta,
         items,
-        built_in: row.made.is_none().then_some(&row.kind),
+        built_in: resource_type.made.is_none().then_some(&resource_type.kind),
     };
     list.respond(context.accepted)
 }
@@ -226,7 +230,7 @@ struct Start {
 async fn start(
     api: &ApiServer,
     context: &RequestContext,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     whole: &KeyRange,
 ) -> Result<Start, ApiError> {
     let query = &context.query;
@@ -241,7 +245,11 @@ async fn start(
                 "specifying resource version is not allowed when using continue",
             ));
         }
-        let start = Key::from(format!("{}{}", row.prefix(None).start, token.start));
+        let start = Key::from(format!(
+            "{}{}",
+            resource_type.prefix(None).start,
+            token.start
+        ));
         if !whole.contains(&start) {
             return Err(ApiError::bad_request(
                 "continue key is not valid: it does not belong to this list",
@@ -261,7 +269,7 @@ async fn start(
         if token.has_expired(caravel_api::time::now().as_second()) {
             return Err(gone());
         }
-        let snapshot = freshness::exactly(api, row, revision, gone).await?;
+        let snapshot = freshness::exactly(api, resource_type, revision, gone).await?;
         return Ok(Start {
             snapshot,
             range,
@@ -281,7 +289,7 @@ async fn start(
                         "The resourceVersion for the provided list is too old. ({revision})"
                     ))
                 };
-                freshness::exactly(api, row, revision, gone).await?
+                freshness::exactly(api, resource_type, revision, gone).await?
             } else {
                 freshness::at_least(&api.store, revision).await?
             }
@@ -350,13 +358,13 @@ fn expired(start: &str) -> ApiError {
 /// The response that lists what was deleted.
 pub(crate) fn deleted(
     context: &RequestContext,
-    row: &ResourceType,
+    resource_type: &ResourceType,
     revision: Revision,
     objects: Vec<Bytes>,
 ) -> Result<Response<Body>, ApiError> {
     answer(
         context,
-        row,
+        resource_type,
         objects,
         json!({ "resourceVersion": revision.to_string() }),
     )

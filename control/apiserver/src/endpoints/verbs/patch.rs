@@ -3,7 +3,7 @@
 use super::{check_depth, decode, read, writer, written, yaml_to_json};
 use crate::connection::body::Body;
 use crate::encoding::version;
-use crate::filters::rights;
+use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::offload;
@@ -35,25 +35,28 @@ const FORMS: &[(&str, Form)] = &[
 ];
 
 /// The forms that a kind takes: for what a definition made nobody says how lists merge.
-fn forms(row: &ResourceType) -> impl Iterator<Item = &'static (&'static str, Form)> {
-    let made = row.made.is_some();
+fn forms(resource_type: &ResourceType) -> impl Iterator<Item = &'static (&'static str, Form)> {
+    let made = resource_type.made.is_some();
     FORMS
         .iter()
         .filter(move |(_, form)| !made || *form != Form::Strategic)
 }
 
-pub(crate) fn form(context: &RequestContext, row: &ResourceType) -> Result<Form, ApiError> {
+pub(crate) fn form(
+    context: &RequestContext,
+    resource_type: &ResourceType,
+) -> Result<Form, ApiError> {
     let kind = context
         .headers
         .get(header::CONTENT_TYPE)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
     let kind = kind.split(';').next().unwrap_or_default().trim();
-    forms(row)
+    forms(resource_type)
         .find(|(name, _)| name.eq_ignore_ascii_case(kind))
         .map(|(_, form)| *form)
         .ok_or_else(|| {
-            let accepted: Vec<&str> = forms(row).map(|(name, _)| *name).collect();
+            let accepted: Vec<&str> = forms(resource_type).map(|(name, _)| *name).collect();
             ApiError::unsupported_media_type(&accepted)
         })
 }
@@ -68,10 +71,10 @@ pub(crate) struct Patch {
 impl Patch {
     pub(crate) async fn read(
         context: &RequestContext,
-        row: &ResourceType,
+        resource_type: &ResourceType,
         body: Body,
     ) -> Result<Self, ApiError> {
-        let form = form(context, row)?;
+        let form = form(context, resource_type)?;
         let mut bytes = read(body).await?;
         if form == Form::Apply {
             super::reserve_for_aliases(&bytes).await;
@@ -79,7 +82,7 @@ impl Patch {
             duplicate_keys(&bytes, validation)?
                 .iter()
                 .for_each(|text| context.annotations.warn(text));
-            bytes = yaml_to_json(&bytes, caravel_registry::types(row))?;
+            bytes = yaml_to_json(&bytes, caravel_registry::types(resource_type))?;
         }
         let patch = Self::parse(form, bytes)?;
         // Each `copy` of a JSON Patch can double the object.
@@ -171,7 +174,7 @@ pub(crate) async fn patch(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let mut writer = writer(api, context, "PatchOptions")?;
-    let patch = Patch::read(context, &target.row, body).await?;
+    let patch = Patch::read(context, &target.resource_type, body).await?;
     check_options(&writer.options, patch.form)?;
     if patch.form == Form::Apply {
         return apply(&writer, context, target, &patch).await;
@@ -224,7 +227,7 @@ fn go(value: &Value) -> String {
 
 /// Unknown fields of a patch's result: an error, or what to warn about.
 fn strict(
-    row: &ResourceType,
+    resource_type: &ResourceType,
     patched: &Value,
     validation: Validation,
 ) -> Result<Vec<String>, ApiError> {
@@ -232,7 +235,7 @@ fn strict(
         return Ok(Vec::new());
     }
     let bytes = serde_json::to_vec(patched).map_err(ApiError::internal)?;
-    let unknown = caravel_registry::unknown_fields(row, &bytes);
+    let unknown = caravel_registry::unknown_fields(resource_type, &bytes);
     if validation == Validation::Strict && !unknown.is_empty() {
         return Err(invalid_patch(
             patched,
@@ -242,8 +245,8 @@ fn strict(
     Ok(unknown)
 }
 
-fn from_patched(row: &ResourceType, patched: Value) -> Result<Box<dyn Object>, ApiError> {
-    caravel_registry::resource(row)
+fn from_patched(resource_type: &ResourceType, patched: Value) -> Result<Box<dyn Object>, ApiError> {
+    caravel_registry::resource(resource_type)
         .from_value(patched.clone())
         .map_err(|error| invalid_patch(&patched, error.to_string()))
 }
@@ -273,7 +276,7 @@ async fn apply(
     target: &Target,
     patch: &Patch,
 ) -> Result<Response<Body>, ApiError> {
-    let row = &target.row;
+    let resource_type = &target.resource_type;
     check_applied(&patch.value, target)?;
     let unknown = caravel_registry::unknown_fields(&target.version, &patch.bytes);
     if writer.options.validation == Validation::Strict && !unknown.is_empty() {
@@ -294,13 +297,13 @@ async fn apply(
                 .update(target, Part::at(target), |current: &Current<'_>| {
                     let merged = merged(writer, target, Some(&current.old.to_value()), applied)?;
                     Ok(crate::write::Edited {
-                        object: from_patched(row, merged)?,
+                        object: from_patched(resource_type, merged)?,
                         tracked: true,
                     })
                 })
                 .await
         } else if target.subresource.is_empty() {
-            if let Err(refusal) = rights::also(writer.api, context, "create") {
+            if let Err(refusal) = authorization::also(writer.api, context, "create") {
                 // A replica that lags may only not know the object yet.
                 let fresh = freshness::current(&writer.api.store).await?;
                 if fresh.entry(&target.key()).is_none() {
@@ -310,11 +313,11 @@ async fn apply(
             }
             let merged = merged(writer, target, None, applied)?;
             let json = serde_json::to_vec(&merged).map_err(ApiError::internal)?;
-            let (mut object, _) = decode(row, &json, Validation::Ignore)?;
+            let (mut object, _) = decode(resource_type, &json, Validation::Ignore)?;
             object.meta_mut().name = Some(target.name.clone());
             writer.create(target.clone(), object, false).await
         } else {
-            Err(ApiError::not_found(row, &target.name))
+            Err(ApiError::not_found(resource_type, &target.name))
         };
         match done {
             // Somebody created or deleted it in between: once more.
@@ -322,7 +325,7 @@ async fn apply(
             done => return written(context, target, done?, warnings),
         }
     }
-    Err(ApiError::stale(row, &target.name))
+    Err(ApiError::stale(resource_type, &target.name))
 }
 
 pub(crate) fn merged(
@@ -331,23 +334,28 @@ pub(crate) fn merged(
     live: Option<&Value>,
     applied: &Value,
 ) -> Result<Value, ApiError> {
-    let row = &target.row;
+    let resource_type = &target.resource_type;
     let who = managed::Writer {
         manager: &writer.options.manager,
-        api_version: &row.api_version(),
+        api_version: &resource_type.api_version(),
         subresource: target.subresource,
-        status_apart: row.subresource("status").is_some(),
+        status_apart: resource_type.subresource("status").is_some(),
         now: caravel_api::time::now(),
     };
     let force = writer.options.force.unwrap_or(false);
-    managed::apply(live, applied, caravel_registry::types(row), &who, force).map_err(|error| {
-        match error {
-            ApplyError::Conflict { message, causes } => ApiError::apply_conflict(
-                message,
-                causes.into_iter().map(|cause| (cause.message, cause.field)),
-            ),
-            ApplyError::Malformed(why) => ApiError::bad_request(why),
-        }
+    managed::apply(
+        live,
+        applied,
+        caravel_registry::types(resource_type),
+        &who,
+        force,
+    )
+    .map_err(|error| match error {
+        ApplyError::Conflict { message, causes } => ApiError::apply_conflict(
+            message,
+            causes.into_iter().map(|cause| (cause.message, cause.field)),
+        ),
+        ApplyError::Malformed(why) => ApiError::bad_request(why),
     })
 }
 

@@ -27,7 +27,7 @@ pub(crate) async fn get(
     let snapshot = snapshot(api, context).await?;
     let entry = snapshot
         .entry(&target.key())
-        .ok_or_else(|| ApiError::not_found(&target.row, &target.name))?;
+        .ok_or_else(|| ApiError::not_found(&target.resource_type, &target.name))?;
     offload::reserve(list::encoding_cost(
         &target.version,
         context.accepted,

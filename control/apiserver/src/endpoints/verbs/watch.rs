@@ -55,15 +55,15 @@ struct Start {
 pub(crate) async fn watch(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &ResourceTypeRef,
+    resource_type: &ResourceTypeRef,
 ) -> Result<Response<Body>, ApiError> {
     api.outbox.room()?;
-    let selection = Selection::of(row, context)?;
+    let selection = Selection::of(resource_type, context)?;
     let bookmarks = context.query.flag("allowWatchBookmarks");
     let start = start(api, &context.query, bookmarks).await?;
     let range = selection.range(&context.info.namespace);
     let filter = selection.watch_filter();
-    let form = Form::new(row, context)?;
+    let form = Form::new(resource_type, context)?;
     let mut stream = Stream {
         form,
         selection,
@@ -75,12 +75,14 @@ pub(crate) async fn watch(
         waiting: 0,
         spent: 0,
         source: None,
-        converter: crate::conversion::applies(row).then(|| api.clone()),
-        definition: Definition::behind(row, &api.store).await,
-        sent: api
-            .metrics
-            .watch_events(&row.group, &row.version, &row.kind),
-        _counted: counted(api, row, context),
+        converter: crate::conversion::applies(resource_type).then(|| api.clone()),
+        definition: Definition::behind(resource_type, &api.store).await,
+        sent: api.metrics.watch_events(
+            &resource_type.group,
+            &resource_type.version,
+            &resource_type.kind,
+        ),
+        _counted: counted(api, resource_type, context),
     };
     match api
         .store
@@ -126,12 +128,12 @@ pub(crate) fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()
     .boxed()
 }
 
-fn counted(api: &ApiServer, row: &ResourceType, context: &RequestContext) -> Guard {
+fn counted(api: &ApiServer, resource_type: &ResourceType, context: &RequestContext) -> Guard {
     api.metrics.long_running(&Observation {
         verb: "WATCH",
-        group: &row.group,
-        version: &row.version,
-        resource: &row.plural,
+        group: &resource_type.group,
+        version: &resource_type.version,
+        resource: &resource_type.plural,
         subresource: "",
         scope: if context.info.namespace.is_empty() {
             "cluster"

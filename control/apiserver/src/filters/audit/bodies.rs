@@ -53,7 +53,7 @@ impl Captured {
         let captured = Self::new(request.headers());
         let copy = captured.bytes.clone();
         let body = std::mem::take(request.body_mut());
-        *request.body_mut() = Copying { body, copy }.boxed_unsync();
+        *request.body_mut() = TeeBody { body, copy }.boxed_unsync();
         captured
     }
 
@@ -138,12 +138,13 @@ fn remove_managed_fields(value: &mut Value) {
     remove(Some(value));
 }
 
-struct Copying {
+/// A body that is copied for the audit log as it is read.
+struct TeeBody {
     body: Body,
     copy: Arc<Mutex<Bounded>>,
 }
 
-impl http_body::Body for Copying {
+impl http_body::Body for TeeBody {
     type Data = Bytes;
     type Error = BoxError;
 

@@ -43,8 +43,9 @@ struct ObjectRef {
 #[derive(Clone, Debug, Default, Serialize)]
 struct Metadata {}
 
+/// The `responseStatus` of an audit event.
 #[derive(Clone, Debug, Default, Serialize)]
-struct Answer {
+struct ResponseStatus {
     metadata: Metadata,
     #[serde(skip_serializing_if = "Option::is_none")]
     status: Option<&'static str>,
@@ -78,7 +79,7 @@ pub(crate) struct Event {
     #[serde(skip_serializing_if = "Option::is_none")]
     object_ref: Option<ObjectRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    response_status: Option<Answer>,
+    response_status: Option<ResponseStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) request_object: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -165,9 +166,9 @@ impl Event {
     }
 
     pub(super) fn outcome(&mut self, code: u16, outcome: &Outcome) {
-        let mut answer = Answer {
+        let mut answer = ResponseStatus {
             code,
-            ..Answer::default()
+            ..ResponseStatus::default()
         };
         if let Outcome::Failed(error) = outcome {
             // Over gRPC, the HTTP status of a failure is 200.

@@ -18,8 +18,11 @@ pub(super) type Version = (usize, Revision);
 
 pub(super) fn version(snapshot: &Snapshot) -> Version {
     let mut version = (0, Revision(0));
-    for row in [FlowSchema::row(), PriorityLevelConfiguration::row()] {
-        for entry in snapshot.list(&row.prefix(None)) {
+    for resource_type in [
+        FlowSchema::resource_type(),
+        PriorityLevelConfiguration::resource_type(),
+    ] {
+        for entry in snapshot.list(&resource_type.prefix(None)) {
             version = (version.0 + 1, version.1.max(entry.revision));
         }
     }

@@ -79,9 +79,9 @@ struct Seats<T> {
     queues: Vec<Queue<T>>,
 }
 
-/// All seats of a server. `T` is what stands for a waiting request.
+/// All seats of a server, by priority level. `T` represents a queued request.
 #[derive(Debug)]
-pub(crate) struct Hall<T> {
+pub(crate) struct SeatPool<T> {
     seats: usize,
     running: usize,
     turns: u64,
@@ -89,7 +89,7 @@ pub(crate) struct Hall<T> {
     levels: Vec<Seats<T>>,
 }
 
-impl<T> Hall<T> {
+impl<T> SeatPool<T> {
     pub(crate) fn new(levels: &[Level], seats: usize) -> Self {
         let mut hall = Self {
             seats,

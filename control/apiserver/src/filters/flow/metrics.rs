@@ -25,19 +25,19 @@ pub(super) struct Metrics {
     wait: HistogramVec,
 }
 
-/// Holds a gauge up by one.
+/// Adds one to a gauge until it is dropped.
 #[derive(Debug)]
-pub(super) struct Held(IntGauge);
+pub(super) struct GaugeGuard(IntGauge);
 
-impl Drop for Held {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
 }
 
-fn hold(gauge: IntGauge) -> Held {
+fn hold(gauge: IntGauge) -> GaugeGuard {
     gauge.inc();
-    Held(gauge)
+    GaugeGuard(gauge)
 }
 
 pub(super) fn labels(schema: &Schema) -> Labels<'_> {
@@ -122,13 +122,13 @@ impl Metrics {
     }
 
     /// A request runs, until what is returned is dropped.
-    pub(super) fn running(&self, labels: Labels<'_>) -> Held {
+    pub(super) fn running(&self, labels: Labels<'_>) -> GaugeGuard {
         self.dispatched.with_label_values(&labels).inc();
         hold(self.running.with_label_values(&labels))
     }
 
     /// A request waits, until what is returned is dropped.
-    pub(super) fn queued(&self, labels: Labels<'_>) -> Held {
+    pub(super) fn queued(&self, labels: Labels<'_>) -> GaugeGuard {
         hold(self.queued.with_label_values(&labels))
     }
 

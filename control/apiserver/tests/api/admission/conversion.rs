@@ -161,7 +161,7 @@ async fn controllers_delete_and_finalize_while_the_webhook_is_down() {
         500,
         "conversion webhook for example.com/v1, Kind=Site failed",
     );
-    let row = api
+    let resource_type = api
         .store()
         .snapshot()
         .catalog()
@@ -170,7 +170,7 @@ async fn controllers_delete_and_finalize_while_the_webhook_is_down() {
         .clone();
     let collector = api.internal(UserInfo::controller("generic-garbage-collector"), None);
     let marked = collector
-        .delete(row.clone(), "default", "a", &Default::default())
+        .delete(resource_type.clone(), "default", "a", &Default::default())
         .await
         .unwrap();
     let mut object: Value = serde_json::from_slice(&marked.json).unwrap();
@@ -179,7 +179,7 @@ async fn controllers_delete_and_finalize_while_the_webhook_is_down() {
     object["metadata"]["finalizers"] = json!([]);
     assert!(
         collector
-            .update(row, "default", object)
+            .update(resource_type, "default", object)
             .await
             .unwrap()
             .deleted

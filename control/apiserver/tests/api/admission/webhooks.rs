@@ -212,7 +212,7 @@ async fn a_webhook_that_denies_everything_spares_heartbeats_and_the_server() {
     ] {
         let written = api
             .internal(user, None)
-            .create(ConfigMap::row(), "default", map("a"))
+            .create(ConfigMap::resource_type(), "default", map("a"))
             .await;
         assert_eq!(written.is_ok(), admitted, "{written:?}");
     }

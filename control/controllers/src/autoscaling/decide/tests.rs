@@ -55,8 +55,8 @@ fn samples(values: &[i64]) -> Result<Reading, String> {
     Ok(Reading::Pods(all))
 }
 
-fn seen(spec: Value, asked: i32, readings: Vec<Result<Reading, String>>) -> Seen {
-    Seen {
+fn seen(spec: Value, asked: i32, readings: Vec<Result<Reading, String>>) -> Observed {
+    Observed {
         hpa: hpa(spec),
         scale: Ok(Scale {
             asked,

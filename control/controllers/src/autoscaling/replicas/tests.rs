@@ -63,9 +63,9 @@ pub(super) fn counting<'a>(
     asked: i32,
     tolerance: (f64, f64),
     tuning: &'a Tuning,
-) -> Counting<'a> {
+) -> ReplicaCalculator<'a> {
     let (down, up) = tolerance;
-    Counting {
+    ReplicaCalculator {
         pods,
         asked,
         there: asked,

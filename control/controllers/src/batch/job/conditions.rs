@@ -4,7 +4,7 @@ use caravel_api::time;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 
-use super::ending::End;
+use super::completion::End;
 use super::work::Work;
 
 pub const COMPLETE: &str = "Complete";

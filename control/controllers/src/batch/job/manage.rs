@@ -17,8 +17,9 @@ use crate::engine::action::{Action, Plan};
 use crate::engine::deferred::BURST;
 use crate::workload::{pods, ranking};
 
+/// The pods that one reconcile of a Job deletes and creates.
 #[derive(Default)]
-pub struct Staffing {
+pub struct PodChanges {
     stopped: Vec<Arc<Pod>>,
     /// The names of `stopped`.
     names: BTreeSet<Option<String>>,
@@ -28,14 +29,14 @@ pub struct Staffing {
     started: Vec<Option<Indexed>>,
 }
 
-impl Staffing {
+impl PodChanges {
     /// The Job is over: whatever still runs is stopped.
     pub fn stop(work: &Work<'_>) -> Self {
         Self::stopping(active(&work.pods), false)
     }
 
     fn stopping(stopped: Vec<Arc<Pod>>, uncounted: bool) -> Self {
-        Staffing {
+        PodChanges {
             names: stopped
                 .iter()
                 .map(|pod| pod.metadata.name.clone())
@@ -104,7 +105,7 @@ impl Staffing {
 }
 
 /// For a Job that goes on. Has the plan look again when a pod may be replaced.
-pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Staffing {
+pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
     let active = active(&work.pods);
     let wanted = if work.is_suspended() {
         0
@@ -114,7 +115,7 @@ pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Staffing {
     let mut stopped = surplus(work, &active, active.len().saturating_sub(wanted));
     stopped.truncate(BURST);
     if !stopped.is_empty() {
-        return Staffing::stopping(stopped, true);
+        return PodChanges::stopping(stopped, true);
     }
     let leaving = if work.waits_for_end() {
         work.terminating().count()
@@ -137,9 +138,9 @@ pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Staffing {
     } else {
         vec![None; missing]
     };
-    Staffing {
+    PodChanges {
         started,
-        ..Staffing::default()
+        ..PodChanges::default()
     }
 }
 

@@ -10,10 +10,10 @@ use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::batch::v1::{JobStatus, UncountedTerminatedPods};
 use k8s_openapi::api::core::v1::Pod;
 
-use super::ending::End;
+use super::completion::End;
 use super::failure_policy::{self, Verdict};
 use super::indexes::Indexes;
-use super::manage::Staffing;
+use super::manage::PodChanges;
 use super::member;
 use super::tally::Tally;
 use super::work::{Work, uncounted};
@@ -68,7 +68,7 @@ pub fn track(
     work: &Work<'_>,
     tally: &Tally,
     end: Option<&End>,
-    staffing: &Staffing,
+    staffing: &PodChanges,
 ) -> Vec<Arc<Pod>> {
     let mut named = status.uncounted_terminated_pods.take().unwrap_or_default();
     let mut done: Vec<i32> = Vec::new();

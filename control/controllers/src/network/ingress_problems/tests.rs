@@ -105,7 +105,7 @@ async fn a_change_wakes_every_ingress_whose_problems_it_changes() {
         executor.put(&object).await.unwrap();
         let after = store.snapshot();
         let text = |field: &str| object["metadata"][field].as_str().unwrap();
-        let key = Ingress::row().key(text("namespace"), text("name"));
+        let key = Ingress::resource_type().key(text("namespace"), text("name"));
         let woken = of_ingress(&Changed {
             entry: &after.entry(&key).unwrap(),
             previous: before.entry(&key).as_ref(),
@@ -113,7 +113,7 @@ async fn a_change_wakes_every_ingress_whose_problems_it_changes() {
             cluster: &after.clone().into(),
         });
         let names = after
-            .list(&Ingress::row().prefix(None))
+            .list(&Ingress::resource_type().prefix(None))
             .map(|entry| entry.key.object());
         for name in names.filter(|name| !woken.contains(name)) {
             let name = name.to_string();

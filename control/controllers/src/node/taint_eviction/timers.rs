@@ -12,7 +12,7 @@ use caravel_store::Entry;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
-use crate::engine::action::{Action, Plan, Tried};
+use crate::engine::action::{Action, Attempts, Plan};
 use crate::engine::controller::ReconcileContext;
 use crate::node::pod_status::PodStatus;
 use crate::workload::pods;
@@ -45,7 +45,7 @@ pub fn left(
         let name = format!("{uid} {what}");
         let seconds = update(last.tried.get(&name).map(|known| known.times.into()));
         let times = u32::try_from(seconds).unwrap_or(u32::MAX);
-        plan.tried.insert(name, Tried { times, last: now });
+        plan.tried.insert(name, Attempts { times, last: now });
         Duration::from_secs(seconds)
     };
     let inherited = remember("inherited", &|known| {

@@ -66,7 +66,7 @@ impl<K: Kind> Totals<K> {
     fn charge(&mut self, entry: &Arc<Entry>, sign: i128) {
         let (facts, used) = match entry.decode::<K>() {
             Ok(object) => (ScopeFacts::of(&*object), in_full(&*object)),
-            Err(_) => (ScopeFacts::Other, usage::of_count(K::row(), 1)),
+            Err(_) => (ScopeFacts::Other, usage::of_count(K::resource_type(), 1)),
         };
         self.book(&entry.meta.namespace, &facts, used, sign);
     }
@@ -89,7 +89,7 @@ impl<K: Kind> Totals<K> {
 
 /// What an object uses before any grace period has expired.
 fn in_full<K: Kind>(object: &K) -> ResourceList {
-    usage::of_object(K::row(), object, Timestamp::MIN)
+    usage::of_object(K::resource_type(), object, Timestamp::MIN)
 }
 
 impl<K: Kind> View for Totals<K> {
@@ -111,7 +111,7 @@ impl Totals<Pod> {
             return;
         };
         self.remove(entry);
-        let count = usage::of_count(Pod::row(), 1);
+        let count = usage::of_count(Pod::resource_type(), 1);
         self.book(&entry.meta.namespace, &ScopeFacts::of(&*pod), count, 1);
     }
 }

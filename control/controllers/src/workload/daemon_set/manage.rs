@@ -8,19 +8,19 @@ use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::rollout::surges;
-use super::{Daemon, Moves, NodePods, tell};
-use crate::engine::action::{Plan, Tried};
+use super::{Daemon, NodePods, PodChanges, tell};
+use crate::engine::action::{Attempts, Plan};
 use crate::workload::pods;
 
 /// Seconds before a second failed pod of a node is replaced, doubled at each one after it.
 const FIRST: i64 = 1;
 const LONGEST: i64 = 900;
 
-pub fn decide(daemon: &Daemon<'_>, plan: &mut Plan) -> Moves {
+pub fn decide(daemon: &Daemon<'_>, plan: &mut Plan) -> PodChanges {
     // A node that did well for long enough begins anew.
     plan.tried
         .retain(|_, tried| time::after(tried.last, 2 * LONGEST) > daemon.now);
-    let mut moves = Moves::default();
+    let mut moves = PodChanges::default();
     for place in &daemon.places {
         if place.pods.is_empty() {
             if place.fitness.wanted {
@@ -42,7 +42,7 @@ pub fn decide(daemon: &Daemon<'_>, plan: &mut Plan) -> Moves {
 fn clear(
     daemon: &Daemon<'_>,
     place: &NodePods,
-    moves: &mut Moves,
+    moves: &mut PodChanges,
     plan: &mut Plan,
 ) -> Vec<Arc<Pod>> {
     let mut running = Vec::new();
@@ -71,7 +71,8 @@ fn clear(
                 }
                 let times = tried.map_or(0, |tried| tried.times).saturating_add(1);
                 let last = daemon.now;
-                plan.tried.insert(place.node.clone(), Tried { times, last });
+                plan.tried
+                    .insert(place.node.clone(), Attempts { times, last });
                 let message = format!("Found failed {which}, will try to kill it");
                 plan.push(tell(daemon, true, "FailedDaemonPod", message));
                 moves.delete.push(pod.clone());
@@ -88,7 +89,7 @@ fn clear(
 }
 
 /// Of several pods on a node the oldest stays. With a surge, a new one may stand beside it until it is available.
-fn prune(daemon: &Daemon<'_>, place: &NodePods, running: Vec<Arc<Pod>>, moves: &mut Moves) {
+fn prune(daemon: &Daemon<'_>, place: &NodePods, running: Vec<Arc<Pod>>, moves: &mut PodChanges) {
     if !surges(daemon.set) {
         moves.delete.extend(running.into_iter().skip(1));
         return;

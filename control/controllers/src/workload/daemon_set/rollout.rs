@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::{DaemonSet, RollingUpdateDaemonSet};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{Daemon, Moves, NodePods};
+use super::{Daemon, NodePods, PodChanges};
 use crate::workload::scaling::resolve;
 
 fn rolling(set: &DaemonSet) -> Option<&RollingUpdateDaemonSet> {
@@ -36,7 +36,7 @@ pub fn surges(set: &DaemonSet) -> bool {
     surge(set, 100) > 0
 }
 
-pub fn decide(daemon: &Daemon<'_>) -> Moves {
+pub fn decide(daemon: &Daemon<'_>) -> PodChanges {
     let wanted = daemon.places.iter().filter(|place| place.fitness.wanted);
     let wanted = wanted.count();
     match surge(daemon.set, wanted) {
@@ -59,7 +59,7 @@ fn pair<'a>(
 }
 
 /// Deletes old pods; new ones come where there is none.
-fn replace(daemon: &Daemon<'_>, max_unavailable: usize) -> Moves {
+fn replace(daemon: &Daemon<'_>, max_unavailable: usize) -> PodChanges {
     let (mut lacking, mut broken, mut candidates) = (0, Vec::new(), Vec::new());
     let concerned = |place: &&NodePods| place.fitness.wanted || !place.pods.is_empty();
     for place in daemon.places.iter().filter(concerned) {
@@ -77,15 +77,15 @@ fn replace(daemon: &Daemon<'_>, max_unavailable: usize) -> Moves {
     let more = candidates
         .into_iter()
         .take(max_unavailable.saturating_sub(lacking));
-    Moves {
+    PodChanges {
         delete: broken.into_iter().chain(more).collect(),
         create: Vec::new(),
     }
 }
 
 /// Creates new pods beside old ones, and deletes an old one when the new one is available.
-fn replace_after(daemon: &Daemon<'_>, max_surge: usize, wanted: usize) -> Moves {
-    let mut moves = Moves::default();
+fn replace_after(daemon: &Daemon<'_>, max_surge: usize, wanted: usize) -> PodChanges {
+    let mut moves = PodChanges::default();
     let (mut surging, mut available) = (0, 0);
     let (mut candidates, mut misplaced) = (Vec::new(), Vec::new());
     for place in &daemon.places {

@@ -49,7 +49,8 @@ pub fn prepare(
             continue;
         };
         let pod = stateful.pods.get(&ordinal);
-        let is_stale = deletes(stateful).scaled && refers(&found, &Who::pod(stateful, ordinal));
+        let is_stale =
+            deletes(stateful).scaled && refers(&found, &ClaimOwner::pod(stateful, ordinal));
         if found.metadata.deletion_timestamp.is_some() || (pod.is_none() && is_stale) {
             return Ok(Claims::Going);
         }
@@ -137,14 +138,14 @@ fn deletes(stateful: &Stateful<'_>) -> Deletes {
     }
 }
 
-/// The set, or one of its pods, as an owner of claims.
-struct Who {
+/// The StatefulSet, or one of its pods, as an owner of PersistentVolumeClaims.
+struct ClaimOwner {
     reference: OwnerReference,
 }
 
-impl Who {
+impl ClaimOwner {
     fn set(stateful: &Stateful<'_>) -> Self {
-        Who {
+        ClaimOwner {
             reference: adoption::controller_reference(stateful.set),
         }
     }
@@ -154,13 +155,13 @@ impl Who {
         let reference = match stateful.pods.get(&ordinal) {
             Some(pod) => adoption::controller_reference(&**pod),
             None => OwnerReference {
-                api_version: Pod::row().api_version(),
-                kind: Pod::row().kind.to_owned(),
+                api_version: Pod::resource_type().api_version(),
+                kind: Pod::resource_type().kind.to_owned(),
                 name: member::name(stateful.set, ordinal),
                 ..OwnerReference::default()
             },
         };
-        Who { reference }
+        ClaimOwner { reference }
     }
 
     fn is(&self, owner: &OwnerReference) -> bool {
@@ -175,25 +176,28 @@ impl Who {
     }
 }
 
-fn refers(claim: &PersistentVolumeClaim, who: &Who) -> bool {
+fn refers(claim: &PersistentVolumeClaim, who: &ClaimOwner) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     owners.any(|owner| who.is(owner))
 }
 
 /// Who takes the claims of this pod along.
-fn owner(stateful: &Stateful<'_>, ordinal: i64) -> Option<Who> {
+fn owner(stateful: &Stateful<'_>, ordinal: i64) -> Option<ClaimOwner> {
     let deletes = deletes(stateful);
     if deletes.scaled && !stateful.range().contains(&ordinal) {
-        Some(Who::pod(stateful, ordinal))
+        Some(ClaimOwner::pod(stateful, ordinal))
     } else {
-        deletes.deleted.then(|| Who::set(stateful))
+        deletes.deleted.then(|| ClaimOwner::set(stateful))
     }
 }
 
 /// Gives the claims of a pod the owner that they should have.
 pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<(), Undecodable> {
     let wanted = owner(stateful, ordinal).map(|who| who.reference);
-    let ours = [Who::set(stateful), Who::pod(stateful, ordinal)];
+    let ours = [
+        ClaimOwner::set(stateful),
+        ClaimOwner::pod(stateful, ordinal),
+    ];
     let policy = deletes(stateful);
     let keeps = !policy.deleted && !policy.scaled;
     for (_, name) in names(stateful.set, ordinal) {

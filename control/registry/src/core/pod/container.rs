@@ -18,8 +18,8 @@ use crate::validation::quantities;
 pub const PULL_POLICIES: &[&str] = &["Always", "IfNotPresent", "Never"];
 pub const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 
-/// What containers are judged by beside themselves.
-pub struct Around<'a> {
+/// The parts of a pod that its containers are validated against.
+pub struct PodContext<'a> {
     pub spec: &'a PodSpec,
     /// The valid volumes, by name.
     pub volumes: &'a BTreeMap<&'a str, &'a Volume>,
@@ -27,13 +27,13 @@ pub struct Around<'a> {
     pub claims: &'a BTreeSet<&'a str>,
 }
 
-impl Around<'_> {
+impl PodContext<'_> {
     fn grace(&self) -> Option<i64> {
         self.spec.termination_grace_period_seconds
     }
 }
 
-pub fn validate_all(errors: &mut ErrorList, around: &Around, at: &At) {
+pub fn validate_all(errors: &mut ErrorList, around: &PodContext, at: &At) {
     let spec = around.spec;
     let regular_at = at.child("containers");
     if spec.containers.is_empty() {
@@ -113,24 +113,24 @@ fn container_restart_policy(errors: &mut ErrorList, container: &Container, at: &
 }
 
 /// Hooks and probes, for what runs along.
-fn validate_running(errors: &mut ErrorList, container: &Container, around: &Around, at: &At) {
+fn validate_running(errors: &mut ErrorList, container: &Container, around: &PodContext, at: &At) {
     if let Some(lifecycle) = &container.lifecycle {
         probe::validate_lifecycle(errors, lifecycle, around.grace(), &at.child("lifecycle"));
     }
     for (name, which, probe) in [
         (
             "livenessProbe",
-            probe::Which::Liveness,
+            probe::ProbeType::Liveness,
             &container.liveness_probe,
         ),
         (
             "readinessProbe",
-            probe::Which::Readiness,
+            probe::ProbeType::Readiness,
             &container.readiness_probe,
         ),
         (
             "startupProbe",
-            probe::Which::Startup,
+            probe::ProbeType::Startup,
             &container.startup_probe,
         ),
     ] {
@@ -141,7 +141,7 @@ fn validate_running(errors: &mut ErrorList, container: &Container, around: &Arou
 }
 
 /// What any container must be.
-fn validate_common(errors: &mut ErrorList, container: &Container, around: &Around, at: &At) {
+fn validate_common(errors: &mut ErrorList, container: &Container, around: &PodContext, at: &At) {
     let name_at = at.child("name");
     if container.name.is_empty() {
         errors.required(&name_at, "");
@@ -204,7 +204,7 @@ fn validate_common(errors: &mut ErrorList, container: &Container, around: &Aroun
     }
 }
 
-fn resize_policies(errors: &mut ErrorList, container: &Container, around: &Around, at: &At) {
+fn resize_policies(errors: &mut ErrorList, container: &Container, around: &PodContext, at: &At) {
     let mut seen = BTreeSet::new();
     for (index, policy) in container.resize_policy.iter().flatten().enumerate() {
         if !seen.insert(policy.resource_name.as_str()) {
@@ -285,7 +285,7 @@ fn host_port_conflicts(errors: &mut ErrorList, containers: &[Container], at: &At
     }
 }
 
-fn mounts(errors: &mut ErrorList, container: &Container, around: &Around, at: &At) {
+fn mounts(errors: &mut ErrorList, container: &Container, around: &PodContext, at: &At) {
     let devices = container.volume_devices.iter().flatten();
     let (device_names, device_paths): (BTreeSet<_>, BTreeSet<_>) =
         devices.map(|it| (&it.name, &it.device_path)).unzip();
@@ -379,7 +379,7 @@ fn recursive_read_only(errors: &mut ErrorList, mount: &VolumeMount, at: &At) {
     }
 }
 
-fn devices(errors: &mut ErrorList, container: &Container, around: &Around, at: &At) {
+fn devices(errors: &mut ErrorList, container: &Container, around: &PodContext, at: &At) {
     let (mut seen_names, mut seen_paths) = (BTreeSet::new(), BTreeSet::new());
     for (index, device) in container.volume_devices.iter().flatten().enumerate() {
         let at = at.index(index);
@@ -415,7 +415,7 @@ fn devices(errors: &mut ErrorList, container: &Container, around: &Around, at: &
 fn validate_ephemeral(
     errors: &mut ErrorList,
     container: &EphemeralContainer,
-    around: &Around,
+    around: &PodContext,
     others: &BTreeSet<&str>,
     at: &At,
 ) {

@@ -10,15 +10,21 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
 
-/// Which of a container's three probes.
+/// The type of a container's probe.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Which {
+pub enum ProbeType {
     Liveness,
     Readiness,
     Startup,
 }
 
-pub fn validate(errors: &mut ErrorList, probe: &Probe, which: Which, grace: Option<i64>, at: &At) {
+pub fn validate(
+    errors: &mut ErrorList,
+    probe: &Probe,
+    which: ProbeType,
+    grace: Option<i64>,
+    at: &At,
+) {
     let handler = Handler {
         exec: probe.exec.as_ref(),
         http_get: probe.http_get.as_ref(),
@@ -41,12 +47,12 @@ pub fn validate(errors: &mut ErrorList, probe: &Probe, which: Which, grace: Opti
         if seconds <= 0 {
             errors.invalid(&grace_at, seconds, "must be greater than 0");
         }
-        if which == Which::Readiness {
+        if which == ProbeType::Readiness {
             errors.invalid(&grace_at, seconds, "must not be set for readinessProbes");
         }
     }
     let successes = probe.success_threshold.unwrap_or(0);
-    if which != Which::Readiness && successes != 1 {
+    if which != ProbeType::Readiness && successes != 1 {
         errors.invalid(&at.child("successThreshold"), successes, "must be 1");
     }
 }
@@ -181,47 +187,47 @@ mod tests {
     fn probes() {
         for (which, given, want) in [
             (
-                Which::Liveness,
+                ProbeType::Liveness,
                 json!({"exec": {"command": ["x"]}, "successThreshold": 1}),
                 "[]",
             ),
             (
-                Which::Liveness,
+                ProbeType::Liveness,
                 json!({"successThreshold": 1}),
                 "p: Required value: must specify a handler type",
             ),
             (
-                Which::Liveness,
+                ProbeType::Liveness,
                 json!({"exec": {"command": ["x"]}, "successThreshold": 2}),
                 "p.successThreshold: Invalid value: 2: must be 1",
             ),
             (
-                Which::Readiness,
+                ProbeType::Readiness,
                 json!({"exec": {"command": ["x"]}, "successThreshold": 2}),
                 "[]",
             ),
             (
-                Which::Readiness,
+                ProbeType::Readiness,
                 json!({"exec": {}}),
                 "p.exec.command: Required value",
             ),
             (
-                Which::Readiness,
+                ProbeType::Readiness,
                 json!({"exec": {"command": ["x"]}, "tcpSocket": {"port": 1}}),
                 "p.tcpSocket: Forbidden: may not specify more than 1 handler type",
             ),
             (
-                Which::Readiness,
+                ProbeType::Readiness,
                 json!({"httpGet": {"path": "/", "port": 0, "scheme": "HTTP"}}),
                 "p.httpGet.port: Invalid value: 0: must be between 1 and 65535, inclusive",
             ),
             (
-                Which::Readiness,
+                ProbeType::Readiness,
                 json!({"httpGet": {"path": "/", "port": "web", "scheme": "FTP"}}),
                 "p.httpGet.scheme: Unsupported value: \"FTP\": supported values: \"HTTP\", \"HTTPS\"",
             ),
             (
-                Which::Readiness,
+                ProbeType::Readiness,
                 json!({"tcpSocket": {"port": 80}, "periodSeconds": -1}),
                 "p.periodSeconds: Invalid value: -1: must be greater than or equal to 0",
             ),

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{
 };
 use serde_json::json;
 
-use super::container::{self, Around};
+use super::container::{self, PodContext};
 use super::{placement, security, volume};
 use crate::meta;
 use crate::validation::error_list::{At, ErrorList, text};
@@ -105,7 +105,7 @@ pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) 
     );
     container::validate_all(
         errors,
-        &Around {
+        &PodContext {
             spec,
             volumes: &volumes,
             claims: &claims,

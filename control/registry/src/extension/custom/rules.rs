@@ -2,7 +2,7 @@
 //!
 //! Follows `apiextensions-apiserver/pkg/registry/customresource` (`strategy.go`, `status_strategy.go`, `validator.go`).
 
-use caravel_api::definition::Made;
+use caravel_api::definition::CustomResourceInfo;
 use caravel_api::jsonpath::JsonPath;
 use caravel_api::{FieldError, FieldErrors, ObjectMetaExt, Path, ResourceType};
 use caravel_cel::{Budget, with_stack};
@@ -43,20 +43,22 @@ pub struct Rules {
 }
 
 impl Rules {
-    pub(super) fn new(row: &ResourceType) -> Rules {
-        let made = row.made.as_deref();
-        let version = made.map(Made::version);
+    pub(super) fn new(resource_type: &ResourceType) -> Rules {
+        let made = resource_type.made.as_deref();
+        let version = made.map(CustomResourceInfo::version);
         let schema = made
             .map(|made| schema_of(made, made.version))
             .unwrap_or_default();
         let anything =
             made.is_some_and(|made| made.definition.spec.preserve_unknown_fields == Some(true));
-        let stored = made.filter(|_| !row.is_storage_version()).map(|made| {
-            let versions = &made.definition.spec.versions;
-            let at = versions.iter().position(|version| version.storage);
-            let api_version = format!("{}/{}", row.group, made.storage_version());
-            (api_version, schema_of(made, at.unwrap_or(made.version)))
-        });
+        let stored = made
+            .filter(|_| !resource_type.is_storage_version())
+            .map(|made| {
+                let versions = &made.definition.spec.versions;
+                let at = versions.iter().position(|version| version.storage);
+                let api_version = format!("{}/{}", resource_type.group, made.storage_version());
+                (api_version, schema_of(made, at.unwrap_or(made.version)))
+            });
         let fields = version.and_then(|version| version.selectable_fields.as_ref());
         let fields = fields.into_iter().flatten().filter_map(|field| {
             let name = field.json_path.trim_start_matches('.').to_owned();
@@ -64,18 +66,18 @@ impl Rules {
         });
         Rules {
             identity: Identity {
-                kind: row.kind.to_string(),
-                version: row.version.to_string(),
-                api_version: row.api_version(),
+                kind: resource_type.kind.to_string(),
+                version: resource_type.version.to_string(),
+                api_version: resource_type.api_version(),
             },
-            namespaced: row.is_namespaced(),
-            has_status: row.subresource("status").is_some(),
+            namespaced: resource_type.is_namespaced(),
+            has_status: resource_type.subresource("status").is_some(),
             anything,
             shapes: schema.shapes(anything),
             schema,
             stored,
             fields: fields.collect(),
-            replicas: made.and_then(Made::scale).map(Replicas::new),
+            replicas: made.and_then(CustomResourceInfo::scale).map(Replicas::new),
             webhook: made.and_then(webhook_of),
         }
     }
@@ -214,7 +216,7 @@ fn for_rules(mut object: Value) -> Value {
     object
 }
 
-fn webhook_of(made: &Made) -> Option<WebhookConversion> {
+fn webhook_of(made: &CustomResourceInfo) -> Option<WebhookConversion> {
     #[derive(Deserialize)]
     struct Stored {
         spec: Spec,
@@ -233,7 +235,7 @@ fn webhook_of(made: &Made) -> Option<WebhookConversion> {
 }
 
 /// The schema of one version, out of the stored definition.
-fn schema_of(made: &Made, version: usize) -> Structural {
+fn schema_of(made: &CustomResourceInfo, version: usize) -> Structural {
     #[derive(Deserialize)]
     struct Stored {
         spec: Spec,
@@ -273,8 +275,9 @@ fn of_mut(object: &mut dyn Object) -> &mut Custom {
 }
 
 impl Resource for Rules {
-    fn serves(&self, row: &ResourceType) -> bool {
-        row.kind == self.identity.kind && row.api_version() == self.identity.api_version
+    fn serves(&self, resource_type: &ResourceType) -> bool {
+        resource_type.kind == self.identity.kind
+            && resource_type.api_version() == self.identity.api_version
     }
 
     fn decode(&self, body: &[u8]) -> Result<Box<dyn Object>, DecodeError> {

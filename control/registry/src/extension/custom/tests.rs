@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::{Resource, resource};
 
 /// The rows of a definition with two versions, of which the first is stored.
-fn rows() -> Catalog {
+fn resource_types() -> Catalog {
     let spec = json!({"type": "object", "required": ["size"], "properties": {
         "size": {"type": "integer", "minimum": 1}, "color": {"type": "string", "default": "red"}}});
     let schema = json!({"type": "object", "properties": {"spec": spec, "status": {"type": "object", "properties": {"replicas": {"type": "integer"}}}}});
@@ -32,7 +32,7 @@ fn rows() -> Catalog {
     Catalog::with(std::iter::once(stored), None)
 }
 
-fn row(catalog: &Catalog, version: &str) -> ResourceTypeRef {
+fn resource_type(catalog: &Catalog, version: &str) -> ResourceTypeRef {
     catalog.by_resource("e.com", version, "xs").unwrap().clone()
 }
 
@@ -42,8 +42,8 @@ fn object(version: &str, spec: Value) -> Value {
 
 #[test]
 fn objects_are_pruned_defaulted_and_judged() {
-    let row = row(&rows(), "v1");
-    let rules = resource(&row);
+    let resource_type = resource_type(&resource_types(), "v1");
+    let rules = resource(&resource_type);
     for (spec, expected, faults) in [
         (
             json!({"size": 2, "foo": 1}),
@@ -73,26 +73,26 @@ fn objects_are_pruned_defaulted_and_judged() {
 
 #[test]
 fn every_version_shows_what_one_stores() {
-    let catalog = rows();
-    let (first, second) = (row(&catalog, "v1"), row(&catalog, "v2"));
+    let catalog = resource_types();
+    let (first, second) = (resource_type(&catalog, "v1"), resource_type(&catalog, "v2"));
     let written = resource(&second)
         .from_value(object("v2", json!({"size": 1})))
         .unwrap();
     let stored = resource(&second).encode_stored(&*written);
     let value: Value = serde_json::from_slice(&stored).unwrap();
     assert_eq!(value["apiVersion"], "e.com/v1");
-    for row in [&first, &second] {
-        let shown = resource(row).decode_stored(&stored).unwrap();
-        assert_eq!(shown.to_value()["apiVersion"], row.api_version());
-        let color = resource(row).field(&*shown, "spec.color");
+    for resource_type in [&first, &second] {
+        let shown = resource(resource_type).decode_stored(&stored).unwrap();
+        assert_eq!(shown.to_value()["apiVersion"], resource_type.api_version());
+        let color = resource(resource_type).field(&*shown, "spec.color");
         assert_eq!(color.as_deref(), Some("red"));
     }
 }
 
 #[test]
 fn status_and_specification_are_written_apart() {
-    let row = row(&rows(), "v1");
-    let rules: &dyn Resource = resource(&row);
+    let resource_type = resource_type(&resource_types(), "v1");
+    let rules: &dyn Resource = resource(&resource_type);
     let read = |spec: Value, replicas: i64| {
         let mut value = object("v1", spec);
         value["status"] = json!({"replicas": replicas});

@@ -60,7 +60,7 @@ pub(super) fn validate(
         let compiled = errors.len() == before;
         defaults::validate(errors, tree, compiled, &at);
     }
-    let place = Surroundings {
+    let place = SchemaContext {
         defaults: Ok(()),
         in_meta: false,
         root: true,
@@ -114,8 +114,8 @@ fn root(errors: &mut ErrorList, schema: &Schema, at: &At) {
     }
 }
 
-/// What is known of where a schema stands.
-struct Surroundings {
+/// The position of a schema within its CRD's root schema.
+struct SchemaContext {
     /// Why there may be no default.
     defaults: Result<(), String>,
     /// Inside of what is the same for every object.
@@ -123,9 +123,9 @@ struct Surroundings {
     root: bool,
 }
 
-fn walk(errors: &mut ErrorList, schema: &Schema, above: &Surroundings, at: &At) {
+fn walk(errors: &mut ErrorList, schema: &Schema, above: &SchemaContext, at: &At) {
     unsupported(errors, schema, above, at);
-    let below = |defaults: Result<(), String>, in_meta| Surroundings {
+    let below = |defaults: Result<(), String>, in_meta| SchemaContext {
         defaults,
         in_meta,
         root: false,
@@ -191,7 +191,7 @@ fn walk(errors: &mut ErrorList, schema: &Schema, above: &Surroundings, at: &At) 
     }
 }
 
-fn unsupported(errors: &mut ErrorList, schema: &Schema, place: &Surroundings, at: &At) {
+fn unsupported(errors: &mut ErrorList, schema: &Schema, place: &SchemaContext, at: &At) {
     if let Some(kind) = text(&schema.type_) {
         if kind == "null" {
             let said = "type cannot be set to null, use nullable as an alternative";

@@ -19,7 +19,7 @@ fn definition(schema: Value, spec: Value) -> Value {
 }
 
 fn faults(definition: Value) -> String {
-    let rules = resource(CustomResourceDefinition::row());
+    let rules = resource(CustomResourceDefinition::resource_type());
     let mut object = rules.from_value(definition).unwrap();
     rules.prepare_create(&mut *object);
     rules.apply_defaults(&mut *object);

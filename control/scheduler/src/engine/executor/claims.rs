@@ -69,7 +69,8 @@ impl StepExecutor {
                 });
             }
             let next = |snapshot: &Snapshot| {
-                let entry = snapshot.entry(&ResourceClaim::row().key(&name.namespace, &name.name));
+                let entry = snapshot
+                    .entry(&ResourceClaim::resource_type().key(&name.namespace, &name.name));
                 let entry =
                     entry.ok_or_else(|| format!("claim {name} got deleted in the meantime"))?;
                 *seen = entry.revision.max(*seen);

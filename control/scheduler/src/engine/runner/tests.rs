@@ -47,7 +47,10 @@ impl Lab {
     }
 
     fn value(&self, name: &str) -> Value {
-        let entry = self.store.snapshot().entry(&Pod::row().key("ns", name));
+        let entry = self
+            .store
+            .snapshot()
+            .entry(&Pod::resource_type().key("ns", name));
         entry.map_or(Value::Null, |entry| {
             serde_json::from_slice(&entry.json).unwrap()
         })
@@ -66,7 +69,7 @@ impl Lab {
     }
 
     fn events(&self) -> Vec<String> {
-        let range = k8s_openapi::api::core::v1::Event::row().prefix(None);
+        let range = k8s_openapi::api::core::v1::Event::resource_type().prefix(None);
         let events = self.store.snapshot();
         events
             .list(&range)
@@ -194,8 +197,12 @@ async fn pods_and_volumes_come_together() {
         lab.executor.put(&pod).await.unwrap();
     }
     let claim = |name: &str| -> Value {
-        let row = k8s_openapi::api::core::v1::PersistentVolumeClaim::row();
-        let entry = lab.store.snapshot().entry(&row.key("ns", name)).unwrap();
+        let resource_type = k8s_openapi::api::core::v1::PersistentVolumeClaim::resource_type();
+        let entry = lab
+            .store
+            .snapshot()
+            .entry(&resource_type.key("ns", name))
+            .unwrap();
         serde_json::from_slice(&entry.json).unwrap()
     };
     lab.until("all are bound", || {
@@ -209,8 +216,12 @@ async fn pods_and_volumes_come_together() {
         let (claim, node) = (claim(name), lab.value(name)["spec"]["nodeName"].clone());
         assert_eq!(claim["status"]["phase"], "Bound", "{name}");
         let volume = claim["spec"]["volumeName"].as_str().unwrap();
-        let row = k8s_openapi::api::core::v1::PersistentVolume::row();
-        let volume = lab.store.snapshot().entry(&row.key("", volume)).unwrap();
+        let resource_type = k8s_openapi::api::core::v1::PersistentVolume::resource_type();
+        let volume = lab
+            .store
+            .snapshot()
+            .entry(&resource_type.key("", volume))
+            .unwrap();
         let volume: Value = serde_json::from_slice(&volume.json).unwrap();
         let place = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0];
         assert_eq!(place["matchExpressions"][0]["values"][0], node, "{name}");

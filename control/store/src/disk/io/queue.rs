@@ -19,13 +19,14 @@ struct Shared {
 #[derive(Default)]
 struct State {
     jobs: VecDeque<Job>,
-    asleep: Asleep,
+    asleep: SleepState,
     /// No sender is left, or no receiver.
     closed: bool,
 }
 
+/// Whether the I/O thread is sleeping, and until when.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Asleep {
+enum SleepState {
     #[default]
     No,
     ForAWhile,
@@ -53,12 +54,12 @@ impl Sender {
             return false;
         }
         let wake = match state.asleep {
-            Asleep::No => false,
-            Asleep::ForAWhile => !job.can_wait(),
-            Asleep::UntilWoken => true,
+            SleepState::No => false,
+            SleepState::ForAWhile => !job.can_wait(),
+            SleepState::UntilWoken => true,
         };
         if wake {
-            state.asleep = Asleep::No;
+            state.asleep = SleepState::No;
         }
         state.jobs.push_back(job);
         drop(state);
@@ -83,23 +84,23 @@ impl Receiver {
         if state.jobs.is_empty() && !state.closed {
             match wait {
                 Wait::ForJob => {
-                    state.asleep = Asleep::UntilWoken;
+                    state.asleep = SleepState::UntilWoken;
                     self.0
                         .come
                         .wait_while(&mut state, |state| state.jobs.is_empty() && !state.closed);
                 }
                 // Jobs that can wait come without a word, so the wait is for being woken.
                 Wait::AtMost(time) if !time.is_zero() => {
-                    state.asleep = Asleep::ForAWhile;
+                    state.asleep = SleepState::ForAWhile;
                     self.0.come.wait_while_for(
                         &mut state,
-                        |state| state.asleep == Asleep::ForAWhile && !state.closed,
+                        |state| state.asleep == SleepState::ForAWhile && !state.closed,
                         *time,
                     );
                 }
                 Wait::AtMost(_) => {}
             }
-            state.asleep = Asleep::No;
+            state.asleep = SleepState::No;
         }
         if state.jobs.is_empty() && state.closed {
             return None;
@@ -163,7 +164,7 @@ mod tests {
         ] {
             let (sender, receiver) = queue();
             let thread = std::thread::spawn(move || receiver.take(&wait, 9).unwrap().len());
-            while sender.0.state.lock().asleep == Asleep::No {
+            while sender.0.state.lock().asleep == SleepState::No {
                 std::thread::yield_now();
             }
             for job in jobs {
@@ -181,7 +182,7 @@ mod tests {
             let wait = Wait::AtMost(Duration::from_millis(50));
             receiver.take(&wait, 9).unwrap().len()
         });
-        while sender.0.state.lock().asleep == Asleep::No && begun.elapsed().as_secs() < 10 {
+        while sender.0.state.lock().asleep == SleepState::No && begun.elapsed().as_secs() < 10 {
             std::thread::yield_now();
         }
         sender.send(lazy(1));

@@ -63,7 +63,7 @@ fn keys<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> Vec<Key> {
 
 fn change_something(state: &mut State, random: &mut StdRng) {
     let namespace = ["a", "ab", "b"][random.random_range(0..3)];
-    let key = Pod::row().key(namespace, &format!("p{}", random.random_range(0..150)));
+    let key = Pod::resource_type().key(namespace, &format!("p{}", random.random_range(0..150)));
     if random.random_bool(0.25) {
         return apply(
             state,
@@ -86,9 +86,9 @@ fn change_something(state: &mut State, random: &mut StdRng) {
 
 fn compare(snapshot: &Snapshot) {
     let has = |entry: &Arc<Entry>, term: &str| BY_HOSTNAME.terms(entry) == [term];
-    let all = Pod::row().prefix(None);
+    let all = Pod::resource_type().prefix(None);
     for namespace in [None, Some("a"), Some("c")] {
-        let range = Pod::row().prefix(namespace);
+        let range = Pod::resource_type().prefix(namespace);
         for term in ["h0", "h1", "h"] {
             let scanned = keys(snapshot.list(&range).filter(|entry| has(entry, term)));
             assert_eq!(
@@ -101,7 +101,7 @@ fn compare(snapshot: &Snapshot) {
                 scanned
             );
         }
-        let range = range.from_start(Pod::row().key("a", "p3"));
+        let range = range.from_start(Pod::resource_type().key("a", "p3"));
         for text in [
             "",
             "x=0",
@@ -123,8 +123,8 @@ fn compare(snapshot: &Snapshot) {
         }
     }
     for namespace in ["a", "ab", "c"] {
-        let scanned = snapshot.count(&Pod::row().prefix(Some(namespace)));
-        assert_eq!(snapshot.count_in(Pod::row(), namespace), scanned);
+        let scanned = snapshot.count(&Pod::resource_type().prefix(Some(namespace)));
+        assert_eq!(snapshot.count_in(Pod::resource_type(), namespace), scanned);
     }
     let with = |term| snapshot.list(&all).filter(move |entry| has(entry, term));
     assert_eq!(
@@ -163,21 +163,21 @@ fn a_change_and_a_lookup_read_as_much_beside_many_objects_as_beside_few() {
         for n in 0..unrelated {
             put(
                 &mut state,
-                Pod::row().key("a", &format!("p{n}")),
+                Pod::resource_type().key("a", &format!("p{n}")),
                 r#""all":"yes""#,
                 "null",
             );
         }
         let found = |state: &State| {
             snapshot(state)
-                .select(&Pod::row().prefix(Some("a")), &selector)
+                .select(&Pod::resource_type().prefix(Some("a")), &selector)
                 .count()
         };
         assert_eq!(found(&state), 0);
         assert_eq!(snapshot(&state).view::<Bytes>().1, unrelated);
         put(
             &mut state,
-            Pod::row().key("a", "p5x"),
+            Pod::resource_type().key("a", "p5x"),
             r#""all":"yes","app":"web""#,
             "null",
         );
@@ -192,7 +192,7 @@ fn a_change_and_a_lookup_read_as_much_beside_many_objects_as_beside_few() {
 #[test]
 fn a_view_that_nobody_reads_keeps_no_old_object_and_is_dropped() {
     let mut state = State::default();
-    let key = Pod::row().key("a", "p");
+    let key = Pod::resource_type().key("a", "p");
     put(&mut state, key.clone(), "", "null");
     snapshot(&state).view::<Bytes>();
     let old = Arc::downgrade(state.get(&key).unwrap());

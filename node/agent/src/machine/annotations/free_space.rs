@@ -12,8 +12,8 @@ use kube::runtime::reflector::Store;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::context::NodeContext;
 use crate::machine::network;
-use crate::world::NodeContext;
 
 const PERIOD: Duration = Duration::from_secs(10);
 const RESPONDS_WITHIN: Duration = Duration::from_secs(5);
@@ -21,16 +21,16 @@ const RESPONDS_WITHIN: Duration = Duration::from_secs(5);
 const MAX_DIRECTORIES: usize = 64;
 
 /// Returns at shutdown.
-pub(super) async fn keep(world: &NodeContext) {
+pub(super) async fn keep(context: &NodeContext) {
     let ((classes, writer), changed) = (network::store(), Arc::new(Notify::new()));
-    let (api, shutdown) = (world.api.clone(), world.shutdown.clone());
+    let (api, shutdown) = (context.api.clone(), context.shutdown.clone());
     tokio::select! {
         () = network::follow(api, writer, Arc::default(), vec![changed.clone()], None, shutdown) => {}
-        () = publish(world, &classes, &changed) => {}
+        () = publish(context, &classes, &changed) => {}
     }
 }
 
-async fn publish(world: &NodeContext, classes: &Store<StorageClass>, changed: &Notify) {
+async fn publish(context: &NodeContext, classes: &Store<StorageClass>, changed: &Notify) {
     let mut published = Disks::new();
     loop {
         let all = classes.state();
@@ -40,20 +40,20 @@ async fn publish(world: &NodeContext, classes: &Store<StorageClass>, changed: &N
         let each = paths.into_iter().take(MAX_DIRECTORIES).map(|path| {
             let last = published.get(&path).copied().flatten();
             async move {
-                let now = measure(world, &path, last.is_none()).await;
+                let now = measure(context, &path, last.is_none()).await;
                 (path, now.map(|now| smoothed(last, now)))
             }
         });
         published = Disks::from_iter(futures::future::join_all(each).await);
-        world.annotate(FREE_SPACE, serde_json::to_string(&published).ok());
+        context.annotate(FREE_SPACE, serde_json::to_string(&published).ok());
         let _ = timeout(PERIOD, changed.notified()).await;
     }
 }
 
 /// `None` if the directory is missing, read-only or does not respond.
-async fn measure(world: &NodeContext, node_path: &str, is_new: bool) -> Option<Disk> {
+async fn measure(context: &NodeContext, node_path: &str, is_new: bool) -> Option<Disk> {
     let parent = match node_path {
-        "" => world.config.data_dir.clone(),
+        "" => context.config.data_dir.clone(),
         path => PathBuf::from(path),
     };
     let root = parent.join(local_path::DIRECTORY);

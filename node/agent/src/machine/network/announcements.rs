@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use caravel_net::balancer::{self, Mode};
 use caravel_net::{Family, node};
-use caravel_network::announce::{Delivery, Fitness, Wanted, announce};
+use caravel_network::announce::{Announcements, Delivery, Fitness, announce};
 use caravel_network::services::Catalog;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -17,7 +17,7 @@ use kube::runtime::reflector::Store;
 use tokio::sync::watch;
 
 use crate::NodeConfig;
-use crate::world::NodeContext;
+use crate::context::NodeContext;
 
 const PERIOD: Duration = Duration::from_millis(500);
 /// Longer than the kernel waits before it repeats a lost SYN.
@@ -70,13 +70,13 @@ pub(super) fn candidates(
 
 /// Until the daemon stops.
 pub(crate) async fn keep(
-    world: Arc<NodeContext>,
-    wanted: watch::Sender<Wanted>,
+    context: Arc<NodeContext>,
+    wanted: watch::Sender<Announcements>,
     nodes: Store<Node>,
     slices: Store<EndpointSlice>,
 ) {
     let owned = watch::Sender::default();
-    let (name, stop) = (&world.config.name, world.shutdown.cancelled());
+    let (name, stop) = (&context.config.name, context.shutdown.cancelled());
     let judge = async {
         let (mut is_isolated, mut logged) = (false, BTreeSet::new());
         let mut changes = wanted.subscribe();
@@ -94,9 +94,9 @@ pub(crate) async fn keep(
             if is_isolated || !logged.is_empty() {
                 is_isolated = !reaches_any(others(name, &nodes, &slices)).await;
             }
-            let fitness = match is_isolated || !world.health.borrow().is_ready() {
+            let fitness = match is_isolated || !context.health.borrow().is_ready() {
                 true => Fitness::Poor,
-                false => world.heartbeat.lock().fitness(Instant::now()),
+                false => context.heartbeat.lock().fitness(Instant::now()),
             };
             wanted.send_if_modified(|it| std::mem::replace(&mut it.fitness, fitness) != fitness);
             tokio::time::sleep(PERIOD).await;

@@ -4,7 +4,7 @@ use caravel_network::links::{Interface, LinkError, Links, Overlap};
 use ipnet::IpNet;
 
 use super::warnings::Warnings;
-use crate::world::NodeContext;
+use crate::context::NodeContext;
 
 const MAX_REPORTED: usize = 4;
 
@@ -15,14 +15,14 @@ pub(super) struct HostRoutes {
 
 impl HostRoutes {
     /// A failure is only logged: pods do not depend on any of this.
-    pub async fn reconcile(&mut self, world: &NodeContext, interfaces: &[Interface]) {
-        match reconcile(world, interfaces).await {
+    pub async fn reconcile(&mut self, context: &NodeContext, interfaces: &[Interface]) {
+        match reconcile(context, interfaces).await {
             Ok(overlaps) => {
                 let reported = overlaps.iter().take(MAX_REPORTED);
                 let texts =
                     reported.map(|overlap| (overlap.to_string(), Overlap::REMEDY.to_owned()));
                 self.warnings
-                    .set(world, "NetworkRangeOverlap", texts.collect());
+                    .set(context, "NetworkRangeOverlap", texts.collect());
             }
             Err(error) => tracing::warn!(%error, "the host's routes are not reconciled"),
         }
@@ -30,12 +30,12 @@ impl HostRoutes {
 }
 
 async fn reconcile(
-    world: &NodeContext,
+    context: &NodeContext,
     interfaces: &[Interface],
 ) -> Result<Vec<Overlap>, LinkError> {
-    let config = &world.config;
+    let config = &context.config;
     let links = Links::open()?;
-    let mut ranges: Vec<IpNet> = world
+    let mut ranges: Vec<IpNet> = context
         .network_facts
         .service_ranges
         .borrow()

@@ -19,8 +19,8 @@ use super::host_routes::HostRoutes;
 use super::kernel::Events;
 use super::uplink::Uplink;
 use super::warnings::Warnings;
+use crate::context::NodeContext;
 use crate::machine::health::{self, Part};
-use crate::world::NodeContext;
 
 /// A burst of events is one reconcile.
 const SETTLE: Duration = Duration::from_millis(200);
@@ -36,7 +36,7 @@ struct DesiredLinks {
 }
 
 struct Reconciler {
-    world: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     opened: watch::Sender<Option<Arc<PodNetwork>>>,
     /// The node's address was on this machine once. One that never was may be translated by a router.
     had_address: bool,
@@ -49,7 +49,7 @@ struct Reconciler {
 
 /// Until the daemon stops. `opened` gets the pod network once the node has a range, and again when the range changes.
 pub(crate) async fn keep(
-    world: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     nodes: Store<Node>,
     nodes_changed: Arc<Notify>,
     opened: watch::Sender<Option<Arc<PodNetwork>>>,
@@ -57,7 +57,7 @@ pub(crate) async fn keep(
 ) {
     let events = Events::new(Monitor::links());
     let mut reconciler = Reconciler {
-        world: world.clone(),
+        context: context.clone(),
         opened,
         had_address: false,
         failing_since: None,
@@ -66,16 +66,16 @@ pub(crate) async fn keep(
         guard: Guard::default(),
         host_routes: HostRoutes::default(),
     };
-    let mut service_ranges = world.network_facts.service_ranges.subscribe();
+    let mut service_ranges = context.network_facts.service_ranges.subscribe();
     let (mut last, mut due) = (None::<DesiredLinks>, Instant::now());
     loop {
-        let own = nodes.get(&ObjectRef::new(&world.config.name));
+        let own = nodes.get(&ObjectRef::new(&context.config.name));
         // A Node that was deleted keeps its range until it gets another.
         let ranges = own.as_deref().and_then(pod_ranges);
-        let ranges = ranges.and_then(|it| usable(it, world.config.cluster_cidr));
+        let ranges = ranges.and_then(|it| usable(it, context.config.cluster_cidr));
         let wanted = (ranges.or(last.as_ref().map(|it| it.ranges))).map(|ranges| DesiredLinks {
             ranges,
-            peers: caravel_threads::blocking(|| peers(&nodes.state(), &world.config.name)),
+            peers: caravel_threads::blocking(|| peers(&nodes.state(), &context.config.name)),
         });
         if wanted != last || due <= Instant::now() {
             events.drain();
@@ -86,7 +86,7 @@ pub(crate) async fn keep(
             due = Instant::now() + reconciler.failing_since.map_or(PERIOD, |_| RETRY);
         }
         tokio::select! {
-            () = world.shutdown.cancelled() => return,
+            () = context.shutdown.cancelled() => return,
             () = nodes_changed.notified() => {}
             () = events.changed() => due = due.min(Instant::now() + SETTLE),
             Ok(()) = service_ranges.changed() => due = Instant::now(),
@@ -98,7 +98,7 @@ pub(crate) async fn keep(
 
 impl Reconciler {
     async fn reconcile(&mut self, wanted: &DesiredLinks) {
-        self.uplink = Uplink::observe(&self.world, Some(&self.uplink)).await;
+        self.uplink = Uplink::observe(&self.context, Some(&self.uplink)).await;
         let network = self.repair(wanted).await.err().map(|error| {
             format!("container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:{error}")
         });
@@ -110,22 +110,22 @@ impl Reconciler {
             .is_some_and(|at| at.elapsed() < TOLERATED);
         if !is_new || self.opened.borrow().is_none() {
             let was_lost = self
-                .world
+                .context
                 .health
                 .borrow()
                 .problems
                 .contains_key(&Part::Address);
             if address.is_some() && !was_lost {
                 // Connections from the lost address hang, and the NotReady status must get through.
-                let _ = tokio::time::timeout(RETRY, self.world.api.reconnect()).await;
+                let _ = tokio::time::timeout(RETRY, self.context.api.reconnect()).await;
             }
-            health::report(&self.world.health, Part::Network, network);
-            health::report(&self.world.health, Part::Address, address);
+            health::report(&self.context.health, Part::Network, network);
+            health::report(&self.context.health, Part::Address, address);
         }
     }
 
     async fn repair(&mut self, wanted: &DesiredLinks) -> Result<(), NetworkError> {
-        let config = &self.world.config;
+        let config = &self.context.config;
         let (ranges, mut site) = (wanted.ranges, self.uplink.site.clone());
         site.segments.take_if(|_| config.tunnels == Some(false));
         let plan = routes::plan(
@@ -152,7 +152,7 @@ impl Reconciler {
                 network
             }
         };
-        let views = self.world.pods.list();
+        let views = self.context.pods.list();
         let attached = views.iter().filter(|it| it.ip.is_some() && !it.cleaned);
         let pods: Vec<_> = attached
             .filter_map(|view| Some((view.uid.clone(), view.netns.clone()?)))
@@ -177,15 +177,15 @@ impl Reconciler {
             )
         });
         self.refused_routes
-            .set(&self.world, "FailedToCreateRoute", refused.collect());
+            .set(&self.context, "FailedToCreateRoute", refused.collect());
         self.host_routes
-            .reconcile(&self.world, &self.uplink.interfaces)
+            .reconcile(&self.context, &self.uplink.interfaces)
             .await;
         Ok(())
     }
 
     fn address_problem(&mut self, wanted: &DesiredLinks) -> Option<String> {
-        let (address, links) = (self.world.config.node_ip, &self.uplink.interfaces);
+        let (address, links) = (self.context.config.node_ip, &self.uplink.interfaces);
         let is_local =
             address.is_loopback() || links.is_empty() || links.iter().any(|it| it.has(address));
         self.had_address |= is_local;

@@ -19,11 +19,11 @@ use kube::runtime::reflector::{ObjectRef, Store};
 
 use super::kernel::Events;
 use super::warnings::Warnings;
-use crate::sources::followed::number;
+use crate::context::NodeContext;
 use crate::sources::policy_feed::{InForce, Known};
 use crate::sources::static_pods::is_static;
+use crate::sources::watch_manager::number;
 use crate::spawn::blocking;
-use crate::world::NodeContext;
 
 /// Limits the rate at which another process can make the node rebuild its tables.
 const SETTLE: Duration = Duration::from_millis(250);
@@ -34,7 +34,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Waits until every policy that is older than the pod applies to it. The pod has its IP and no container yet.
 pub(crate) async fn cover(
-    world: &NodeContext,
+    context: &NodeContext,
     pod: &Pod,
     attached: caravel_network::Attached,
 ) -> Result<(), String> {
@@ -47,8 +47,8 @@ pub(crate) async fn cover(
     let covers = |it: &InForce| {
         it.revision >= revision && (it.pods.as_ref()).is_none_or(|all| all.get(uid) == Some(&ip))
     };
-    world.policy_feed.changed.notify_one();
-    let mut in_force = world.policies.subscribe();
+    context.policy_feed.changed.notify_one();
+    let mut in_force = context.policies.subscribe();
     if (tokio::time::timeout(PATIENCE, in_force.wait_for(covers)).await).is_ok() {
         if in_force.borrow().pods.is_none() {
             return Ok(());
@@ -61,28 +61,28 @@ pub(crate) async fn cover(
         return (forgotten.await)
             .map_err(|error| format!("remove the tracked connections of {ip}: {error}"));
     }
-    let error = world.policies.borrow().error.clone();
+    let error = context.policies.borrow().error.clone();
     let why = error.unwrap_or_else(|| "the node has not received them from the API server".into());
     Err(format!("network policies are not in force: {why}"))
 }
 
 /// Until the daemon stops.
-pub(crate) async fn keep(world: Arc<NodeContext>, slices: Store<EndpointSlice>) {
+pub(crate) async fn keep(context: Arc<NodeContext>, slices: Store<EndpointSlice>) {
     let events = Events::new(Monitor::policies());
-    let mut network = world.network.clone();
+    let mut network = context.network.clone();
     let mut enforcer = Enforcer::new(Nft);
     let mut warnings = Warnings::default();
     let mut timer = tokio::time::interval(PERIOD);
     let (mut last, mut reported) = (None::<(Arc<Objects>, Machine)>, BTreeSet::new());
     loop {
-        let Known { objects, revision } = world.policy_feed.known.lock().clone();
+        let Known { objects, revision } = context.policy_feed.known.lock().clone();
         if events.drain() {
             enforcer.invalidate();
             last = None;
         }
         let mut error = None;
         let needs_rules = objects.as_ref().is_some_and(|it| !it.policies.is_empty());
-        if let Some(machine) = machine(&world, &slices, needs_rules).await {
+        if let Some(machine) = machine(&context, &slices, needs_rules).await {
             let ips = machine
                 .pods
                 .iter()
@@ -104,7 +104,7 @@ pub(crate) async fn keep(world: Arc<NodeContext>, slices: Store<EndpointSlice>) 
                     events.drain();
                 }
                 report(
-                    &world,
+                    &context,
                     &inputs.0,
                     enforcer.over_budget().difference(&reported),
                 );
@@ -119,8 +119,8 @@ pub(crate) async fn keep(world: Arc<NodeContext>, slices: Store<EndpointSlice>) 
                     remedy.to_owned(),
                 )
             });
-            warnings.set(&world, "NetworkPolicyFailed", failure.collect());
-            world.policies.send_modify(|in_force| {
+            warnings.set(&context, "NetworkPolicyFailed", failure.collect());
+            context.policies.send_modify(|in_force| {
                 if error.is_none() {
                     (in_force.revision, in_force.pods) = (revision, pods);
                 }
@@ -128,8 +128,8 @@ pub(crate) async fn keep(world: Arc<NodeContext>, slices: Store<EndpointSlice>) 
             });
         }
         tokio::select! {
-            () = world.shutdown.cancelled() => return,
-            () = world.policy_feed.changed.notified(), if error.is_none() => {}
+            () = context.shutdown.cancelled() => return,
+            () = context.policy_feed.changed.notified(), if error.is_none() => {}
             () = tokio::time::sleep(RETRY), if error.is_some() => {}
             Ok(()) = network.changed() => {}
             () = events.changed() => {
@@ -152,37 +152,37 @@ pub(crate) async fn keep(world: Arc<NodeContext>, slices: Store<EndpointSlice>) 
 
 /// `None` until the node's pods are known.
 async fn machine(
-    world: &NodeContext,
+    context: &NodeContext,
     slices: &Store<EndpointSlice>,
     needs_rules: bool,
 ) -> Option<Machine> {
-    let network = world.network.borrow().clone()?;
+    let network = context.network.borrow().clone()?;
     let mut machine = Machine {
         ranges: network.ranges(),
         pods: BTreeMap::new(),
-        dns: world.config.cluster_dns,
-        api: world.config.api_for_pods,
+        dns: context.config.cluster_dns,
+        api: context.config.api_for_pods,
         api_aliases: Vec::new(),
     };
     if needs_rules {
-        if !world.pods_known.load(Ordering::Acquire) {
+        if !context.pods_known.load(Ordering::Acquire) {
             return None;
         }
         for (uid, it) in network.addresses().await {
-            let pod = world
+            let pod = context
                 .pods
                 .by_uid(&uid)
                 .map(|view| Peer::at(&view.pod, it.ip, it.second_ip));
             let ips: Vec<IpAddr> = std::iter::once(it.ip).chain(it.second_ip).collect();
             machine.pods.insert(uid, (ips, pod));
         }
-        machine.api_aliases = api_aliases(world, slices);
+        machine.api_aliases = api_aliases(context, slices);
     }
     Some(machine)
 }
 
-fn api_aliases(world: &NodeContext, slices: &Store<EndpointSlice>) -> Vec<SocketAddr> {
-    let service = (world.services).get(&ObjectRef::new("kubernetes").within("default"));
+fn api_aliases(context: &NodeContext, slices: &Store<EndpointSlice>) -> Vec<SocketAddr> {
+    let service = (context.services).get(&ObjectRef::new("kubernetes").within("default"));
     let cluster_ip = service.and_then(|it| it.spec.as_ref()?.cluster_ip.as_ref()?.parse().ok());
     let cluster_ip = cluster_ip.map(|ip| SocketAddr::new(ip, 443));
     cluster_ip
@@ -192,16 +192,16 @@ fn api_aliases(world: &NodeContext, slices: &Store<EndpointSlice>) -> Vec<Socket
 }
 
 fn report<'a>(
-    world: &NodeContext,
+    context: &NodeContext,
     objects: &Objects,
     over_budget: impl Iterator<Item = &'a String>,
 ) {
     for policy in over_budget.filter_map(|key| objects.policies.get(key)) {
         let message = format!(
             "The policies of this namespace are too large for node {}: this one isolates its pods there and allows nothing",
-            world.config.name
+            context.config.name
         );
         let about = kube::Resource::object_ref(&**policy, &());
-        world.events.warn(about, "PolicyTooLarge", message);
+        context.events.warn(about, "PolicyTooLarge", message);
     }
 }

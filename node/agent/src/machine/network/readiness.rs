@@ -12,16 +12,16 @@ use std::time::Duration;
 use caravel_exporter::warnings::Warning;
 use caravel_network::Monitor;
 use caravel_network::firewall::{self, Needs};
-use caravel_network::probe::{Reached, Targets};
+use caravel_network::probe::{ProbeResults, Targets};
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::reflector::ObjectRef;
 use tokio::time::{Instant, sleep};
 
 use super::kernel::Events;
 use super::warnings::Warnings;
+use crate::context::NodeContext;
 use crate::machine::health::{self, Part};
 use crate::spawn::blocking;
-use crate::world::NodeContext;
 use verdict::Fault;
 
 const UNCHECKED: &str = "cluster DNS and the API have not been reached from the pods' bridge yet";
@@ -37,32 +37,32 @@ const LONGEST_RETRY: Duration = Duration::from_secs(5);
 
 /// A node that is not Ready yet becomes so only after its first probe. One that is stays so: its daemon has only restarted.
 pub(crate) fn start(
-    world: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     registered: &Node,
 ) -> impl Future<Output = ()> + use<> {
     if !caravel_net::node::is_ready(registered) {
-        world.health.send_modify(|health| {
+        context.health.send_modify(|health| {
             health
                 .problems
                 .insert(Part::Reachability, UNCHECKED.to_owned());
         });
     }
     async move {
-        let both = async { tokio::join!(keep(&world), report_residents(&world)) };
-        world.shutdown.run_until_cancelled(Box::pin(both)).await;
+        let both = async { tokio::join!(keep(&context), report_residents(&context)) };
+        context.shutdown.run_until_cancelled(Box::pin(both)).await;
     }
 }
 
-async fn keep(world: &NodeContext) {
+async fn keep(context: &NodeContext) {
     let events = Events::new(Monitor::firewall());
     let mut listing = None;
     let mut probed_at: Option<Instant> = None;
     let mut failing: Option<(Instant, u32)> = None;
     let mut blocked: Option<(Instant, u32)> = None;
     let mut notice = None;
-    let mut network = world.network.clone();
+    let mut network = context.network.clone();
     loop {
-        let needs = needs(world);
+        let needs = needs(context);
         let found =
             blocking(move || firewall::allow(&needs).map_err(|error| error.to_string())).await;
         // These are the node's own changes, and whatever else the probe is about to see.
@@ -74,7 +74,7 @@ async fn keep(world: &NodeContext) {
             listing = Some(found);
             probed_at = None;
         }
-        let mut translated = world.config.residents.translated_to.subscribe();
+        let mut translated = context.config.residents.translated_to.subscribe();
         let can_probe = async {
             drop(translated.wait_for(Option::is_some).await);
             drop(network.wait_for(Option::is_some).await);
@@ -90,11 +90,11 @@ async fn keep(world: &NodeContext) {
             }
         }
 
-        let targets = targets(world);
+        let targets = targets(context);
         let is_fresh = probed_at.is_some_and(|at| at.elapsed() < PROBE_PERIOD);
         let mut pause = PERIOD;
         if !is_fresh || !targets.resolves().await {
-            if let Err(fault) = probe(world, &targets).await {
+            if let Err(fault) = probe(context, &targets).await {
                 let (since, rounds) = failing.get_or_insert((Instant::now(), 0));
                 *rounds = rounds.saturating_add(1);
                 pause = LONGEST_RETRY.min(FIRST_RETRY * (1 << (*rounds - 1).min(8)));
@@ -109,11 +109,11 @@ async fn keep(world: &NodeContext) {
                     (*since, *rounds)
                 };
                 if fault.is_established(rounds, since.elapsed()) {
-                    report(world, &fault, &mut notice).await;
+                    report(context, &fault, &mut notice).await;
                 }
                 probed_at = None;
             } else {
-                health::report(&world.health, Part::Reachability, None);
+                health::report(&context.health, Part::Reachability, None);
                 notice = None;
                 failing = None;
                 blocked = None;
@@ -129,53 +129,53 @@ async fn keep(world: &NodeContext) {
     }
 }
 
-async fn probe(world: &NodeContext, targets: &Targets) -> Result<(), Fault> {
+async fn probe(context: &NodeContext, targets: &Targets) -> Result<(), Fault> {
     let from_host = async || {
         let direct = Targets {
-            api: world.config.api_for_pods,
+            api: context.config.api_for_pods,
             ..targets.clone()
         };
         match direct.reach().await {
-            Reached::ALL => Ok(()),
+            ProbeResults::ALL => Ok(()),
             reached => Err(Fault::Silent(reached)),
         }
     };
     from_host().await?;
-    let Some(network) = world.network.borrow().clone() else {
+    let Some(network) = context.network.borrow().clone() else {
         return Ok(());
     };
     match network.probe(targets).await {
-        Ok(None | Some(Reached::ALL)) => Ok(()),
+        Ok(None | Some(ProbeResults::ALL)) => Ok(()),
         // Asked again: a process may have exited meanwhile.
         Ok(Some(reached)) => from_host().await.and(Err(Fault::Blocked(reached))),
         Err(error) => Err(Fault::NoProbe(error.to_string())),
     }
 }
 
-async fn report(world: &NodeContext, fault: &Fault, notice: &mut Option<Warning>) {
-    let (needs, hooks) = (needs(world), fault.hooks());
+async fn report(context: &NodeContext, fault: &Fault, notice: &mut Option<Warning>) {
+    let (needs, hooks) = (needs(context), fault.hooks());
     let commands = blocking(move || firewall::remedy(&needs, &hooks)).await;
     let mut problem = Some(fault.message(&commands));
-    let allowed =
-        problem.take_if(|_| world.config.allow_blocked_pods && matches!(fault, Fault::Blocked(_)));
+    let allowed = problem
+        .take_if(|_| context.config.allow_blocked_pods && matches!(fault, Fault::Blocked(_)));
     let remedy = "the node stays Ready, since allow-blocked-pods is set";
     *notice = allowed.map(|message| Warning::notice(message, remedy));
-    health::report(&world.health, Part::Reachability, problem);
+    health::report(&context.health, Part::Reachability, problem);
 }
 
-fn needs(world: &NodeContext) -> Needs {
+fn needs(context: &NodeContext) -> Needs {
     Needs {
-        pods: world.config.cluster_cidr,
-        bridge: world.config.bridge.clone(),
-        dns: world.config.cluster_dns,
-        api_port: world.config.api_for_pods.port(),
+        pods: context.config.cluster_cidr,
+        bridge: context.config.bridge.clone(),
+        dns: context.config.cluster_dns,
+        api_port: context.config.api_for_pods.port(),
     }
 }
 
 /// The API is tried at the address of its Service, as pods reach it. An edit of that Service must not fail every node.
-fn targets(world: &NodeContext) -> Targets {
-    let config = &world.config;
-    let service = world
+fn targets(context: &NodeContext) -> Targets {
+    let config = &context.config;
+    let service = context
         .services
         .get(&ObjectRef::new("kubernetes").within("default"));
     let api = service.and_then(|service| {
@@ -196,8 +196,8 @@ fn targets(world: &NodeContext) -> Targets {
 }
 
 /// Pods work without the Ingress proxy, so its failure is only a warning.
-async fn report_residents(world: &NodeContext) {
-    let mut failures = world.config.residents.failures.subscribe();
+async fn report_residents(context: &NodeContext) {
+    let mut failures = context.config.residents.failures.subscribe();
     let mut warnings = Warnings::default();
     loop {
         let mut current = failures.borrow_and_update().clone();
@@ -205,13 +205,13 @@ async fn report_residents(world: &NodeContext) {
         let ingress = current.remove_entry("ingress").map(describe);
         let remedy = |message| (message, "see the node's log".to_owned());
         warnings.set(
-            world,
+            context,
             "IngressProxyFailed",
             Vec::from_iter(ingress.map(remedy)),
         );
         let problems: Vec<String> = current.into_iter().map(describe).collect();
         let problem = (!problems.is_empty()).then(|| problems.join("; "));
-        health::report(&world.health, Part::Residents, problem);
+        health::report(&context.health, Part::Residents, problem);
         if failures.changed().await.is_err() {
             return;
         }

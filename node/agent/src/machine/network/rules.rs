@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use caravel_net::{Cidrs, Port, node};
-use caravel_network::announce::Wanted;
+use caravel_network::announce::Announcements;
 use caravel_network::services::{Catalog, HostPort, Machine, Nft};
 use caravel_network::{Monitor, ServiceProxy};
 use caravel_threads::blocking;
@@ -22,10 +22,10 @@ use super::announcements;
 use super::busy_ports::{self, BusyPorts};
 use super::changes::{Changed, Changes};
 use super::kernel::Events;
+use crate::context::NodeContext;
 use crate::machine::health::{self, Part};
 use crate::machine::residents::publish;
 use crate::server::service_health::HealthPorts;
-use crate::world::NodeContext;
 
 /// Changes within this time are one.
 const REST: Duration = Duration::from_millis(5);
@@ -43,7 +43,7 @@ pub(crate) struct Cluster {
     pub changes: ClusterChanges,
     pub changed: Arc<Notify>,
     /// Gets the load balancer addresses that the rules serve.
-    pub announced: watch::Sender<Wanted>,
+    pub announced: watch::Sender<Announcements>,
 }
 
 #[derive(Default)]
@@ -82,7 +82,7 @@ impl Cluster {
 }
 
 /// Until the daemon stops.
-pub(crate) async fn keep(world: Arc<NodeContext>, cluster: Cluster) {
+pub(crate) async fn keep(context: Arc<NodeContext>, cluster: Cluster) {
     let events = Events::new(Monitor::rules());
     let mut proxy = ServiceProxy::new(Nft);
     let mut ports = HealthPorts::default();
@@ -90,13 +90,13 @@ pub(crate) async fn keep(world: Arc<NodeContext>, cluster: Cluster) {
     let mut timer = tokio::time::interval(PERIOD);
     let mut failures = 0u32;
     let mut is_announced = false;
-    let mut dns_ports = world.config.residents.dns_ports.subscribe();
+    let mut dns_ports = context.config.residents.dns_ports.subscribe();
     loop {
-        if let Some(mut machine) = machine(&world, &cluster) {
+        if let Some(mut machine) = machine(&context, &cluster) {
             if events.drain() {
                 proxy.invalidate();
             }
-            let host_ports = host_ports(&world);
+            let host_ports = host_ports(&context);
             let has_host_ports = host_ports.iter().any(|it| it.pod.is_ipv4());
             let (result, has_table) = blocking(|| {
                 cluster.update(&mut proxy.catalog);
@@ -106,7 +106,7 @@ pub(crate) async fn keep(world: Arc<NodeContext>, cluster: Cluster) {
                     &proxy.catalog,
                     &mut machine,
                     &host_ports,
-                    &world.config.run_dir,
+                    &context.config.run_dir,
                 );
                 let result = proxy.sync(&machine, &host_ports);
                 let has_table =
@@ -114,21 +114,24 @@ pub(crate) async fn keep(world: Arc<NodeContext>, cluster: Cluster) {
                 (result, has_table)
             });
             let checks = proxy.catalog.health_checks(&machine.node);
-            ports.serve(checks, world.config.listen.ip());
-            world.annotate(
+            ports.serve(checks, context.config.listen.ip());
+            context.annotate(
                 node::PORTS_IN_USE,
                 busy_ports::annotation(&machine.ports_in_use),
             );
-            publish(&world.network_facts.service_ranges, machine.ranges.clone());
+            publish(
+                &context.network_facts.service_ranges,
+                machine.ranges.clone(),
+            );
             if result.is_ok() {
                 publish(
-                    &world.config.residents.translated_to,
+                    &context.config.residents.translated_to,
                     Some(machine.dns_ports),
                 );
             }
             if result.is_ok() && !std::mem::replace(&mut is_announced, true) {
                 let new = blocking(|| {
-                    announcements::candidates(&proxy.catalog, &cluster.nodes, &world.config)
+                    announcements::candidates(&proxy.catalog, &cluster.nodes, &context.config)
                 });
                 (cluster.announced).send_if_modified(|it| {
                     std::mem::replace(&mut it.addresses, new.clone()) != new
@@ -138,7 +141,7 @@ pub(crate) async fn keep(world: Arc<NodeContext>, cluster: Cluster) {
                 // These are the node's own changes.
                 events.drain();
             }
-            blocking(|| route_loopback(&world.config.bridge, has_host_ports && has_table));
+            blocking(|| route_loopback(&context.config.bridge, has_host_ports && has_table));
             failures = result.as_ref().map_or(failures.saturating_add(1), |_| 0);
             let problem = result
                 .err()
@@ -148,13 +151,13 @@ pub(crate) async fn keep(world: Arc<NodeContext>, cluster: Cluster) {
             }
             // With the previous rules in force the node still works, and one bad Service must not make every node NotReady.
             health::report(
-                &world.health,
+                &context.health,
                 Part::Rules,
                 problem.filter(|_| !has_table && failures > 1),
             );
         }
         tokio::select! {
-            () = world.shutdown.cancelled() => return,
+            () = context.shutdown.cancelled() => return,
             () = cluster.changed.notified() => tokio::time::sleep(REST).await,
             Ok(()) = dns_ports.changed() => {}
             () = events.changed() => {
@@ -164,33 +167,33 @@ pub(crate) async fn keep(world: Arc<NodeContext>, cluster: Cluster) {
             }
             () = tokio::time::sleep(RETRY * failures.min(5)), if failures > 0 => {}
             () = tokio::time::sleep(busy_ports::PERIOD), if busy.is_watching() => {}
-            _ = timer.tick() => check(&mut proxy, world.config.cluster_cidr),
+            _ = timer.tick() => check(&mut proxy, context.config.cluster_cidr),
         }
     }
 }
 
 /// `None` until everything is known: the previous daemon's rules stay until the new ones can be as complete.
-fn machine(world: &NodeContext, cluster: &Cluster) -> Option<Machine> {
+fn machine(context: &NodeContext, cluster: &Cluster) -> Option<Machine> {
     let has_slices = cluster.slices.wait_until_ready().now_or_never().is_some();
     cluster.nodes.wait_until_ready().now_or_never()?.ok()?;
-    let known = *world.services_known.borrow() && world.pods_known.load(Ordering::Acquire);
-    let own = cluster.nodes.get(&ObjectRef::new(&world.config.name));
+    let known = *context.services_known.borrow() && context.pods_known.load(Ordering::Acquire);
+    let own = cluster.nodes.get(&ObjectRef::new(&context.config.name));
     let external = own.iter().flat_map(|it| node::addresses(it, "ExternalIP"));
     let assigned = own.as_deref().and_then(node::pod_ranges);
     (known && has_slices).then(|| Machine {
-        addresses: world.config.node_ips().chain(external).collect(),
+        addresses: context.config.node_ips().chain(external).collect(),
         ports_in_use: BTreeSet::new(),
-        other_addresses: (world.network_facts.other_addresses.borrow().iter())
+        other_addresses: (context.network_facts.other_addresses.borrow().iter())
             .map(|address| (*address, BTreeSet::new()))
             .collect(),
-        pod_ranges: assigned.or_else(|| Some(world.network.borrow().as_ref()?.ranges())),
-        dns_ports: *world.config.residents.dns_ports.borrow(),
+        pod_ranges: assigned.or_else(|| Some(context.network.borrow().as_ref()?.ranges())),
+        dns_ports: *context.config.residents.dns_ports.borrow(),
         ranges: service_ranges(&cluster.ranges),
-        zone: zone(&cluster.nodes, &world.config.name),
-        node: world.config.name.clone(),
-        cluster_cidr: world.config.cluster_cidr,
-        dns_ip: world.config.cluster_dns,
-        api: world.config.api_for_pods,
+        zone: zone(&cluster.nodes, &context.config.name),
+        node: context.config.name.clone(),
+        cluster_cidr: context.config.cluster_cidr,
+        dns_ip: context.config.cluster_dns,
+        api: context.config.api_for_pods,
     })
 }
 
@@ -211,9 +214,9 @@ fn check(proxy: &mut ServiceProxy<Nft>, pods: Cidrs) {
 }
 
 /// Host ports of the pods that have an address and have not ended.
-fn host_ports(world: &NodeContext) -> Vec<HostPort> {
+fn host_ports(context: &NodeContext) -> Vec<HostPort> {
     let mut ports = BTreeSet::new();
-    for view in world.pods.list() {
+    for view in context.pods.list() {
         let over = view
             .pod
             .status

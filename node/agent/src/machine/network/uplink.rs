@@ -8,8 +8,8 @@ use caravel_network::links::{Interface, Links};
 use caravel_network::tunnel::Tunnel;
 
 use crate::NodeConfig;
+use crate::context::NodeContext;
 use crate::machine::residents::publish;
-use crate::world::NodeContext;
 
 /// Each multiplies the rules of every load balancer.
 const MAX_OTHER_ADDRESSES: usize = 32;
@@ -25,18 +25,18 @@ pub(crate) struct Uplink {
 impl Uplink {
     /// Reads the machine, and has the Node say what it found. While a link is down or has lost its address, its segments stay those of
     /// `before`: a flap must not make every other node change its routes and MTU.
-    pub async fn observe(world: &NodeContext, before: Option<&Self>) -> Self {
+    pub async fn observe(context: &NodeContext, before: Option<&Self>) -> Self {
         let interfaces = match Links::open() {
             Ok(links) => links.interfaces().await,
             Err(error) => Err(error),
         };
         let warn = |error: &_| tracing::warn!(%error, "cannot list the machine's links");
         let mut uplink = Self::of(
-            &world.config,
+            &context.config,
             interfaces.inspect_err(warn).unwrap_or_default(),
         );
         let is_up = |ip| (uplink.interfaces.iter()).any(|it| it.has(ip) && it.is_running);
-        if let Some(before) = before.filter(|_| !world.config.node_ips().all(is_up)) {
+        if let Some(before) = before.filter(|_| !context.config.node_ips().all(is_up)) {
             (uplink.site, uplink.tunnel, uplink.mtu) =
                 (before.site.clone(), before.tunnel, before.mtu);
         }
@@ -46,21 +46,21 @@ impl Uplink {
             .iter()
             .flatten()
             .map(ToString::to_string);
-        world.annotate(node::SEGMENTS, Some(Vec::from_iter(segments).join(",")));
-        world.annotate(
+        context.annotate(node::SEGMENTS, Some(Vec::from_iter(segments).join(",")));
+        context.annotate(
             node::OVERLAY,
-            world
+            context
                 .config
                 .tunnels
                 .map(|it| if it { "always" } else { "never" }.into()),
         );
-        let dns_family = Family::of(world.config.cluster_dns).name();
-        world.annotate(node::SERVES_DNS, Some(dns_family.to_owned()));
+        let dns_family = Family::of(context.config.cluster_dns).name();
+        context.annotate(node::SERVES_DNS, Some(dns_family.to_owned()));
         if publish(
-            &world.network_facts.other_addresses,
-            uplink.other_addresses(&world.config),
+            &context.network_facts.other_addresses,
+            uplink.other_addresses(&context.config),
         ) {
-            world.rules_changed.notify_one();
+            context.rules_changed.notify_one();
         }
         uplink
     }

@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 
 use caravel_exporter::warnings::Warning;
 
-use crate::world::NodeContext;
+use crate::context::NodeContext;
 
 #[derive(Default)]
 pub(super) struct Warnings(BTreeMap<String, Warning>);
 
 impl Warnings {
     /// `current` are messages with their remedies.
-    pub fn set(&mut self, world: &NodeContext, reason: &str, current: Vec<(String, String)>) {
+    pub fn set(&mut self, context: &NodeContext, reason: &str, current: Vec<(String, String)>) {
         self.0
             .retain(|held, _| current.iter().any(|(message, _)| message == held));
         for (message, remedy) in current {
             self.0.entry(message).or_insert_with_key(|message| {
                 let text = format!("{message}: {remedy}");
                 tracing::warn!("{text}");
-                world.events.warn_node(&world.config.name, reason, text);
+                context.events.warn_node(&context.config.name, reason, text);
                 Warning::problem(message, remedy)
             });
         }

@@ -12,14 +12,15 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{Actor, Done, REFRESH};
+use super::{Actor, REFRESH, StepResult};
+use crate::context::NodeContext;
 use crate::metrics::{self, METRICS};
 use crate::pod::backoff;
-use crate::pod::observed::{Attempt, Condemned, ImageState, Probes, Stage, StartFailure};
+use crate::pod::observed::{Attempt, ImageState, KillRequest, Probes, Stage, StartFailure};
 use crate::pod::order;
 use crate::pod::patch::patch;
 use crate::pod::plan;
-use crate::pod::probe::{self, Verdict, Watched, Which};
+use crate::pod::probe::{self, ProbeType, Verdict, Watched};
 use crate::pod::start::{self, Start, StartError};
 use crate::pod::status;
 use crate::pod::steps;
@@ -32,7 +33,6 @@ use crate::spawn;
 use crate::status::conditions::{OWN, RESIZE};
 use crate::status::events::Kind;
 use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
-use crate::world::NodeContext;
 
 /// Seconds before a sandbox or a volume is tried again: doubled from the first to the last.
 const AGAIN: (i64, i64) = (1, 16);
@@ -64,10 +64,10 @@ impl Actor {
                     .ok_or_else(|| target.to_owned())
             }),
         });
-        let world = self.world.clone();
+        let context = self.context.clone();
         spawn::step(&mut self.jobs, async move {
-            let result = start::start(&world, &start).await;
-            Done::Started(start, result)
+            let result = start::start(&context, &start).await;
+            StepResult::Started(start, result)
         });
     }
 
@@ -83,11 +83,11 @@ impl Actor {
         self.note_resize_restart(name, &id);
         // Readiness is probed to the end: endpoints tell whether an ending pod still serves.
         for (which, probe) in self.probes.get(&id).into_iter().flat_map(|(_, all)| all) {
-            if *which != Which::Readiness {
+            if *which != ProbeType::Readiness {
                 probe.abort();
             }
         }
-        self.world
+        self.context
             .events
             .container(&self.pod, name, Kind::Normal, "Killing", message);
         let signal = self.stop_signal(name);
@@ -98,23 +98,23 @@ impl Actor {
             signal,
             ip: self.seen.ip,
         };
-        let world = self.world.clone();
+        let context = self.context.clone();
         spawn::step(&mut self.jobs, async move {
-            let result = stop::stop(&world, order, receiver)
+            let result = stop::stop(&context, order, receiver)
                 .await
                 .map_err(|e| e.to_string());
             if result.is_err() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            Done::Stopped(id, result)
+            StepResult::Stopped(id, result)
         });
     }
 
     pub(super) fn watch_limits(&mut self) {
-        let (world, pod) = (self.world.clone(), self.pod.clone());
+        let (context, pod) = (self.context.clone(), self.pod.clone());
         spawn::step(&mut self.jobs, async move {
-            let exceeded = storage::watch(&world, &pod).await;
-            exceeded.map_or(Done::Probed, Done::OverLimit)
+            let exceeded = storage::watch(&context, &pod).await;
+            exceeded.map_or(StepResult::Probed, StepResult::OverLimit)
         });
     }
 
@@ -128,26 +128,26 @@ impl Actor {
         )
     }
 
-    pub(super) fn done(&mut self, done: Done) {
+    pub(super) fn done(&mut self, done: StepResult) {
         let now = caravel_api::time::now_micro();
         let wait = (AGAIN.0 << self.setbacks.min(10)).min(AGAIN.1);
         let later = now
             .saturating_add(SignedDuration::from_secs(wait))
             .unwrap_or(now);
         match done {
-            Done::Sandbox(Ok(made)) => {
+            StepResult::Sandbox(Ok(made)) => {
                 self.seen.sandbox = Stage::Ready(());
                 (self.seen.ip, self.seen.second_ip) = (made.ip, made.second_ip);
                 self.seen.resize.pod = Some(made.resources);
                 self.seen.resize.pod_level =
                     self.pod.spec.as_ref().and_then(|it| it.resources.clone());
                 self.netns = made.netns;
-                self.world.rules_changed.notify_one();
+                self.context.rules_changed.notify_one();
             }
-            Done::Sandbox(Err(failed)) => {
+            StepResult::Sandbox(Err(failed)) => {
                 let message = failed.message;
                 self.setbacks += 1;
-                self.world.events.pod(
+                self.context.events.pod(
                     &self.pod,
                     Kind::Warning,
                     failed.reason,
@@ -158,19 +158,19 @@ impl Actor {
                     again: later,
                 };
             }
-            Done::Volumes(Ok(paths)) => {
+            StepResult::Volumes(Ok(paths)) => {
                 self.setbacks = 0;
                 self.volumes = paths;
-                let (world, pod) = (self.world.clone(), self.pod.clone());
+                let (context, pod) = (self.context.clone(), self.pod.clone());
                 spawn::step(&mut self.jobs, async move {
-                    crate::csi::maintain::keep(&world, &pod).await;
-                    Done::Probed
+                    crate::csi::maintain::keep(&context, &pod).await;
+                    StepResult::Probed
                 });
                 self.seen.volumes = Stage::Ready(());
             }
-            Done::Volumes(Err(message)) => {
+            StepResult::Volumes(Err(message)) => {
                 self.setbacks += 1;
-                self.world
+                self.context
                     .events
                     .pod(&self.pod, Kind::Warning, "FailedMount", message.clone());
                 self.seen.volumes = Stage::Failed {
@@ -178,11 +178,11 @@ impl Actor {
                     again: later,
                 };
             }
-            Done::Image(container, Ok(())) => {
+            StepResult::Image(container, Ok(())) => {
                 self.image_failures.remove(&container);
                 self.seen.images.insert(container, ImageState::Present);
             }
-            Done::Image(container, Err(error)) => {
+            StepResult::Image(container, Err(error)) => {
                 let failures = self.image_failures.entry(container.clone()).or_default();
                 *failures += 1;
                 let again = now
@@ -200,9 +200,9 @@ impl Actor {
                     },
                 );
             }
-            Done::Started(start, result) => self.started(*start, result, now),
-            Done::Hooked(name, id, result) => self.hooked(&name, &id, result),
-            Done::Stopped(id, result) => {
+            StepResult::Started(start, result) => self.started(*start, result, now),
+            StepResult::Hooked(name, id, result) => self.hooked(&name, &id, result),
+            StepResult::Stopped(id, result) => {
                 if let Err(error) = result {
                     tracing::warn!(container = id, error, "container not stopped yet");
                 }
@@ -210,9 +210,9 @@ impl Actor {
                 // Where it still runs, the next plan stops it again.
                 self.seen.stopping.remove(&id);
             }
-            Done::CleanedUp => self.seen.cleaned = true,
-            Done::Deleted => self.seen.gone = true,
-            Done::Wrote(status, result) => {
+            StepResult::CleanedUp => self.seen.cleaned = true,
+            StepResult::Deleted => self.seen.gone = true,
+            StepResult::Wrote(status, result) => {
                 self.writing = false;
                 match result {
                     Ok(()) => self.written = Some(*status),
@@ -225,16 +225,16 @@ impl Actor {
                     }
                 }
             }
-            Done::Refreshed(result) => {
+            StepResult::Refreshed(result) => {
                 self.refreshing = false;
                 if let Err(message) = result {
                     self.refresh_at = Some(Instant::now() + REFRESH);
-                    self.world
+                    self.context
                         .events
                         .pod(&self.pod, Kind::Warning, "FailedMount", message);
                 }
             }
-            Done::OverLimit(message) => {
+            StepResult::OverLimit(message) => {
                 let termination = Termination {
                     cause: Cause::StorageLimit,
                     message,
@@ -242,8 +242,8 @@ impl Actor {
                 };
                 self.follow(Demand::Terminate(termination), now);
             }
-            Done::Resized(change, result) => self.resized(*change, result, now),
-            Done::Probed | Done::Removed => {}
+            StepResult::Resized(change, result) => self.resized(*change, result, now),
+            StepResult::Probed | StepResult::Removed => {}
         }
     }
 
@@ -302,18 +302,18 @@ impl Actor {
                 match hook {
                     None => self.begin_probes(&name, &start.id),
                     Some(hook) => {
-                        let (world, ip, id) = (self.world.clone(), self.seen.ip, start.id);
+                        let (context, ip, id) = (self.context.clone(), self.seen.ip, start.id);
                         spawn::step(&mut self.jobs, async move {
                             let result =
-                                handler::run(&world, &id, &start.container, ip, &hook).await;
-                            Done::Hooked(name, id, result)
+                                handler::run(&context, &id, &start.container, ip, &hook).await;
+                            StepResult::Hooked(name, id, result)
                         });
                     }
                 }
             }
             Err(StartError::Spec(error)) => {
                 metrics::count(&METRICS.started_containers_errors, &[kind, error.reason]);
-                self.world.events.container(
+                self.context.events.container(
                     &self.pod,
                     &name,
                     Kind::Warning,
@@ -351,7 +351,7 @@ impl Actor {
                     &METRICS.started_containers_errors,
                     &[kind, "RunContainerError"],
                 );
-                super::look::count_exit(&self.pod, &name, &attempt);
+                super::inspect::count_exit(&self.pod, &name, &attempt);
                 self.seen.attempts.entry(name).or_default().push(attempt);
             }
         }
@@ -366,7 +366,7 @@ impl Actor {
                 self.begin_probes(name, id);
             }
             Err(message) => {
-                self.world.events.container(
+                self.context.events.container(
                     &self.pod,
                     name,
                     Kind::Warning,
@@ -375,7 +375,7 @@ impl Actor {
                 );
                 self.seen.condemned.insert(
                     id.to_owned(),
-                    Condemned {
+                    KillRequest {
                         message: "FailedPostStartHook".into(),
                         grace: None,
                     },
@@ -419,12 +419,16 @@ impl Actor {
         let started = self.seen.probes.get(id).is_none_or(|p| p.started);
         let (sender, receiver) = watch::channel(started);
         let mut handles = Vec::new();
-        for which in [Which::Startup, Which::Readiness, Which::Liveness] {
-            if which.of(&container).is_none() || (which == Which::Startup && started) {
+        for which in [
+            ProbeType::Startup,
+            ProbeType::Readiness,
+            ProbeType::Liveness,
+        ] {
+            if which.of(&container).is_none() || (which == ProbeType::Startup && started) {
                 continue;
             }
             let watched = Watched {
-                world: self.world.clone(),
+                context: self.context.clone(),
                 pod: self.pod.clone(),
                 container: container.clone(),
                 id: id.to_owned(),
@@ -435,7 +439,7 @@ impl Actor {
             };
             let handle = spawn::step(&mut self.jobs, async move {
                 probe::watch(watched).await;
-                Done::Probed
+                StepResult::Probed
             });
             handles.push((which, handle));
         }
@@ -468,16 +472,16 @@ impl Actor {
             return;
         };
         match (verdict.which, verdict.healthy) {
-            (Which::Readiness, healthy) => probes.ready = healthy,
-            (Which::Startup, true) => {
+            (ProbeType::Readiness, healthy) => probes.ready = healthy,
+            (ProbeType::Startup, true) => {
                 probes.started = true;
                 if let Some((sender, _)) = self.probes.get(&verdict.id) {
                     sender.send_replace(true);
                 }
             }
-            (Which::Liveness, true) => {}
-            (which @ (Which::Startup | Which::Liveness), false) => {
-                let kind = if which == Which::Startup {
+            (ProbeType::Liveness, true) => {}
+            (which @ (ProbeType::Startup | ProbeType::Liveness), false) => {
+                let kind = if which == ProbeType::Startup {
                     "startup"
                 } else {
                     "liveness"
@@ -489,7 +493,7 @@ impl Actor {
                 let message = format!("Container {name} failed {kind} probe, will be restarted");
                 self.seen
                     .condemned
-                    .insert(verdict.id.clone(), Condemned { message, grace });
+                    .insert(verdict.id.clone(), KillRequest { message, grace });
             }
         }
     }
@@ -505,7 +509,7 @@ impl Actor {
             at => at.is_some(),
         };
         self.refresh_at = None;
-        let renewal = self.world.objects.renewal(self.uid());
+        let renewal = self.context.objects.renewal(self.uid());
         let downward = self
             .pod
             .spec
@@ -516,20 +520,20 @@ impl Actor {
         let due = failed
             || relabelled
             || renewal.is_some_and(|at| at <= caravel_api::time::now())
-            || self.world.objects.stale(self.uid());
+            || self.context.objects.stale(self.uid());
         if !due {
             return;
         }
         self.refreshing = true;
-        let (world, pod, ip) = (self.world.clone(), self.pod.clone(), self.seen.ips());
+        let (context, pod, ip) = (self.context.clone(), self.pod.clone(), self.seen.ips());
         spawn::step(&mut self.jobs, async move {
-            Done::Refreshed(steps::refresh(&world, &pod, &ip).await)
+            StepResult::Refreshed(steps::refresh(&context, &pod, &ip).await)
         });
     }
 }
 
 pub(super) async fn write(
-    world: &Arc<NodeContext>,
+    context: &Arc<NodeContext>,
     pod: &Pod,
     status: &PodStatus,
 ) -> kube::Result<()> {
@@ -537,12 +541,12 @@ pub(super) async fn write(
     let meta = &pod.metadata;
     if meta.uid.as_deref().is_some_and(is_static) {
         // Without a mirror there is nobody to tell; a new one is told when the watch shows it.
-        let Some(uid) = mirror::uid_of(world, pod).await? else {
+        let Some(uid) = mirror::uid_of(context, pod).await? else {
             return Ok(());
         };
         body["metadata"]["uid"] = uid.into();
     }
-    world
+    context
         .api
         .patch_status::<Pod>(meta.namespace(), meta.name(), &body)
         .await

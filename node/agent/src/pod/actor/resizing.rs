@@ -2,7 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::{Actor, Done};
+use super::{Actor, StepResult};
 use crate::pod::observed::Stage;
 use crate::pod::resize::{self, Change};
 use crate::spawn;
@@ -15,10 +15,10 @@ impl Actor {
         let Some(spec) = &self.pod.spec else { return };
         let change = Box::new(resize::change(spec, &self.seen));
         self.seen.resize.stage = Stage::Making;
-        let (world, uid) = (self.world.clone(), self.uid().to_owned());
+        let (context, uid) = (self.context.clone(), self.uid().to_owned());
         spawn::step(&mut self.jobs, async move {
-            let result = resize::apply(&*world.runtime, &uid, &change).await;
-            Done::Resized(change, result)
+            let result = resize::apply(&*context.runtime, &uid, &change).await;
+            StepResult::Resized(change, result)
         });
     }
 
@@ -37,7 +37,7 @@ impl Actor {
     }
 
     pub(super) fn resized(&mut self, change: Change, result: Result<(), String>, now: Timestamp) {
-        let (state, events) = (&mut self.seen.resize, &self.world.events);
+        let (state, events) = (&mut self.seen.resize, &self.context.events);
         if let Err(message) = result {
             if state.error.is_none() {
                 events.pod(

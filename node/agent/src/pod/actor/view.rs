@@ -12,14 +12,15 @@ impl Actor {
     pub fn show_if_running(&self) {
         if self.seen.ip.is_some() {
             self.publish();
-            self.world.rules_changed.notify_one();
+            self.context.rules_changed.notify_one();
         }
     }
 
     pub(super) fn publish(&self) {
         let mut pod = (*self.pod).clone();
         pod.status.clone_from(&self.last);
-        let log = |name: &str, restart: u32| logs::log_path(&self.world, &self.pod, name, restart);
+        let log =
+            |name: &str, restart: u32| logs::log_path(&self.context, &self.pod, name, restart);
         let mut containers = BTreeMap::new();
         for (name, attempts) in &self.seen.attempts {
             if let Some(attempt) = attempts.last() {
@@ -56,9 +57,9 @@ impl Actor {
                         .map(|restart| log(&known.name, restart)),
                 });
         }
-        let before = self.world.pods.by_uid(self.uid());
+        let before = self.context.pods.by_uid(self.uid());
         let relabelled = before.is_none_or(|it| it.pod.metadata.labels != pod.metadata.labels);
-        self.world.pods.put(PodView {
+        self.context.pods.put(PodView {
             uid: self.uid().to_owned(),
             pod: Arc::new(pod),
             netns: self.netns.clone(),
@@ -71,7 +72,7 @@ impl Actor {
             cleaned: self.seen.cleaned,
         });
         if relabelled {
-            self.world.policy_feed.changed.notify_one();
+            self.context.policy_feed.changed.notify_one();
         }
     }
 }

@@ -14,9 +14,9 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::context::NodeContext;
 use crate::sources::claims;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 const PERIOD: Duration = Duration::from_secs(10);
 const RESPONDS_WITHIN: Duration = Duration::from_secs(15);
@@ -35,12 +35,12 @@ const RESERVE: u64 = 1 << 20;
 type Problem = (&'static str, String);
 
 /// Returns when the pod has ended or has no such volume.
-pub(super) async fn watch(world: &NodeContext, pod: &Pod) {
+pub(super) async fn watch(context: &NodeContext, pod: &Pod) {
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
     let watched = volumes.filter(|it| it.nfs.is_some() || claim_of(&pod.metadata, it).is_some());
     let each = watched.map(|volume| {
         let monitor = Monitor {
-            world,
+            context,
             pod,
             volume,
             counted: None,
@@ -52,7 +52,7 @@ pub(super) async fn watch(world: &NodeContext, pod: &Pod) {
 }
 
 struct Monitor<'a> {
-    world: &'a NodeContext,
+    context: &'a NodeContext,
     pod: &'a Pod,
     volume: &'a Volume,
     /// The path whose usage is published, with the claim's size and the bytes used.
@@ -65,7 +65,7 @@ impl Monitor<'_> {
         let mut reported: Option<(&str, Instant)> = None;
         loop {
             sleep(PERIOD).await;
-            let view = self.world.pods.by_uid(self.pod.metadata.uid.as_ref()?);
+            let view = self.context.pods.by_uid(self.pod.metadata.uid.as_ref()?);
             let view = view.filter(|it| caravel_pod::status::is_active(&it.pod) && !it.cleaned)?;
             let Some(path) = view.volumes.get(&self.volume.name) else {
                 continue;
@@ -76,7 +76,7 @@ impl Monitor<'_> {
             };
             if reported.is_none_or(|(last, at)| last != reason || at.elapsed() > REPEAT) {
                 let message = format!("Volume {:?} {what}", self.volume.name);
-                (self.world.events).pod(self.pod, Kind::Warning, reason, message);
+                (self.context.events).pod(self.pod, Kind::Warning, reason, message);
                 reported = Some((reason, Instant::now()));
             }
         }
@@ -132,7 +132,7 @@ impl Monitor<'_> {
         let available = size.saturating_sub(used.bytes).min(disk.bytes.available);
         let bytes = [size, available, used.bytes];
         let inodes = [disk.inodes.total, disk.inodes.available, used.inodes];
-        (self.world.pods).report_volume(path, Some([Some(bytes), Some(inodes)]));
+        (self.context.pods).report_volume(path, Some([Some(bytes), Some(inodes)]));
         self.counted = Some((path.to_owned(), size, used.bytes));
         Some(())
     }
@@ -143,7 +143,7 @@ impl Monitor<'_> {
             ..Pod::default()
         };
         alone.spec.get_or_insert_default().volumes = Some(vec![self.volume.clone()]);
-        let claims = claims::of_pod(&self.world.api, &alone).await.ok()?;
+        let claims = claims::of_pod(&self.context.api, &alone).await.ok()?;
         let volume = claims.into_values().next()?.volume?;
         annotation(&volume.metadata, PROVISIONED_BY).filter(|it| *it == LOCAL_PATH)?;
         Some(caravel_api::storage::volume_bytes(&volume))
@@ -153,7 +153,7 @@ impl Monitor<'_> {
 impl Drop for Monitor<'_> {
     fn drop(&mut self) {
         if let Some((path, ..)) = &self.counted {
-            self.world.pods.report_volume(path, None);
+            self.context.pods.report_volume(path, None);
         }
     }
 }

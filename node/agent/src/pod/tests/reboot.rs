@@ -1,6 +1,6 @@
 //! What a pod does after a reboot, and when its phase becomes final.
 
-use caravel_runtime::{Container as Found, ContainerSpec};
+use caravel_runtime::{Container as RuntimeContainer, ContainerSpec};
 
 use super::*;
 use crate::pod::observed::label;
@@ -17,7 +17,7 @@ fn with_init(policy: &str) -> Pod {
 /// The pod after a power cut, as a daemon with or without the run records sees it once a new sandbox is ready.
 fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observed) {
     pod.status = Some(status(&pod, before, None, at(5)));
-    let record = |(name, attempt): (&String, &Attempt)| Found {
+    let record = |(name, attempt): (&String, &Attempt)| RuntimeContainer {
         spec: ContainerSpec {
             id: attempt.id.clone(),
             labels: [
@@ -36,7 +36,7 @@ fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observe
     };
     let attempts = before.attempts.iter().filter(|_| has_records);
     let attempts = attempts.flat_map(|(name, all)| all.iter().map(move |one| (name, one)));
-    let found: Vec<Found> = attempts.map(record).collect();
+    let found: Vec<RuntimeContainer> = attempts.map(record).collect();
     let mut seen = recover(&pod, &found, None, ([192, 0, 2, 1].into(), None), at(9));
     for attempt in seen.attempts.values_mut().flatten() {
         if let Some(found) = found.iter().find(|it| it.id() == attempt.id) {

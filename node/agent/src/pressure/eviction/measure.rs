@@ -11,11 +11,11 @@ use caravel_runtime::Written;
 use super::policy::Signal;
 use super::pressure::{Level, Levels};
 use super::rank::Candidate;
+use crate::context::NodeContext;
 use crate::machine;
 use crate::pod::{logs, steps};
 use crate::spawn::blocking;
 use crate::status::pods::PodView;
-use crate::world::NodeContext;
 
 /// Reads small files of /proc and the sizes of two file systems.
 pub(super) fn levels(node_fs: &Path, image_fs: &Path) -> Levels {
@@ -69,10 +69,10 @@ fn pids() -> Option<(i64, i64)> {
 }
 
 /// Whether `path` is on the file system that the signal measures.
-pub(super) fn is_measured_by(world: &NodeContext, signal: Signal, path: &Path) -> bool {
+pub(super) fn is_measured_by(context: &NodeContext, signal: Signal, path: &Path) -> bool {
     let measured = match signal {
-        Signal::NodeFs | Signal::NodeFsInodes => &world.config.kubelet_dir,
-        Signal::ImageFs | Signal::ImageFsInodes => &world.config.data_dir,
+        Signal::NodeFs | Signal::NodeFsInodes => &context.config.kubelet_dir,
+        Signal::ImageFs | Signal::ImageFsInodes => &context.config.data_dir,
         Signal::Memory | Signal::Pids => return false,
     };
     let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
@@ -80,9 +80,9 @@ pub(super) fn is_measured_by(world: &NodeContext, signal: Signal, path: &Path) -
 }
 
 /// Every pod that has not terminated. One that is being deleted counts: its grace period may be long.
-pub(super) async fn candidates(world: &NodeContext, signal: Signal) -> Vec<Candidate> {
+pub(super) async fn candidates(context: &NodeContext, signal: Signal) -> Vec<Candidate> {
     let mut all = Vec::new();
-    for view in world.pods.list() {
+    for view in context.pods.list() {
         let Some(spec) = view
             .pod
             .spec
@@ -91,13 +91,19 @@ pub(super) async fn candidates(world: &NodeContext, signal: Signal) -> Vec<Candi
         else {
             continue;
         };
-        let stats = async || world.runtime.pod_stats(&view.uid).await.unwrap_or_default();
+        let stats = async || {
+            context
+                .runtime
+                .pod_stats(&view.uid)
+                .await
+                .unwrap_or_default()
+        };
         let used = match signal {
             Signal::Memory => stats().await.memory_working_set,
             Signal::Pids => stats().await.pids,
-            Signal::NodeFs | Signal::ImageFs => on_disk(world, signal, &view).await.bytes,
+            Signal::NodeFs | Signal::ImageFs => on_disk(context, signal, &view).await.bytes,
             Signal::NodeFsInodes | Signal::ImageFsInodes => {
-                on_disk(world, signal, &view).await.inodes
+                on_disk(context, signal, &view).await.inodes
             }
         };
         all.push(Candidate {
@@ -113,19 +119,19 @@ pub(super) async fn candidates(world: &NodeContext, signal: Signal) -> Vec<Candi
 }
 
 /// Volumes, logs and writable layers, as far as they are on the signal's file system.
-async fn on_disk(world: &NodeContext, signal: Signal, view: &PodView) -> Written {
+async fn on_disk(context: &NodeContext, signal: Signal, view: &PodView) -> Written {
     let mut parts = Vec::new();
     for directory in [
-        steps::pod_directory(world, &view.pod).join("volumes/kubernetes.io~empty-dir"),
-        logs::log_directory(world, &view.pod),
+        steps::pod_directory(context, &view.pod).join("volumes/kubernetes.io~empty-dir"),
+        logs::log_directory(context, &view.pod),
     ] {
-        if is_measured_by(world, signal, &directory) {
+        if is_measured_by(context, signal, &directory) {
             parts.push(blocking(move || caravel_runtime::cgroup::stats::disk(&directory)).await);
         }
     }
-    if is_measured_by(world, signal, &world.config.data_dir) {
+    if is_measured_by(context, signal, &context.config.data_dir) {
         for id in view.containers.values().flat_map(|it| &it.id) {
-            parts.push(world.runtime.written(id).await.unwrap_or_default());
+            parts.push(context.runtime.written(id).await.unwrap_or_default());
         }
     }
     Written {

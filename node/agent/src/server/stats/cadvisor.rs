@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use super::disks::FileSystem;
 use super::network_use::Interfaces;
 use super::node_use::{self, NodeUse};
-use super::usage::{ContainerUse, Look, PodUse, booted, pods};
+use super::usage::{ContainerUse, PodUse, StatsScope, booted, pods};
 use super::walks::PATIENCE;
 use crate::machine::Machine;
 use crate::server::{Body, State};
@@ -26,7 +26,7 @@ const FAMILIES: &str = include_str!("cadvisor.tsv");
 pub(crate) async fn answer(state: &State) -> Response<Body> {
     let pods = pods(
         state,
-        Look::Everything(tokio::time::Instant::now() + PATIENCE),
+        StatsScope::Everything(tokio::time::Instant::now() + PATIENCE),
     )
     .await;
     let node = node_use::read(state).await;

@@ -8,11 +8,11 @@ use http::{Response, StatusCode};
 use jiff::Timestamp;
 
 use super::cadvisor::{pod_labels, seconds};
-use super::usage::{Look, MachineUse, PodUse, machine, pods};
+use super::usage::{MachineUse, PodUse, StatsScope, machine, pods};
 use crate::server::{Body, State};
 
 pub(crate) async fn answer(state: &State) -> Response<Body> {
-    let pods = pods(state, Look::Counters).await;
+    let pods = pods(state, StatsScope::Counters).await;
     let text = render(&pods, &machine(state));
     crate::server::answer(StatusCode::OK, caravel_exporter::TEXT, text)
 }

@@ -1,6 +1,6 @@
 //! `/metrics/pods`: what pods tell of themselves, for the server that leads. Not upstream's: the kubelet does not read pods.
 
-use caravel_scrape::wire::Ask;
+use caravel_scrape::wire::SeriesRequest;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -15,7 +15,7 @@ pub(crate) async fn answer(state: &State, request: Request<Incoming>) -> Respons
     let body = Limited::new(request.into_body(), MOST).collect().await;
     let ask = body
         .map_err(|error| error.to_string())
-        .and_then(|body| Ask::decode(body.to_bytes()).map_err(|error| error.to_string()));
+        .and_then(|body| SeriesRequest::decode(body.to_bytes()).map_err(|error| error.to_string()));
     match ask {
         Ok(ask) => {
             let answer = state.scraped.answer(&ask).encode_to_vec();

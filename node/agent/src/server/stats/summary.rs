@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::disks::{self, FileSystem};
 use super::network_use::{self, Interfaces, NetworkUse};
 use super::node_use::{self, GroupUse, NodeUse};
-use super::usage::{ContainerUse, Look, PodUse, booted, pods};
+use super::usage::{ContainerUse, PodUse, StatsScope, booted, pods};
 use super::volume_stats;
 use super::walks::PATIENCE;
 use crate::server::{Body, State, json as answer_json};
@@ -45,7 +45,7 @@ struct Summary<'a> {
 pub(crate) async fn answer(state: &State, only_cpu_and_memory: bool) -> Response<Body> {
     let deadline = Instant::now() + PATIENCE;
     let (pods, node, claims) = tokio::join!(
-        pods(state, Look::Everything(deadline)),
+        pods(state, StatsScope::Everything(deadline)),
         node_use::read(state),
         volume_stats::of_claims(&state.pods)
     );

@@ -46,16 +46,16 @@ pub(crate) struct ContainerUse {
     pub written: Option<Written>,
 }
 
-/// How much is read.
+/// Which statistics are collected.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Look {
+pub(crate) enum StatsScope {
     /// Only `stats`, which is requested every few seconds.
     Counters,
     /// All fields, and only of the pods that have a cgroup. Waits for walks of writable layers until this time.
     Everything(tokio::time::Instant),
 }
 
-pub(crate) async fn pods(state: &State, look: Look) -> Vec<PodUse> {
+pub(crate) async fn pods(state: &State, look: StatsScope) -> Vec<PodUse> {
     let mut list = Vec::new();
     for view in state.pods.list() {
         let mut containers = Vec::new();
@@ -73,7 +73,7 @@ pub(crate) async fn pods(state: &State, look: Look) -> Vec<PodUse> {
         });
     }
     state.rates.note(&list);
-    let Look::Everything(deadline) = look else {
+    let StatsScope::Everything(deadline) = look else {
         return list;
     };
     state.walks.prune();

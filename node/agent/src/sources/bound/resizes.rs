@@ -11,12 +11,17 @@ use kube::runtime::reflector::ObjectRef;
 
 use super::Bound;
 use crate::admission::{self, Pending};
-use crate::pod::actor::Handed;
+use crate::pod::actor::PodUpdate;
 use crate::status::events::Kind;
 
 impl Bound {
     /// What the actor gets of a new version of its pod.
-    pub(super) fn allocate(&mut self, uid: &str, desired: Arc<Pod>, current: &Handed) -> Handed {
+    pub(super) fn allocate(
+        &mut self,
+        uid: &str,
+        desired: Arc<Pod>,
+        current: &PodUpdate,
+    ) -> PodUpdate {
         let pending = (differs(&current.pod, &desired) && !self.refused.contains(uid))
             .then(|| self.obstacle(uid, &desired, &current.pod))
             .flatten();
@@ -28,7 +33,7 @@ impl Bound {
         }) {
             let reason = format!("Resize{}", pending.reason);
             let message = format!("Pod resize {}: {}", pending.reason, pending.message);
-            (self.world.events).pod(&desired, Kind::Warning, &reason, message);
+            (self.context.events).pod(&desired, Kind::Warning, &reason, message);
         }
         let mut pod = desired.clone();
         if pending.is_some() {
@@ -38,7 +43,7 @@ impl Bound {
         } else {
             self.resizes.shift_remove(uid);
         }
-        Handed {
+        PodUpdate {
             pod,
             gone: false,
             pending,
@@ -46,8 +51,8 @@ impl Bound {
     }
 
     /// What the first actor of a pod gets. After a restart of the daemon, the status tells what was allocated.
-    pub(super) fn recover_allocation(&mut self, uid: &str, desired: Arc<Pod>) -> Handed {
-        let mut handed = Handed::new(desired.clone(), false);
+    pub(super) fn recover_allocation(&mut self, uid: &str, desired: Arc<Pod>) -> PodUpdate {
+        let mut handed = PodUpdate::new(desired.clone(), false);
         if may_be_resized(&desired) {
             let reported = as_reported(&desired);
             if differs(&reported, &desired) {
@@ -86,7 +91,7 @@ impl Bound {
         let others = self.actors.iter().filter(|(other, _)| *other != uid);
         let others = Vec::from_iter(others.filter_map(|(uid, actor)| self.counts(uid, actor)));
         let others: Vec<&Pod> = others.iter().map(AsRef::as_ref).collect();
-        let node = self.nodes.get(&ObjectRef::new(&self.world.config.name));
+        let node = self.nodes.get(&ObjectRef::new(&self.context.config.name));
         admission::admit_resize(
             new,
             old,

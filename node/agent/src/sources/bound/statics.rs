@@ -7,7 +7,7 @@ use caravel_pod::status::is_terminal;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use super::Bound;
-use crate::pod::actor::Handed;
+use crate::pod::actor::PodUpdate;
 use crate::sources::static_pods::{is_static, mirror};
 
 impl Bound {
@@ -48,7 +48,7 @@ impl Bound {
 
     /// An earlier pod of the same name ends first: it may hold the same ports and files.
     fn has_ending(&self, pod: &Pod) -> bool {
-        let is_namesake = |handed: &Handed| {
+        let is_namesake = |handed: &PodUpdate| {
             let other = &handed.pod.metadata;
             (&other.namespace, &other.name) == (&pod.metadata.namespace, &pod.metadata.name)
         };

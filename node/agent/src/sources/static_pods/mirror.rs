@@ -12,11 +12,11 @@ use kube::api::PostParams;
 use kube::runtime::reflector::{ObjectRef, Store};
 use tokio::sync::watch;
 
-use super::{MIRROR, Wanted};
+use super::{DesiredPods, MIRROR};
+use crate::context::NodeContext;
 use crate::pod::steps;
 use crate::sources::api::{code, told};
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 /// After a refusal, such as that of a namespace which is not there yet.
 const AGAIN: Duration = Duration::from_secs(10);
@@ -30,10 +30,10 @@ pub(crate) fn shows(pod: &Pod) -> Option<&str> {
 }
 
 /// The UID of a static pod's mirror. Another pod may have the name.
-pub(crate) async fn uid_of(world: &NodeContext, pod: &Pod) -> kube::Result<Option<String>> {
+pub(crate) async fn uid_of(context: &NodeContext, pod: &Pod) -> kube::Result<Option<String>> {
     let meta = &pod.metadata;
-    let pods = world.api.namespaced::<Pod>(meta.namespace());
-    match world.api.request(pods.get(meta.name())).await {
+    let pods = context.api.namespaced::<Pod>(meta.namespace());
+    match context.api.request(pods.get(meta.name())).await {
         Ok(found) if shows(&found) == meta.uid.as_deref() => Ok(found.metadata.uid),
         // A node may read no pod that is not its own.
         Err(error) if !matches!(code(&error), Some(403 | 404)) => Err(error),
@@ -43,9 +43,9 @@ pub(crate) async fn uid_of(world: &NodeContext, pod: &Pod) -> kube::Result<Optio
 
 /// Until the daemon ends.
 pub(crate) async fn keep(
-    world: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     nodes: Store<Node>,
-    mut wanted: watch::Receiver<Wanted>,
+    mut wanted: watch::Receiver<DesiredPods>,
     mut mirrors: watch::Receiver<Mirrors>,
 ) {
     loop {
@@ -53,10 +53,10 @@ pub(crate) async fn keep(
             wanted.borrow_and_update().clone(),
             mirrors.borrow_and_update().clone(),
         );
-        let node = nodes.get(&ObjectRef::new(&world.config.name));
+        let node = nodes.get(&ObjectRef::new(&context.config.name));
         let round = async {
             let settled = match (known, node) {
-                (Some(known), Some(node)) => settle(&world, &node, &pods, &known).await,
+                (Some(known), Some(node)) => settle(&context, &node, &pods, &known).await,
                 _ => false,
             };
             tokio::select! {
@@ -67,7 +67,7 @@ pub(crate) async fn keep(
             }
         };
         tokio::select! {
-            () = world.shutdown.cancelled() => return,
+            () = context.shutdown.cancelled() => return,
             () = Box::pin(round) => {}
         }
     }
@@ -75,15 +75,15 @@ pub(crate) async fn keep(
 
 /// False if something was refused.
 async fn settle(
-    world: &NodeContext,
+    context: &NodeContext,
     node: &Node,
-    wanted: &Wanted,
+    wanted: &DesiredPods,
     mirrors: &BTreeMap<String, Arc<Pod>>,
 ) -> bool {
     for mirror in mirrors.values() {
         let is_going = mirror.metadata.deletion_timestamp.is_some();
         if is_going || shows(mirror).is_some_and(|uid| wanted.lacks(uid)) {
-            steps::delete(world, mirror).await;
+            steps::delete(context, mirror).await;
         }
     }
     let mut settled = true;
@@ -91,8 +91,8 @@ async fn settle(
         if mirrors.values().any(|mirror| shows(mirror) == Some(uid)) {
             continue;
         }
-        let pods = world.api.namespaced::<Pod>(pod.metadata.namespace());
-        if let Err(error) = world
+        let pods = context.api.namespaced::<Pod>(pod.metadata.namespace());
+        if let Err(error) = context
             .api
             .request(pods.create(&PostParams::default(), &of(pod, node)))
             .await
@@ -102,7 +102,7 @@ async fn settle(
             if code(&error) != Some(409) {
                 let name = pod.metadata.name();
                 let message = format!("the static pod {name} has no mirror pod: {}", told(&error));
-                world
+                context
                     .events
                     .node(node, Kind::Warning, "FailedCreateMirrorPod", message);
             }

@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::{Wanted, for_node};
+use super::{DesiredPods, for_node};
+use crate::context::NodeContext;
 use crate::spawn::blocking;
 use crate::status::events::Kind;
-use crate::world::NodeContext;
 
 const FILES_EVERY: Duration = Duration::from_secs(3);
 const URL_EVERY: Duration = Duration::from_secs(20);
@@ -35,8 +35,12 @@ struct Source {
 }
 
 /// Until the daemon ends.
-pub(crate) async fn follow(world: Arc<NodeContext>, node: Node, wanted: watch::Sender<Wanted>) {
-    let manifests = &world.config.manifests;
+pub(crate) async fn follow(
+    context: Arc<NodeContext>,
+    node: Node,
+    wanted: watch::Sender<DesiredPods>,
+) {
+    let manifests = &context.config.manifests;
     // So that a person finds the place. Where it cannot be made there are no files either.
     let _ = tokio::fs::create_dir_all(&manifests.directory).await;
     let (mut sources, mut url_due) = (BTreeMap::<String, Source>::new(), Instant::now());
@@ -65,7 +69,7 @@ pub(crate) async fn follow(world: Arc<NodeContext>, node: Node, wanted: watch::S
                 continue;
             }
             source.warning = None;
-            match caravel_threads::blocking(|| pods(&world, &name, &content)) {
+            match caravel_threads::blocking(|| pods(&context, &name, &content)) {
                 Ok(pods) => source.pods = Some(pods),
                 Err(why) => {
                     tracing::warn!(manifest = name, why, "static pod not read");
@@ -75,7 +79,7 @@ pub(crate) async fn follow(world: Arc<NodeContext>, node: Node, wanted: watch::S
                         ),
                         "correct or remove it",
                     ));
-                    world.events.node(
+                    context.events.node(
                         &node,
                         Kind::Warning,
                         "InvalidStaticPod",
@@ -88,29 +92,29 @@ pub(crate) async fn follow(world: Arc<NodeContext>, node: Node, wanted: watch::S
         let now = all(&sources, has_files);
         wanted.send_if_modified(|known| std::mem::replace(known, now) != *known);
         tokio::select! {
-            () = world.shutdown.cancelled() => return,
+            () = context.shutdown.cancelled() => return,
             () = sleep(FILES_EVERY) => {}
         }
     }
 }
 
-fn pods(world: &NodeContext, name: &str, content: &Content) -> Result<Vec<Arc<Pod>>, String> {
+fn pods(context: &NodeContext, name: &str, content: &Content) -> Result<Vec<Arc<Pod>>, String> {
     let source = if name == URL { "http" } else { "file" };
-    let pods = (world.config.manifests.decode)(content.as_ref().map_err(String::clone)?)?;
+    let pods = (context.config.manifests.decode)(content.as_ref().map_err(String::clone)?)?;
     let pods = pods
         .into_iter()
-        .map(|pod| for_node(pod, &world.config.name, source));
+        .map(|pod| for_node(pod, &context.config.name, source));
     pods.map(|pod| pod.map(Arc::new)).collect()
 }
 
 /// Of two pods with one name, the first by its source's name counts.
-fn all(sources: &BTreeMap<String, Source>, has_files: bool) -> Wanted {
+fn all(sources: &BTreeMap<String, Source>, has_files: bool) -> DesiredPods {
     let mut names = BTreeSet::new();
     let pods = sources
         .values()
         .flat_map(|source| source.pods.iter().flatten());
     let pods = pods.filter(|pod| names.insert((&pod.metadata.namespace, &pod.metadata.name)));
-    Wanted {
+    DesiredPods {
         pods: pods
             .filter_map(|pod| Some((pod.metadata.uid.clone()?, pod.clone())))
             .collect(),

@@ -55,13 +55,14 @@ pub(in crate::admission::dynamic) async fn mutate(
                     *purpose,
                     expression,
                     &current.new,
-                    request.types(&current.row),
+                    request.types(&current.resource_type),
                 )?;
-                request.defaulted(&current.row, mutated)
+                request.defaulted(&current.resource_type, mutated)
             };
             match cel::run(apply).await {
                 Ok(mutated) => {
-                    current = Objects::new(current.row.clone(), mutated, current.old.clone())
+                    current =
+                        Objects::new(current.resource_type.clone(), mutated, current.old.clone())
                 }
                 Err(why) => failed(why)?,
             }

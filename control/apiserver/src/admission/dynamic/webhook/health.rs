@@ -44,10 +44,10 @@ pub(crate) async fn report(api: &ApiServer) -> Result<Value, ApiError> {
         });
         probes.push(probe(api, hook.spec.client_config.clone(), item));
     }
-    for row in snapshot.catalog().stored() {
-        let webhook = custom::rules(row).and_then(custom::Rules::conversion_webhook);
+    for resource_type in snapshot.catalog().stored() {
+        let webhook = custom::rules(resource_type).and_then(custom::Rules::conversion_webhook);
         if let Some(config) = webhook.and_then(|webhook| webhook.client_config.as_ref()) {
-            let item = json!({"kind": "CustomResourceDefinition", "name": row.group_resource(), "error": null});
+            let item = json!({"kind": "CustomResourceDefinition", "name": resource_type.group_resource(), "error": null});
             probes.push(probe(api, of_conversion(config), item));
         }
     }

@@ -30,7 +30,7 @@ impl Stream {
             revisions.push(entry.revision);
             stored.push(entry.json.clone());
         }
-        let convert = conversion::read_all(&api, &self.form.row, stored);
+        let convert = conversion::read_all(&api, &self.form.resource_type, stored);
         match offload::run_future(bytes, convert).await {
             Err(error) => self.push_made(Err(error)),
             Ok(objects) => {
@@ -62,7 +62,7 @@ impl Stream {
         api: &ApiServer,
         event: &Event,
     ) -> Result<Option<Bytes>, ApiError> {
-        let (row, selection) = (&self.form.row, &self.selection);
+        let (resource_type, selection) = (&self.form.resource_type, &self.selection);
         let (previous, current) = match event.kind {
             EventKind::Added => (None, Some(&event.entry)),
             EventKind::Modified => (event.previous.as_ref(), Some(&event.entry)),
@@ -70,14 +70,14 @@ impl Stream {
         };
         let mut now = None;
         if let Some(entry) = current.filter(|entry| selection.matches(entry)) {
-            now = Some(conversion::read(api, row, entry.json.clone()).await?)
+            now = Some(conversion::read(api, resource_type, entry.json.clone()).await?)
                 .filter(|json| selection.matches_converted(json));
         }
         let mut before = previous
             .filter(|entry| selection.matches(entry))
             .map(|entry| entry.encoded().at(event.revision));
         if let Some(json) = before.take_if(|_| now.is_none() || selection.needs_conversion()) {
-            before = Some(conversion::read(api, row, json).await?)
+            before = Some(conversion::read(api, resource_type, json).await?)
                 .filter(|json| selection.matches_converted(json));
         }
         let (kind, json) = match (before, now) {

@@ -2,7 +2,7 @@
 //!
 //! Clients go on from the same revision. Upstream: `updateCustomResourceDefinition` of `customresource_handler.go`.
 
-use caravel_api::definition::{DEFINITIONS, Made};
+use caravel_api::definition::{CustomResourceInfo, DEFINITIONS};
 use caravel_api::kinds::by_resource;
 use caravel_api::{KeyRange, ResourceTypeRef};
 use caravel_store::{Store, Watch, WatchItem};
@@ -11,20 +11,23 @@ use futures::FutureExt;
 /// The definition behind a row.
 pub(super) struct Definition {
     store: Store,
-    row: ResourceTypeRef,
+    resource_type: ResourceTypeRef,
     changes: Watch,
 }
 
 impl Definition {
     /// Of a built-in kind there is none.
-    pub(super) async fn behind(row: &ResourceTypeRef, store: &Store) -> Option<Definition> {
-        let made = row.made.as_ref()?;
+    pub(super) async fn behind(
+        resource_type: &ResourceTypeRef,
+        store: &Store,
+    ) -> Option<Definition> {
+        let made = resource_type.made.as_ref()?;
         let definitions = by_resource(DEFINITIONS.0, "v1", DEFINITIONS.1)?;
         let range = KeyRange::one(&definitions.key("", &made.definition.metadata.name));
         let changes = store.watch(range, store.snapshot().revision()).await.ok()?;
         Some(Definition {
             store: store.clone(),
-            row: row.clone(),
+            resource_type: resource_type.clone(),
             changes,
         })
     }
@@ -32,14 +35,21 @@ impl Definition {
     /// Is the kind served as it was when the watch began?
     fn stands(&self) -> bool {
         let catalog = self.store.snapshot().catalog();
-        let row = &self.row;
-        let now = catalog.by_resource(&row.group, &row.version, &row.plural);
-        let basis = |made: &Made| {
+        let resource_type = &self.resource_type;
+        let now = catalog.by_resource(
+            &resource_type.group,
+            &resource_type.version,
+            &resource_type.plural,
+        );
+        let basis = |made: &CustomResourceInfo| {
             let definition = &made.definition;
             let names = definition.status.accepted_names.clone();
             (definition.metadata.uid.clone(), made.source.since, names)
         };
-        let (then, now) = (row.made.as_ref(), now.and_then(|row| row.made.as_ref()));
+        let (then, now) = (
+            resource_type.made.as_ref(),
+            now.and_then(|resource_type| resource_type.made.as_ref()),
+        );
         then.map(|made| basis(made)) == now.map(|made| basis(made))
     }
 

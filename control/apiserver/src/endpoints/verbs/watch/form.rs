@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 /// How events of this watch look.
 pub(super) struct Form {
-    pub row: ResourceTypeRef,
+    pub resource_type: ResourceTypeRef,
     pub encoding: Encoding,
     shape: Shape,
     include: Include,
@@ -20,9 +20,12 @@ pub(super) struct Form {
 }
 
 impl Form {
-    pub(super) fn new(row: &ResourceTypeRef, context: &RequestContext) -> Result<Self, ApiError> {
+    pub(super) fn new(
+        resource_type: &ResourceTypeRef,
+        context: &RequestContext,
+    ) -> Result<Self, ApiError> {
         Ok(Self {
-            row: row.clone(),
+            resource_type: resource_type.clone(),
             encoding: context.accepted.encoding,
             shape: context.accepted.shape,
             include: Include::parse(context.query.get("includeObject"))?,
@@ -37,7 +40,7 @@ impl Form {
             shape: self.shape,
             ..Accepted::default()
         };
-        list::encoding_cost(&self.row, accepted, entry)
+        list::encoding_cost(&self.resource_type, accepted, entry)
     }
 
     /// As [`cost`](Self::cost), unless another watcher has encoded the frame already.
@@ -52,7 +55,11 @@ impl Form {
 
     fn is_shared(&self, event: &Event) -> bool {
         self.shape == Shape::Object
-            && shape::is_served_as_stored(&self.row, &event.entry.json, event.entry.revision)
+            && shape::is_served_as_stored(
+                &self.resource_type,
+                &event.entry.json,
+                event.entry.revision,
+            )
     }
 
     pub(super) fn frame(
@@ -61,13 +68,13 @@ impl Form {
         json: &Bytes,
         written: Revision,
     ) -> Result<Bytes, ApiError> {
-        let json = shape::versioned(&self.row, json.clone(), written)?;
+        let json = shape::versioned(&self.resource_type, json.clone(), written)?;
         let shown = match self.shape {
             Shape::Table => {
                 let revision = shape::revision_of(&json);
                 let columns = !std::mem::replace(&mut self.columns_sent, true);
                 shape::table(
-                    &self.row,
+                    &self.resource_type,
                     &[json],
                     json!({ "resourceVersion": revision }),
                     self.include,
@@ -110,7 +117,7 @@ impl Form {
                 json!({ "kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata })
             }
             _ => {
-                json!({ "kind": self.row.kind, "apiVersion": self.row.api_version(), "metadata": metadata })
+                json!({ "kind": self.resource_type.kind, "apiVersion": self.resource_type.api_version(), "metadata": metadata })
             }
         };
         frame::of(self.encoding, "BOOKMARK", object.to_string().as_bytes())

@@ -36,7 +36,7 @@ const B: usize = 1;
 const C: usize = 2;
 
 /// `count` requests of a flow: what became of them, as `runs/waits/refused`.
-fn come(hall: &mut Hall<u64>, level: usize, flow: u64, count: usize) -> String {
+fn come(hall: &mut SeatPool<u64>, level: usize, flow: u64, count: usize) -> String {
     let (mut runs, mut waits, mut refused) = (0, 0, 0);
     for _ in 0..count {
         match hall.arrive(level, flow) {
@@ -60,14 +60,14 @@ fn a_level_borrows_what_others_lend_and_nothing_else() {
         (B, "13/2/5"),
         (C, "7/0/13"),
     ] {
-        let mut hall = Hall::new(SMALL, 20);
+        let mut hall = SeatPool::new(SMALL, 20);
         assert_eq!(come(&mut hall, level, 7, 20), want, "level {level}");
     }
 }
 
 #[test]
 fn what_a_level_keeps_is_there_for_it_under_any_load() {
-    let mut hall = Hall::new(SMALL, 20);
+    let mut hall = SeatPool::new(SMALL, 20);
     assert_eq!(come(&mut hall, B, 1, 20), "13/2/5");
     assert_eq!(come(&mut hall, A, 1, 6), "5/1/0", "a keeps half of its ten");
     assert_eq!(come(&mut hall, C, 1, 3), "2/0/1");
@@ -76,7 +76,7 @@ fn what_a_level_keeps_is_there_for_it_under_any_load() {
 
 #[test]
 fn who_has_the_least_of_its_share_is_next() {
-    let mut hall = Hall::new(SMALL, 20);
+    let mut hall = SeatPool::new(SMALL, 20);
     assert_eq!(come(&mut hall, B, 1, 20), "13/2/5");
     assert_eq!(come(&mut hall, A, 2, 8), "5/3/0");
     // b has 13 of 8, a has 5 of 10: the seat that b frees is a's.
@@ -88,7 +88,7 @@ fn who_has_the_least_of_its_share_is_next() {
 
 #[test]
 fn a_flood_does_not_close_the_level_to_others() {
-    let mut hall = Hall::new(SMALL, 20);
+    let mut hall = SeatPool::new(SMALL, 20);
     assert_eq!(come(&mut hall, A, 7, 1000), "10/6/984");
     let quiet = (0..200)
         .find(|flow| hand(*flow, 8, 2).all(|queue| !hand(7, 8, 2).any(|other| other == queue)))
@@ -104,7 +104,7 @@ fn a_flood_does_not_close_the_level_to_others() {
 
 #[test]
 fn who_gives_up_is_not_let_in() {
-    let mut hall = Hall::new(SMALL, 20);
+    let mut hall = SeatPool::new(SMALL, 20);
     come(&mut hall, B, 1, 13);
     let Arrival::Waits(place) = hall.arrive(B, 1) else {
         panic!("no seat is free");
@@ -133,7 +133,7 @@ fn hands_are_distinct_queues() {
 #[test]
 fn seats_are_never_exceeded_whatever_comes() {
     let defaults = crate::filters::flow::config::Config::new(Vec::new(), Vec::new()).levels;
-    let (mut hall, levels) = (Hall::new(&defaults, 600), defaults.len());
+    let (mut hall, levels) = (SeatPool::new(&defaults, 600), defaults.len());
     let mut inside: Vec<Ticket> = Vec::new();
     let mut random = 88_172_645_463_325_252_u64;
     for _ in 0..50_000 {
@@ -163,12 +163,12 @@ fn seats_are_never_exceeded_whatever_comes() {
 fn a_level_borrows_no_more_than_its_limit() {
     let mut levels = SMALL.to_vec();
     levels[B].borrowing_percent = Some(25);
-    assert_eq!(come(&mut Hall::new(&levels, 20), B, 7, 20), "10/2/8");
+    assert_eq!(come(&mut SeatPool::new(&levels, 20), B, 7, 20), "10/2/8");
 }
 
 #[test]
 fn a_removed_level_drains_and_then_gives_up_its_position() {
-    let mut hall = Hall::new(SMALL, 20);
+    let mut hall = SeatPool::new(SMALL, 20);
     assert_eq!(come(&mut hall, B, 7, 15), "13/2/0");
     let named = |name: &'static str| {
         [

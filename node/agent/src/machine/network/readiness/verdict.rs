@@ -5,14 +5,14 @@
 use std::time::Duration;
 
 use caravel_network::firewall::Hook;
-use caravel_network::probe::Reached;
+use caravel_network::probe::ProbeResults;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     /// The host itself gets no response from its DNS server or API load balancer.
-    Silent(Reached),
+    Silent(ProbeResults),
     /// The host does, and a pod would not.
-    Blocked(Reached),
+    Blocked(ProbeResults),
     /// No network namespace could be put on the bridge.
     NoProbe(String),
 }
@@ -56,7 +56,7 @@ impl Fault {
     }
 }
 
-fn missing(reached: Reached) -> String {
+fn missing(reached: ProbeResults) -> String {
     let all = [
         (reached.dns, "cluster DNS"),
         (reached.api, "the API"),
@@ -72,9 +72,9 @@ mod tests {
 
     #[test]
     fn a_fault_counts_only_once_it_has_repeated_and_lasted() {
-        let reached = Reached {
+        let reached = ProbeResults {
             dns: false,
-            ..Reached::ALL
+            ..ProbeResults::ALL
         };
         for (fault, rounds, seconds, expected) in [
             (Fault::Blocked(reached), 3, 10, true),

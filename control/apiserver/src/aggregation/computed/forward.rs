@@ -3,7 +3,7 @@
 //! The request goes over HTTPS with its user in front-proxy headers. The leader trusts these
 //! headers only from the servers' own certificate, and authorizes the request again.
 
-use crate::aggregation::leader::Leads;
+use crate::aggregation::leader::LeaderLocation;
 use crate::connection::body::{Body, empty, full};
 use crate::proxy::kubelet::{self, Endpoint};
 use crate::request::context::RequestContext;
@@ -32,9 +32,9 @@ pub(crate) async fn to_leader(
     uri: &Uri,
 ) -> Result<Option<Response<Body>>, ApiError> {
     let address = match (api.leader.who)() {
-        Leads::Here => return Ok(None),
-        Leads::At(address) if !context.headers.contains_key(HANDED) => address,
-        Leads::At(_) | Leads::Nobody => {
+        LeaderLocation::Here => return Ok(None),
+        LeaderLocation::At(address) if !context.headers.contains_key(HANDED) => address,
+        LeaderLocation::At(_) | LeaderLocation::Nobody => {
             return Err(ApiError::unavailable(
                 "the servers are agreeing on a leader, which alone knows this; try again in a moment",
             ));

@@ -1,10 +1,11 @@
-//! A group that is answered and not stored, asked on the server that leads and on one that does not, over real TLS on loopback.
+//! Requests to a computed API group on the leader and on a follower, over TLS on loopback.
 
 use async_trait::async_trait;
 use caravel_api::ApiError;
 use caravel_api::table::Column;
 use caravel_apiserver::{
-    Answer, AnsweredApi, ApiServer, Asked, Item, Leader, Leads, Offered, empty_body, full_body,
+    ApiResource, ApiServer, ComputedApi, ComputedRequest, ComputedResponse, Item, Leader,
+    LeaderLocation, empty_body, full_body,
 };
 use caravel_auth::{Authority, UserInfo, certificate, tls};
 use caravel_store::Store;
@@ -34,7 +35,7 @@ const COLUMN: Column = Column {
 };
 
 #[async_trait]
-impl AnsweredApi for Toys {
+impl ComputedApi for Toys {
     fn group(&self) -> &'static str {
         "toys.example"
     }
@@ -43,8 +44,8 @@ impl AnsweredApi for Toys {
         &["v1"]
     }
 
-    fn resources(&self, _: &str) -> Vec<Offered> {
-        vec![Offered {
+    fn resources(&self, _: &str) -> Vec<ApiResource> {
+        vec![ApiResource {
             name: format!("toys/{}", self.0).into(),
             singular_name: "",
             namespaced: true,
@@ -57,7 +58,7 @@ impl AnsweredApi for Toys {
         false
     }
 
-    async fn answer(&self, asked: &Asked<'_>) -> Result<Answer, ApiError> {
+    async fn answer(&self, asked: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError> {
         let toy = |name: &str| {
             let object = json!({"metadata": {"name": name, "namespace": asked.namespace}, "where": self.0, "sub": asked.subresource});
             Item::new(&object, vec![name.into()])
@@ -65,9 +66,12 @@ impl AnsweredApi for Toys {
         match asked.name {
             "" => {
                 asked.fields(&["metadata.name"])?;
-                Ok(Answer::list("ToyList", vec![toy("a")?, toy("b")?]).with_columns(vec![COLUMN]))
+                Ok(
+                    ComputedResponse::list("ToyList", vec![toy("a")?, toy("b")?])
+                        .with_columns(vec![COLUMN]),
+                )
             }
-            "a" | "b" | "*" => Ok(Answer::one("Toy", toy(asked.name)?)),
+            "a" | "b" | "*" => Ok(ComputedResponse::one("Toy", toy(asked.name)?)),
             name => Err(ApiError::not_found_in("toys.example", "toys", name)),
         }
     }
@@ -80,12 +84,12 @@ async fn two(stop: &CancellationToken) -> [Arc<ApiServer>; 2] {
     let address = listener.local_addr().unwrap();
     let serving = authority.issue_server(&[], &[address.ip()]).unwrap();
     let serving = tls::server_config(&serving.cert_pem, &serving.key_pem).unwrap();
-    let leader = server(&store, &authority, "leader", Leads::Here);
+    let leader = server(&store, &authority, "leader", LeaderLocation::Here);
     let (api, stop) = (leader.clone(), stop.clone());
     tokio::spawn(async move { api.serve(listener, serving, stop).await });
     [
         leader,
-        server(&store, &authority, "other", Leads::At(address)),
+        server(&store, &authority, "other", LeaderLocation::At(address)),
     ]
 }
 
@@ -93,10 +97,10 @@ fn server(
     store: &Store,
     authority: &Arc<Authority>,
     name: &'static str,
-    leads: Leads,
+    leads: LeaderLocation,
 ) -> Arc<ApiServer> {
     let mut config = whole::config(store.clone(), authority.clone(), None);
-    config.answered = vec![Arc::new(Toys(name))];
+    config.computed = vec![Arc::new(Toys(name))];
     config.leader = Leader {
         who: Arc::new(move || leads),
         tls: proxy_tls(authority),
@@ -246,7 +250,7 @@ async fn without_a_leader_nobody_guesses() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let nobody: SocketAddr = listener.local_addr().unwrap();
     tokio::spawn(async move { while listener.accept().await.is_ok() {} });
-    for leads in [Leads::Nobody, Leads::At(nobody)] {
+    for leads in [LeaderLocation::Nobody, LeaderLocation::At(nobody)] {
         let api = server(&store, &authority, "other", leads);
         let got = ask(&api, "admin", "GET", &format!("{ROOT}/toys"), JSON).await;
         assert_eq!(got[0], 503, "{leads:?} {got}");
@@ -255,7 +259,7 @@ async fn without_a_leader_nobody_guesses() {
         assert_eq!(last["versions"][0]["freshness"], "Stale");
     }
     // Handed over by one server that was wrong about who leads: not handed on.
-    let api = server(&store, &authority, "other", Leads::At(nobody));
+    let api = server(&store, &authority, "other", LeaderLocation::At(nobody));
     let request = Request::get(format!("{ROOT}/toys"))
         .header("caravel-handed-over", "1")
         .extension(UserInfo::apiserver());

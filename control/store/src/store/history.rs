@@ -1,7 +1,7 @@
-//! One kind as it was at a recent revision: its objects now, and the ring's changes taken back.
+//! Reconstructs one resource type at a recent revision, by undoing the watch ring's changes on the current objects.
 //!
-//! Every replica can do so for as far as its ring reaches, so a continue token works on a server that has not made it,
-//! and a list at an exact revision needs nobody to have kept a snapshot. Upstream reads etcd's history instead.
+//! Every replica can do so as far back as its ring reaches, so a continue token works on a server that did not issue it, and a
+//! list at an exact revision needs no retained snapshot. Upstream reads etcd's history instead.
 
 use super::Store;
 use crate::snapshot::Snapshot;

@@ -1,4 +1,4 @@
-//! Reads the state of a pod's containers from the runtime, and counts what happened to them.
+//! Reads the state of a pod's containers from the runtime, and updates their metrics.
 
 use std::time::Instant;
 
@@ -18,7 +18,7 @@ impl Actor {
         let mut ended = Vec::new();
         for (name, attempts) in &mut self.seen.attempts {
             for attempt in attempts.iter_mut().filter(|a| a.running()) {
-                let state = match self.world.runtime.state(&attempt.id).await {
+                let state = match self.context.runtime.state(&attempt.id).await {
                     Ok(state) => state,
                     Err(caravel_runtime::RuntimeError::NoContainer(_)) => ContainerState::Lost,
                     Err(error) => {
@@ -48,7 +48,7 @@ impl Actor {
             metrics::observe(&METRICS.relist_interval, &[], last);
         }
         self.read_users().await;
-        self.seen.devices = self.world.devices.health(self.uid());
+        self.seen.devices = self.context.devices.health(self.uid());
         // With a shared PID namespace its first process may have died too: the sandbox is looked after before anything starts in it.
         let shared = self
             .pod
@@ -61,8 +61,8 @@ impl Actor {
         }
         for (name, id, restart, well) in ended {
             self.stop_probes(&id);
-            let file = logs::message_path(&self.world, &self.pod, &name, restart);
-            let log = logs::log_path(&self.world, &self.pod, &name, restart);
+            let file = logs::message_path(&self.context, &self.pod, &name, restart);
+            let log = logs::log_path(&self.context, &self.pod, &name, restart);
             let falls_back = self.container(&name).is_some_and(|c| {
                 c.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
             });
@@ -94,7 +94,7 @@ impl Actor {
         for attempt in latest.filter(|attempt| attempt.state != ContainerState::Creating) {
             let user = match self.seen.users.remove(&attempt.id) {
                 Some(known) => known,
-                None => self.world.runtime.user(&attempt.id).await.map(reported),
+                None => self.context.runtime.user(&attempt.id).await.map(reported),
             };
             users.insert(attempt.id.clone(), user);
         }

@@ -1,4 +1,5 @@
-//! Nobody grants what they do not hold. Upstream: pkg/registry/rbac/{role,rolebinding,...}/policybased.
+//! Prevents privilege escalation: nobody grants RBAC permissions that they do not hold.
+//! Upstream: pkg/registry/rbac/{role,rolebinding,...}/policybased.
 
 use super::{Admission, Operation};
 use caravel_api::ApiError;
@@ -12,7 +13,7 @@ pub(super) fn escalation(
     old: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
     if write.operation == Operation::Delete
-        || write.target.row.group != "rbac.authorization.k8s.io"
+        || write.target.resource_type.group != "rbac.authorization.k8s.io"
         || write.user.is_master()
     {
         return Ok(());

@@ -1,4 +1,4 @@
-//! PostFilter: a pod that fits nowhere preempts others, or is parked until a change can help it.
+//! PostFilter: an unschedulable pod preempts others, or is parked until a change can help it.
 
 use std::sync::Arc;
 

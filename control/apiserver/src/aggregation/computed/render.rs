@@ -1,6 +1,6 @@
-//! An answer in the shape that the client asked for: the objects themselves, a Table, or metadata only.
+//! Renders the response of a computed API in the form that the client accepts: objects, a Table, or metadata only.
 
-use super::Answer;
+use super::ComputedResponse;
 use crate::connection::body::Body;
 use crate::encoding::list::List;
 use crate::encoding::respond;
@@ -18,7 +18,10 @@ pub(super) fn as_table(context: &RequestContext) -> bool {
     context.accepted.shape == Shape::Table
 }
 
-pub(super) fn show(context: &RequestContext, answer: Answer) -> Result<Response<Body>, ApiError> {
+pub(super) fn show(
+    context: &RequestContext,
+    answer: ComputedResponse,
+) -> Result<Response<Body>, ApiError> {
     let api_version = format!("{}/{}", context.info.group, context.info.version);
     let ok = |json: Bytes| Ok(respond::document(StatusCode::OK, json, context.accepted));
     match context.accepted.shape {
@@ -49,7 +52,7 @@ pub(super) fn show(context: &RequestContext, answer: Answer) -> Result<Response<
     list.respond(context.accepted)
 }
 
-fn only(answer: Answer) -> Result<Vec<u8>, ApiError> {
+fn only(answer: ComputedResponse) -> Result<Vec<u8>, ApiError> {
     let item = answer.items.into_iter().next();
     item.map(|item| item.object)
         .ok_or_else(|| ApiError::internal("an answer without its object"))
@@ -66,7 +69,7 @@ fn named(object: &[u8], kind: &str, api_version: &str) -> Bytes {
     out.into()
 }
 
-fn table(answer: Answer, api_version: &str, include: Include) -> Result<Bytes, ApiError> {
+fn table(answer: ComputedResponse, api_version: &str, include: Include) -> Result<Bytes, ApiError> {
     let columns: Vec<Value> = if answer.items.is_empty() {
         Vec::new()
     } else {
@@ -83,7 +86,7 @@ fn table(answer: Answer, api_version: &str, include: Include) -> Result<Bytes, A
             Include::Metadata => raw(shape::metadata(&item.object)?)?,
             Include::Object => raw(named(&item.object, kind, api_version))?,
         };
-        Ok(Row {
+        Ok(TableRow {
             cells: item.cells,
             object,
         })
@@ -106,11 +109,12 @@ struct Table {
     api_version: &'static str,
     metadata: Value,
     column_definitions: Vec<Value>,
-    rows: Vec<Row>,
+    rows: Vec<TableRow>,
 }
 
+/// One row of a Table.
 #[derive(serde::Serialize)]
-struct Row {
+struct TableRow {
     cells: Vec<Value>,
     object: Box<RawValue>,
 }

@@ -1,6 +1,6 @@
-//! OpenAPI v3 documents of answered groups, so that `kubectl explain` tells of them. Made at the first request for any, and kept.
+//! OpenAPI v3 documents of the computed API groups, for `kubectl explain`. Built on the first request and cached.
 
-use super::{AnsweredApi, Groups};
+use super::{ComputedApi, Groups};
 use caravel_api::Catalog;
 use caravel_schema::openapi::{self, Document};
 use serde_json::{Map, Value, json};
@@ -30,7 +30,7 @@ pub(crate) fn documents(groups: &Groups) -> &BTreeMap<String, Document> {
 }
 
 /// None for a group that describes nothing. `known` are the definitions that it may refer to.
-fn of_version(group: &dyn AnsweredApi, version: &str, known: &Value) -> Option<Value> {
+fn of_version(group: &dyn ComputedApi, version: &str, known: &Value) -> Option<Value> {
     let mut schemas = group.schemas(version);
     if schemas.is_empty() {
         return None;

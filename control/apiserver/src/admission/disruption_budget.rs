@@ -1,4 +1,4 @@
-//! An eviction spends one disruption of its pod's budget, in the transaction that deletes the pod.
+//! Charges an eviction to its pod's PodDisruptionBudget, in the transaction that deletes the pod.
 //! Upstream: pkg/registry/core/pod/storage/eviction.go.
 
 use super::{Admission, New, Old};

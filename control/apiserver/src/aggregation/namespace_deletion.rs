@@ -1,8 +1,8 @@
-//! Deletes what extension servers hold in a namespace that is being deleted.
+//! Deletes the objects of extension servers in a terminating namespace.
 //!
-//! A server that does not answer keeps the namespace: its objects would otherwise show up in the next one of that name.
+//! An unavailable server blocks the deletion: its objects would otherwise appear in the next namespace of that name.
 
-use super::stock::{self, StoredKind};
+use super::resources::{self, StoredKind};
 use crate::write::internal::Internal;
 use caravel_api::ApiError;
 use serde_json::json;
@@ -11,7 +11,7 @@ impl Internal {
     /// # Errors
     /// An extension server is unavailable or refuses, or objects remain in it. The message names it.
     pub async fn empty_extensions(&self, namespace: &str) -> Result<(), ApiError> {
-        let (kinds, mut failures) = stock::kinds(self.api());
+        let (kinds, mut failures) = resources::kinds(self.api());
         for kind in kinds.iter().filter(|kind| kind.namespaced) {
             if let Err(error) = self.empty(kind, namespace).await {
                 let why = format!("{} of {}: {}", kind.plural, kind.api_version, error.message);

@@ -1,6 +1,6 @@
 //! Serves a request for a built-in metrics API on the leader, or forwards it there.
 
-use super::{AnsweredApi, Asked, forward, shown};
+use super::{ComputedApi, ComputedRequest, forward, render};
 use crate::connection::body::Body;
 use crate::request::context::RequestContext;
 use crate::request::offload;
@@ -11,7 +11,7 @@ use http::{Response, Uri};
 /// Answers an authorized request for something in `group`.
 pub(crate) async fn answer(
     api: &ApiServer,
-    group: &dyn AnsweredApi,
+    group: &dyn ComputedApi,
     context: &RequestContext,
     uri: &Uri,
 ) -> Result<Response<Body>, ApiError> {
@@ -33,13 +33,13 @@ pub(crate) async fn answer(
     if let Some(response) = forward::to_leader(api, context, uri).await? {
         return Ok(response);
     }
-    let asked = Asked {
+    let asked = ComputedRequest {
         version: &info.version,
         namespace: &info.namespace,
         resource: &info.resource,
         name: if info.verb == "get" { &info.name } else { "" },
         subresource: &info.subresource,
-        table: shown::as_table(context),
+        table: render::as_table(context),
         query: &context.query,
         info,
     };
@@ -48,5 +48,5 @@ pub(crate) async fn answer(
     }
     let answer = group.answer(&asked).await?;
     offload::reserve(answer.items.iter().map(|item| item.object.len()).sum()).await;
-    shown::show(context, answer)
+    render::show(context, answer)
 }

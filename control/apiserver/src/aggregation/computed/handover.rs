@@ -5,7 +5,7 @@
 //! GET finds one of its objects without the release's labels. So Helm, and only Helm, is told that
 //! the entry does not exist. See ADR 39.
 
-use crate::filters::rights;
+use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use crate::write::DeleteOptions;
@@ -21,14 +21,14 @@ fn built_in(api: &ApiServer, name: &str) -> Option<Arc<APIService>> {
         .snapshot()
         .get::<APIService>(&ObjectName::cluster(name))
         .ok()??;
-    (is_managed(&found) && api.answered.find(group_version(&found).0).is_some()).then_some(found)
+    (is_managed(&found) && api.computed.find(group_version(&found).0).is_some()).then_some(found)
 }
 
 /// Helm's GET is 404, and its server-side apply creates a new object. Programs that embed Helm have its name in theirs.
 pub(crate) async fn hide_from_helm(
     api: &Arc<ApiServer>,
     context: &RequestContext,
-    row: &ResourceType,
+    resource_type: &ResourceType,
 ) -> Result<(), ApiError> {
     let is_helm = context
         .user_agent()
@@ -37,9 +37,9 @@ pub(crate) async fn hide_from_helm(
         return Ok(());
     };
     match context.info.verb.as_str() {
-        "get" => Err(ApiError::not_found(row, &context.info.name)),
+        "get" => Err(ApiError::not_found(resource_type, &context.info.name)),
         "patch" if context.is_apply() => {
-            rights::also(api, context, "create")?;
+            authorization::also(api, context, "create")?;
             remove(api, context, &entry).await.map(drop)
         }
         _ => Ok(()),
@@ -76,7 +76,10 @@ async fn remove(
         api.internal(UserInfo::apiserver(), None),
         entry.metadata.name(),
     );
-    match verbs.delete(APIService::row(), "", name, &options).await {
+    match verbs
+        .delete(APIService::resource_type(), "", name, &options)
+        .await
+    {
         Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error),
         _ => Ok(true),
     }

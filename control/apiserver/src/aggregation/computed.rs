@@ -1,8 +1,7 @@
-//! API groups that are answered, not stored: `metrics.k8s.io` and its like, whose objects are worked out when somebody asks.
+//! Built-in API groups whose objects are computed for each request, not stored: `metrics.k8s.io` and the other metrics APIs.
 //!
-//! A group is one value behind [`AnsweredApi`]. What all of them share is written once: discovery (`discovery`), the shapes that
-//! clients ask for (`shown`), and the way to the server that leads (`handed`), for only that one gathers. A request comes here
-//! authorized, as for any resource.
+//! A group implements [`ComputedApi`]. Discovery (`discovery`), response formats (`render`) and forwarding to the leader
+//! (`forward`), which alone scrapes metrics, are shared by all groups. Requests arrive already authorized.
 
 use crate::request::info::RequestInfo;
 use crate::request::query::Query;
@@ -24,11 +23,11 @@ pub(crate) mod dispatch;
 pub(crate) mod forward;
 pub(crate) mod handover;
 pub(crate) mod openapi;
-mod shown;
+mod render;
 
-/// An API group that this program answers itself.
+/// A built-in API group whose objects are computed for each request, not stored.
 #[async_trait]
-pub trait AnsweredApi: Send + Sync + 'static {
+pub trait ComputedApi: Send + Sync + 'static {
     /// `metrics.k8s.io`
     fn group(&self) -> &'static str;
 
@@ -36,7 +35,7 @@ pub trait AnsweredApi: Send + Sync + 'static {
     fn versions(&self) -> &'static [&'static str];
 
     /// What there is to ask for, as discovery tells it.
-    fn resources(&self, version: &str) -> Vec<Offered>;
+    fn resources(&self, version: &str) -> Vec<ApiResource>;
 
     /// Whether every server knows the resources by itself. Otherwise a server that does not lead asks the leader for them.
     fn resources_are_fixed(&self) -> bool {
@@ -50,14 +49,14 @@ pub trait AnsweredApi: Send + Sync + 'static {
     }
 
     /// A `get` or a `list`, authorized, on the server that leads. What is not known yet is 503, never a guess. The answer keeps to
-    /// what was authorized: what belongs to the whole cluster is not found below a namespace, and a list heeds [`Asked::fields`].
-    async fn answer(&self, asked: &Asked<'_>) -> Result<Answer, ApiError>;
+    /// what was authorized: what belongs to the whole cluster is not found below a namespace, and a list heeds [`ComputedRequest::fields`].
+    async fn answer(&self, asked: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError>;
 }
 
-/// One resource of a group, for discovery.
+/// One resource of a group, as discovery lists it.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Offered {
+pub struct ApiResource {
     /// `pods`, or with what is asked of them: `pods/http_requests`.
     pub name: Cow<'static, str>,
     pub singular_name: &'static str,
@@ -66,8 +65,8 @@ pub struct Offered {
     pub verbs: &'static [&'static str],
 }
 
-/// What is asked for: the same facts that were authorized.
-pub struct Asked<'a> {
+/// A request to a computed API, with the attributes that were authorized.
+pub struct ComputedRequest<'a> {
     pub version: &'a str,
     /// Empty: of all namespaces, or of none.
     pub namespace: &'a str,
@@ -82,7 +81,7 @@ pub struct Asked<'a> {
     info: &'a RequestInfo,
 }
 
-impl Asked<'_> {
+impl ComputedRequest<'_> {
     /// A parameter of the query that is not empty.
     #[must_use]
     pub fn parameter(&self, name: &str) -> Option<&str> {
@@ -128,8 +127,8 @@ fn bad(error: selector::BadSelector) -> ApiError {
     ApiError::bad_request(error.to_string())
 }
 
-/// What a group answers.
-pub struct Answer {
+/// The object or list that a computed API returns.
+pub struct ComputedResponse {
     kind: &'static str,
     list: bool,
     items: Vec<Item>,
@@ -153,7 +152,7 @@ impl Item {
     }
 }
 
-impl Answer {
+impl ComputedResponse {
     /// An object of this kind.
     #[must_use]
     pub fn one(kind: &'static str, item: Item) -> Self {
@@ -185,13 +184,13 @@ impl Answer {
 
 /// The groups of one server.
 pub(crate) struct Groups {
-    apis: Vec<Arc<dyn AnsweredApi>>,
+    apis: Vec<Arc<dyn ComputedApi>>,
     told: DiscoveryCache,
     documents: OnceLock<BTreeMap<String, Document>>,
 }
 
 impl Groups {
-    pub(crate) fn new(apis: Vec<Arc<dyn AnsweredApi>>) -> Self {
+    pub(crate) fn new(apis: Vec<Arc<dyn ComputedApi>>) -> Self {
         Self {
             apis,
             told: DiscoveryCache::default(),
@@ -199,11 +198,11 @@ impl Groups {
         }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &dyn AnsweredApi> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &dyn ComputedApi> {
         self.apis.iter().map(|api| &**api)
     }
 
-    pub(crate) fn find(&self, name: &str) -> Option<&dyn AnsweredApi> {
+    pub(crate) fn find(&self, name: &str) -> Option<&dyn ComputedApi> {
         self.iter().find(|api| api.group() == name)
     }
 }

@@ -1,4 +1,4 @@
-//! What the other servers said last: of themselves, and of this one.
+//! The latest reports from peers: about their own state, and about this server.
 
 use crate::call::refuses;
 use parking_lot::Mutex;
@@ -9,8 +9,9 @@ use tonic::Status;
 /// Metadata of an answer that tells a server it was removed.
 pub(crate) const REMOVED: &str = "caravel-removed";
 
+/// What the peers last reported about themselves and about this server.
 #[derive(Default)]
-pub(crate) struct Heard {
+pub(crate) struct PeerReports {
     removed: watch::Sender<bool>,
     /// Whose disk is full.
     full: Mutex<BTreeSet<u64>>,
@@ -18,7 +19,7 @@ pub(crate) struct Heard {
     refused: Mutex<BTreeMap<u64, String>>,
 }
 
-impl Heard {
+impl PeerReports {
     /// `id` answered, and says whether its disk is full. Heartbeats ask often enough, also for the news that there is room
     /// again.
     pub(crate) fn answer(&self, id: u64, full: bool) {
@@ -74,7 +75,7 @@ mod tests {
 
     #[test]
     fn what_was_said_last_counts() {
-        let heard = Heard::default();
+        let heard = PeerReports::default();
         heard.answer(2, true);
         heard.answer(3, false);
         assert_eq!(heard.full(), BTreeSet::from([2]));

@@ -1,4 +1,4 @@
-//! Whether a user may do something, and the refusal if not.
+//! Authorizes a request, and builds the Forbidden error if it is denied.
 
 use crate::filters::views::View;
 use crate::request::context::RequestContext;

@@ -1,6 +1,6 @@
-//! What every actor of this node shares: the edges of the world, and what is known of the machine and the cluster.
+//! The state that all tasks of the node agent share: its clients, the runtime, and what is known of the node and the cluster.
 //!
-//! Holds no pod's state.
+//! It holds no pod's state.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use kube::runtime::reflector::Store;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::container::hosts::Surroundings;
+use crate::container::hosts::DnsEnvironment;
 use crate::machine::Machine;
 use crate::machine::health::Health;
 use crate::sources::api::Api;
@@ -112,8 +112,8 @@ impl NodeContext {
         }
     }
 
-    pub fn surroundings<'a>(&'a self, files: &'a MachineFiles) -> Surroundings<'a> {
-        Surroundings {
+    pub fn surroundings<'a>(&'a self, files: &'a MachineFiles) -> DnsEnvironment<'a> {
+        DnsEnvironment {
             cluster_domain: &self.config.cluster_domain,
             cluster_dns: self.config.cluster_dns,
             host_resolv: &files.resolv,

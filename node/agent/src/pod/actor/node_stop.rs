@@ -1,4 +1,4 @@
-//! Stops a pod's containers when the node demands it: for an eviction, a shutdown, or a new pod range.
+//! Stops a pod's containers on the node's initiative: for an eviction, a shutdown, or a new pod CIDR.
 
 use std::time::Duration;
 
@@ -23,11 +23,11 @@ impl Actor {
             (Demand::Terminate(termination), unset) if !decided => {
                 if termination.cause != Cause::Shutdown {
                     let message = termination.message.clone();
-                    (self.world.events).pod(&self.pod, Kind::Warning, "Evicted", message);
+                    (self.context.events).pod(&self.pod, Kind::Warning, "Evicted", message);
                 }
                 let uid = self.pod.metadata.uid();
                 caravel_threads::blocking(|| {
-                    marker::save_termination(&self.world.config.data_dir, uid, &termination)
+                    marker::save_termination(&self.context.config.data_dir, uid, &termination)
                 });
                 *unset = Some(termination);
             }
@@ -53,7 +53,7 @@ impl Actor {
     /// Its containers stop, and it starts over with a new address.
     pub(super) fn follow_pod_range(&mut self, now: Timestamp) {
         let range = self
-            .world
+            .context
             .network
             .borrow()
             .as_ref()
@@ -66,10 +66,10 @@ impl Actor {
         }
         if self.seen.suspended.is_none() {
             let message = "Pod sandbox changed, it will be killed and re-created.";
-            (self.world.events).pod(&self.pod, Kind::Normal, "SandboxChanged", message);
+            (self.context.events).pod(&self.pod, Kind::Normal, "SandboxChanged", message);
             self.seen.suspended = Some(i64::MAX);
         }
-        if !self.seen.runs() && !self.world.health.borrow().is_shutting_down() {
+        if !self.seen.runs() && !self.context.health.borrow().is_shutting_down() {
             let attempts = self.seen.attempts.values_mut().flatten();
             attempts.for_each(Attempt::mark_stale);
             (self.seen.sandbox, self.seen.ip, self.seen.second_ip) = (Stage::Absent, None, None);

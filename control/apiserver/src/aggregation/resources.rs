@@ -1,4 +1,4 @@
-//! The kinds whose objects extension servers store, and those objects.
+//! Lists the resources that extension servers store, and their objects.
 
 use super::{name, remotes};
 use crate::request::offload;
@@ -77,7 +77,7 @@ pub(super) fn kinds(server: &ApiServer) -> (Vec<StoredKind>, Vec<ApiError>) {
     for api in remotes(&server.store.snapshot()) {
         let (group, version) = group_version(&api);
         // Metrics are no objects, and a broken adapter is too common to let it hold anything up.
-        if server.answered.find(group).is_some() {
+        if server.computed.find(group).is_some() {
             continue;
         }
         let api_version = format!("{group}/{version}");

@@ -1,6 +1,6 @@
-//! Which backup each server saved last: a small record in the state, so that every server can tell.
+//! Records each server's last backup in the replicated state, so that every server can report it.
 //!
-//! It says that bytes were given out or written, not that they are still there.
+//! The record says that a backup was written or downloaded, not that it still exists.
 
 use anyhow::Result;
 use caravel_api::{Encoded, Key, KeyRange};

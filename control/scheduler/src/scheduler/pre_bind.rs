@@ -1,4 +1,4 @@
-//! PreBind: a pod that has its node is bound once its claims are.
+//! PreBind: a pod that has its node is bound once its claims are bound.
 
 use caravel_api::{ApiError, ObjectName};
 use caravel_store::Snapshot;

@@ -1,9 +1,9 @@
-//! Answered groups as clients discover them: beside the table's groups in `/apis`, in the older form and the aggregated one.
+//! Discovery of the computed API groups: in `/apis` beside the stored groups, in the legacy and the aggregated format.
 //! Upstream: apiserver/pkg/endpoints/discovery/aggregated, kube-aggregator's discovery manager.
 
 use super::forward;
-use super::{AnsweredApi, Groups};
-use crate::aggregation::leader::Leads;
+use super::{ComputedApi, Groups};
+use crate::aggregation::leader::LeaderLocation;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
@@ -25,7 +25,7 @@ pub(crate) fn groups(groups: &Groups) -> Vec<Value> {
     groups.iter().map(members).collect()
 }
 
-fn members(api: &dyn AnsweredApi) -> Value {
+fn members(api: &dyn ComputedApi) -> Value {
     let group = api.group();
     let versions: Vec<Value> = api
         .versions()
@@ -37,7 +37,7 @@ fn members(api: &dyn AnsweredApi) -> Value {
 
 /// `/apis/<group>/<version>`
 pub(crate) async fn resource_list(api: &ApiServer, group: &str, version: &str) -> Option<Value> {
-    let group = api.answered.find(group)?;
+    let group = api.computed.find(group)?;
     let version = group.versions().iter().find(|known| **known == version)?;
     let (resources, _) = resources(api, group, version).await;
     let name = format!("{}/{version}", group.group());
@@ -49,7 +49,7 @@ pub(crate) async fn resource_list(api: &ApiServer, group: &str, version: &str) -
 /// `/apis` in the aggregated form: the groups' items.
 pub(crate) async fn aggregated(api: &ApiServer) -> Vec<Value> {
     let mut asked = Vec::new();
-    for group in api.answered.iter() {
+    for group in api.computed.iter() {
         for version in group.versions() {
             asked.push(async move {
                 let (resources, fresh) = resources(api, group, version).await;
@@ -63,7 +63,7 @@ pub(crate) async fn aggregated(api: &ApiServer) -> Vec<Value> {
     }
     // At one time: a leader that is silent holds a client up once, not for each of them.
     let told = join_all(asked).await;
-    let items = api.answered.iter().map(|group| {
+    let items = api.computed.iter().map(|group| {
         let of_group = told.iter().filter(|(name, _)| *name == group.group());
         let versions: Vec<&Value> = of_group.map(|(_, version)| version).collect();
         let metadata = json!({"name": group.group(), "creationTimestamp": null});
@@ -73,7 +73,7 @@ pub(crate) async fn aggregated(api: &ApiServer) -> Vec<Value> {
 }
 
 /// The resources in the older form, and whether they are as the leader has them now.
-async fn resources(api: &ApiServer, group: &dyn AnsweredApi, version: &str) -> (Vec<Value>, bool) {
+async fn resources(api: &ApiServer, group: &dyn ComputedApi, version: &str) -> (Vec<Value>, bool) {
     let own = || {
         let offered = group.resources(version);
         offered.iter().map(|one| json!(one)).collect()
@@ -82,11 +82,11 @@ async fn resources(api: &ApiServer, group: &dyn AnsweredApi, version: &str) -> (
         return (own(), true);
     }
     let path = format!("/apis/{}/{version}", group.group());
-    let told = api.answered.told.lock().get(&path).cloned();
+    let told = api.computed.told.lock().get(&path).cloned();
     let leader = match (api.leader.who)() {
-        Leads::Here => return (own(), true),
-        Leads::At(leader) => leader,
-        Leads::Nobody => return (told.map(|(_, told)| told).unwrap_or_default(), false),
+        LeaderLocation::Here => return (own(), true),
+        LeaderLocation::At(leader) => leader,
+        LeaderLocation::Nobody => return (told.map(|(_, told)| told).unwrap_or_default(), false),
     };
     if let Some((at, told)) = &told
         && at.elapsed() < GOOD_FOR
@@ -107,7 +107,7 @@ async fn resources(api: &ApiServer, group: &dyn AnsweredApi, version: &str) -> (
     match tokio::time::timeout(WITHIN, asked).await {
         Ok(Ok(resources)) => {
             let now = (Instant::now(), resources.clone());
-            api.answered.told.lock().insert(path, now);
+            api.computed.told.lock().insert(path, now);
             (resources, true)
         }
         failed => {

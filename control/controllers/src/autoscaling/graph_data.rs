@@ -1,4 +1,4 @@
-//! Reduces an autoscaler's spec and status to what its graphs show: numbers, and one sentence of reason. Pure.
+//! Reduces a HorizontalPodAutoscaler's spec and status to the data of its graphs: numbers, and a one-sentence reason. Pure.
 
 use caravel_api::quantity::Quantity;
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus};

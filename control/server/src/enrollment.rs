@@ -1,6 +1,6 @@
-//! Which server of which cluster this machine is: a few files beside the keys, never in the data directory.
+//! Records which member of which cluster this server is, in a few files beside the keys and never in the data directory.
 //!
-//! They tell a machine whose disk was lost from one that is new, so that neither begins a second cluster nor votes twice.
+//! They distinguish a server that lost its disk from a new one, so that it neither starts a second cluster nor votes twice.
 
 use anyhow::{Context, Result};
 use caravel_peers::PeerTls;

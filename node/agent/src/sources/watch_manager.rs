@@ -1,7 +1,7 @@
-//! ConfigMaps and Secrets that volumes of this node's pods are made of: one watch for each, open while a pod holds it.
+//! Watches the ConfigMaps and Secrets that this node's pods mount: one watch for each, open while a pod uses it.
 //!
-//! A watch carries metadata alone and says only that a pod should look again; what goes into a volume is always read
-//! anew. Follows pkg/kubelet/util/manager (WatchChangeDetectionStrategy).
+//! A watch carries only metadata and triggers a sync of the pod; the contents of a volume are always read again.
+//! Follows pkg/kubelet/util/manager (WatchChangeDetectionStrategy).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,9 +36,9 @@ pub(crate) struct Key {
     pub name: String,
 }
 
-/// Every followed object of the node. Its watches end with it.
+/// The watches of the objects that this node's pods use. They stop when it is dropped.
 #[derive(Default)]
-pub(crate) struct Followed {
+pub(crate) struct WatchManager {
     known: Arc<Mutex<Known>>,
     watches: Mutex<Watches>,
 }
@@ -110,7 +110,7 @@ impl Known {
     }
 }
 
-impl Followed {
+impl WatchManager {
     /// What wakes the pod's actor when an object that it holds has changed.
     pub fn waker(&self, pod: &str) -> Arc<Notify> {
         let mut known = self.known.lock();

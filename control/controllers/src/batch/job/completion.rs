@@ -1,6 +1,7 @@
-//! Whether a Job has come to its end, and by what: too many failures, its deadline, or success.
+//! Decides whether a Job is finished, and why: its backoff limit, its deadline, or success.
 //!
-//! Follows `syncJob` of `pkg/controller/job/job_controller.go`, in order, reasons and messages. What a status once said holds.
+//! Follows `syncJob` of `pkg/controller/job/job_controller.go`, in order, reasons and messages. A decision that is already in the
+//! status is final.
 
 use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
