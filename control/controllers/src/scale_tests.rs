@@ -137,6 +137,21 @@ async fn a_namespace_that_is_created_late_wakes_its_workloads() {
     assert!(missed.is_empty(), "{missed:#?}");
 }
 
+#[tokio::test]
+async fn a_volume_that_is_created_again_wakes_its_lost_claim() {
+    let mut harness = cluster([1]).await;
+    for volume in application(1) {
+        if volume["kind"] == "PersistentVolume" {
+            harness.delete(&testing::key_of(&volume)).await;
+            harness.settle().await;
+            harness.put(&volume).await;
+            harness.settle().await;
+        }
+    }
+    let missed = harness.plans_without_a_wake();
+    assert!(missed.is_empty(), "{missed:#?}");
+}
+
 /// Changes one stored object, or restores one of `originals`. Returns what it did.
 async fn mutate(harness: &mut Harness, originals: &[Value], random: &mut StdRng) -> String {
     let original = originals.choose(random).unwrap();

@@ -39,11 +39,13 @@ pub const COMPONENT: &str = "persistentvolume-controller";
 /// A claim that waits is told of again before its events are forgotten.
 const TELL_AGAIN: i64 = 1800;
 
-/// The claim of a volume, now and before.
+/// The claim in a volume's `claimRef`, now and before, and the claims that name the volume.
 fn whose(changed: &Changed<'_>) -> Vec<ObjectName> {
     let volumes = versions::<PersistentVolume>(changed).into_iter().flatten();
+    let naming = indexes::claims_naming(changed.cluster, &changed.meta().name);
     volumes
         .filter_map(|volume| indexes::claim_name(&volume))
+        .chain(naming.map(|claim| claim.key.object()))
         .collect()
 }
 
@@ -101,7 +103,7 @@ fn reconcile(
     }
     match (binding::volume_of(&claim), named) {
         (None, _) => unbound(cluster, &claim, context),
-        // The volume wakes its claim only where it names it: look again.
+        // The interval of upstream's resync.
         (Some(_), None) => {
             let mut plan = told(&claim, "Pending");
             plan.again(time::after(context.now, 15));

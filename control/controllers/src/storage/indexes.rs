@@ -25,6 +25,9 @@ static UNBOUND_CLAIMS_BY_CLASS: Index<PersistentVolumeClaim> = Index::new(|claim
     Vec::from_iter(is_unbound.then(|| claim_class(claim).to_owned()))
 });
 
+static CLAIMS_BY_VOLUME: Index<PersistentVolumeClaim> =
+    Index::new(|claim| Vec::from_iter(binding::volume_of(claim).map(str::to_owned)));
+
 /// The claim in a volume's `claimRef`.
 pub fn claim_name(volume: &PersistentVolume) -> Option<ObjectName> {
     let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
@@ -49,6 +52,14 @@ pub fn volumes_of<'a>(
 ) -> impl Iterator<Item = Arc<PersistentVolume>> + use<'a> {
     let entries = cluster.lookup(&VOLUMES_BY_CLAIM, None, &claim.to_string());
     decoded(entries)
+}
+
+/// The claims whose `volumeName` is this volume, whatever its `claimRef` says.
+pub fn claims_naming<'a>(
+    cluster: &'a Cluster,
+    volume: &str,
+) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
+    cluster.lookup(&CLAIMS_BY_VOLUME, None, volume)
 }
 
 /// The volumes of a class that have no `claimRef`.
