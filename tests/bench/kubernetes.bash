@@ -96,14 +96,14 @@ versus() { # WHAT FILE KEY PARENT more|less AIM: how many times better Caravel i
 
 bench_kubernetes() {
   peer_programs && kbench_program && bench_program || return
-  section "Beside $("$KUBE_BIN/kube-apiserver" --version) with etcd; here a ratio above 1 means that Caravel is better"
+  section "Beside $("$KUBE_BIN/kube-apiserver" --version) with $("${ETCD:-etcd}" --version | head -n 1); here a ratio above 1 means that Caravel is better"
   hold_namespace || return
   for _ in $(rounds); do measure_plane ours && measure_plane peer || return; done
   versus 'create 1 KB ConfigMap, 1 client, per s' create-1 per_s '' more 5
   versus '  64 clients' create-64 per_s '' more 10
   versus '  64 streams, protobuf over HTTP/2' protobuf creates_per_s '' more -
   versus 'GET, 64 clients, per s' get per_s '' more 10
-  versus 'LIST 10,000 pods, p50 ms' list p50_ms whole less 15
+  versus 'LIST 10,000 pods, p50 ms' list p50_ms whole less 10
   versus '  protobuf' list-protobuf p50_ms whole less -
   versus 'watch, 100 watchers x 1,000 events, deliveries per s' watch deliveries_per_s '' more 3
   versus '  HTTP/2' watch-http2 deliveries_per_s '' more -
