@@ -6,7 +6,7 @@ use std::sync::Arc;
 use caravel_api::{ObjectName, time};
 use caravel_controllers::Action;
 use caravel_controllers::engine::action::name_of;
-use caravel_store::Snapshot;
+use caravel_store::{Entry, Snapshot};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
@@ -36,6 +36,8 @@ pub struct Scheduler {
     /// Pods that wait, as they were last seen.
     waiting: HashMap<ObjectName, PodView>,
     parked: Parked,
+    /// Pods whose affinity terms select namespaces by label, as they were last seen.
+    selecting_namespaces: HashMap<ObjectName, Arc<Entry>>,
     /// Where the next search begins.
     start: usize,
     reservations: Reservations,

@@ -83,6 +83,11 @@ impl PodRules {
         self.near.iter().chain(&self.far).chain(preferred)
     }
 
+    pub fn selects_namespaces_by_label(&self) -> bool {
+        self.terms()
+            .any(|term| term.namespace_selector.is_some() && !term.is_for_all_namespaces())
+    }
+
     /// Works out which namespaces are selected by label.
     pub fn resolve(&mut self, selected: impl Fn(&Selector) -> Vec<String>) {
         let preferred = self.preferred.iter_mut().map(|(_, term)| term);

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use caravel_api::Kind;
 use caravel_controllers::{Executor, engine::recorder};
-use caravel_store::{EventKind, Gone, Store, Watch, WatchError, WatchItem};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use caravel_store::{Event, EventKind, Gone, Store, Watch, WatchError, WatchItem};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
@@ -73,17 +73,18 @@ type StepResult = (Arc<Pod>, Outcome);
 struct Watches {
     pods: Watch,
     nodes: Watch,
+    namespaces: Watch,
     storage: Vec<Watch>,
     devices: Vec<Watch>,
 }
 
-async fn schedule(world: StepExecutor) {
+async fn schedule(context: StepExecutor) {
     loop {
-        let mut scheduler = Scheduler::new(world.config.clone());
-        match begin(&world, &mut scheduler).await {
+        let mut scheduler = Scheduler::new(context.config.clone());
+        match begin(&context, &mut scheduler).await {
             Ok(mut watches) => {
                 let mut writes = JoinSet::new();
-                if work(&world, &mut scheduler, &mut watches, &mut writes)
+                if work(&context, &mut scheduler, &mut watches, &mut writes)
                     .await
                     .is_err()
                 {
@@ -108,9 +109,9 @@ async fn schedule(world: StepExecutor) {
 }
 
 /// Everything there is, and what changes after it. Nodes first: pods are placed on them.
-async fn begin(world: &StepExecutor, scheduler: &mut Scheduler) -> Result<Watches, WatchError> {
-    let snapshot = world.store.snapshot();
-    let watch = async |range| world.store.watch(range, snapshot.revision()).await;
+async fn begin(context: &StepExecutor, scheduler: &mut Scheduler) -> Result<Watches, WatchError> {
+    let snapshot = context.store.snapshot();
+    let watch = async |range| context.store.watch(range, snapshot.revision()).await;
     let mut storage = Vec::new();
     for resource_type in [
         PersistentVolumeClaim::resource_type(),
@@ -139,32 +140,35 @@ async fn begin(world: &StepExecutor, scheduler: &mut Scheduler) -> Result<Watche
     let watches = Watches {
         pods: watch(Pod::resource_type().prefix(None)).await?,
         nodes: watch(Node::resource_type().prefix(None)).await?,
+        namespaces: watch(Namespace::resource_type().prefix(None)).await?,
         storage,
         devices,
     };
-    for entry in snapshot.list(&Node::resource_type().prefix(None)) {
-        scheduler.node_changed(entry, false, now);
-    }
-    for entry in snapshot.list(&Pod::resource_type().prefix(None)) {
-        scheduler.pod_changed(entry, false, &snapshot, now);
-    }
+    caravel_threads::blocking(|| {
+        for entry in snapshot.list(&Node::resource_type().prefix(None)) {
+            scheduler.node_changed(entry, false, now);
+        }
+        for entry in snapshot.list(&Pod::resource_type().prefix(None)) {
+            scheduler.pod_changed(entry, false, &snapshot, now);
+        }
+    });
     Ok(watches)
 }
 
 async fn work(
-    world: &StepExecutor,
+    context: &StepExecutor,
     scheduler: &mut Scheduler,
     watches: &mut Watches,
     writes: &mut JoinSet<StepResult>,
 ) -> Result<(), Gone> {
     let mut window = Window::new();
     loop {
-        catch_up(world, scheduler, watches)?;
+        catch_up(context, scheduler, watches)?;
         while let Some(wrote) = writes.try_join_next_with_id() {
-            ended(world, scheduler, &mut window, wrote);
+            ended(context, scheduler, &mut window, wrote);
         }
         scheduler.flush(Instant::now());
-        let idle = look(world, scheduler, writes, &mut window);
+        let idle = schedule_some(context, scheduler, writes, &mut window);
         if !idle && !window.is_full(Instant::now()) {
             tokio::task::yield_now().await;
             continue;
@@ -174,14 +178,17 @@ async fn work(
             .unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
         tokio::select! {
             item = watches.pods.next() => if let WatchItem::Event(event) = item? {
-                scheduler.pod_changed(&event.entry, event.kind == EventKind::Deleted, &world.store.snapshot(), Instant::now());
+                scheduler.pod_changed(&event.entry, event.kind == EventKind::Deleted, &context.store.snapshot(), Instant::now());
             },
             item = watches.nodes.next() => if let WatchItem::Event(event) = item? {
                 scheduler.node_changed(&event.entry, event.kind == EventKind::Deleted, Instant::now());
             },
-            item = next_of(&mut watches.storage) => storage_changed(world, scheduler, item?),
-            item = next_of(&mut watches.devices) => devices_changed(world, scheduler, item?),
-            Some(wrote) = writes.join_next_with_id(), if !writes.is_empty() => ended(world, scheduler, &mut window, wrote),
+            item = watches.namespaces.next() => if let WatchItem::Event(event) = item? && changes_labels(&event) {
+                namespaces_changed(context, scheduler);
+            },
+            item = next_of(&mut watches.storage) => storage_changed(context, scheduler, item?),
+            item = next_of(&mut watches.devices) => devices_changed(context, scheduler, item?),
+            Some(wrote) = writes.join_next_with_id(), if !writes.is_empty() => ended(context, scheduler, &mut window, wrote),
             () = sleep_until(due) => {}
         }
     }
@@ -192,19 +199,29 @@ async fn next_of(watches: &mut [Watch]) -> Result<WatchItem, Gone> {
     futures::future::select_all(all).await.0
 }
 
-fn storage_changed(world: &StepExecutor, scheduler: &mut Scheduler, item: WatchItem) {
+fn storage_changed(context: &StepExecutor, scheduler: &mut Scheduler, item: WatchItem) {
     if let WatchItem::Event(event) = item {
-        scheduler.storage_changed(&event.entry, &world.store.snapshot(), Instant::now());
+        scheduler.storage_changed(&event.entry, &context.store.snapshot(), Instant::now());
     }
 }
 
-fn devices_changed(world: &StepExecutor, scheduler: &mut Scheduler, item: WatchItem) {
+fn changes_labels(event: &Event) -> bool {
+    let before = event.previous.as_ref().map(|entry| &entry.meta.labels);
+    before != Some(&event.entry.meta.labels)
+}
+
+fn namespaces_changed(context: &StepExecutor, scheduler: &mut Scheduler) {
+    let snapshot = context.store.snapshot();
+    caravel_threads::blocking(|| scheduler.namespaces_changed(&snapshot, Instant::now()));
+}
+
+fn devices_changed(context: &StepExecutor, scheduler: &mut Scheduler, item: WatchItem) {
     if let WatchItem::Event(event) = item {
         let deleted = event.kind == EventKind::Deleted;
         scheduler.devices_changed(
             &event.entry,
             deleted,
-            &world.store.snapshot(),
+            &context.store.snapshot(),
             Instant::now(),
         );
     }
@@ -212,7 +229,7 @@ fn devices_changed(world: &StepExecutor, scheduler: &mut Scheduler, item: WatchI
 
 /// Takes in what has changed already.
 fn catch_up(
-    world: &StepExecutor,
+    context: &StepExecutor,
     scheduler: &mut Scheduler,
     watches: &mut Watches,
 ) -> Result<(), Gone> {
@@ -225,17 +242,24 @@ fn catch_up(
     }
     for watch in &mut watches.storage {
         while let Some(event) = watch.try_next()? {
-            storage_changed(world, scheduler, WatchItem::Event(event));
+            storage_changed(context, scheduler, WatchItem::Event(event));
         }
     }
     for watch in &mut watches.devices {
         while let Some(event) = watch.try_next()? {
-            devices_changed(world, scheduler, WatchItem::Event(event));
+            devices_changed(context, scheduler, WatchItem::Event(event));
         }
+    }
+    let mut relabelled = false;
+    while let Some(event) = watches.namespaces.try_next()? {
+        relabelled |= changes_labels(&event);
+    }
+    if relabelled {
+        namespaces_changed(context, scheduler);
     }
     let mut snapshot = None;
     while let Some(event) = watches.pods.try_next()? {
-        let snapshot = snapshot.get_or_insert_with(|| world.store.snapshot());
+        let snapshot = snapshot.get_or_insert_with(|| context.store.snapshot());
         scheduler.pod_changed(
             &event.entry,
             event.kind == EventKind::Deleted,
@@ -246,14 +270,14 @@ fn catch_up(
     Ok(())
 }
 
-/// Looks at some pods. True when none waits.
-fn look(
-    world: &StepExecutor,
+/// Attempts some pods. True when the queue is empty.
+fn schedule_some(
+    context: &StepExecutor,
     scheduler: &mut Scheduler,
     writes: &mut JoinSet<StepResult>,
     window: &mut Window<Id>,
 ) -> bool {
-    let snapshot = world.store.snapshot();
+    let snapshot = context.store.snapshot();
     for _ in 0..IN_A_ROW {
         if window.is_full(Instant::now()) {
             return false;
@@ -261,14 +285,14 @@ fn look(
         let Some(step) = scheduler.next(&snapshot, Instant::now()) else {
             return true;
         };
-        let write = writes.spawn(world.clone().carry_out(step));
+        let write = writes.spawn(context.clone().carry_out(step));
         window.start(write.id(), Instant::now());
     }
     false
 }
 
 fn ended(
-    world: &StepExecutor,
+    context: &StepExecutor,
     scheduler: &mut Scheduler,
     window: &mut Window<Id>,
     wrote: Result<(Id, StepResult), JoinError>,
@@ -276,7 +300,7 @@ fn ended(
     window.finish(&wrote.as_ref().map_or_else(JoinError::id, |(id, _)| *id));
     match wrote {
         Ok((_, (pod, outcome))) => {
-            scheduler.ended(&pod, outcome, &world.store.snapshot(), Instant::now())
+            scheduler.ended(&pod, outcome, &context.store.snapshot(), Instant::now())
         }
         Err(error) => tracing::error!(%error, "a write ended badly"),
     }

@@ -83,6 +83,14 @@ impl Scheduler {
         }
     }
 
+    /// A namespace was created or relabelled.
+    pub fn namespaces_changed(&mut self, snapshot: &Snapshot, now: Instant) {
+        let pods: Vec<_> = self.selecting_namespaces.values().cloned().collect();
+        for pod in pods {
+            self.pod_changed(&pod, false, snapshot, now);
+        }
+    }
+
     pub fn pod_changed(
         &mut self,
         entry: &Arc<Entry>,
@@ -90,16 +98,21 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        let pod = match entry.decode::<Pod>() {
-            Ok(pod) => pod,
-            Err(error) => return tracing::error!(%error, "a pod cannot be read"),
-        };
         let name = entry.key.object();
-        if deleted || is_terminal(&pod) {
-            self.place(&name, now, |cluster| cluster.remove_pod(&name));
-            return self.waits_no_more(&name, now);
-        }
+        self.selecting_namespaces.remove(&name);
+        let pod = match (!deleted).then(|| entry.decode::<Pod>()) {
+            Some(Err(error)) => return tracing::error!(%error, "a pod cannot be read"),
+            Some(Ok(pod)) if !is_terminal(&pod) => pod,
+            _ => {
+                self.place(&name, now, |cluster| cluster.remove_pod(&name));
+                return self.waits_no_more(&name, now);
+            }
+        };
         let mut view = PodView::read(&pod);
+        if view.pods.selects_namespaces_by_label() {
+            self.selecting_namespaces
+                .insert(name.clone(), entry.clone());
+        }
         view.pods
             .resolve(|selector| peers::namespaces(selector, snapshot));
         if view.node.is_some() {

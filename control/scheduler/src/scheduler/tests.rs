@@ -28,7 +28,7 @@ impl Rig {
         }
     }
 
-    /// Plays lines of `node|pod NAME CPU YAML`, `budget NAME ALLOWED`, `delete POD` and `= EXPECTED STEPS`.
+    /// Plays lines of `node|pod NAME CPU YAML`, `budget NAME ALLOWED`, `namespace NAME TEAM`, `delete POD` and `= EXPECTED STEPS`.
     async fn play(&mut self, script: &str) {
         for (index, line) in script.lines().enumerate() {
             let mut words = line.trim().splitn(4, ' ');
@@ -52,6 +52,7 @@ impl Rig {
             let snapshot = self.store.snapshot();
             match verb {
                 "budget" => {}
+                "namespace" => self.scheduler.namespaces_changed(&snapshot, self.now),
                 "node" => self.scheduler.node_changed(
                     &snapshot
                         .entry(&Node::resource_type().key("", name))
@@ -110,6 +111,9 @@ fn object(kind: &str, name: &str, amount: &str, more: &str) -> Value {
         "node" => {
             json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {"host": name}},
             "status": {"allocatable": {"cpu": amount, "pods": "9"}}})
+        }
+        "namespace" => {
+            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": {"team": amount}}})
         }
         "pod" => json!({"apiVersion": "v1", "kind": "Pod",
             "metadata": {"name": name, "namespace": "ns", "uid": name, "labels": {"app": name.trim_end_matches(char::is_numeric)}},
@@ -229,6 +233,27 @@ async fn budgets_are_violated_only_when_nothing_else_helps() {
         pod p1 1 priority: 9
         pod p2 1 priority: 9
         = never waits, p1 evicts db1, p2 evicts x";
+    play("", scripts).await;
+}
+
+#[tokio::test]
+async fn affinity_follows_the_labels_of_namespaces() {
+    let scripts = "
+        node a 1
+        pod x 0 nodeName: a, affinity: {podAntiAffinity: {REQUIRED: [{DB, namespaceSelector: {matchLabels: {team: red}}}]}}
+        namespace ns red
+        pod db 0
+        = db waits
+        namespace ns blue
+        = db on a
+
+        node a 1
+        pod db 0 nodeName: a
+        pod p 0 affinity: {podAffinity: {REQUIRED: [{DB, namespaceSelector: {matchLabels: {team: red}}}]}}
+        = p waits
+        namespace ns red
+        = p on a
+    ";
     play("", scripts).await;
 }
 
