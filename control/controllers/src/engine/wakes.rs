@@ -63,14 +63,18 @@ impl Wakes {
             };
             let all = wakes.clone();
             // Panics are caught for each wake.
-            let _ = offload.run(move || all.dispatch_all(&snapshot)).await;
-            while let Some(events) = next_batch(&mut watch).await {
-                let wakes = wakes.clone();
-                let cluster = Cluster::from(store.snapshot());
-                let _ = offload
-                    .run(move || wakes.dispatch_events(&events, &cluster))
-                    .await;
-            }
+            let everything = offload.run(move || all.dispatch_all(&snapshot));
+            let changes = async {
+                while let Some(events) = next_batch(&mut watch).await {
+                    let wakes = wakes.clone();
+                    let cluster = Cluster::from(store.snapshot());
+                    let _ = offload
+                        .run(move || wakes.dispatch_events(&events, &cluster))
+                        .await;
+                }
+            };
+            // Side by side: in a large cluster, the watch would expire during the pass over everything.
+            let _ = tokio::join!(biased; everything, changes);
         }
     }
 
