@@ -88,21 +88,19 @@ impl Pool {
 
     /// A free stream of the oldest connection that has one. The server closes the others when they are idle.
     async fn reserve(&self) -> Result<(SendRequest<Body>, OwnedSemaphorePermit), BoxError> {
-        // The timeout includes the wait for other callers' attempts.
-        let reservation = async {
-            let mut connections = self.connections.lock().await;
-            connections.retain(|connection| !connection.sender.is_closed());
-            loop {
-                for Connection { sender, streams } in connections.iter() {
-                    if let Ok(permit) = streams.clone().try_acquire_owned() {
-                        return Ok((sender.clone(), permit));
-                    }
+        let mut connections = self.connections.lock().await;
+        connections.retain(|connection| !connection.sender.is_closed());
+        loop {
+            for Connection { sender, streams } in connections.iter() {
+                if let Ok(permit) = streams.clone().try_acquire_owned() {
+                    return Ok((sender.clone(), permit));
                 }
-                connections.push(self.connect().await?);
             }
-        };
-        let result = tokio::time::timeout(CONNECT_TIMEOUT, reservation).await;
-        result.map_err(|_| format!("connecting to {} timed out", self.address))?
+            // Each attempt has the whole time, however long its caller waited for the lock.
+            let attempt = tokio::time::timeout(CONNECT_TIMEOUT, self.connect()).await;
+            let timed_out = |_| format!("connecting to {} timed out", self.address);
+            connections.push(attempt.map_err(timed_out)??);
+        }
     }
 
     async fn connect(&self) -> Result<Connection, BoxError> {

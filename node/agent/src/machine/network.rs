@@ -74,9 +74,10 @@ pub(crate) async fn follow<K>(
                 }
                 Some(Err(error)) => {
                     tracing::warn!(%error, "watch interrupted");
-                    let probe = api.client();
-                    let _ = api.request(probe.apiserver_version()).await;
-                    break;
+                    if !api.resumes(&error).await {
+                        break;
+                    }
+                    tokio::time::sleep(AGAIN).await;
                 }
                 None => break,
             }

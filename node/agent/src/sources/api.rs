@@ -9,6 +9,7 @@ use caravel_client::ConnectError;
 use k8s_openapi::NamespaceResourceScope;
 use kube::Client;
 use kube::api::{Patch, PatchParams};
+use kube::runtime::watcher;
 use parking_lot::RwLock;
 
 use crate::metrics::{self, METRICS};
@@ -140,6 +141,18 @@ impl Api {
         }
     }
 
+    /// After a watcher's error: whether to poll it again, so that it resumes from its last version. Otherwise the caller starts a new
+    /// one, which lists everything. It resumes if only the connection failed and there is no other address to try.
+    pub async fn resumes(&self, error: &watcher::Error) -> bool {
+        if self.0.config.servers.len() == 1 && is_connection_error(error) {
+            return true;
+        }
+        // A request of its own finds out whether another server has to be sought.
+        let probe = self.client();
+        let _ = self.request(probe.apiserver_version()).await;
+        false
+    }
+
     async fn move_on(&self) {
         if self.0.config.servers.len() > 1 {
             self.reconnect().await;
@@ -171,6 +184,15 @@ impl Api {
         self.request(api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)))
             .await
     }
+}
+
+fn is_connection_error(error: &watcher::Error) -> bool {
+    use kube::Error::{HyperError, ReadEvents, Service};
+    use watcher::Error::{WatchFailed, WatchStartFailed};
+    matches!(
+        error,
+        WatchFailed(ReadEvents(_)) | WatchStartFailed(HyperError(_) | Service(_))
+    )
 }
 
 pub(crate) fn code(error: &kube::Error) -> Option<u16> {

@@ -130,10 +130,10 @@ impl Bound {
                         Some(Ok(event)) => Box::pin(self.heard(event, &mut listed)).await,
                         Some(Err(error)) => {
                             tracing::warn!(%error, "watch of this node's pods interrupted");
-                            // A request of its own finds out whether another server has to be sought.
-                            let probe = self.context.api.client();
-                            let _ = self.context.api.request(probe.apiserver_version()).await;
-                            break;
+                            if !self.context.api.resumes(&error).await {
+                                break;
+                            }
+                            tokio::time::sleep(AGAIN).await;
                         }
                         None => break,
                     },
