@@ -82,6 +82,11 @@ impl Admission<'_> {
             .map_err(ApiError::internal)
     }
 
+    /// The decodable objects of a cluster-scoped kind. For defaults only: what sets a limit must fail closed, with [`Self::all`].
+    fn decodable<K: Kind>(&self) -> Vec<Arc<K>> {
+        self.snapshot.all(None).filter_map(Result::ok).collect()
+    }
+
     /// Replaces another object in the same transaction, provided that it is still as the snapshot has it.
     fn update_with<K: Kind + Object>(&mut self, other: &K) -> Result<(), ApiError> {
         let key = K::resource_type().key(&self.target.namespace, other.meta().name());

@@ -13,7 +13,7 @@ pub(super) fn class(
     let Some(ingress) = write.created::<Ingress>(object) else {
         return Ok(());
     };
-    let classes = write.all::<IngressClass>()?;
+    let classes = write.decodable::<IngressClass>();
     if classes.is_empty() {
         let text = "the cluster has no IngressClass: nothing serves this Ingress until an Ingress controller is installed";
         write.warnings.push(text.to_owned());

@@ -8,11 +8,11 @@ use k8s_openapi::api::scheduling::v1::PriorityClass;
 use std::sync::Arc;
 
 /// Of two that were made at the same moment the lower one counts.
-fn default_class(write: &Admission<'_>) -> Result<Option<Arc<PriorityClass>>, ApiError> {
-    let classes = write.all::<PriorityClass>()?.into_iter();
-    Ok(classes
+fn default_class(write: &Admission<'_>) -> Option<Arc<PriorityClass>> {
+    let classes = write.decodable::<PriorityClass>().into_iter();
+    classes
         .filter(|class| class.global_default == Some(true))
-        .min_by_key(|class| class.value))
+        .min_by_key(|class| class.value)
 }
 
 pub(super) fn resolve(
@@ -36,7 +36,7 @@ pub(super) fn resolve(
         return Ok(());
     }
     let class = match spec.priority_class_name.as_deref() {
-        None | Some("") => default_class(write)?.unwrap_or_default(),
+        None | Some("") => default_class(write).unwrap_or_default(),
         Some(name) => write
             .snapshot
             .get(&ObjectName::cluster(name))
@@ -95,7 +95,7 @@ pub(super) fn classes(
         .as_deref()
         .and_then(|object| object.typed::<PriorityClass>()?.global_default)
         == Some(true)
-        && let Some(other) = default_class(write)?.and_then(|class| class.metadata.name.clone())
+        && let Some(other) = default_class(write).and_then(|class| class.metadata.name.clone())
         && other != write.target.name
     {
         return Err(write.forbidden(format!(

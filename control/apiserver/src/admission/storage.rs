@@ -9,7 +9,6 @@ use caravel_api::{ApiError, ObjectName, Quantity, time};
 use caravel_registry::Object;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use std::sync::Arc;
 
 /// A new claim that says nothing of classes is of the default one.
 pub(super) fn class(
@@ -26,11 +25,7 @@ pub(super) fn class(
     let Some(claim) = claim.filter(|claim| !has_class(claim)) else {
         return Ok(());
     };
-    let classes: Vec<Arc<StorageClass>> = write
-        .snapshot
-        .all::<StorageClass>(None)
-        .collect::<Result<_, _>>()
-        .map_err(ApiError::internal)?;
+    let classes = write.decodable::<StorageClass>();
     if let Some(class) = default_class(classes.iter().map(|class| &**class)) {
         let spec = claim.spec.get_or_insert_default();
         spec.storage_class_name.clone_from(&class.metadata.name);

@@ -64,3 +64,33 @@ fn fails(response: &(u16, Value), code: u16, text: &str) {
         "expected {code} with {text:?}: {response:?}"
     );
 }
+
+#[tokio::test]
+async fn an_undecodable_class_is_no_default_and_refuses_nothing() {
+    use caravel_store::{Change, Expect, Txn};
+
+    let api = api().await;
+    let claim =
+        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let ingress = json!({"defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}});
+    let pod = json!({"containers": [{"name": "c", "image": "i"}]});
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("scheduling.k8s.io/v1", "PriorityClass", "value", "/api/v1/namespaces/default/pods", pod),
+        ("storage.k8s.io/v1", "StorageClass", "parameters", "/api/v1/namespaces/default/persistentvolumeclaims", claim),
+        ("networking.k8s.io/v1", "IngressClass", "spec", "/apis/networking.k8s.io/v1/namespaces/default/ingresses", ingress),
+    ];
+    for (version, kind, field, path, spec) in cases {
+        let mut class =
+            json!({"apiVersion": version, "kind": kind, "metadata": {"name": "broken"}});
+        class[field] = "undecodable".into();
+        let resource_type = caravel_api::kinds::by_api_version(version, kind).unwrap();
+        let put = Change::Put {
+            key: resource_type.key("", "broken"),
+            expect: Expect::Any,
+            object: caravel_api::Encoded::new(class.to_string()).unwrap(),
+        };
+        api.store().commit(Txn::new().with(put)).await.unwrap();
+        create(&api, path, json!({"metadata": {"name": "o"}, "spec": spec})).await;
+    }
+}
