@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use caravel_api::{ObjectName, time};
+use caravel_api::{Kind, ObjectName, time};
 use caravel_registry::aggregation::{MANAGED, group_version, is_managed};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::Namespace;
@@ -68,7 +68,7 @@ fn reconcile(
                 .as_ref()
                 .and_then(|revision| revision.parse().ok());
             plan.push(Action::Delete {
-                resource_type: <APIService as caravel_api::Kind>::resource_type().into(),
+                resource_type: APIService::resource_type().into(),
                 name: name_of(&**api),
                 how: Deletion {
                     revision,
@@ -80,6 +80,13 @@ fn reconcile(
     }
     for ((group, version), priority) in missing {
         let name = format!("{version}.{group}");
+        // It exists, but cannot be decoded.
+        if cluster
+            .entry(&APIService::resource_type().key("", &name))
+            .is_some()
+        {
+            continue;
+        }
         if !existing.is_empty()
             && answered.contains(&(group, version))
             && context
@@ -109,4 +116,17 @@ fn reconcile(
         }));
     }
     Ok(plan)
+}
+
+#[cfg(test)]
+mod tests {
+    #[tokio::test]
+    async fn an_undecodable_api_service_is_not_created_again() {
+        let broken = "{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.apps}, status: undecodable}";
+        let plan = crate::testing::plan(&super::CONTROLLER, "all", &[broken]).await;
+        assert!(
+            plan.contains("v1.batch\n") && !plan.contains("v1.apps\n"),
+            "{plan}"
+        );
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Follows `pkg/registry/flowcontrol/ensurer` and the status updates of `apiserver/pkg/util/flowcontrol`.
 
-use caravel_api::{Kind, ObjectName, time};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
 use caravel_registry::flowcontrol::defaults::{AUTO_UPDATE, LEVELS, SCHEMAS};
 use caravel_store::Undecodable;
 use jiff::Timestamp;
@@ -11,8 +11,8 @@ use k8s_openapi::api::flowcontrol::v1::{
     FlowSchema, FlowSchemaCondition, PriorityLevelConfiguration,
 };
 
-use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan, name_of};
+use crate::cluster::{Cluster, decoded};
+use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 
 pub const CONTROLLER: Controller = Controller {
@@ -41,12 +41,12 @@ fn reconcile(
     for default in LEVELS.iter() {
         actions.extend(restore(cluster, default, |level| {
             level.spec.clone_from(&default.spec)
-        })?);
+        }));
     }
     for default in SCHEMAS.iter() {
         actions.extend(restore(cluster, default, |schema| {
             schema.spec.clone_from(&default.spec)
-        })?);
+        }));
     }
     if actions.is_empty() {
         for schema in cluster.small::<FlowSchema>(None) {
@@ -56,24 +56,22 @@ fn reconcile(
     Ok(Plan::of(actions))
 }
 
-fn restore<K: Kind>(
-    cluster: &Cluster,
-    default: &K,
-    reset: impl Fn(&mut K),
-) -> Result<Option<Action>, Undecodable> {
-    let Some(found) = cluster.get::<K>(&name_of(default))? else {
-        return Ok(Some(Action::create(default)));
+fn restore<K: Kind>(cluster: &Cluster, default: &K, reset: impl Fn(&mut K)) -> Option<Action> {
+    let key = K::resource_type().key("", default.metadata().name());
+    let Some(entry) = cluster.entry(&key) else {
+        return Some(Action::create(default));
     };
+    let found = decoded::<K, _>([&entry]).next()?;
     let annotations = found.metadata().annotations.as_ref();
     if annotations
         .and_then(|all| all.get(AUTO_UPDATE))
         .is_none_or(|value| value != "true")
     {
-        return Ok(None);
+        return None;
     }
     let mut wanted = (*found).clone();
     reset(&mut wanted);
-    Ok((wanted != *found).then(|| Action::update(&wanted)))
+    (wanted != *found).then(|| Action::update(&wanted))
 }
 
 fn dangling(cluster: &Cluster, schema: &FlowSchema, now: Timestamp) -> Option<Action> {
@@ -127,5 +125,16 @@ mod tests {
             );
             assert!(plan.contains("create flowschema catch-all\n"), "{plan}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_undecodable_default_does_not_stop_the_others() {
+        let level = "{apiVersion: flowcontrol.apiserver.k8s.io/v1, kind: PriorityLevelConfiguration, metadata: {name: system}, status: undecodable}";
+        let plan = plan(&CONTROLLER, "all", &[level]).await;
+        assert!(
+            !plan.contains("prioritylevelconfiguration system\n"),
+            "{plan}"
+        );
+        assert!(plan.contains("create flowschema catch-all\n"), "{plan}");
     }
 }

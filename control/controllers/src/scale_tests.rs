@@ -266,6 +266,22 @@ async fn a_claim_that_two_volumes_chose_releases_one() {
 }
 
 #[tokio::test]
+async fn a_dependent_is_collected_when_its_owners_kind_is_defined() {
+    let mut harness = cluster([]).await;
+    let objects = parse(
+        "{apiVersion: v1, kind: ConfigMap, metadata: {name: m, namespace: a, ownerReferences: [{apiVersion: late.example/v1, kind: X, name: o, uid: o}]}}\n---\n\
+         {apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: xs.late.example}, \
+          spec: {group: late.example, scope: Namespaced, names: {plural: xs, singular: x, kind: X, listKind: XList}, versions: [{name: v1, served: true, storage: true}]}}",
+    );
+    for (object, remains) in objects.iter().zip([true, false]) {
+        harness.put(object).await;
+        harness.settle().await;
+        let dependent = harness.stored(&testing::key_of(&objects[0]));
+        assert_eq!(dependent.is_some(), remains);
+    }
+}
+
+#[tokio::test]
 async fn a_reconcile_that_was_not_woken_would_plan_nothing() {
     let seeds = std::env::var("CARAVEL_SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
     let originals = [parse(SHARED), application(1), application(2)].concat();

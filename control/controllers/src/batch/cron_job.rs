@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use caravel_api::cron::{self, Schedule};
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, Uid, time};
-use caravel_store::Undecodable;
+use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -61,7 +61,7 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let mut cron = Cron {
-        jobs: jobs_of(cluster, &object)?,
+        jobs: jobs_of(cluster, &object),
         status: object.status.clone().unwrap_or_default(),
         object: &object,
         now: context.now,
@@ -88,7 +88,7 @@ fn reconcile(
 }
 
 /// Jobs that the CronJob controls, whoever made them.
-fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Result<Vec<Arc<Job>>, Undecodable> {
+fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Vec<Arc<Job>> {
     let uid = cron.metadata.uid();
     OwnerId::from(&cron.metadata)
         .entries::<Job>(cluster)
@@ -98,8 +98,29 @@ fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Result<Vec<Arc<Job>>, Undecodab
                 .controller()
                 .is_some_and(|owner| owner.uid == uid)
         })
-        .map(|entry| entry.decode::<Job>())
+        .filter_map(|entry| {
+            entry
+                .decode::<Job>()
+                .ok()
+                .or_else(|| still_active(cron, entry))
+        })
         .collect()
+}
+
+/// A stand-in for an undecodable Job in `status.active`: it counts as running, so that the concurrency policy holds.
+fn still_active(cron: &CronJob, entry: &Entry) -> Option<Arc<Job>> {
+    let mut active = cron.status.as_ref()?.active.iter().flatten();
+    let listed = active.find(|listed| listed.uid.as_deref() == Some(entry.meta.uid.as_str()))?;
+    let metadata = ObjectMeta {
+        name: Some(entry.meta.name.clone()),
+        namespace: cron.metadata.namespace.clone(),
+        uid: listed.uid.clone(),
+        ..ObjectMeta::default()
+    };
+    Some(Arc::new(Job {
+        metadata,
+        ..Job::default()
+    }))
 }
 
 fn uid(job: &Job) -> &str {

@@ -12,12 +12,13 @@ use std::sync::Arc;
 use caravel_api::{Kind, ObjectName, Owner, time};
 use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::core::v1::{Event, ObjectReference, Pod};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::Value;
 
 use crate::cleanup::extension_servers;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Batching, Deletion, Operation, Plan, Propagation};
-use crate::engine::controller::{Changed, Controller, ReconcileContext, on_any};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on, on_any};
 use crate::engine::events::EventRecord;
 use crate::query::ownership::OwnerId;
 
@@ -25,7 +26,10 @@ pub const CONTROLLER: Controller = Controller {
     name: "garbage",
     identity: "generic-garbage-collector",
     workers: 8,
-    wakes: &[on_any(concerned)],
+    wakes: &[
+        on_any(concerned),
+        on::<CustomResourceDefinition>(of_defined_kind),
+    ],
     reconcile,
 };
 
@@ -45,9 +49,7 @@ fn key(changed: &Changed<'_>, uid: &str) -> ObjectName {
 
 fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
-    if meta.uid.is_empty()
-        || changed.entry.key.kind_prefix() == Event::resource_type().prefix(None).start.as_str()
-    {
+    if meta.uid.is_empty() || is_event(changed.entry) {
         return Vec::new();
     }
     let mut keys = Vec::new();
@@ -73,6 +75,34 @@ fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
+/// The dependents of missing owners of a custom kind, which were left alone while it was not served.
+fn of_defined_kind(changed: &Changed<'_>) -> Vec<ObjectName> {
+    // A CRD is established by an update. When the controllers start, every dependent is woken anyway.
+    if changed.deleted || changed.previous.is_none() {
+        return Vec::new();
+    }
+    let cluster = changed.cluster;
+    let catalog = cluster.catalog();
+    let Some(definition) = catalog.definition(&changed.meta().name) else {
+        return Vec::new();
+    };
+    let is_missing = |owner: &Owner| cluster.by_uid(&owner.uid).is_none();
+    cluster
+        .owned_by_kind(
+            &definition.spec.group,
+            &definition.status.accepted_names.kind,
+        )
+        .into_iter()
+        .filter(|dependent| dependent.meta.owners.iter().any(is_missing))
+        .map(|dependent| key(changed, &dependent.meta.uid))
+        .collect()
+}
+
+/// Events wake nothing here, so nothing may wait for one.
+fn is_event(entry: &Entry) -> bool {
+    entry.key.kind_prefix() == Event::resource_type().prefix(None).start.as_str()
+}
+
 fn holds(entry: &Entry, finalizer: &str) -> bool {
     entry.meta.finalizers.iter().any(|held| held == finalizer)
 }
@@ -87,9 +117,6 @@ fn reconcile(
         None => {
             // Its namespace is not known any more; each dependent is judged by itself.
             collect_all(cluster, cluster.owned_by(&key.name), &mut plan);
-            if plan.actions.len() >= BATCH {
-                plan.again(time::after(context.now, 1));
-            }
         }
         Some(entry) if entry.meta.is_terminating() && holds(&entry, ORPHAN) => {
             let_go(cluster, &entry, context, &mut plan)
@@ -98,6 +125,10 @@ fn reconcile(
             wait_for_dependents(cluster, &entry, &mut plan)
         }
         Some(entry) => collect(cluster, &entry, &mut plan),
+    }
+    // A dependent that is only terminating does not wake its owner for the next batch.
+    if plan.actions.len() >= BATCH {
+        plan.again(time::after(context.now, 1));
     }
     Ok(plan)
 }
@@ -245,8 +276,6 @@ fn let_go(cluster: &Cluster, owner: &Arc<Entry>, context: &ReconcileContext<'_>,
         plan.actions.extend(edit(cluster, owner, |metadata| {
             without_finalizer(metadata, ORPHAN)
         }));
-    } else {
-        plan.again(time::after(context.now, 1));
     }
 }
 
@@ -254,11 +283,8 @@ fn let_go(cluster: &Cluster, owner: &Arc<Entry>, context: &ReconcileContext<'_>,
 fn wait_for_dependents(cluster: &Cluster, owner: &Arc<Entry>, plan: &mut Plan) {
     let uid = owner.meta.uid.as_str();
     let blocks = |dependent: &Arc<Entry>| {
-        dependent
-            .meta
-            .owners
-            .iter()
-            .any(|owner| owner.uid == uid && owner.block_owner_deletion)
+        let mut owners = dependent.meta.owners.iter();
+        !is_event(dependent) && owners.any(|owner| owner.uid == uid && owner.block_owner_deletion)
     };
     let dependents = || OwnerId::of(&owner.meta).dependents(cluster);
     if !dependents().any(blocks) {
@@ -473,6 +499,16 @@ mod tests {
                 "update configmap a/o\n",
             ),
             (
+                "nor for an event",
+                "o",
+                vec![
+                    map("o", &[], &dying("foregroundDeletion")),
+                    map("d", &[("o", true)], &dying("example.com/held"))
+                        .replace("ConfigMap, metadata", "Event, metadata"),
+                ],
+                "update configmap a/o\n",
+            ),
+            (
                 "and ends when none is left",
                 "o",
                 vec![map("o", &[], &dying("foregroundDeletion"))],
@@ -485,5 +521,14 @@ mod tests {
                 "{story}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn foreground_deletion_goes_on_after_a_full_batch() {
+        let dying = ", deletionTimestamp: 2026-01-01T00:00:00Z, finalizers: [foregroundDeletion]";
+        let dependents = (0..=super::BATCH).map(|at| map(&format!("d{at}"), &[("o", true)], ""));
+        let objects = Vec::from_iter(dependents.chain([map("o", &[], dying)]));
+        let plan = plan(&super::CONTROLLER, "o", &objects).await;
+        assert!(plan.ends_with("again at 2026-01-01T00:01:01Z\n"), "{plan}");
     }
 }

@@ -72,7 +72,7 @@ pub fn itself(changed: &Changed<'_>) -> Vec<ObjectName> {
     vec![changed.name()]
 }
 
-/// The changed object's controller of kind `K`, now and before.
+/// The changed object's controller of kind `K`, now and before. As upstream, the reference may have any `apiVersion`.
 pub fn its_controller<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut owners = Vec::new();
     for meta in [
@@ -82,10 +82,10 @@ pub fn its_controller<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
     .into_iter()
     .flatten()
     {
-        if let Some(owner) = meta.controller().filter(|owner| {
-            owner.kind == K::resource_type().kind
-                && owner.api_version == K::resource_type().api_version()
-        }) {
+        if let Some(owner) = meta
+            .controller()
+            .filter(|owner| owner.kind == K::resource_type().kind)
+        {
             let name = ObjectName::new(meta.namespace.clone(), owner.name.clone());
             if !owners.contains(&name) {
                 owners.push(name);
@@ -104,4 +104,28 @@ pub struct Controller {
     pub workers: usize,
     pub wakes: &'static [Wake],
     pub reconcile: fn(&Cluster, &ObjectName, &ReconcileContext<'_>) -> Result<Plan, Undecodable>,
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::apps::v1::ReplicaSet;
+    use k8s_openapi::api::core::v1::Pod;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_owner_is_woken_under_an_old_api_version() {
+        let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: a, ownerReferences: [{apiVersion: extensions/v1beta1, kind: ReplicaSet, name: r, uid: r, controller: true}]}}";
+        let cluster = Cluster::from(crate::testing::cluster(&[pod]).await.0.snapshot());
+        let changed = Changed {
+            entry: &cluster.entry(&Pod::resource_type().key("a", "p")).unwrap(),
+            previous: None,
+            deleted: false,
+            cluster: &cluster,
+        };
+        assert_eq!(
+            its_controller::<ReplicaSet>(&changed),
+            [ObjectName::new("a", "r")]
+        );
+    }
 }

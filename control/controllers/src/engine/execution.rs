@@ -33,6 +33,8 @@ pub struct Done {
     pub revision: Revision,
     /// The outcome of a write is unknown: the next look needs a barrier.
     pub unknown: bool,
+    /// An object to update was deleted meanwhile, and the plan ended there. This is no refusal.
+    pub vanished: bool,
 }
 
 pub struct Execution<'a> {
@@ -75,6 +77,12 @@ impl Execution<'_> {
                 match result {
                     Ok(Some(applied)) => done.revision = done.revision.max(applied.revision),
                     Ok(None) => {}
+                    Err((attempt, error))
+                        if attempt.verb != Verb::Create && error.is_not_found() =>
+                    {
+                        done.vanished = true;
+                        all_done = false;
+                    }
                     Err((attempt, error)) => {
                         done.unknown |= error.code == 504;
                         all_done = false;
@@ -103,6 +111,8 @@ impl Execution<'_> {
             other => (other.to_string(), None),
         };
         let attempt = Attempt::of(&action);
+        let is_lone_update = action.batching() == Batching::Alone
+            && matches!(attempt.verb, Verb::Update | Verb::UpdateStatus);
         tracing::debug!(controller = self.identity, action = line, "carrying out");
         let result = timeout(
             DEADLINE,
@@ -122,7 +132,9 @@ impl Execution<'_> {
                 }
                 Ok(Some(applied))
             }
-            // Gone already is what was wanted, or makes the rest pointless: the next look sees it.
+            // The rest of the plan may rely on this update.
+            Err(error) if is_lone_update && error.is_not_found() => Err((attempt, error)),
+            // Gone already is what was wanted, or concerns no other action.
             Err(error) if attempt.verb != Verb::Create && error.is_not_found() => Ok(None),
             Err(error) => {
                 if let Some(note) = note {
@@ -284,6 +296,34 @@ mod tests {
         };
         carry_out.plan(actions.collect()).await;
         assert_eq!(built.load(Ordering::Relaxed), 1 + 2 + 4);
+    }
+
+    #[tokio::test]
+    async fn a_plan_ends_at_the_update_of_a_deleted_object() {
+        use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+
+        let (mut volume, mut pod) = (PersistentVolume::default(), Pod::default());
+        volume.metadata.name = Some("v".to_owned());
+        pod.metadata.name = Some("p".to_owned());
+        pod.metadata.namespace = Some("a".to_owned());
+        for (first, ends) in [
+            (Action::update(&volume), true),
+            (Action::update_status(&volume), true),
+            (Action::delete(&volume), false),
+            (Action::update(&pod), false),
+        ] {
+            let (store, executor) = cluster(&[] as &[&str]).await;
+            let execution = Execution {
+                executor: &*executor,
+                epoch: store.leadership().borrow().unwrap(),
+                identity: "test",
+                events: &mpsc::channel(64).0,
+            };
+            let done = execution.plan(vec![first.clone(), create("m")]).await;
+            assert_eq!(done.vanished, ends, "{first}");
+            assert_eq!(executor.log.lock().len() == 1, ends, "{first}");
+            assert!(done.outcomes.refused.is_empty(), "{first}");
+        }
     }
 
     #[test]

@@ -29,6 +29,8 @@ use crate::settings::Settings;
 
 /// How long to wait until this replica shows what it wrote.
 const SHOWN_WITHIN: Duration = Duration::from_secs(10);
+/// The delay after a plan that ended at a deleted object. Not zero, since a webhook can answer 404 for ever.
+const REPLAN_AFTER: Duration = Duration::from_secs(1);
 /// How often to check whether nodes can write at all.
 const LISTEN: Duration = Duration::from_secs(1);
 
@@ -249,6 +251,8 @@ async fn work(
         .store
         .at_least(done.revision, Instant::now() + SHOWN_WITHIN)
         .await;
+    let replan = done.vanished.then(|| Instant::now() + REPLAN_AFTER);
+    let again = again.into_iter().chain(replan).min();
     let success = done.outcomes.refused.is_empty();
     let mut refusals = done.outcomes.refused.iter();
     let progressed = done.revision > before && refusals.all(|(_, error)| error.is_conflict());

@@ -77,6 +77,10 @@ fn reconcile(
                     .take(BATCH)
                     .map(|entry| delete(&resource_type, entry)),
             );
+            // Objects that are only terminating wake nothing.
+            if plan.actions.len() >= BATCH {
+                plan.again(time::after(context.now, 1));
+            }
             return Ok(plan);
         }
         if has_orphans(cluster, definition) {
@@ -167,5 +171,27 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[tokio::test]
+    async fn deletion_goes_on_after_a_full_batch() {
+        use caravel_store::{Change, Expect, Txn};
+
+        let (store, _) = crate::testing::cluster(&[definition("True")]).await;
+        let resource_type = store.snapshot().catalog().reaching("xs.e.com").unwrap();
+        for at in 0..=super::BATCH {
+            let name = format!("x{at}");
+            let object = serde_json::json!({"apiVersion": "e.com/v1", "kind": "X", "metadata": {"name": name}});
+            let put = Change::Put {
+                key: resource_type.key("", &name),
+                expect: Expect::Any,
+                object: caravel_api::Encoded::new(object.to_string()).unwrap(),
+            };
+            store.commit(Txn::new().with(put)).await.unwrap();
+        }
+        let settings = crate::Settings::default();
+        let plan =
+            crate::testing::decide(&super::CONTROLLER, &store.snapshot(), "xs.e.com", &settings);
+        assert!(plan.again_at.is_some());
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectMetaExt, ObjectName};
+use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
 use caravel_auth::token::MAX_TTL;
 use caravel_auth::{Bound, TokenSpec};
 use caravel_store::{Entry, Index, Undecodable};
@@ -31,6 +31,8 @@ pub const CONTROLLER: Controller = Controller {
 const TYPE: &str = "kubernetes.io/service-account-token";
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 const UID: &str = "kubernetes.io/service-account.uid";
+/// The delay after signing has failed.
+const RETRY_SECONDS: i64 = 10;
 
 /// Signs a token with the cluster's key; `None` if that fails.
 type Sign = dyn Fn(&TokenSpec) -> Option<String> + Send + Sync;
@@ -121,7 +123,9 @@ fn reconcile(
             }),
         };
         let Some(token) = (signer.0)(&spec) else {
-            return Ok(Plan::nothing());
+            let mut plan = Plan::nothing();
+            plan.again(time::after(context.now, RETRY_SECONDS));
+            return Ok(plan);
         };
         data.insert("token".to_owned(), ByteString(token.into_bytes()));
     }
@@ -189,5 +193,11 @@ mod tests {
             String::from_utf8_lossy(token),
             r#"u1/Some(Secret { name: "s", uid: "s" })"#
         );
+        let failing = Settings {
+            signer: Some(Signer(Arc::new(|_| None))),
+            ..Settings::default()
+        };
+        let plan = decide(&CONTROLLER, &store.snapshot(), "a/s", &failing);
+        assert_eq!(plan.to_string(), "again at 2026-01-01T00:01:10Z\n");
     }
 }

@@ -11,20 +11,23 @@ mod status;
 #[cfg(test)]
 mod tests;
 
+use std::net::IpAddr;
+
 use caravel_api::{Kind, ObjectName, time};
 use caravel_net::balancer::{self, CLASS};
-use caravel_store::{Index, Undecodable};
+use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use serde_json::Value;
 
 use super::{ingress, service_slices};
 use crate::cluster::Cluster;
 use crate::engine::action::{Attempts, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::outcomes::Verb;
-use crate::query::summary::{Summaries, Summary, versions};
+use crate::query::summary::{Summaries, Summary, entries, versions};
 use nodes::NodeNetwork;
 use request::Request;
 
@@ -49,20 +52,27 @@ fn wake(wanted: bool) -> Vec<ObjectName> {
     Vec::from_iter(wanted.then(|| ObjectName::cluster("load-balancers")))
 }
 
-static RELEVANT: Index<Service> =
-    Index::new(|service| Vec::from_iter(is_relevant(service).then(String::new)));
+static RELEVANT: Index<Service> = Index::of_entry(|entry| {
+    let is_relevant = entry.decode::<Service>().map_or_else(
+        |_| !listed_addresses(entry).is_empty(),
+        |service| balancer::is_balanced(&service) || status::is_managed(&service),
+    );
+    Vec::from_iter(is_relevant.then(String::new))
+});
 
-fn is_relevant(service: &Service) -> bool {
-    balancer::is_balanced(service) || status::is_managed(service)
+/// The addresses in the status of a Service that cannot be decoded. They stay its own.
+fn listed_addresses(service: &Entry) -> Vec<IpAddr> {
+    let object: Value = serde_json::from_slice(&service.json).unwrap_or_default();
+    let ingress = object["status"]["loadBalancer"]["ingress"].as_array();
+    let listed = ingress.into_iter().flatten();
+    listed
+        .filter_map(|point| point["ip"].as_str()?.parse().ok())
+        .collect()
 }
 
 fn if_relevant(changed: &Changed<'_>) -> Vec<ObjectName> {
-    wake(
-        versions(changed)
-            .iter()
-            .flatten()
-            .any(|service| is_relevant(service)),
-    )
+    let mut services = entries(changed).into_iter().flatten();
+    wake(services.any(|service| !RELEVANT.terms(service).is_empty()))
 }
 
 fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
@@ -96,8 +106,11 @@ fn reconcile(
     let has_metallb = cluster.entry(&metallb).is_some();
     let (mut plan, mut writes, mut requests) = (Plan::nothing(), Vec::new(), Vec::new());
     let mut foreign = Vec::new();
-    let relevant = cluster.lookup(&RELEVANT, None, "");
-    for service in relevant.filter_map(|entry| entry.decode::<Service>().ok()) {
+    for entry in cluster.lookup(&RELEVANT, None, "") {
+        let Ok(service) = entry.decode::<Service>() else {
+            foreign.extend(listed_addresses(entry));
+            continue;
+        };
         let class = (service.spec.as_ref()).and_then(|it| it.load_balancer_class.as_deref());
         let is_ours = match class {
             Some(class) => class == CLASS,

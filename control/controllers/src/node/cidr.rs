@@ -7,7 +7,6 @@
 mod allocated;
 
 use caravel_api::{ObjectMetaExt, ObjectName};
-use caravel_net::node::pod_ranges;
 use caravel_store::{Index, Undecodable};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
@@ -16,8 +15,8 @@ use crate::cluster::{Cluster, decoded};
 use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::events::EventRecord;
-use crate::query::summary::versions;
-use allocated::Allocated;
+use crate::query::summary::{entries, versions};
+use allocated::{Allocated, ranges_of};
 
 pub const CONTROLLER: Controller = Controller {
     name: "node-cidr",
@@ -42,7 +41,7 @@ fn if_ranges_differ(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [waited, waits] = nodes
         .each_ref()
         .map(|node| node.as_deref().is_some_and(is_waiting));
-    let [had, has] = nodes.map(|node| pod_ranges(&*node?));
+    let [had, has] = entries(changed).map(|node| ranges_of(node?));
     let matters = (waits && !waited) || (had.is_some() && had != has);
     Vec::from_iter(matters.then(|| ObjectName::cluster("nodes")))
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use caravel_api::{Key, KeyRange, ObjectName, kinds};
+use caravel_api::{Key, KeyRange, ObjectName, kinds, time};
 use caravel_store::{Change, Entry, Expect, Snapshot, Store, Txn, visits};
 use serde_json::Value;
 
@@ -17,6 +17,9 @@ use crate::{Action, CONTROLLERS, Cluster, Executor, Outcomes, Plan, ReconcileCon
 /// Without the API server's defaults and validation, a damaged object may keep a controller busy for ever.
 const MAX_ROUNDS: usize = 25;
 
+/// A timer that is further away than this is no substitute for a wake.
+const SOON_SECONDS: i64 = 60;
+
 /// A controller's place in `CONTROLLERS`, and one of its keys.
 type Item = (usize, ObjectName);
 
@@ -27,7 +30,7 @@ pub struct Harness {
     /// The state whose changes have been through the wakes.
     dispatched: Snapshot,
     woken: BTreeSet<Item>,
-    /// Every key that was ever reconciled, and whether the runner would come back to it by itself: for a timer or a retry.
+    /// Every key that was ever reconciled, and whether the runner would come back to it soon by itself: for a timer or a retry.
     requeued: BTreeMap<Item, bool>,
     /// Whether the keys of a round are all planned on one snapshot, as concurrent workers may.
     pub races: bool,
@@ -181,7 +184,10 @@ impl Harness {
         let before = self.store.snapshot().revision();
         let (plan, visited) = measured(|| self.reconcile(cluster, &item));
         self.note(item.0, visited);
-        let mut requeued = plan.as_ref().is_none_or(|plan| plan.again_at.is_some());
+        let soon = time::after(now(), SOON_SECONDS);
+        let mut requeued = plan
+            .as_ref()
+            .is_none_or(|plan| plan.again_at.is_some_and(|at| at <= soon));
         let epoch = self.store.leadership().borrow().unwrap();
         let actions = plan.map(writes).unwrap_or_default();
         let wrote = !actions.is_empty();

@@ -13,7 +13,7 @@ use std::time::Duration;
 use caravel_api::csi::{attachment_name, split_unique_name, unique_name};
 use caravel_api::storage::claims_of;
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
-use caravel_store::{Index, Undecodable};
+use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{
     AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
 };
@@ -79,10 +79,16 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let (name, mut plan) = (&key.name, Plan::nothing());
     let node = cluster.get::<Node>(key)?;
-    let wanted = match node {
-        Some(_) => wanted_on(cluster, name)?,
-        None => BTreeMap::new(),
-    };
+    let mut wanted = BTreeMap::new();
+    // While an object cannot be decoded, any volume on the node may be needed.
+    let mut may_detach = true;
+    for pod in crate::node::pods_on(cluster, name).filter(|_| node.is_some()) {
+        if let Err(error) = add_wanted(cluster, name, pod, &mut wanted) {
+            tracing::warn!(node = %name, %error, "not detaching volumes");
+            may_detach = false;
+            plan.again(time::after(context.now, RECHECK_SECONDS));
+        }
+    }
     let here = decoded::<VolumeAttachment, _>(cluster.lookup(&ATTACHMENTS_BY_NODE, None, name));
     let here = BTreeMap::from_iter(
         here.filter_map(|attachment| Some((attachment.metadata.name.clone()?, attachment))),
@@ -105,6 +111,15 @@ fn reconcile(
     let (mut writes, mut events) = (Vec::new(), Vec::new());
     for (id, attachment) in here.iter().filter(|it| !wanted.contains_key(it.0)) {
         if attachment.metadata.deletion_timestamp.is_some() || !is_ours(id, attachment) {
+            continue;
+        }
+        if !may_detach {
+            let known = before
+                .iter()
+                .find(|volume| attachment_of(&volume.name).as_ref() == Some(id));
+            if let Some(volume) = known.filter(|_| is_attached(attachment)) {
+                list(volume.name.clone());
+            }
             continue;
         }
         // What a deleted node had mounted is not known.
@@ -178,36 +193,35 @@ fn reconcile(
     Ok(plan)
 }
 
-/// By the name of the VolumeAttachment. An object that cannot be decoded is an error here, or its volume would be detached.
-fn wanted_on(
+/// Adds the volumes that a pod needs, by the name of the VolumeAttachment.
+fn add_wanted(
     cluster: &Cluster,
     node: &str,
-) -> Result<BTreeMap<String, DesiredAttachment>, Undecodable> {
-    let mut wanted = BTreeMap::new();
-    for entry in crate::node::pods_on(cluster, node) {
-        let pod = entry.decode::<Pod>()?;
-        for claim in claims_of(&pod).filter(|_| !caravel_pod::status::is_terminal(&pod)) {
-            let claim = ObjectName::new(entry.meta.namespace.clone(), claim);
-            let Some(volume) = bound_volume(cluster, &claim)? else {
-                continue;
+    entry: &Arc<Entry>,
+    wanted: &mut BTreeMap<String, DesiredAttachment>,
+) -> Result<(), Undecodable> {
+    let pod = entry.decode::<Pod>()?;
+    for claim in claims_of(&pod).filter(|_| !caravel_pod::status::is_terminal(&pod)) {
+        let claim = ObjectName::new(entry.meta.namespace.clone(), claim);
+        let Some(volume) = bound_volume(cluster, &claim)? else {
+            continue;
+        };
+        let Some(source) = source(&volume).cloned() else {
+            continue;
+        };
+        let driver = cluster.get::<CSIDriver>(&ObjectName::cluster(&source.driver))?;
+        if driver.is_none_or(|it| it.spec.attach_required != Some(false)) {
+            let id = attachment_name(&source.driver, &source.volume_handle, node);
+            let pods = Vec::new();
+            let new = DesiredAttachment {
+                volume,
+                source,
+                pods,
             };
-            let Some(source) = source(&volume).cloned() else {
-                continue;
-            };
-            let driver = cluster.get::<CSIDriver>(&ObjectName::cluster(&source.driver))?;
-            if driver.is_none_or(|it| it.spec.attach_required != Some(false)) {
-                let id = attachment_name(&source.driver, &source.volume_handle, node);
-                let pods = Vec::new();
-                let new = DesiredAttachment {
-                    volume,
-                    source,
-                    pods,
-                };
-                wanted.entry(id).or_insert(new).pods.push(pod.clone());
-            }
+            wanted.entry(id).or_insert(new).pods.push(pod.clone());
         }
     }
-    Ok(wanted)
+    Ok(())
 }
 
 fn bound_volume(

@@ -6,11 +6,12 @@ use caravel_api::ObjectName;
 use caravel_api::storage::{claim_class, claims_of, volume_class};
 use caravel_store::{Entry, Index};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use serde_json::Value;
 
 use super::binding;
 use crate::cluster::{Cluster, decoded};
 
-static PODS_BY_CLAIM: Index<Pod> = Index::new(|pod| claims_of(pod).collect());
+static PODS_BY_CLAIM: Index<Pod> = Index::of_entry(claims_in);
 
 static VOLUMES_BY_CLAIM: Index<PersistentVolume> =
     Index::new(|volume| Vec::from_iter(claim_name(volume).map(|claim| claim.to_string())));
@@ -35,6 +36,23 @@ pub fn claim_name(volume: &PersistentVolume) -> Option<ObjectName> {
         claim.namespace.clone().unwrap_or_default(),
         claim.name.clone().unwrap_or_default(),
     ))
+}
+
+/// The claims of a pod, even of one that cannot be decoded.
+pub fn claims_in(pod: &Arc<Entry>) -> Vec<String> {
+    if let Ok(pod) = pod.decode::<Pod>() {
+        return claims_of(&pod).collect();
+    }
+    let object: Value = serde_json::from_slice(&pod.json).unwrap_or_default();
+    let claim_of = |volume: &Value| {
+        if volume["ephemeral"].is_object() {
+            return Some(format!("{}-{}", pod.meta.name, volume["name"].as_str()?));
+        }
+        let name = volume["persistentVolumeClaim"]["claimName"].as_str();
+        name.map(str::to_owned)
+    };
+    let volumes = object["spec"]["volumes"].as_array().into_iter().flatten();
+    volumes.filter_map(claim_of).collect()
 }
 
 /// The pods that name the claim, or whose ephemeral volume has its name.

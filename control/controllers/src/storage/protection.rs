@@ -3,13 +3,13 @@
 //! Follows `pkg/controller/volume/{pvcprotection,pvprotection}`. Admission gives new ones the finalizer; here it is taken off
 //! when nothing needs the object any more.
 
-use caravel_api::storage::{CLAIM_PROTECTION, VOLUME_PROTECTION, claim_of, claims_of};
+use caravel_api::storage::{CLAIM_PROTECTION, VOLUME_PROTECTION, claim_of};
 use caravel_api::{Kind, ObjectName};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 
-use super::indexes::pods_of;
-use crate::cluster::{Cluster, decoded};
+use super::indexes::{claims_in, pods_of};
+use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 
@@ -34,10 +34,8 @@ fn of_gone(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted && !changed.meta().is_terminating() {
         return Vec::new();
     }
-    let Ok(pod) = changed.entry.decode::<Pod>() else {
-        return Vec::new();
-    };
-    claims_of(&pod)
+    claims_in(changed.entry)
+        .into_iter()
         .map(|claim| ObjectName::new(changed.meta().namespace.clone(), claim))
         .collect()
 }
@@ -95,9 +93,10 @@ fn guard<K: Kind>(object: &K, finalizer: &str, free: bool) -> Plan {
 }
 
 /// Does a pod on some node have the claim? One without a node will get none while the claim is being deleted.
+/// One that names the claim and cannot be decoded counts.
 fn is_used(cluster: &Cluster, key: &ObjectName, claim: &PersistentVolumeClaim) -> bool {
-    let scheduled = pods_of(cluster, key).filter(|pod| pod.meta.node.is_some());
-    decoded::<Pod, _>(scheduled).any(|pod| uses(&pod, claim))
+    let mut scheduled = pods_of(cluster, key).filter(|pod| pod.meta.node.is_some());
+    scheduled.any(|pod| pod.decode::<Pod>().ok().is_none_or(|pod| uses(&pod, claim)))
 }
 
 /// An ephemeral volume uses only a claim that its pod owns, and only until the pod has shut down: a pod that is deleted in the
@@ -139,6 +138,10 @@ mod tests {
             (vec![claim(held)], ""),
             (vec![claim("")], "update persistentvolumeclaim a/c\n"),
             (vec![claim(&deleted), pod("nodeName: n, ")], ""),
+            (
+                vec![claim(&deleted), pod("nodeName: n, priority: undecodable, ")],
+                "",
+            ),
             (
                 vec![claim(&deleted), pod("")],
                 "update persistentvolumeclaim a/c\n",

@@ -194,6 +194,18 @@ async fn what_a_volume_comes_to() {
             .replace("hostPath", "local")
             .replace("uid: v}", "uid: v, annotations: {pv.kubernetes.io/provisioned-by: rancher.io/local-path, local.path.provisioner/selected-node: n1}}")
     };
+    let other = |uid: &str| {
+        a_volume("", &of(uid), "Available").replace("name: v, uid: v", "name: w, uid: w")
+    };
+    let spare = |annotation: &str| {
+        let volume = made("Delete")
+            .replace("gone", "c")
+            .replace("Released", "Available");
+        vec![
+            volume.replace("annotations: {", &format!("annotations: {{{annotation}")),
+            a_claim("", "", ", volumeName: w"),
+        ]
+    };
     let recycled = |claim: &str, owner: &str| {
         vec![
             a_volume("", &of("gone"), "Released").replace("Retain", "Recycle"),
@@ -211,6 +223,43 @@ async fn what_a_volume_comes_to() {
         (
             "a claim waits for it",
             vec![a_volume("", "", "Available"), a_claim("", "", "")],
+            "update persistentvolume v\n",
+        ),
+        (
+            "another volume has chosen the claim",
+            vec![
+                a_volume("", "", "Available"),
+                a_claim("", "", ""),
+                other("c"),
+            ],
+            "",
+        ),
+        (
+            "the other volume is too small",
+            vec![
+                a_volume("", "", "Available"),
+                a_claim("", "", ""),
+                other("c").replace("2Gi", "1Mi"),
+            ],
+            "update persistentvolume v\n",
+        ),
+        (
+            "the other volume names an earlier claim",
+            vec![
+                a_volume("", "", "Available"),
+                a_claim("", "", ""),
+                other("gone"),
+            ],
+            "update persistentvolume v\n",
+        ),
+        (
+            "it was provisioned for a claim that took another, and is released",
+            spare(""),
+            "status persistentvolume v\n",
+        ),
+        (
+            "it was only matched with that claim, and is unbound",
+            spare("pv.kubernetes.io/bound-by-controller: 'yes', "),
             "update persistentvolume v\n",
         ),
         (

@@ -6,7 +6,8 @@
 
 use caravel_api::ObjectName;
 use caravel_api::storage::{
-    BIND_COMPLETED, PROVISIONED_BY, annotation, volume_class, waits_for_consumer,
+    BIND_COMPLETED, BOUND_BY_CONTROLLER, PROVISIONED_BY, annotation, volume_class,
+    waits_for_consumer,
 };
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -89,7 +90,9 @@ fn reconcile(
         // The claim has another. What was made for it goes, the rest is free again.
         Some(_) => {
             let spec = volume.spec.clone().unwrap_or_default();
+            // A volume that this controller matched was provisioned for an earlier claim, and may hold its data.
             let made_for_it = annotation(&volume.metadata, PROVISIONED_BY).is_some()
+                && annotation(&volume.metadata, BOUND_BY_CONTROLLER).is_none()
                 && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
             if made_for_it {
                 reclaim::released(cluster, &volume, context)
@@ -146,6 +149,7 @@ fn find_claim(cluster: &Cluster, volume: &PersistentVolume) -> Result<Plan, Unde
         claim.metadata.deletion_timestamp.is_none()
             && annotation(&claim.metadata, BIND_COMPLETED).is_none()
             && matching::fits(volume, claim)
+            && !has_reserved_volume(cluster, claim)
     });
     let oldest =
         waiting.min_by_key(|claim| (claim.metadata.creation_timestamp.clone(), name_of(&**claim)));
@@ -154,4 +158,10 @@ fn find_claim(cluster: &Cluster, volume: &PersistentVolume) -> Result<Plan, Unde
     };
     let tied = binding::volume_to_claim(volume, &claim);
     Ok(Plan::of(tied.iter().map(Action::update).collect()))
+}
+
+/// Whether a volume that can serve the claim names it already. If that changes, the claim is woken and finds a free one itself.
+fn has_reserved_volume(cluster: &Cluster, claim: &PersistentVolumeClaim) -> bool {
+    let volumes = volumes_of(cluster, &name_of(claim));
+    !matching::candidates(volumes, claim, true).is_empty()
 }

@@ -57,6 +57,7 @@ async fn jobs_start_by_the_clock() {
     // The Job of 00:01, in minutes since 1970.
     let due = "create job a/c-29453761\n";
     let old = || job("old", "2026-01-01T00:00:00Z", "");
+    let undecodable = || old().replace("template: {}", "template: undecodable");
     for (story, objects, expected) in [
         ("one is due", vec![cron("", last)], format!("{due}{next}")),
         ("it was started", vec![cron("", last), job("c-29453761", "2026-01-01T00:01:00Z", "")], format!("status cronjob a/c\n{next}")),
@@ -80,6 +81,12 @@ async fn jobs_start_by_the_clock() {
         (
             "forbidden while one runs",
             vec![cron("concurrencyPolicy: Forbid", &running), old()],
+            format!("event Normal JobAlreadyActive: Not starting job because prior execution is running and concurrency policy is Forbid\n{next}"),
+        ),
+        ("beside one that cannot be decoded", vec![cron("", last), undecodable()], format!("{due}{next}")),
+        (
+            "forbidden while an active one cannot be decoded",
+            vec![cron("concurrencyPolicy: Forbid", &running), undecodable()],
             format!("event Normal JobAlreadyActive: Not starting job because prior execution is running and concurrency policy is Forbid\n{next}"),
         ),
         (

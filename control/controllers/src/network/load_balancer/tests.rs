@@ -119,10 +119,13 @@ async fn a_pool_gives_each_service_its_own_address() {
         )
     };
     let held = |name, ip| holding(plain(name), "PoolAddress", ip, ip);
+    let mut undecodable = held("b", "192.0.2.10");
+    undecodable["spec"]["ports"] = "undecodable".into();
     #[rustfmt::skip] // a table
     let cases = [
         (vec![plain("a"), plain("b"), plain("c")], "a: 10 b: 11 c: PoolExhausted"),
         (vec![plain("a"), held("b", "192.0.2.10")], "a: 11"),
+        (vec![plain("a"), undecodable], "a: 11"),
         (vec![plain("a"), at("b", 80, 10)], "a: 11 b: 10"),
         (vec![at("a", 80, 10), held("b", "192.0.2.10")], "a: AddressInUse"),
         (vec![at("a", 80, 10), at("b", 81, 10), at("c", 81, 10)], "a: 10 b: 10 c: AddressInUse"),

@@ -2,22 +2,35 @@
 
 use std::sync::Arc;
 
+use caravel_net::node::pod_ranges;
 use caravel_net::{Cidrs, Family, number};
 use caravel_store::{Entry, View};
 use imbl::OrdMap;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
+use serde_json::Value;
 
 /// For each address where it changes, by how much the number of ranges that cover an address does. Where one range begins right
 /// after another, the two steps cancel out, so there are two entries for each gap and none for each node.
 #[derive(Clone, Default)]
 pub(super) struct Allocated(OrdMap<(Family, u128), i64>);
 
+/// The pod CIDRs of a node, even of one that cannot be decoded.
+pub(super) fn ranges_of(entry: &Arc<Entry>) -> Option<Cidrs> {
+    if let Ok(node) = entry.decode::<Node>() {
+        return pod_ranges(&node);
+    }
+    let object: Value = serde_json::from_slice(&entry.json).ok()?;
+    let mut node = Node::default();
+    let spec = node.spec.get_or_insert_default();
+    spec.pod_cidr = object["spec"]["podCIDR"].as_str().map(str::to_owned);
+    spec.pod_cidrs = serde_json::from_value(object["spec"]["podCIDRs"].clone()).ok();
+    pod_ranges(&node)
+}
+
 impl Allocated {
     fn count_node(&mut self, entry: &Arc<Entry>, step: i64) {
-        let node = entry.decode::<Node>().ok();
-        let ranges = node.and_then(|node| caravel_net::node::pod_ranges(&node));
-        for range in ranges.into_iter().flat_map(Cidrs::iter) {
+        for range in ranges_of(entry).into_iter().flat_map(Cidrs::iter) {
             self.count(range, step);
         }
     }
@@ -122,5 +135,14 @@ mod tests {
             assert!(allocated.0.len() <= 2);
         }
         assert_eq!(allocated.free(range, 64).next(), None);
+    }
+
+    #[tokio::test]
+    async fn an_undecodable_node_keeps_its_range() {
+        let node = "{apiVersion: v1, kind: Node, metadata: {name: a}, spec: {podCIDR: 10.42.0.0/24}, status: undecodable}";
+        let (store, _) = crate::testing::cluster(&[node]).await;
+        let allocated = store.snapshot().view::<Allocated>();
+        let first = allocated.free("10.42.0.0/16".parse().unwrap(), 24).next();
+        assert_eq!(first, "10.42.1.0/24".parse().ok());
     }
 }

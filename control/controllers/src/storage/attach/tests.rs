@@ -43,6 +43,7 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
     let (once, own) = (|| pod("ReadWriteOnce"), || attachment("n1", true));
     let tainted = "taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]";
     let unattachable = "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: d}, spec: {attachRequired: false}}";
+    let undecodable = "{apiVersion: v1, kind: Pod, metadata: {name: b, namespace: a}, spec: {nodeName: n1}, status: undecodable}";
     #[rustfmt::skip] // a table
     let cases = [
         (0, vec![idle(), once()], "create"),
@@ -58,6 +59,8 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
         (360, vec![node(false, true, true, ""), own()], "status delete again"),
         (999, vec![node(false, true, true, ""), once(), own()], ""),
         (0, vec![node(false, true, true, tainted), own()], "status delete"),
+        (0, vec![idle(), once(), undecodable.into()], "create again"),
+        (0, vec![node(true, false, true, ""), own(), undecodable.into()], "again"),
         (0, vec![own()], "again"),
         (360, vec![own()], "delete again"),
     ];
