@@ -65,11 +65,15 @@ impl Event {
         }
     }
 
-    /// `{"type":..,"object":..}` and a newline, at the storage version. Encoded at the first call.
-    pub fn frame(&self) -> Bytes {
+    /// `{"type":..,"object":..}` and a newline, at the storage version. The first caller's `object` gives the JSON as it is served.
+    pub fn frame(&self, object: impl FnOnce() -> Bytes) -> Bytes {
         self.frame
-            .get_or_init(|| Held::bytes(frame(self.kind.as_str(), &self.entry.json)))
+            .get_or_init(|| Held::bytes(frame(self.kind.as_str(), &object())))
             .clone()
+    }
+
+    pub fn has_frame(&self) -> bool {
+        self.frame.get().is_some()
     }
 
     /// The frame for protobuf watchers. The first of them encodes it.

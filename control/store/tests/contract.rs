@@ -219,7 +219,8 @@ async fn a_watch_sees_every_change_once_and_in_order() {
         let WatchItem::Event(deleted) = next(&mut single).await else {
             panic!("an event")
         };
-        let frame = String::from_utf8(deleted.frame().to_vec()).unwrap();
+        let frame =
+            String::from_utf8(deleted.frame(|| deleted.entry.json.clone()).to_vec()).unwrap();
         assert!(
             frame.starts_with(r#"{"type":"DELETED","object":{"#) && frame.ends_with("}\n"),
             "{frame}"
@@ -233,7 +234,10 @@ async fn a_watch_sees_every_change_once_and_in_order() {
             Revision(base + 2)
         );
         // Encoded once for everybody.
-        assert_eq!(deleted.frame().as_ptr(), deleted.frame().as_ptr());
+        assert_eq!(
+            deleted.frame(|| deleted.entry.json.clone()).as_ptr(),
+            deleted.frame(|| deleted.entry.json.clone()).as_ptr()
+        );
         // From the middle of the past.
         let mut late = store
             .watch(

@@ -23,12 +23,16 @@ pub(crate) fn of(encoding: Encoding, event: &str, object: &[u8]) -> Result<Bytes
     frame.map(Bytes::from).map_err(ApiError::internal)
 }
 
-/// A stored change, encoded once for all watchers.
-pub(crate) fn shared(encoding: Encoding, event: &Event) -> Result<Bytes, ApiError> {
+/// A stored change, encoded once for all watchers. `object` gives its JSON as it is served.
+pub(crate) fn shared(
+    encoding: Encoding,
+    event: &Event,
+    object: impl Fn() -> Bytes,
+) -> Result<Bytes, ApiError> {
     if encoding != Encoding::Protobuf {
-        return Ok(event.frame());
+        return Ok(event.frame(object));
     }
-    let encode = || of(encoding, event.kind.as_str(), &event.entry.json);
+    let encode = || of(encoding, event.kind.as_str(), &object());
     event
         .protobuf_frame(|| encode().ok())
         .map_or_else(encode, Ok)

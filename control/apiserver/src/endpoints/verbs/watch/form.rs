@@ -45,7 +45,10 @@ impl Form {
 
     /// As [`cost`](Self::cost), unless another watcher has encoded the frame already.
     pub(super) fn shared_cost(&self, event: &Event) -> usize {
-        let is_encoded = self.encoding == Encoding::Protobuf && event.has_protobuf_frame();
+        let is_encoded = match self.encoding {
+            Encoding::Protobuf => event.has_protobuf_frame(),
+            Encoding::Json | Encoding::Yaml => event.has_frame(),
+        };
         if is_encoded && self.is_shared(event) {
             0
         } else {
@@ -54,12 +57,7 @@ impl Form {
     }
 
     fn is_shared(&self, event: &Event) -> bool {
-        self.shape == Shape::Object
-            && shape::is_served_as_stored(
-                &self.resource_type,
-                &event.entry.json,
-                event.entry.revision,
-            )
+        self.shape == Shape::Object && self.resource_type.shows_as_it_lies(event.entry.revision)
     }
 
     pub(super) fn frame(
@@ -90,7 +88,14 @@ impl Form {
     /// The frame of an event that is shown as it happened; shared by all watchers where the form allows.
     pub(super) fn shared(&mut self, event: &Event) -> Result<Bytes, ApiError> {
         if self.is_shared(event) {
-            return frame::shared(self.encoding, event);
+            let Entry { json, revision, .. } = &*event.entry;
+            return frame::shared(self.encoding, event, || {
+                if shape::is_served_as_stored(&self.resource_type, json, *revision) {
+                    json.clone()
+                } else {
+                    shape::completed(json.clone())
+                }
+            });
         }
         self.frame(event.kind, &event.entry.json, event.entry.revision)
     }
