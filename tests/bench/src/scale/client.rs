@@ -57,6 +57,7 @@ pub struct Client {
 
 pub struct Response {
     pub status: StatusCode,
+    pub retry_after: Duration,
     pub body: Incoming,
 }
 
@@ -95,8 +96,10 @@ impl Client {
         };
         let attempts = async {
             loop {
+                let mut pause = RETRY;
                 let attempt = async {
                     let response = self.send(method, path, format, body.clone()).await?;
+                    pause = response.retry_after;
                     self.read(response, kept).await
                 };
                 match attempt.await {
@@ -106,7 +109,7 @@ impl Client {
                     }
                     _ => STATS.retries.add(1),
                 }
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(pause).await;
             }
         };
         let begun = Instant::now();
@@ -149,8 +152,11 @@ impl Client {
         let request = request.uri(format!("https://{server}{path}"));
         let mut sender = Box::pin(self.http2()).await?;
         let response = sender.send_request(request.body(body.into())?).await?;
+        let retry_after = response.headers().get(http::header::RETRY_AFTER);
+        let seconds = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
         Ok(Response {
             status: response.status(),
+            retry_after: seconds.map_or(RETRY, Duration::from_secs),
             body: response.into_body(),
         })
     }

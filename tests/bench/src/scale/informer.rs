@@ -109,6 +109,11 @@ impl Informer {
         if response.status == 410 {
             return Ok(false);
         }
+        if response.status == 429 {
+            STATS.retries.add(1);
+            tokio::time::sleep(response.retry_after).await;
+            return Ok(true);
+        }
         ensure!(response.status.is_success(), "{}", response.status);
         let _open = STATS.watches.hold();
         let mut partial = Vec::new();

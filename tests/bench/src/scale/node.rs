@@ -185,5 +185,7 @@ fn status() -> Value {
         json!({"cpu": "8", "memory": "32Gi", "ephemeral-storage": "100Gi", "pods": "110"});
     let conditions = [("MemoryPressure", "False"), ("DiskPressure", "False"), ("PIDPressure", "False"), ("Ready", "True")].map(
         |(kind, status)| json!({"type": kind, "status": status, "reason": "Simulated", "lastHeartbeatTime": now, "lastTransitionTime": "2020-01-01T00:00:00Z"}));
-    json!({"capacity": resources, "allocatable": resources, "conditions": conditions})
+    let info = json!({"machineID": "0", "systemUUID": "0", "bootID": "0", "kernelVersion": "6.1.0", "osImage": "Simulated", "architecture": "amd64",
+        "operatingSystem": "linux", "containerRuntimeVersion": "simulated://1", "kubeletVersion": "v1.36.0", "kubeProxyVersion": ""});
+    json!({"nodeInfo": info, "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}, "capacity": resources, "allocatable": resources, "conditions": conditions})
 }
