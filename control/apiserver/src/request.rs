@@ -7,5 +7,6 @@ pub(crate) mod negotiate;
 pub(crate) mod offload;
 pub(crate) mod options;
 pub(crate) mod query;
+pub(crate) mod retry_after;
 pub(crate) mod selection;
 pub(crate) mod target;

@@ -7,8 +7,8 @@
 
 use crate::connection::activity::Activity;
 use crate::connection::body::BoxError;
-use crate::connection::outbox::Client;
-use crate::connection::pacer::Pacer;
+use crate::connection::outbox::{Client, Pace};
+use crate::connection::pacer::{Class, Pacer};
 use crate::connection::peer::Peer;
 use crate::filters::audit;
 use crate::server::ApiServer;
@@ -186,7 +186,11 @@ async fn connection(
             let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
             async move {
                 let response = api.handle(request).await;
-                let response = response.map(|body| pacer.pace(body));
+                let class = match response.extensions().get() {
+                    Some(Pace::Lasting) => Class::Watch,
+                    _ => Class::Other,
+                };
+                let response = response.map(|body| pacer.pace(body, class));
                 let stream = STREAM.try_with(Clone::clone);
                 let stream = stream.unwrap_or_else(|_| client.end.clone());
                 let response = api.outbox.send(response, &client, stream);

@@ -7,6 +7,7 @@
 
 use crate::connection::body::{Body, BoxError};
 use crate::encoding::respond;
+use crate::request::retry_after::{RetryAfter, too_many_requests};
 use bytes::Bytes;
 use caravel_api::ApiError;
 use http::Response;
@@ -33,6 +34,8 @@ const HURRY: Duration = Duration::from_secs(5);
 const WHOLE: Duration = Duration::from_secs(60);
 /// Bytes handed over at once: less is under way for one who stops, and what moves is seen sooner.
 const PIECE: usize = 64 * 1024;
+/// After this long, a list that waits for its client gives up its seat, so that slow readers cannot occupy a priority level.
+const SEAT_PATIENCE: Duration = Duration::from_secs(1);
 /// Responses are listed under this many locks, so that neither other cores nor a sweep make a request wait.
 const SHARDS: usize = 32;
 
@@ -44,6 +47,11 @@ pub(crate) enum Pace {
     /// It is passed on from somewhere else, which waits with it.
     PassedOn,
 }
+
+/// A list's seat in its priority level: an extension of the response. It is held while the body is sent, which is most of a list's
+/// cost. Otherwise any number of lists would be in progress, each with its buffers.
+#[derive(Clone)]
+pub(crate) struct Seat(pub Arc<dyn Send + Sync>);
 
 /// One connection.
 #[derive(Clone)]
@@ -68,6 +76,7 @@ pub(crate) struct Outbox {
     answers: [Mutex<Vec<Weak<ResponseState>>>; SHARDS],
     bytes: AtomicU64,
     full: AtomicBool,
+    retry_after: Mutex<RetryAfter>,
 }
 
 /// The progress of one response towards its client.
@@ -78,6 +87,7 @@ struct ResponseState {
     stream: CancellationToken,
     begun: Instant,
     lasting: bool,
+    seat: Mutex<Option<Arc<dyn Send + Sync>>>,
     /// What was handed over and not taken.
     due: AtomicUsize,
     /// When something was taken last, or handed over first; milliseconds from the outbox's beginning.
@@ -91,6 +101,7 @@ impl Outbox {
             answers: Default::default(),
             bytes: AtomicU64::new(0),
             full: AtomicBool::new(false),
+            retry_after: Mutex::default(),
         })
     }
 
@@ -98,7 +109,7 @@ impl Outbox {
     /// 429 while so much is kept for others that nothing large should be begun.
     pub(crate) fn room(&self) -> Result<(), ApiError> {
         if self.full.load(Relaxed) {
-            Err(refused())
+            Err(self.retry_after.lock().reject())
         } else {
             Ok(())
         }
@@ -107,16 +118,20 @@ impl Outbox {
     /// The same response, counted from now on. `stream` ends it.
     pub(crate) fn send(
         self: &Arc<Self>,
-        response: Response<Body>,
+        mut response: Response<Body>,
         client: &Client,
         stream: CancellationToken,
     ) -> Response<Body> {
+        let seat = response.extensions_mut().remove::<Seat>();
         let pace = response.extensions().get().copied();
         if pace == Some(Pace::PassedOn) || response.body().is_end_stream() {
             return response;
         }
         if client.bytes.load(Relaxed) > CLIENT_ROOM {
-            return respond::error(&refused(), crate::request::negotiate::Accepted::default());
+            return respond::error(
+                &too_many_requests(1),
+                crate::request::negotiate::Accepted::default(),
+            );
         }
         let answer = Arc::new(ResponseState {
             outbox: self.clone(),
@@ -124,6 +139,7 @@ impl Outbox {
             stream,
             begun: Instant::now(),
             lasting: pace == Some(Pace::Lasting),
+            seat: Mutex::new(seat.map(|seat| seat.0)),
             due: AtomicUsize::new(0),
             moved: AtomicU64::new(0),
         });
@@ -159,6 +175,7 @@ impl Outbox {
                 lives
             });
         }
+        answers.iter().for_each(|answer| answer.free_seat_if_slow());
         answers.retain(|answer| answer.is_stuck(full));
         answers.iter().for_each(|answer| answer.give_up());
         answers.len()
@@ -169,11 +186,14 @@ impl Outbox {
     }
 }
 
-fn refused() -> ApiError {
-    ApiError::too_many_requests("Too many requests, please try again later.", 1)
-}
-
 impl ResponseState {
+    fn free_seat_if_slow(&self) {
+        if self.due.load(Relaxed) > 0 && self.begun.elapsed() >= SEAT_PATIENCE {
+            let seat = self.seat.lock().take();
+            drop(seat);
+        }
+    }
+
     fn is_stuck(&self, full: bool) -> bool {
         let unmoved = match self.due.load(Relaxed) {
             0 => 0,
@@ -381,6 +401,33 @@ mod tests {
         drop((held, taken, passed, stuck, slow, idle));
         assert_eq!(outbox.bytes.load(Relaxed), 0);
         assert_eq!(outbox.sweep(0), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
+        let (outbox, client, seats) = (Outbox::new(), Client::new(), Arc::new(()));
+        let taken = || Arc::strong_count(&seats) - 1;
+        let [mut slow, fast, mut paced] = [(); 3].map(|()| {
+            let mut response = respond::plain(StatusCode::OK, "text/plain", vec![0; MB].into());
+            response.extensions_mut().insert(Seat(seats.clone()));
+            let response = outbox.send(response, &client, CancellationToken::new());
+            response.into_body()
+        });
+        let _unread = slow.frame().await;
+        outbox.sweep(0);
+        assert_eq!(taken(), 3);
+        drop(fast.collect().await);
+        assert_eq!(taken(), 2);
+        tokio::time::advance(SEAT_PATIENCE).await;
+        outbox.sweep(0);
+        assert_eq!(
+            taken(),
+            1,
+            "it is not the client that the last one waits for"
+        );
+        while paced.frame().await.is_some() {}
+        drop(paced);
+        assert_eq!(taken(), 0);
     }
 
     #[tokio::test(start_paused = true)]

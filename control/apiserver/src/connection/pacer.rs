@@ -3,11 +3,13 @@
 //! The runtime runs its tasks in order. When every node lists, or one event goes to every node, a Lease renewal would wait for all
 //! of them at each of its steps. So streams share a budget of bytes for each round of the runtime, and wait here in order when it is
 //! spent. No stream holds a permit, so a client that stops reading delays no other. A watch that waits sends its events in one batch.
+//! Lists and watches wait in separate queues, which take turns: a list has many pieces, and would wait for every watch at each.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
@@ -22,6 +24,12 @@ const BUDGET: usize = 512 << 10;
 /// A write of any size costs about as much as encrypting this many bytes.
 const WRITE: usize = 8 << 10;
 
+/// Tasks in the runtime's global queue, which takes the overflow of the workers' own, at which a round is put off.
+const BACKLOG: usize = 64;
+/// So that streams advance however many short requests there are.
+const MAX_PAUSES: usize = 20;
+const PAUSE: Duration = Duration::from_millis(1);
+
 pub(crate) struct Pacer {
     budget: usize,
     state: Mutex<State>,
@@ -31,7 +39,14 @@ pub(crate) struct Pacer {
 #[derive(Default)]
 struct State {
     used: usize,
-    waiting: VecDeque<(usize, oneshot::Sender<()>)>,
+    /// By [`Class`].
+    waiting: [VecDeque<(usize, oneshot::Sender<()>)>; 2],
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Class {
+    Watch,
+    Other,
 }
 
 impl Pacer {
@@ -44,37 +59,46 @@ impl Pacer {
     }
 
     /// The first frame never waits, so neither does a response of one frame.
-    pub(crate) fn pace(self: Arc<Self>, body: Body) -> Body {
+    pub(crate) fn pace(self: Arc<Self>, body: Body, class: Class) -> Body {
         let paced = Paced {
             body,
             pacer: self,
+            class,
             turn: None,
         };
         paced.boxed_unsync()
     }
 
     /// Counts a write. If this returns a receiver, the stream waits for it before it produces more.
-    fn charge(&self, bytes: usize) -> Option<oneshot::Receiver<()>> {
+    fn charge(&self, bytes: usize, class: Class) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state.lock();
         if state.used < self.budget {
             state.used += bytes + WRITE;
             return None;
         }
         let (sender, receiver) = oneshot::channel();
-        if state.waiting.is_empty() {
+        if state.waiting.iter().all(VecDeque::is_empty) {
             self.spent.notify_one();
         }
-        state.waiting.push_back((bytes + WRITE, sender));
+        state.waiting[class as usize].push_back((bytes + WRITE, sender));
         Some(receiver)
     }
 
     /// Resumes the waiting streams, a round at a time. Never returns.
     pub(crate) async fn run(&self) {
+        let runtime = tokio::runtime::Handle::current().metrics();
         loop {
             self.spent.notified().await;
             while self.next_round() {
                 // The resumed streams run first, and the sockets are polled.
                 tokio::task::yield_now().await;
+                // A yield does not wait for the whole queue.
+                for _ in 0..MAX_PAUSES {
+                    if runtime.global_queue_depth() < BACKLOG {
+                        break;
+                    }
+                    tokio::time::sleep(PAUSE).await;
+                }
             }
         }
     }
@@ -84,11 +108,12 @@ impl Pacer {
         let mut resumed = Vec::new();
         let mut state = self.state.lock();
         state.used = 0;
-        while state.used < self.budget
-            && let Some((cost, sender)) = state.waiting.pop_front()
-        {
-            state.used += cost;
-            resumed.push(sender);
+        let State { used, waiting } = &mut *state;
+        while *used < self.budget && !waiting.iter().all(VecDeque::is_empty) {
+            for (cost, sender) in waiting.iter_mut().filter_map(VecDeque::pop_front) {
+                *used += cost;
+                resumed.push(sender);
+            }
         }
         drop(state);
         let any = !resumed.is_empty();
@@ -103,6 +128,7 @@ impl Pacer {
 struct Paced {
     body: Body,
     pacer: Arc<Pacer>,
+    class: Class,
     turn: Option<oneshot::Receiver<()>>,
 }
 
@@ -123,7 +149,7 @@ impl http_body::Body for Paced {
             && let Some(data) = frame.data_ref()
             && !self.body.is_end_stream()
         {
-            self.turn = self.pacer.charge(data.len());
+            self.turn = self.pacer.charge(data.len(), self.class);
         }
         Poll::Ready(frame)
     }
@@ -159,7 +185,9 @@ mod tests {
         for _ in 0..streams {
             let pieces = futures::stream::repeat(Bytes::from_static(&[0; PIECE]));
             let frames = pieces.map(|piece| Ok(Frame::data(piece)));
-            let mut body = pacer.clone().pace(StreamBody::new(frames).boxed_unsync());
+            let mut body = pacer
+                .clone()
+                .pace(StreamBody::new(frames).boxed_unsync(), Class::Watch);
             let written = written.clone();
             tasks.spawn(async move {
                 while body.frame().await.is_some() {
@@ -194,17 +222,27 @@ mod tests {
     #[test]
     fn a_response_of_one_frame_never_waits() {
         let pacer = Arc::new(Pacer::new(1));
-        assert!(pacer.charge(BUDGET).is_none());
+        assert!(pacer.charge(BUDGET, Class::Watch).is_none());
         let body = Full::new(Bytes::from_static(b"{}")).map_err(BoxError::from);
-        let body = pacer.pace(body.boxed_unsync());
+        let body = pacer.pace(body.boxed_unsync(), Class::Other);
         assert!(body.collect().now_or_never().is_some());
+    }
+
+    #[test]
+    fn a_list_does_not_wait_for_every_watch() {
+        let pacer = Pacer::new(1);
+        let _watches = Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE, Class::Watch)));
+        let mut list = pacer.charge(PIECE, Class::Other).unwrap();
+        assert!(pacer.next_round());
+        assert!(list.try_recv().is_ok());
     }
 
     #[test]
     fn streams_resume_in_order_even_if_earlier_ones_are_stuck_or_gone() {
         let pacer = Pacer::new(1);
-        assert!(pacer.charge(BUDGET).is_none());
-        let [_stuck, gone, mut last] = [(); 3].map(|()| pacer.charge(BUDGET).unwrap());
+        assert!(pacer.charge(BUDGET, Class::Watch).is_none());
+        let [_stuck, gone, mut last] =
+            [(); 3].map(|()| pacer.charge(BUDGET, Class::Watch).unwrap());
         drop(gone);
         for _ in 0..3 {
             assert!(last.try_recv().is_err());
@@ -212,6 +250,6 @@ mod tests {
         }
         assert!(last.try_recv().is_ok());
         assert!(!pacer.next_round());
-        assert!(pacer.charge(BUDGET).is_none());
+        assert!(pacer.charge(BUDGET, Class::Watch).is_none());
     }
 }

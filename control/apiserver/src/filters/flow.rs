@@ -10,6 +10,7 @@ mod metrics;
 pub(crate) mod schema;
 
 use crate::request::info::RequestInfo;
+use crate::request::retry_after::RetryAfter;
 use caravel_api::{ApiError, Revision};
 use caravel_auth::UserInfo;
 use caravel_exporter::{MetricsError, Registry};
@@ -19,6 +20,7 @@ use fair::{Arrival, SeatPool, Ticket};
 use metrics::{Labels, Metrics, labels};
 use parking_lot::{Mutex, RwLock};
 use schema::Schema;
+use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,6 +42,8 @@ pub(crate) struct Flow {
     checked: AtomicU64,
     metrics: Metrics,
     hasher: RandomState,
+    /// By priority level.
+    retry_after: Mutex<HashMap<String, RetryAfter>>,
 }
 
 struct Capacity {
@@ -80,6 +84,7 @@ impl Flow {
             checked: AtomicU64::new(0),
             metrics: Metrics::new(registry)?,
             hasher: RandomState::new(),
+            retry_after: Mutex::default(),
         };
         flow.apply(&flow.config.read().2);
         Ok(flow)
@@ -126,6 +131,7 @@ impl Flow {
         let mut hall = self.room.hall.lock();
         hall.configure(&config.levels);
         self.metrics.remove_levels();
+        self.retry_after.lock().clear();
         for level in &config.levels {
             let seats = hall.position(&level.name).map_or(0, |at| hall.nominal(at));
             self.metrics.nominal(&level.name, seats);
@@ -166,7 +172,7 @@ impl Flow {
             Ok(Entry::Waiting(waiting)) => waiting,
             Err(why) => {
                 self.metrics.rejected(labels, why.reason());
-                return Err(refused());
+                return Err(self.reject(level));
             }
         };
         let since = Instant::now();
@@ -176,13 +182,14 @@ impl Flow {
         self.metrics.waited(labels, seat.is_some(), since.elapsed());
         seat.ok_or_else(|| {
             self.metrics.rejected(labels, "time-out");
-            refused()
+            self.reject(level)
         })
     }
-}
 
-fn refused() -> ApiError {
-    ApiError::too_many_requests("Too many requests, please try again later.", 1)
+    fn reject(&self, level: &str) -> ApiError {
+        let mut by_level = self.retry_after.lock();
+        by_level.entry(level.to_owned()).or_default().reject()
+    }
 }
 
 enum Entry {

@@ -5,6 +5,7 @@
 
 use crate::authentication::sign_in;
 use crate::connection::body::Body;
+use crate::connection::outbox::Seat;
 use crate::connection::peer::Peer;
 use crate::connection::unread::UnreadBody;
 use crate::encoding::respond;
@@ -115,14 +116,20 @@ async fn run(
         &context.user,
         &context.info,
     ));
-    let _running = api.flow.enter(schema, &context.user, &context.info).await?;
+    let permit = api.flow.enter(schema, &context.user, &context.info).await?;
     let _counted = api.metrics.in_flight(!matches!(
         context.method,
         http::Method::GET | http::Method::HEAD
     ));
-    tokio::time::timeout(deadline, router::route(api, context, request))
+    let mut response = tokio::time::timeout(deadline, router::route(api, context, request))
         .await
-        .map_err(|_| ApiError::timeout("request did not complete within the allotted timeout", 0))?
+        .map_err(|_| {
+            ApiError::timeout("request did not complete within the allotted timeout", 0)
+        })??;
+    if context.info.verb == "list" {
+        response.extensions_mut().insert(Seat(Arc::new(permit)));
+    }
+    Ok(response)
 }
 
 /// A client may shorten the deadline with the parameter `timeout`.

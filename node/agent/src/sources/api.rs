@@ -142,9 +142,9 @@ impl Api {
     }
 
     /// After a watcher's error: whether to poll it again, so that it resumes from its last version. Otherwise the caller starts a new
-    /// one, which lists everything. It resumes if only the connection failed and there is no other address to try.
+    /// one, which lists everything. It resumes if the connection failed or the server is busy, and there is no other address to try.
     pub async fn resumes(&self, error: &watcher::Error) -> bool {
-        if self.0.config.servers.len() == 1 && is_connection_error(error) {
+        if self.0.config.servers.len() == 1 && is_transient(error) {
             return true;
         }
         // A request of its own finds out whether another server has to be sought.
@@ -186,13 +186,14 @@ impl Api {
     }
 }
 
-fn is_connection_error(error: &watcher::Error) -> bool {
+fn is_transient(error: &watcher::Error) -> bool {
     use kube::Error::{HyperError, ReadEvents, Service};
     use watcher::Error::{WatchFailed, WatchStartFailed};
-    matches!(
-        error,
-        WatchFailed(ReadEvents(_)) | WatchStartFailed(HyperError(_) | Service(_))
-    )
+    match error {
+        WatchFailed(ReadEvents(_)) | WatchStartFailed(HyperError(_) | Service(_)) => true,
+        WatchStartFailed(error) => code(error) == Some(429),
+        _ => false,
+    }
 }
 
 pub(crate) fn code(error: &kube::Error) -> Option<u16> {

@@ -1,0 +1,86 @@
+//! The `Retry-After` of 429 responses, which grows while requests keep being rejected.
+//!
+//! Rejecting a request costs about as much as serving a small one, so thousands of clients that retry every second would keep the
+//! server overloaded. Upstream: apiserver/pkg/util/flowcontrol/dropped_requests_tracker.go.
+
+use caravel_api::ApiError;
+use tokio::time::Instant;
+
+const MAX_SECONDS: u32 = 32;
+/// Rejections per second from which the delay doubles. Below one per second it falls.
+const OVERLOADED: u64 = 3;
+
+pub(crate) struct RetryAfter {
+    seconds: u32,
+    /// Rejections are counted over windows of at least `seconds`.
+    window_start: Instant,
+    rejected: u64,
+}
+
+impl Default for RetryAfter {
+    fn default() -> Self {
+        Self {
+            seconds: 1,
+            window_start: Instant::now(),
+            rejected: 0,
+        }
+    }
+}
+
+impl RetryAfter {
+    pub(crate) fn reject(&mut self) -> ApiError {
+        too_many_requests(self.count())
+    }
+
+    fn count(&mut self) -> u32 {
+        let elapsed = self.window_start.elapsed().as_secs();
+        if elapsed >= u64::from(self.seconds) {
+            if elapsed > 2 * u64::from(self.seconds) {
+                self.seconds = 1;
+            } else if self.rejected >= OVERLOADED * elapsed {
+                self.seconds = MAX_SECONDS.min(2 * self.seconds);
+            } else if self.rejected < elapsed {
+                self.seconds = self.seconds.div_ceil(2);
+            }
+            self.window_start = Instant::now();
+            self.rejected = 0;
+        }
+        self.rejected += 1;
+        self.seconds
+    }
+}
+
+pub(crate) fn too_many_requests(retry_after: u32) -> ApiError {
+    let message = "Too many requests, please try again later.";
+    ApiError::too_many_requests(message, retry_after.cast_signed())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::RetryAfter;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_delay_follows_the_rate_of_rejections() {
+        let mut retry = RetryAfter::default();
+        // Rejections, the milliseconds before each, and the last delay.
+        for (count, interval, expected) in [
+            (1000, 0, 1),
+            (30, 1000, 2),
+            (600, 100, 32),
+            (600, 100, 32),
+            (100, 500, 32),
+            (100, 2000, 1),
+            (600, 100, 32),
+            (1, 100_000, 1),
+        ] {
+            let mut delay = 0;
+            for _ in 0..count {
+                tokio::time::advance(Duration::from_millis(interval)).await;
+                delay = retry.count();
+            }
+            assert_eq!(delay, expected, "{count} every {interval} ms");
+        }
+    }
+}
