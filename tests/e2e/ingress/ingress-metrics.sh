@@ -5,9 +5,11 @@
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/own-lab.bash
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
-own_lab --nodes 1 --images "$IMAGES/nginx.tar" --server-config 'horizontal-pod-autoscaler-sync-period: 2s'
+own_lab --nodes 1 --images "$IMAGES/busybox.tar" --server-config 'horizontal-pod-autoscaler-sync-period: 2s'
 NS=default
-k create deployment web --image=nginx:1.23 --port=80
+# Metrics are whole thousandths, so a backend that responds within a millisecond has the latency 0.
+k create deployment web --image=busybox:1.36 --port=80 -- sh -c 'mkdir -p /www/cgi-bin && cd /www &&
+  printf "#!/bin/sh\\nsleep 0.02\\necho Content-Type: text/plain\\necho\\n" > cgi-bin/index.cgi && chmod +x cgi-bin/index.cgi && exec httpd -f'
 k expose deployment web
 k create ingress main-route --rule='/*=web:80'
 k apply -f - << 'END'
