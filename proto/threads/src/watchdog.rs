@@ -1,4 +1,4 @@
-//! Reports each poll of an async task that uses more than 100 ms of CPU, with its stack. For debug builds in tests.
+//! Reports each poll of an async task that uses more than 25 ms of CPU, with its stack. For debug builds in tests.
 //!
 //! Tokio's poll hooks are unstable, so this samples instead: a timer on each thread's CPU clock raises SIGPROF every 10 ms. Waiting
 //! for a core therefore counts for nothing. `tests/slow-polls` turns the reports into function names.

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use tokio::task::coop::{has_budget_remaining, poll_proceed};
 
-const LIMIT: Duration = Duration::from_millis(100);
+/// A quarter of the limit that `tests/slow-polls` enforces, so that a poll shows before a slower machine fails on it.
+const FIRST_REPORT: Duration = Duration::from_millis(25);
 
 #[derive(Clone, Copy)]
 pub(super) struct Sample {
@@ -69,18 +70,20 @@ impl Poll {
             None => Self {
                 first: sample.at,
                 last: sample,
-                report_above: LIMIT,
+                report_above: FIRST_REPORT,
             },
         }
     }
 
-    /// The CPU time used, once it exceeds the limit and again each time that it has doubled.
+    /// The CPU time used, once it exceeds `FIRST_REPORT`, and again at each doubling of that.
     pub fn overrun(&mut self) -> Option<Duration> {
         let used = self.last.at.saturating_sub(self.first);
         if used <= self.report_above {
             return None;
         }
-        self.report_above = used * 2;
+        while self.report_above < used {
+            self.report_above *= 2;
+        }
         Some(used)
     }
 }
