@@ -90,19 +90,19 @@ impl ApiServer {
     }
 
     /// Serves until `shutdown`; watches end at once, other requests get a moment to finish.
+    ///
+    /// # Errors
+    /// At once, if the thread for Leases cannot be started.
     pub async fn serve(
         self: &Arc<Self>,
         listener: TcpListener,
         tls: Arc<rustls::ServerConfig>,
         shutdown: CancellationToken,
-    ) {
+    ) -> std::io::Result<()> {
         let checks = shutdown.run_until_cancelled(Box::pin(availability::follow(self)));
         let keys = shutdown.run_until_cancelled(Box::pin(refresh::run(self)));
-        tokio::join!(
-            accept::serve(self.clone(), listener, tls, shutdown.clone()),
-            checks,
-            keys
-        );
+        let serving = accept::serve(self.clone(), listener, tls, shutdown.clone());
+        tokio::try_join!(serving, async { Ok(tokio::join!(checks, keys)) }).map(drop)
     }
 
     /// Runs one request through the whole stack. Never fails: what goes wrong is a Status.

@@ -6,4 +6,5 @@ pub(crate) mod body;
 pub(crate) mod outbox;
 mod pacer;
 pub(crate) mod peer;
+mod placement;
 pub(crate) mod unread;

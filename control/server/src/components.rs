@@ -46,7 +46,8 @@ impl Running {
     ) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            api.serve(listener, tls, stop).await;
+            let served = api.serve(listener, tls, stop).await;
+            served.map_err(|error| format!("serve the API: {error}"))?;
             Ok("api")
         });
     }

@@ -10,9 +10,11 @@ use crate::connection::body::BoxError;
 use crate::connection::outbox::{Client, Pace};
 use crate::connection::pacer::{Class, Pacer};
 use crate::connection::peer::Peer;
+use crate::connection::placement::{Placement, Socket};
 use crate::filters::audit;
 use crate::server::ApiServer;
 use caravel_auth::Authority;
+use caravel_threads::DedicatedThread;
 use futures::future::OptionFuture;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -21,6 +23,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -56,7 +59,10 @@ tokio::task_local! {
 
 /// Runs each HTTP/2 stream as a task that can be ended alone; hyper resets the stream then and forgets what waits for it.
 #[derive(Clone)]
-struct Streams;
+struct Streams {
+    placement: Arc<Placement>,
+    workers: Handle,
+}
 
 impl<F> hyper::rt::Executor<F> for Streams
 where
@@ -65,12 +71,18 @@ where
     fn execute(&self, stream: F) {
         let end = CancellationToken::new();
         let ended = end.clone();
-        tokio::spawn(STREAM.scope(end, async move {
+        let task = STREAM.scope(end, async move {
             tokio::select! {
                 _ = stream => {}
                 () = ended.cancelled() => {}
             }
-        }));
+        });
+        // hyper has shown the request to the service by now.
+        if self.placement.wants_dedicated() {
+            tokio::spawn(task);
+        } else {
+            self.workers.spawn(task);
+        }
     }
 }
 
@@ -99,7 +111,8 @@ pub(crate) async fn serve(
     listener: TcpListener,
     tls: Arc<rustls::ServerConfig>,
     shutdown: CancellationToken,
-) {
+) -> std::io::Result<()> {
+    let leases = Arc::new(DedicatedThread::start("leases")?);
     let acceptor = tokio_rustls::TlsAcceptor::from(tls);
     let cores = caravel_threads::cores();
     let limit = Arc::new(Semaphore::new(CONNECTIONS_PER_CORE * cores.max(2)));
@@ -130,9 +143,19 @@ pub(crate) async fn serve(
             }
         };
         let (api, acceptor, shutdown) = (api.clone(), acceptor.clone(), shutdown.clone());
-        let pacer = pacer.clone();
+        let (pacer, leases) = (pacer.clone(), leases.clone());
         tracker.spawn(async move {
-            if let Err(error) = connection(api, pacer, stream, address, acceptor, shutdown).await {
+            let placement = Arc::new(Placement::default());
+            let work = connection(
+                api,
+                pacer,
+                placement.clone(),
+                stream,
+                address,
+                acceptor,
+                shutdown,
+            );
+            if let Err(error) = placement.run(&leases, Box::pin(work)).await {
                 tracing::debug!(%error, %address, "connection ended");
             }
             drop(permit);
@@ -151,11 +174,13 @@ pub(crate) async fn serve(
     if let Some(audit) = &api.audit {
         audit.flush().await;
     }
+    Ok(())
 }
 
 async fn connection(
     api: Arc<ApiServer>,
     pacer: Arc<Pacer>,
+    placement: Arc<Placement>,
     stream: TcpStream,
     address: SocketAddr,
     acceptor: tokio_rustls::TlsAcceptor,
@@ -163,6 +188,7 @@ async fn connection(
 ) -> Result<(), BoxError> {
     stream.set_nodelay(true)?;
     socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT)?;
+    let stream = Socket::new(stream, placement.clone());
     let stream = tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await??;
     let certificates = stream
         .get_ref()
@@ -177,15 +203,30 @@ async fn connection(
     let asked = activity.clone();
     let client = Client::new();
     let closed = client.end.clone();
+    let streams = Streams {
+        placement: placement.clone(),
+        workers: Handle::current(),
+    };
     let service =
         hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
+            let renewal = placement.arrive(&request, asked.is_idle());
+            let (placement, peer) = (placement.clone(), peer.clone());
             let (api, open) = (api.clone(), Activity::open(&asked));
             let client = client.clone();
             let pacer = pacer.clone();
             request.extensions_mut().insert(peer.clone());
             let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
             async move {
+                if request.version() < http::Version::HTTP_2 {
+                    placement.settled().await;
+                }
                 let response = api.handle(request).await;
+                if let Some(renewal) = renewal
+                    && response.status().is_success()
+                    && peer.known().is_some_and(|user| user.as_node().is_some())
+                {
+                    placement.renewed(renewal);
+                }
                 let class = match response.extensions().get() {
                     Some(Pace::Lasting) => Class::Watch,
                     _ => Class::Other,
@@ -197,7 +238,7 @@ async fn connection(
                 Ok::<_, std::convert::Infallible>(response.map(|body| open.until_sent(body)))
             }
         });
-    let mut builder = auto::Builder::new(Streams);
+    let mut builder = auto::Builder::new(streams);
     builder
         .http1()
         .timer(TokioTimer::new())

@@ -47,7 +47,7 @@ pub(crate) struct Flow {
 }
 
 struct Capacity {
-    hall: Mutex<SeatPool<Waiter>>,
+    pool: Mutex<SeatPool<Waiter>>,
 }
 
 /// Who waits: is given its seat.
@@ -78,7 +78,7 @@ impl Flow {
         let config = Config::new(Vec::new(), Vec::new());
         let flow = Self {
             room: Arc::new(Capacity {
-                hall: Mutex::new(SeatPool::new(&config.levels, seats)),
+                pool: Mutex::new(SeatPool::new(&config.levels, seats)),
             }),
             config: RwLock::new((Revision(0), (0, Revision(0)), config)),
             checked: AtomicU64::new(0),
@@ -128,15 +128,15 @@ impl Flow {
     }
 
     fn apply(&self, config: &Config) {
-        let mut hall = self.room.hall.lock();
-        hall.configure(&config.levels);
+        let mut pool = self.room.pool.lock();
+        pool.configure(&config.levels);
         self.metrics.remove_levels();
         self.retry_after.lock().clear();
         for level in &config.levels {
-            let seats = hall.position(&level.name).map_or(0, |at| hall.nominal(at));
+            let seats = pool.position(&level.name).map_or(0, |at| pool.nominal(at));
             self.metrics.nominal(&level.name, seats);
         }
-        drop(hall);
+        drop(pool);
         Capacity::let_in(&self.room);
     }
 
@@ -146,6 +146,7 @@ impl Flow {
         schema: &Schema,
         user: &UserInfo,
         info: &RequestInfo,
+        continues: bool,
     ) -> Result<Permit, ApiError> {
         let labels = labels(schema);
         let seat = if schema.exempt {
@@ -154,7 +155,7 @@ impl Flow {
             let flow = self
                 .hasher
                 .hash_one((&schema.name, schema.flow(user, info)));
-            Some(self.seat(&schema.level, flow, labels).await?)
+            Some(self.seat(&schema.level, flow, continues, labels).await?)
         };
         Ok(Permit {
             _seat: seat,
@@ -162,8 +163,14 @@ impl Flow {
         })
     }
 
-    async fn seat(&self, level: &str, flow: u64, labels: Labels<'_>) -> Result<Seat, ApiError> {
-        let arrival = Capacity::arrive(&self.room, level, flow);
+    async fn seat(
+        &self,
+        level: &str,
+        flow: u64,
+        continues: bool,
+        labels: Labels<'_>,
+    ) -> Result<Seat, ApiError> {
+        let arrival = Capacity::arrive(&self.room, level, flow, continues);
         let mut waiting = match arrival {
             Ok(Entry::Seated(seat)) => {
                 self.metrics.waited(labels, true, Duration::ZERO);
@@ -198,19 +205,24 @@ enum Entry {
 }
 
 impl Capacity {
-    fn arrive(this: &Arc<Self>, level: &str, flow: u64) -> Result<Entry, fair::Refused> {
-        let mut hall = this.hall.lock();
+    fn arrive(
+        this: &Arc<Self>,
+        level: &str,
+        flow: u64,
+        continues: bool,
+    ) -> Result<Entry, fair::Refused> {
+        let mut pool = this.pool.lock();
         // The level may have been removed since the request was classified.
-        let level = hall
+        let level = pool
             .position(level)
             .ok_or(fair::Refused::ConcurrencyLimit)?;
-        match hall.arrive(level, flow) {
+        match pool.arrive(level, flow, continues) {
             Arrival::Runs(place) => Ok(Entry::Seated(Seat::new(this, place))),
             Arrival::Refused(why) => Err(why),
             Arrival::Waits(place) => {
                 let (give, seat) = oneshot::channel();
-                let number = hall.number();
-                hall.wait(place, Waiter { number, give });
+                let number = pool.number();
+                pool.wait(place, Waiter { number, give });
                 Ok(Entry::Waiting(Waiting {
                     room: this.clone(),
                     place,
@@ -224,12 +236,12 @@ impl Capacity {
     /// Gives every free seat to who is next.
     fn let_in(this: &Arc<Self>) {
         loop {
-            let next = this.hall.lock().next();
+            let next = this.pool.lock().next();
             let Some((place, waiter)) = next else { return };
             if let Err(mut seat) = waiter.give.send(Seat::new(this, place)) {
                 // Gone in this moment: its seat goes to the next, here rather than by a drop within a drop.
                 seat.taken = false;
-                this.hall.lock().leave(place);
+                this.pool.lock().leave(place);
             }
         }
     }
@@ -248,7 +260,7 @@ impl Seat {
 impl Drop for Seat {
     fn drop(&mut self) {
         if self.taken {
-            self.room.hall.lock().leave(self.place);
+            self.room.pool.lock().leave(self.place);
             Capacity::let_in(&self.room);
         }
     }
@@ -273,8 +285,8 @@ impl Waiting {
     }
 
     fn give_up(&self) -> bool {
-        let mut hall = self.room.hall.lock();
-        hall.give_up(self.place, |waiter| waiter.number == self.number)
+        let mut pool = self.room.pool.lock();
+        pool.give_up(self.place, |waiter| waiter.number == self.number)
     }
 }
 
@@ -314,7 +326,7 @@ mod tests {
 
     async fn enter(flow: &Flow, user: &UserInfo, info: &RequestInfo) -> Result<Permit, ApiError> {
         let schema = flow.config.read().2.classify(user, info).clone();
-        flow.enter(&schema, user, info).await
+        flow.enter(&schema, user, info, false).await
     }
 
     fn figure(registry: &Registry, line: &str) -> bool {

@@ -116,7 +116,11 @@ async fn run(
         &context.user,
         &context.info,
     ));
-    let permit = api.flow.enter(schema, &context.user, &context.info).await?;
+    let continues = context.info.verb == "list" && context.query.text("continue").is_some();
+    let permit = api
+        .flow
+        .enter(schema, &context.user, &context.info, continues)
+        .await?;
     let _counted = api.metrics.in_flight(!matches!(
         context.method,
         http::Method::GET | http::Method::HEAD

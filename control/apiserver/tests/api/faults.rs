@@ -5,97 +5,24 @@
 
 use bytes::Bytes;
 use caravel_apiserver::{ApiServer, Body, BoxError, full_body};
-use caravel_auth::{Authority, Issued, UserInfo, tls};
+use caravel_auth::UserInfo;
 use futures::{StreamExt, stream};
 use http::Request;
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::client::TlsStream;
-use tokio_util::sync::CancellationToken;
+use tokio::net::TcpStream;
 
+use crate::served::{Served, served};
 use crate::server as whole;
 
 /// No guard is this patient.
 const NEVER: Duration = Duration::from_secs(3600);
 
-struct Served {
-    api: Arc<ApiServer>,
-    authority: Arc<Authority>,
-    address: SocketAddr,
-    stop: CancellationToken,
-}
-
-impl Drop for Served {
-    fn drop(&mut self) {
-        self.stop.cancel();
-    }
-}
-
-async fn served() -> Served {
-    let authority = whole::authority();
-    let api = whole::server(authority.clone(), None).await;
-    let issued = authority
-        .issue_server(&["localhost".to_owned()], &["127.0.0.1".parse().unwrap()])
-        .unwrap();
-    let tls = tls::server_config(&issued.cert_pem, &issued.key_pem).unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let stop = CancellationToken::new();
-    let (serving, ending) = (api.clone(), stop.clone());
-    tokio::spawn(async move { serving.serve(listener, tls, ending).await });
-    Served {
-        api,
-        authority,
-        address,
-        stop,
-    }
-}
-
 impl Served {
-    async fn connect(&self) -> TlsStream<TcpStream> {
-        self.connect_as(None, b"http/1.1").await
-    }
-
-    /// Through a socket that takes little ahead of being read.
-    async fn connect_as(&self, who: Option<Issued>, protocol: &[u8]) -> TlsStream<TcpStream> {
-        let mut roots = RootCertStore::empty();
-        roots
-            .add(self.authority.cluster_ca().der().clone())
-            .unwrap();
-        let config = rustls::ClientConfig::builder_with_provider(tls::provider())
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_root_certificates(roots);
-        let mut config = match who {
-            None => config.with_no_client_auth(),
-            Some(issued) => {
-                let chain = CertificateDer::pem_slice_iter(issued.cert_pem.as_bytes());
-                let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
-                config
-                    .with_client_auth_cert(chain.map(Result::unwrap).collect(), key)
-                    .unwrap()
-            }
-        };
-        config.alpn_protocols = vec![protocol.to_vec()];
-        let stream = TcpStream::connect(self.address).await.unwrap();
-        socket2::SockRef::from(&stream)
-            .set_recv_buffer_size(128 * 1024)
-            .unwrap();
-        tokio_rustls::TlsConnector::from(Arc::new(config))
-            .connect(ServerName::try_from("localhost").unwrap(), stream)
-            .await
-            .unwrap()
-    }
-
     /// Sends these bytes and reads until the server closes: the first line of its answer, empty without one.
     async fn answer(&self, bytes: &[u8]) -> String {
         let mut stream = self.connect().await;

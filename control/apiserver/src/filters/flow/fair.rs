@@ -91,15 +91,15 @@ pub(crate) struct SeatPool<T> {
 
 impl<T> SeatPool<T> {
     pub(crate) fn new(levels: &[Level], seats: usize) -> Self {
-        let mut hall = Self {
+        let mut pool = Self {
             seats,
             running: 0,
             turns: 0,
             numbers: 0,
             levels: Vec::new(),
         };
-        hall.configure(levels);
-        hall
+        pool.configure(levels);
+        pool
     }
 
     /// Changes the levels while requests run and wait. Their tickets stay valid: a removed level keeps its position, and
@@ -163,8 +163,9 @@ impl<T> SeatPool<T> {
         self.numbers
     }
 
-    /// A request of a flow comes to a level.
-    pub(crate) fn arrive(&mut self, level: usize, flow: u64) -> Arrival {
+    /// A request of a flow comes to a level. One that `continues` a list finds queues twice as long, so that under overload the
+    /// lists that have begun end before their tokens expire, instead of all lists advancing too slowly.
+    pub(crate) fn arrive(&mut self, level: usize, flow: u64, continues: bool) -> Arrival {
         let queue = self.shortest(level, flow);
         let place = Ticket { level, queue };
         let seats = &self.levels[level];
@@ -176,7 +177,8 @@ impl<T> SeatPool<T> {
         if seats.of.queues == 0 {
             return Arrival::Refused(Refused::ConcurrencyLimit);
         }
-        if seats.queues[queue].waiting.len() >= seats.of.queue_length {
+        let limit = seats.of.queue_length * if continues { 2 } else { 1 };
+        if seats.queues[queue].waiting.len() >= limit {
             return Arrival::Refused(Refused::QueueFull);
         }
         Arrival::Waits(place)

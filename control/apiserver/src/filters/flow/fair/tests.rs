@@ -1,4 +1,4 @@
-//! Stories of a small hall: levels `a` (10 of 20 shares, lends half), `b` (8, lends nothing) and `c` (2, no queues).
+//! Stories of a small pool: levels `a` (10 of 20 shares, lends half), `b` (8, lends nothing) and `c` (2, no queues).
 
 use super::*;
 
@@ -36,13 +36,13 @@ const B: usize = 1;
 const C: usize = 2;
 
 /// `count` requests of a flow: what became of them, as `runs/waits/refused`.
-fn come(hall: &mut SeatPool<u64>, level: usize, flow: u64, count: usize) -> String {
+fn come(pool: &mut SeatPool<u64>, level: usize, flow: u64, count: usize) -> String {
     let (mut runs, mut waits, mut refused) = (0, 0, 0);
     for _ in 0..count {
-        match hall.arrive(level, flow) {
+        match pool.arrive(level, flow, false) {
             Arrival::Runs(_) => runs += 1,
             Arrival::Waits(place) => {
-                hall.wait(place, flow);
+                pool.wait(place, flow);
                 waits += 1;
             }
             Arrival::Refused(_) => refused += 1,
@@ -60,61 +60,75 @@ fn a_level_borrows_what_others_lend_and_nothing_else() {
         (B, "13/2/5"),
         (C, "7/0/13"),
     ] {
-        let mut hall = SeatPool::new(SMALL, 20);
-        assert_eq!(come(&mut hall, level, 7, 20), want, "level {level}");
+        let mut pool = SeatPool::new(SMALL, 20);
+        assert_eq!(come(&mut pool, level, 7, 20), want, "level {level}");
     }
 }
 
 #[test]
 fn what_a_level_keeps_is_there_for_it_under_any_load() {
-    let mut hall = SeatPool::new(SMALL, 20);
-    assert_eq!(come(&mut hall, B, 1, 20), "13/2/5");
-    assert_eq!(come(&mut hall, A, 1, 6), "5/1/0", "a keeps half of its ten");
-    assert_eq!(come(&mut hall, C, 1, 3), "2/0/1");
-    assert_eq!(hall.running, 20, "never more than there are");
+    let mut pool = SeatPool::new(SMALL, 20);
+    assert_eq!(come(&mut pool, B, 1, 20), "13/2/5");
+    assert_eq!(come(&mut pool, A, 1, 6), "5/1/0", "a keeps half of its ten");
+    assert_eq!(come(&mut pool, C, 1, 3), "2/0/1");
+    assert_eq!(pool.running, 20, "never more than there are");
 }
 
 #[test]
 fn who_has_the_least_of_its_share_is_next() {
-    let mut hall = SeatPool::new(SMALL, 20);
-    assert_eq!(come(&mut hall, B, 1, 20), "13/2/5");
-    assert_eq!(come(&mut hall, A, 2, 8), "5/3/0");
+    let mut pool = SeatPool::new(SMALL, 20);
+    assert_eq!(come(&mut pool, B, 1, 20), "13/2/5");
+    assert_eq!(come(&mut pool, A, 2, 8), "5/3/0");
     // b has 13 of 8, a has 5 of 10: the seat that b frees is a's.
-    hall.leave(Ticket { level: B, queue: 0 });
-    let (place, flow) = hall.next().unwrap();
+    pool.leave(Ticket { level: B, queue: 0 });
+    let (place, flow) = pool.next().unwrap();
     assert_eq!((place.level, flow), (A, 2));
-    assert_eq!(hall.next(), None);
+    assert_eq!(pool.next(), None);
 }
 
 #[test]
 fn a_flood_does_not_close_the_level_to_others() {
-    let mut hall = SeatPool::new(SMALL, 20);
-    assert_eq!(come(&mut hall, A, 7, 1000), "10/6/984");
+    let mut pool = SeatPool::new(SMALL, 20);
+    assert_eq!(come(&mut pool, A, 7, 1000), "10/6/984");
     let quiet = (0..200)
         .find(|flow| hand(*flow, 8, 2).all(|queue| !hand(7, 8, 2).any(|other| other == queue)))
         .unwrap();
-    assert_eq!(come(&mut hall, A, quiet, 1), "0/1/0");
+    assert_eq!(come(&mut pool, A, quiet, 1), "0/1/0");
     // One seat comes free: the quiet flow runs before all that the flood has waiting.
-    hall.leave(Ticket {
+    pool.leave(Ticket {
         level: A,
         queue: hand(7, 8, 2).next().unwrap(),
     });
-    assert_eq!(hall.next().map(|(_, flow)| flow), Some(quiet));
+    assert_eq!(pool.next().map(|(_, flow)| flow), Some(quiet));
 }
 
 #[test]
 fn who_gives_up_is_not_let_in() {
-    let mut hall = SeatPool::new(SMALL, 20);
-    come(&mut hall, B, 1, 13);
-    let Arrival::Waits(place) = hall.arrive(B, 1) else {
+    let mut pool = SeatPool::new(SMALL, 20);
+    come(&mut pool, B, 1, 13);
+    let Arrival::Waits(place) = pool.arrive(B, 1, false) else {
         panic!("no seat is free");
     };
-    hall.wait(place, 42);
-    assert!(!hall.give_up(place, |who| *who == 41));
-    assert!(hall.give_up(place, |who| *who == 42));
-    hall.leave(place);
-    assert_eq!(hall.next(), None);
-    assert_eq!(come(&mut hall, B, 1, 1), "1/0/0");
+    pool.wait(place, 42);
+    assert!(!pool.give_up(place, |who| *who == 41));
+    assert!(pool.give_up(place, |who| *who == 42));
+    pool.leave(place);
+    assert_eq!(pool.next(), None);
+    assert_eq!(come(&mut pool, B, 1, 1), "1/0/0");
+}
+
+#[test]
+fn further_pages_of_a_list_are_queued_when_new_requests_are_refused() {
+    let mut pool = SeatPool::new(SMALL, 20);
+    assert_eq!(come(&mut pool, B, 1, 20), "13/2/5");
+    for _ in 0..2 {
+        let Arrival::Waits(place) = pool.arrive(B, 1, true) else {
+            panic!("a further page was not queued");
+        };
+        pool.wait(place, 1);
+    }
+    let refused = Arrival::Refused(Refused::QueueFull);
+    assert_eq!(pool.arrive(B, 1, true), refused);
 }
 
 #[test]
@@ -133,7 +147,7 @@ fn hands_are_distinct_queues() {
 #[test]
 fn seats_are_never_exceeded_whatever_comes() {
     let defaults = crate::filters::flow::config::Config::new(Vec::new(), Vec::new()).levels;
-    let (mut hall, levels) = (SeatPool::new(&defaults, 600), defaults.len());
+    let (mut pool, levels) = (SeatPool::new(&defaults, 600), defaults.len());
     let mut inside: Vec<Ticket> = Vec::new();
     let mut random = 88_172_645_463_325_252_u64;
     for _ in 0..50_000 {
@@ -142,20 +156,20 @@ fn seats_are_never_exceeded_whatever_comes() {
         random ^= random << 17;
         let level = usize::try_from(random % levels as u64).unwrap();
         if random % 100 < 55 {
-            match hall.arrive(level, random >> 32) {
+            match pool.arrive(level, random >> 32, random.is_multiple_of(7)) {
                 Arrival::Runs(place) => inside.push(place),
-                Arrival::Waits(place) => hall.wait(place, random),
+                Arrival::Waits(place) => pool.wait(place, random),
                 Arrival::Refused(_) => {}
             }
         } else if !inside.is_empty() {
             let at = usize::try_from(random >> 20).unwrap() % inside.len();
-            hall.leave(inside.swap_remove(at));
-            while let Some((place, _)) = hall.next() {
+            pool.leave(inside.swap_remove(at));
+            while let Some((place, _)) = pool.next() {
                 inside.push(place);
             }
         }
         assert!(inside.len() <= 600);
-        assert_eq!(hall.running, inside.len());
+        assert_eq!(pool.running, inside.len());
     }
 }
 
@@ -168,8 +182,8 @@ fn a_level_borrows_no_more_than_its_limit() {
 
 #[test]
 fn a_removed_level_drains_and_then_gives_up_its_position() {
-    let mut hall = SeatPool::new(SMALL, 20);
-    assert_eq!(come(&mut hall, B, 7, 15), "13/2/0");
+    let mut pool = SeatPool::new(SMALL, 20);
+    assert_eq!(come(&mut pool, B, 7, 15), "13/2/0");
     let named = |name: &'static str| {
         [
             SMALL[A].clone(),
@@ -180,14 +194,14 @@ fn a_removed_level_drains_and_then_gives_up_its_position() {
             SMALL[C].clone(),
         ]
     };
-    hall.configure(&named("d"));
-    assert_eq!((hall.position("b"), hall.position("d")), (Some(B), Some(3)));
+    pool.configure(&named("d"));
+    assert_eq!((pool.position("b"), pool.position("d")), (Some(B), Some(3)));
     let mut admitted = 0;
     for _ in 0..15 {
-        hall.leave(Ticket { level: B, queue: 0 });
-        admitted += std::iter::from_fn(|| hall.next()).count();
+        pool.leave(Ticket { level: B, queue: 0 });
+        admitted += std::iter::from_fn(|| pool.next()).count();
     }
-    assert_eq!((admitted, hall.running), (2, 0));
-    hall.configure(&named("e"));
-    assert_eq!((hall.position("e"), hall.levels.len()), (Some(B), 4));
+    assert_eq!((admitted, pool.running), (2, 0));
+    pool.configure(&named("e"));
+    assert_eq!((pool.position("e"), pool.levels.len()), (Some(B), 4));
 }

@@ -1,0 +1,160 @@
+//! Moves a connection that only renews a node's Lease to a dedicated thread, and back to the workers if it does anything else.
+//!
+//! A priority level reserves seats, but no CPU: on the workers, each step of a renewal waits behind every runnable list and watch,
+//! and healthy nodes become NotReady. A connection moves only after a renewal that a node's certificate authorized, so nobody else
+//! can occupy the thread. See ADR 40.
+
+mod socket;
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::task::Poll;
+use std::time::Duration;
+
+use caravel_threads::DedicatedThread;
+use http::{Method, Request};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+pub(crate) use socket::Socket;
+
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/";
+/// A connection that renews more often is served by the workers.
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Where one connection runs.
+#[derive(Default)]
+pub(crate) struct Placement {
+    wants_dedicated: AtomicBool,
+    is_dedicated: AtomicBool,
+    latest: Mutex<Option<Arrival>>,
+}
+
+/// A request's number on its connection, and its time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Arrival(u64, Instant);
+
+impl Placement {
+    /// Notes a request. If it is a renewal that may run on the dedicated thread, the result is for [`Self::renewed`].
+    pub(crate) fn arrive<B>(&self, request: &Request<B>, is_alone: bool) -> Option<Arrival> {
+        let mut latest = self.latest.lock();
+        let arrival = Arrival(latest.map_or(0, |latest| latest.0 + 1), Instant::now());
+        let previous = latest.replace(arrival);
+        let is_eligible = is_alone
+            && matches!(*request.method(), Method::PATCH | Method::PUT)
+            && request.uri().path().starts_with(LEASES)
+            && previous.is_none_or(|previous| arrival.1 - previous.1 >= MIN_INTERVAL);
+        if !is_eligible {
+            self.wants_dedicated.store(false, SeqCst);
+        }
+        is_eligible.then_some(arrival)
+    }
+
+    /// Notes that a renewal was a node's and succeeded.
+    pub(crate) fn renewed(&self, arrival: Arrival) {
+        let latest = self.latest.lock();
+        if *latest == Some(arrival) {
+            self.wants_dedicated.store(true, SeqCst);
+        }
+    }
+
+    pub(crate) fn wants_dedicated(&self) -> bool {
+        self.wants_dedicated.load(SeqCst)
+    }
+
+    fn is_dedicated(&self) -> bool {
+        self.is_dedicated.load(SeqCst)
+    }
+
+    /// For a request that runs in the connection's own task, as with HTTP/1. It needs no waker: [`Self::run`] polls after a move.
+    pub(crate) async fn settled(&self) {
+        poll_fn(|_| {
+            if self.is_dedicated() == self.wants_dedicated() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
+    }
+
+    /// Runs the connection in the calling task or on `dedicated`, as its requests demand.
+    pub(crate) async fn run<F>(
+        self: Arc<Self>,
+        dedicated: &DedicatedThread,
+        mut work: Pin<Box<F>>,
+    ) -> F::Output
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        loop {
+            let is_dedicated = self.wants_dedicated();
+            self.is_dedicated.store(is_dedicated, SeqCst);
+            let stay = self.clone().until_moved(work);
+            let outcome = if is_dedicated {
+                dedicated.run(stay).await
+            } else {
+                stay.await
+            };
+            match outcome {
+                Ok(output) => return output,
+                Err(unfinished) => work = unfinished,
+            }
+        }
+    }
+
+    async fn until_moved<F: Future>(
+        self: Arc<Self>,
+        mut work: Pin<Box<F>>,
+    ) -> Result<F::Output, Pin<Box<F>>> {
+        let output = poll_fn(|context| match work.as_mut().poll(context) {
+            Poll::Pending if self.is_dedicated() != self.wants_dedicated() => Poll::Ready(None),
+            polled => polled.map(Some),
+        });
+        output.await.ok_or(work)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_lone_and_paced_renewals_get_the_dedicated_thread() {
+        let placement = Placement::default();
+        let lease = &*format!("{LEASES}node-1");
+        // Milliseconds before the request, whether it is alone and succeeds, and whether the thread is wanted during and after it.
+        for (pause, method, path, is_alone, succeeds, expected) in [
+            (0, "PATCH", lease, true, false, (false, false)),
+            (1000, "PATCH", lease, false, true, (false, false)),
+            (1000, "PATCH", lease, true, true, (false, true)),
+            (1000, "PUT", lease, true, false, (true, true)),
+            (10, "PATCH", lease, true, true, (false, false)),
+            (1000, "PATCH", lease, true, true, (false, true)),
+            (1000, "GET", lease, true, true, (false, false)),
+            (1000, "PATCH", "/api/v1/nodes/a", true, true, (false, false)),
+        ] {
+            tokio::time::advance(Duration::from_millis(pause)).await;
+            let request = Request::builder().method(method).uri(path).body(());
+            let arrival = placement.arrive(&request.unwrap(), is_alone);
+            let during = placement.wants_dedicated();
+            if let Some(arrival) = arrival.filter(|_| succeeds) {
+                placement.renewed(arrival);
+            }
+            let found = (during, placement.wants_dedicated());
+            assert_eq!(found, expected, "{method} {path} after {pause} ms");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_that_overtakes_a_renewal_keeps_the_connection_on_the_workers() {
+        let placement = Placement::default();
+        let renewal = Request::patch(format!("{LEASES}node-1")).body(()).unwrap();
+        let arrival = placement.arrive(&renewal, true).unwrap();
+        placement.arrive(&Request::new(()), false);
+        placement.renewed(arrival);
+        assert!(!placement.wants_dedicated());
+    }
+}

@@ -1,0 +1,79 @@
+//! A TCP socket that follows its connection to another runtime, so that its readiness does not depend on the former one.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+
+use super::Placement;
+
+pub(crate) struct Socket {
+    /// `None` if a move failed.
+    stream: Option<TcpStream>,
+    placement: Arc<Placement>,
+    is_dedicated: bool,
+}
+
+impl Socket {
+    pub(crate) fn new(stream: TcpStream, placement: Arc<Placement>) -> Self {
+        Self {
+            stream: Some(stream),
+            placement,
+            is_dedicated: false,
+        }
+    }
+
+    /// The stream, registered with the current runtime.
+    fn stream(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+        let is_dedicated = self.placement.is_dedicated();
+        if let Some(stream) = self.stream.take_if(|_| is_dedicated != self.is_dedicated) {
+            self.stream = Some(TcpStream::from_std(stream.into_std()?)?);
+            self.is_dedicated = is_dedicated;
+        }
+        let stream = self.stream.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        Ok(Pin::new(stream))
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.stream()?.poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.stream()?.poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.stream()?.poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream()?.poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream()?.poll_shutdown(context)
+    }
+}
