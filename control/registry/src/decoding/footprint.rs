@@ -18,13 +18,23 @@ pub(crate) fn is_small(json: &[u8]) -> bool {
 }
 
 pub(crate) fn check(value: &Value, ty: TypeRef<'_>) -> Result<(), String> {
-    if of_lists(value, ty) <= MAX_FOOTPRINT {
+    if count_items(value) <= MAX_FOOTPRINT / LARGEST_STRUCT || of_lists(value, ty) <= MAX_FOOTPRINT
+    {
         return Ok(());
     }
     Err(format!(
         "too many list items: the decoded object would take more than {} MiB",
         MAX_FOOTPRINT >> 20
     ))
+}
+
+/// Much cheaper than [`of_lists`], which looks up every member's type.
+fn count_items(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => items.iter().map(|item| 1 + count_items(item)).sum(),
+        Value::Object(members) => members.values().map(count_items).sum(),
+        _ => 0,
+    }
 }
 
 fn of_lists(value: &Value, ty: TypeRef<'_>) -> usize {
