@@ -7,4 +7,5 @@ pub(crate) mod outbox;
 mod pacer;
 pub(crate) mod peer;
 mod placement;
+pub(crate) mod rare;
 pub(crate) mod unread;

@@ -11,6 +11,7 @@ use crate::connection::outbox::{Client, Pace};
 use crate::connection::pacer::{Class, Pacer};
 use crate::connection::peer::Peer;
 use crate::connection::placement::{Placement, Socket};
+use crate::connection::rare::rare;
 use crate::filters::audit;
 use crate::server::ApiServer;
 use caravel_auth::Authority;
@@ -261,19 +262,22 @@ async fn connection(
         .keep_alive_timeout(Duration::from_secs(20));
     let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(serving);
+    let ends_gracefully = rare(async {
+        tokio::select! {
+            () = revoked => false,
+            () = closed.cancelled() => false,
+            () = shutdown.cancelled() => true,
+            // A client that has sent no request has nothing to finish.
+            () = activity.idle(HEAD, IDLE) => activity.asked(),
+        }
+    });
     tokio::select! {
         done = CLIENT.scope(identity, serving.as_mut()) => return done,
-        () = revoked => return Ok(()),
-        () = closed.cancelled() => return Ok(()),
-        () = shutdown.cancelled() => serving.as_mut().graceful_shutdown(),
-        () = activity.idle(HEAD, IDLE) => {
-            // Who has not asked anything yet may not even know how: there is nothing to finish.
-            if !activity.asked() {
-                return Ok(());
-            }
-            serving.as_mut().graceful_shutdown();
-        }
+        is_graceful = ends_gracefully => if !is_graceful {
+            return Ok(());
+        },
     }
+    serving.as_mut().graceful_shutdown();
     tokio::time::timeout(GRACE, serving).await?
 }
 

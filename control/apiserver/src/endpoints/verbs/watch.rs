@@ -6,6 +6,7 @@
 
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
+use crate::connection::rare::rare;
 use crate::encoding::{frame, respond};
 use crate::endpoints::verbs::list;
 use crate::request::context::RequestContext;
@@ -117,14 +118,14 @@ pub(crate) async fn watch(
 pub(crate) fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()> {
     let (ending, mut contact) = (api.ending.clone(), api.store.contact());
     let deadline = tokio::time::sleep(timeout);
-    async move {
+    rare(async move {
         tokio::select! {
             () = deadline => {}
             () = ending.cancelled() => {}
             // Clients go on from the same revision at a server that is in touch.
             _ = contact.wait_for(|in_touch| !in_touch) => {}
         }
-    }
+    })
     .boxed()
 }
 
