@@ -32,6 +32,7 @@ enum Requests {
     Probes,
     Elections,
     Endpoints,
+    NodeLists,
     Heartbeats,
 }
 
@@ -44,6 +45,8 @@ const ROUTES: &[(&str, &str, i32, &str, &str, Requests)] = &[
     ("probes", EXEMPT, 2, "", EVERYONE, Requests::Probes),
     ("system-leader-election", "leader-election", 100, "ByUser", "user=system:kube-controller-manager user=system:kube-scheduler account=*", Requests::Elections),
     ("endpoint-controller", "workload-high", 150, "ByUser", "account=endpoint-controller", Requests::Endpoints),
+    // Not in upstream, whose kubelet lists only its own Node. Ours list all, which would take the seats of heartbeats.
+    ("system-node-lists", "system", 399, "ByUser", "group=system:nodes", Requests::NodeLists),
     ("system-node-high", "node-high", 400, "ByUser", "group=system:nodes", Requests::Heartbeats),
     ("system-nodes", "system", 500, "ByUser", "group=system:nodes", Requests::All),
     ("kube-controller-manager", "workload-high", 800, "ByNamespace", "user=system:kube-controller-manager", Requests::All),
@@ -144,6 +147,7 @@ fn rule(subjects: &str, requests: Requests) -> api::PolicyRulesWithSubjects {
         Requests::Probes => (None, paths("get", "/healthz /readyz /livez")),
         Requests::Elections => (Some(vec![leases("get create update")]), None),
         Requests::Endpoints => (Some(vec![resources("*", "", "endpoints", false)]), None),
+        Requests::NodeLists => (Some(vec![resources("list", "", "nodes", true)]), None),
         Requests::Heartbeats => (
             Some(vec![
                 resources("*", "", "nodes nodes/status", true),

@@ -208,6 +208,12 @@ mod tests {
             (
                 &node,
                 "GET",
+                "/api/v1/nodes",
+                "system-node-lists system system:node:n1",
+            ),
+            (
+                &node,
+                "GET",
                 "/api/v1/pods",
                 "system-nodes system system:node:n1",
             ),
