@@ -222,14 +222,16 @@ async fn connection(
                     placement.settled().await;
                 }
                 let response = api.handle(request).await;
+                let is_node = peer.is_node();
                 if let Some(renewal) = renewal
                     && response.status().is_success()
-                    && peer.known().is_some_and(|user| user.as_node().is_some())
+                    && is_node
                 {
                     placement.renewed(renewal);
                 }
                 let class = match response.extensions().get() {
                     Some(Pace::Lasting) => Class::Watch,
+                    _ if is_node => Class::Node,
                     _ => Class::Other,
                 };
                 let response = response.map(|body| pacer.pace(body, class));

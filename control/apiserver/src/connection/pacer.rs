@@ -40,12 +40,14 @@ pub(crate) struct Pacer {
 struct State {
     used: usize,
     /// By [`Class`].
-    waiting: [VecDeque<(usize, oneshot::Sender<()>)>; 2],
+    waiting: [VecDeque<(usize, oneshot::Sender<()>)>; 3],
 }
 
 #[derive(Clone, Copy)]
 pub(crate) enum Class {
     Watch,
+    /// A response to a node. Thousands of nodes may list at once, and a user's list must not get just one share among them.
+    Node,
     Other,
 }
 
@@ -229,9 +231,10 @@ mod tests {
     }
 
     #[test]
-    fn a_list_does_not_wait_for_every_watch() {
+    fn a_list_does_not_wait_for_every_watch_or_node() {
         let pacer = Pacer::new(1);
-        let _watches = Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE, Class::Watch)));
+        let _others = [Class::Watch, Class::Node]
+            .map(|class| Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE, class))));
         let mut list = pacer.charge(PIECE, Class::Other).unwrap();
         assert!(pacer.next_round());
         assert!(list.try_recv().is_ok());

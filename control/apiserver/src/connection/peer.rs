@@ -41,6 +41,14 @@ impl Peer {
             .map(|(_, user)| user.clone())
     }
 
+    /// Whether a request has authenticated with the certificate as a node.
+    pub(crate) fn is_node(&self) -> bool {
+        let known = self.known.lock();
+        known
+            .as_ref()
+            .is_some_and(|(_, user)| user.as_node().is_some())
+    }
+
     pub(crate) fn remember(&self, user: &UserInfo) {
         *self.known.lock() = Some((Instant::now(), user.clone()));
     }
