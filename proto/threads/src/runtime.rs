@@ -32,6 +32,7 @@ pub fn runtime(name: &str, workers: usize) -> io::Result<Runtime> {
         .thread_keep_alive(KEEP_ALIVE)
         .thread_stack_size(STACK)
         .on_thread_start(watchdog::watch_thread)
+        .on_thread_park(watchdog::end_poll)
         .on_thread_stop(watchdog::release_thread)
         .enable_all()
         .build()

@@ -80,6 +80,12 @@ pub(crate) fn watch_thread() {
     }
 }
 
+/// The kernel checks CPU timers only at a clock tick. A worker that runs in short bursts between ticks, as Raft's does, can use a lot
+/// of CPU between two samples, which must not then pass for samples of one poll.
+pub(crate) fn end_poll() {
+    POLL.set(None);
+}
+
 pub(crate) fn release_thread() {
     if let Some(timer) = TIMER.take() {
         // SAFETY: this thread created the timer, and deletes it once.
@@ -140,6 +146,29 @@ mod tests {
         }
     }
 
+    /// Short polls that no clock tick falls into, between two samples of which the second finds less budget.
+    async fn unsampled_polls() {
+        let mask = |how| {
+            // SAFETY: all zeros are a valid `sigset_t`, and the pointers are to that local.
+            unsafe {
+                let mut set = std::mem::zeroed();
+                libc::sigaddset(&mut set, libc::SIGPROF);
+                libc::pthread_sigmask(how, &set, std::ptr::null_mut());
+            }
+        };
+        // SAFETY: the signal has a handler.
+        unsafe { libc::raise(libc::SIGPROF) };
+        mask(libc::SIG_BLOCK);
+        for _ in 0..30 {
+            spin(5);
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        for _ in 0..10 {
+            tokio::task::coop::consume_budget().await;
+        }
+        mask(libc::SIG_UNBLOCK);
+    }
+
     #[test]
     fn only_a_long_poll_on_a_worker_is_reported() {
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -147,6 +176,7 @@ mod tests {
         let reports = || std::fs::read_to_string(file.path()).unwrap();
         let runtime = crate::runtime("test", 1).unwrap();
         let harmless = runtime.spawn(async {
+            unsampled_polls().await;
             for _ in 0..60 {
                 spin(5);
                 tokio::task::yield_now().await;
