@@ -167,15 +167,18 @@ pub fn keep_for_status(new: &mut ObjectMeta, old: &ObjectMeta) {
 
 /// Equal, but for the resourceVersion and when the managed fields were written.
 pub fn same(a: &ObjectMeta, b: &ObjectMeta) -> bool {
-    let stripped = |meta: &ObjectMeta| {
-        let mut meta = meta.clone();
-        meta.resource_version = None;
-        for entry in meta.managed_fields.iter_mut().flatten() {
-            entry.time = None;
-        }
-        meta
-    };
-    stripped(a) == stripped(b)
+    let mut a = a.clone();
+    copy_write_marks(&mut a, b);
+    a == *b
+}
+
+/// Copies what [`same`] ignores.
+pub(crate) fn copy_write_marks(to: &mut ObjectMeta, from: &ObjectMeta) {
+    to.resource_version.clone_from(&from.resource_version);
+    let entries = to.managed_fields.iter_mut().flatten();
+    for (to, from) in entries.zip(from.managed_fields.iter().flatten()) {
+        to.time.clone_from(&from.time);
+    }
 }
 
 fn shared(errors: &mut ErrorList, meta: &ObjectMeta, at: &At) {

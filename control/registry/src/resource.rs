@@ -234,11 +234,8 @@ impl<K: Strategy> Resource for Typed<K> {
 
     fn same(&self, a: &dyn Object, b: &dyn Object) -> bool {
         let (a, b) = (of::<K>(a), of::<K>(b));
-        if !meta::same(a.metadata(), b.metadata()) {
-            return false;
-        }
         let mut a = caravel_codec::clone(a);
-        *a.metadata_mut() = b.metadata().clone();
+        meta::copy_write_marks(a.metadata_mut(), b.metadata());
         a == *b
     }
 }
