@@ -87,6 +87,13 @@ impl SelectorTrie {
     }
 
     pub fn matching(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<ObjectName> {
+        let first = self
+            .0
+            .range((vec![namespace.to_owned()], String::new())..)
+            .next();
+        if first.is_none_or(|((path, _), _)| path[0] != namespace) {
+            return Vec::new();
+        }
         let terms = labels.iter().map(|(key, value)| label_term(key, value));
         let terms: BTreeSet<String> = terms.collect();
         let mut names = BTreeSet::new();

@@ -38,15 +38,17 @@ const IDENTITY: &str = "deployment-controller";
 
 /// Recreate waits until the last old pod is gone.
 fn of_ended_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let ended = changed.deleted
-        || changed
-            .entry
-            .decode::<Pod>()
-            .is_ok_and(|pod| pods::is_terminal(&pod));
+    let has_ended = || {
+        changed.deleted
+            || changed
+                .entry
+                .decode::<Pod>()
+                .is_ok_and(|pod| pods::is_terminal(&pod))
+    };
     let Some(owner) = changed
         .meta()
         .controller()
-        .filter(|owner| ended && owner.kind == ReplicaSet::resource_type().kind)
+        .filter(|owner| owner.kind == ReplicaSet::resource_type().kind && has_ended())
     else {
         return Vec::new();
     };
