@@ -104,7 +104,10 @@ impl Queue {
             let delay = FIRST_DELAY
                 .saturating_mul(1 << (*failures).min(16))
                 .min(LONGEST_DELAY);
-            *failures += 1;
+            // Only a retry counts. Otherwise a burst of events would reach the longest delay within milliseconds.
+            if !self.delays.contains_key(key) {
+                *failures += 1;
+            }
             self.retries += 1;
             self.later(key, now + delay);
         }
@@ -216,6 +219,21 @@ mod tests {
         }
         assert_eq!(delays[..4], [5, 10, 20, 40]);
         assert_eq!(*delays.last().unwrap(), 60_000);
+    }
+
+    #[test]
+    fn a_burst_of_events_does_not_lengthen_the_back_off() {
+        let (mut queue, now) = (Queue::default(), Instant::now());
+        for _ in 0..20 {
+            queue.add(key("a"));
+            queue.take(9);
+            queue.done(&key("a"), false, None, now);
+        }
+        let retry = queue.next_due().unwrap();
+        queue.wake(retry);
+        queue.take(9);
+        queue.done(&key("a"), false, None, retry);
+        assert_eq!(queue.next_due(), Some(retry + 2 * FIRST_DELAY));
     }
 
     #[test]
