@@ -2,6 +2,7 @@
 
 mod blocking;
 mod runtime;
+pub mod shares;
 mod spawn;
 pub mod watchdog;
 

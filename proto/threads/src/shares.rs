@@ -1,0 +1,224 @@
+//! A pool of connections, bytes or slots with a share for each holder (`docs/limits.md`).
+//!
+//! A lone holder may use the whole pool. When it is full, the largest holder loses: its newest permits are revoked for a smaller
+//! holder, and its own requests are refused. A revoked permit no longer counts, so its owner must end its work at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+/// The pool is full, and no other holder has more than this one would.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OverShare;
+
+/// Clones refer to the same pool.
+pub struct Pool<K>(Arc<Mutex<Ledger<K>>>);
+
+/// A part of a pool, returned on drop.
+pub struct Permit<K: Ord + Clone> {
+    pool: Pool<K>,
+    holder: K,
+    id: u64,
+    revoked: CancellationToken,
+}
+
+struct Ledger<K> {
+    total: usize,
+    used: usize,
+    next_id: u64,
+    holders: BTreeMap<K, Holding>,
+    by_size: BTreeSet<(usize, K)>,
+}
+
+#[derive(Default)]
+struct Holding {
+    size: usize,
+    /// Oldest first. Empty permits are not listed.
+    permits: BTreeMap<u64, (usize, CancellationToken)>,
+}
+
+impl<K> Clone for Pool<K> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<K: Ord + Clone> Pool<K> {
+    #[must_use]
+    pub fn new(total: usize) -> Self {
+        Self(Arc::new(Mutex::new(Ledger {
+            total,
+            used: 0,
+            next_id: 0,
+            holders: BTreeMap::new(),
+            by_size: BTreeSet::new(),
+        })))
+    }
+
+    /// Never waits. An `amount` of 0 gives a permit that can [`Permit::grow`].
+    pub fn take(&self, holder: K, amount: usize) -> Result<Permit<K>, OverShare> {
+        let id = {
+            let mut ledger = self.ledger();
+            ledger.next_id += 1;
+            ledger.next_id
+        };
+        let permit = Permit {
+            pool: self.clone(),
+            holder,
+            id,
+            revoked: CancellationToken::new(),
+        };
+        permit.grow(amount)?;
+        Ok(permit)
+    }
+
+    #[must_use]
+    pub fn used(&self) -> usize {
+        self.ledger().used
+    }
+
+    #[must_use]
+    pub fn held_by(&self, holder: &K) -> usize {
+        self.ledger().held_by(holder)
+    }
+
+    fn ledger(&self) -> MutexGuard<'_, Ledger<K>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<K: Ord + Clone> Permit<K> {
+    /// Takes `amount` more. Fails once the permit is revoked; a refusal leaves its size as it was.
+    pub fn grow(&self, amount: usize) -> Result<(), OverShare> {
+        let mut ledger = self.pool.ledger();
+        if self.is_revoked() {
+            return Err(OverShare);
+        }
+        ledger.make_space(&self.holder, amount)?;
+        ledger.resize(&self.holder, self.id, &self.revoked, |size| size + amount);
+        Ok(())
+    }
+
+    pub fn shrink(&self, amount: usize) {
+        let smaller = |size: usize| size.saturating_sub(amount);
+        self.pool
+            .ledger()
+            .resize(&self.holder, self.id, &self.revoked, smaller);
+    }
+
+    #[must_use]
+    pub fn is_revoked(&self) -> bool {
+        self.revoked.is_cancelled()
+    }
+
+    /// Completes when the permit was revoked for a smaller holder.
+    pub fn revoked(&self) -> WaitForCancellationFutureOwned {
+        self.revoked.clone().cancelled_owned()
+    }
+}
+
+impl<K: Ord + Clone> Drop for Permit<K> {
+    fn drop(&mut self) {
+        self.shrink(usize::MAX);
+    }
+}
+
+impl<K: Ord + Clone> Ledger<K> {
+    fn held_by(&self, holder: &K) -> usize {
+        self.holders.get(holder).map_or(0, |holding| holding.size)
+    }
+
+    fn make_space(&mut self, holder: &K, amount: usize) -> Result<(), OverShare> {
+        let wanted = self.held_by(holder).saturating_add(amount);
+        while amount > self.total - self.used {
+            let largest = self.by_size.last().filter(|(size, _)| *size > wanted);
+            let loser = largest.ok_or(OverShare)?.1.clone();
+            let permits = self.holders.get(&loser).map(|holding| &holding.permits);
+            let (&id, (_, revoked)) = permits
+                .and_then(BTreeMap::last_key_value)
+                .ok_or(OverShare)?;
+            let revoked = revoked.clone();
+            self.resize(&loser, id, &revoked, |_| 0);
+            revoked.cancel();
+        }
+        Ok(())
+    }
+
+    fn resize(
+        &mut self,
+        holder: &K,
+        id: u64,
+        revoked: &CancellationToken,
+        change: impl FnOnce(usize) -> usize,
+    ) {
+        let holding = self.holders.entry(holder.clone()).or_default();
+        let before = holding.permits.remove(&id).map_or(0, |(size, _)| size);
+        let after = change(before);
+        if after > 0 {
+            holding.permits.insert(id, (after, revoked.clone()));
+        }
+        self.by_size.remove(&(holding.size, holder.clone()));
+        holding.size = holding.size - before + after;
+        self.used = self.used - before + after;
+        if holding.size == 0 {
+            self.holders.remove(holder);
+        } else {
+            self.by_size.insert((holding.size, holder.clone()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_holder_loses_its_newest_permit() {
+        let pool = Pool::new(4);
+        let greedy: Vec<_> = (0..4).map(|_| pool.take("greedy", 1).unwrap()).collect();
+        assert!(pool.take("greedy", 1).is_err());
+        let others = [
+            pool.take("other", 1).unwrap(),
+            pool.take("other", 1).unwrap(),
+        ];
+        let revoked: Vec<_> = greedy.iter().map(Permit::is_revoked).collect();
+        assert_eq!(revoked, [false, false, true, true]);
+        assert_eq!(greedy[3].grow(1), Err(OverShare));
+        assert!(
+            pool.take("other", 1).is_err(),
+            "equal holders keep what they have"
+        );
+        drop((greedy, others));
+        assert_eq!(pool.used(), 0);
+        assert!(pool.ledger().holders.is_empty());
+    }
+
+    #[test]
+    fn any_sequence_stays_within_the_total_and_serves_a_small_holder() {
+        let pool = Pool::new(1000);
+        let mut permits = Vec::new();
+        let mut state = 1_u64;
+        let mut random = |below: usize| {
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
+            usize::try_from(state >> 40).unwrap() % below
+        };
+        for _ in 0..5000 {
+            match random(4) {
+                0 if !permits.is_empty() => drop(permits.swap_remove(random(permits.len()))),
+                1 if !permits.is_empty() => {
+                    let permit: &Permit<usize> = &permits[random(permits.len())];
+                    let _ = permit.grow(random(300));
+                }
+                _ => permits.extend(pool.take(random(5), random(300))),
+            }
+            assert!(pool.used() <= 1000);
+            assert_eq!(
+                pool.used(),
+                (0..5).map(|holder| pool.held_by(&holder)).sum()
+            );
+            assert!(pool.take(9, 100).is_ok());
+        }
+    }
+}
