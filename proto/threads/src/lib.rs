@@ -1,6 +1,7 @@
 //! The threads of a daemon (ADR 40): its async workers, dedicated threads for heartbeats, and ways to move work off both.
 
 mod blocking;
+pub mod fair;
 mod runtime;
 pub mod shares;
 mod spawn;

@@ -57,6 +57,40 @@ impl<K: Ord + Clone> Pool<K> {
 
     /// Never waits. An `amount` of 0 gives a permit that can [`Permit::grow`].
     pub fn take(&self, holder: K, amount: usize) -> Result<Permit<K>, OverShare> {
+        self.take_cancelling(holder, amount, CancellationToken::new())
+    }
+
+    /// As [`Pool::take_cancelling`], but a holder over its share loses its own oldest permits instead of being refused. For holders
+    /// that stand for many clients, such as an address before authentication.
+    pub fn take_replacing(
+        &self,
+        holder: K,
+        amount: usize,
+        revoked: CancellationToken,
+    ) -> Result<Permit<K>, OverShare> {
+        loop {
+            if let Ok(permit) = self.take_cancelling(holder.clone(), amount, revoked.clone()) {
+                return Ok(permit);
+            }
+            let mut ledger = self.ledger();
+            let permits = ledger.holders.get(&holder).map(|holding| &holding.permits);
+            let oldest = permits.and_then(BTreeMap::first_key_value);
+            let (&id, (_, oldest)) = oldest
+                .filter(|_| !revoked.is_cancelled())
+                .ok_or(OverShare)?;
+            let oldest = oldest.clone();
+            ledger.resize(&holder, id, &oldest, |_| 0);
+            oldest.cancel();
+        }
+    }
+
+    /// As [`Pool::take`]. Revoking the permit cancels `revoked`, with which its owner already ends a connection or a stream.
+    pub fn take_cancelling(
+        &self,
+        holder: K,
+        amount: usize,
+        revoked: CancellationToken,
+    ) -> Result<Permit<K>, OverShare> {
         let id = {
             let mut ledger = self.ledger();
             ledger.next_id += 1;
@@ -66,7 +100,7 @@ impl<K: Ord + Clone> Pool<K> {
             pool: self.clone(),
             holder,
             id,
-            revoked: CancellationToken::new(),
+            revoked,
         };
         permit.grow(amount)?;
         Ok(permit)
@@ -191,6 +225,19 @@ mod tests {
         drop((greedy, others));
         assert_eq!(pool.used(), 0);
         assert!(pool.ledger().holders.is_empty());
+    }
+
+    #[test]
+    fn a_holder_of_many_clients_loses_its_oldest_permit() {
+        let pool = Pool::new(2);
+        let tokens = [(); 3].map(|()| CancellationToken::new());
+        let _permits = tokens
+            .clone()
+            .map(|token| pool.take_replacing("address", 1, token).unwrap());
+        assert_eq!(
+            tokens.map(|token| token.is_cancelled()),
+            [true, false, false]
+        );
     }
 
     #[test]
