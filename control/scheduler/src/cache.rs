@@ -4,6 +4,7 @@ pub mod affinity;
 pub mod budgets;
 pub mod cluster;
 pub(crate) mod csi;
+pub mod deadline;
 pub mod groups;
 pub mod listed;
 pub mod peers;

@@ -150,7 +150,7 @@ pub fn search<'a>(
         .and_then(|name| candidates.iter().position(|node| node.name == name));
     let (last, first) = candidates.split_at(nominated.unwrap_or(start) % candidates.len().max(1));
     let (mut nodes, mut refused) = (Vec::new(), Vec::new());
-    for node in first.iter().chain(last) {
+    for node in pod.deadline.limit(first.iter().chain(last)) {
         let unfit = filters
             .judge(node)
             .or_else(|| filters.judge(&cluster.with_promised(node, pod)?))
@@ -216,7 +216,11 @@ pub fn best<'a>(
         let Some(score) = (scoring.prepare)(pod, cluster, fitting) else {
             continue;
         };
-        let mut scores: Vec<i64> = fitting.iter().map(|node| score(node)).collect();
+        let mut scores: Vec<i64> = pod
+            .deadline
+            .limit(fitting)
+            .map(|node| score(node))
+            .collect();
         (scoring.normalise)(&mut scores);
         for (total, score) in totals.iter_mut().zip(scores) {
             *total = total.saturating_add(weight * score);

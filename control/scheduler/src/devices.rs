@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{DeviceTaintRule, ResourceClaim};
 use parking_lot::Mutex;
 
+use crate::cache::deadline::Deadline;
 use crate::cache::resources::Amounts;
 use crate::volumes::Location;
 
@@ -120,6 +121,12 @@ impl Devices {
     /// Does the pod get this resource from a claim, on a node that advertises this?
     pub fn provide(&self, resource: &str, allocatable: &Amounts) -> bool {
         self.classes.contains_key(resource) && allocatable.get(resource) == 0
+    }
+
+    pub fn limit_time(&self, deadline: Deadline) {
+        if let Some(demand) = &self.demand {
+            demand.found.lock().effort = Effort::until(deadline);
+        }
     }
 
     /// The error of a selector, once nodes have been judged.

@@ -3,6 +3,7 @@
 pub(crate) mod executor;
 pub(crate) mod parked;
 pub mod queue;
+mod ready;
 pub(crate) mod reporting;
 pub(crate) mod reservations;
 pub mod runner;

@@ -17,6 +17,7 @@ use crate::explain::counted;
 
 const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
+const TIMED_OUT: &str = "timed out looking for preemption victims";
 
 /// Who would have to go, and from where.
 #[derive(Clone, Debug, PartialEq)]
@@ -50,7 +51,7 @@ pub fn candidates(
     let mut reasons: BTreeMap<Cow<'static, str>, usize> = BTreeMap::new();
     let (mut found, mut within_budget) = (Vec::new(), false);
     let (last, first) = nodes.split_at(start % nodes.len().max(1));
-    for node in first.iter().chain(last) {
+    for node in pod.deadline.limit(first.iter().chain(last)) {
         match victims(pod, node, cluster, &filters, budgets) {
             Ok(victims) => {
                 within_budget |= victims.violations == 0;
@@ -114,6 +115,9 @@ fn victims(
         .collect();
     lower.sort_by_key(|(protected, _)| !protected);
     for (_, other) in lower {
+        if pod.deadline.has_passed() {
+            return Err(vec![TIMED_OUT.into()]);
+        }
         trial.suppose_back(other.clone());
         if filters.judge(&trial).is_some() {
             trial.suppose_gone(&other.name);

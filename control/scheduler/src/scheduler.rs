@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use caravel_api::{ObjectName, time};
 use caravel_controllers::Action;
@@ -11,6 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use crate::cache::cluster::Cluster;
+use crate::cache::deadline::Deadline;
 use crate::cache::pod::{self, PodView};
 use crate::config::Config;
 use crate::decide::{ExtenderResult, best, search};
@@ -27,6 +29,8 @@ mod changes;
 mod claiming;
 mod post_filter;
 mod pre_bind;
+
+const TIMED_OUT: &str = "the scheduling attempt exceeded its time limit";
 
 #[derive(Default)]
 pub struct Scheduler {
@@ -75,14 +79,30 @@ impl Scheduler {
         self.queue.flush(now);
     }
 
-    /// The next thing to do, if there is any.
+    /// The next step of the attempts so far.
+    pub fn next_step(&mut self) -> Option<Step> {
+        self.due.pop_front()
+    }
+
+    /// Attempts the next pod, if one is ready. The caller then [charges](Self::charge) its namespace.
+    pub fn attempt_next(&mut self, snapshot: &Snapshot, now: Instant) -> Option<ObjectName> {
+        let name = self.queue.take(!self.consulting)?;
+        self.parked.remove(&name);
+        self.attempt(&name, None, snapshot, now);
+        Some(name)
+    }
+
+    pub fn charge(&mut self, namespace: &str, took: Duration, now: Instant) {
+        self.queue.charge(namespace, took, now);
+    }
+
+    /// The next thing to do, as if attempts took no time.
+    #[cfg(test)]
     pub fn next(&mut self, snapshot: &Snapshot, now: Instant) -> Option<Step> {
         while self.due.is_empty() {
-            let name = self.queue.take(!self.consulting)?;
-            self.parked.remove(&name);
-            self.attempt(&name, None, snapshot, now);
+            self.attempt_next(snapshot, now)?;
         }
-        self.due.pop_front()
+        self.next_step()
     }
 
     /// A step ended.
@@ -140,6 +160,7 @@ impl Scheduler {
             return self.retry(name, now);
         };
         let mut view = profile.view(&pod, snapshot);
+        view.deadline = Deadline::for_attempt();
         match Volumes::read(&pod, snapshot, &|volume| {
             self.reservations.is_promised(volume)
         }) {
@@ -157,12 +178,16 @@ impl Scheduler {
                 snapshot,
                 &|claim| self.claiming.is_pending(claim),
             );
+            view.devices.limit_time(view.deadline);
         }
         let found = search(&profile, &view, &self.cluster, self.start, opinion);
         if found.is_err() && view.devices.demand.is_some() {
             // The search for devices can be slow: its retries must not hold up newer pods, or end at the same nodes each time.
             self.queue.demote(name, time::after(time::now(), 60));
             self.start = self.start.wrapping_add(devices::NODES_PER_ATTEMPT);
+        }
+        if view.deadline.has_passed() {
+            return self.fail(&pod, TIMED_OUT, now);
         }
         if let Some(error) = view.devices.error() {
             return self.selector_failed(&pod, view, &error, now);

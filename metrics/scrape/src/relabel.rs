@@ -13,6 +13,9 @@ pub type Labels = BTreeMap<String, String>;
 const MOST_BYTES: usize = 16 * 1024;
 /// Bytes of all labels of a page after relabeling.
 const MOST_PAGE_BYTES: usize = 8 << 20;
+/// Case folding one wide class takes as long as compiling an expression of this size.
+const FOLDED_CLASS_BYTES: usize = 256 << 10;
+const MOST_FOLDED_CLASSES: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
@@ -69,6 +72,12 @@ impl Relabeler {
                 return Err(format!("{field}: longer than {most}"));
             }
         }
+        let folded = caravel_cel::folded_classes(&written.regex, &[r"\w", "[^"]);
+        if folded > MOST_FOLDED_CLASSES {
+            return Err(format!(
+                "regex: ignores case in more than {MOST_FOLDED_CLASSES} Unicode classes"
+            ));
+        }
         let compile = |size| {
             (
                 size,
@@ -86,7 +95,7 @@ impl Relabeler {
             action,
             regex,
             written,
-            size,
+            size: size + folded * FOLDED_CLASS_BYTES,
         })
     }
 
@@ -340,6 +349,21 @@ mod tests {
         monitored.honor_labels = true;
         assert_eq!(outcome(&monitored, text), "x{job=own}");
         assert!(outcome(&monitored, "x 1\ny 1\n").starts_with("sample limit exceeded"));
+    }
+
+    #[test]
+    fn case_folding_counts_towards_a_relabelings_size() {
+        let size = |classes| {
+            let regex = format!("(?i){}", r"[\Wa]".repeat(classes));
+            let written = Relabeling {
+                action: "keep".into(),
+                regex,
+                ..Relabeling::default()
+            };
+            Relabeler::new(written).map(|relabeler| relabeler.size)
+        };
+        assert!(size(2).unwrap() > 2 * FOLDED_CLASS_BYTES);
+        assert!(size(100).unwrap_err().contains("ignores case"));
     }
 
     #[test]

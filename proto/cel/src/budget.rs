@@ -1,4 +1,7 @@
 //! How much work evaluation may do. Work is counted in ticks, ten to upstream's unit of cost; a byte read or written is one tick.
+//! A time limit stands beside the ticks, for work whose price is too low.
+
+use std::time::{Duration, Instant};
 
 /// Ticks in one unit of cost.
 pub(crate) const UNIT: usize = 10;
@@ -6,6 +9,10 @@ pub(crate) const UNIT: usize = 10;
 const PER_CALL: usize = 1_000_000 * UNIT;
 /// Upstream's `RuntimeCELCostBudget`.
 const PER_OBJECT: usize = 10_000_000 * UNIT;
+/// For all expressions of one object. A debug build is several times slower.
+const TIME_LIMIT: Duration = Duration::from_secs(if cfg!(debug_assertions) { 60 } else { 5 });
+/// Ticks between two readings of the clock.
+const CLOCK_EVERY: usize = 100_000;
 
 /// Why an expression has no value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -20,6 +27,8 @@ pub enum Failure {
         "validation failed due to running out of cost budget, no further validation rules will be run"
     )]
     OutOfBudget,
+    #[error("operation interrupted: time limit exceeded")]
+    TimeLimit,
 }
 
 impl Failure {
@@ -30,7 +39,10 @@ impl Failure {
 
     /// Whether evaluation must stop; other failures can be absorbed by `&&` and `||`.
     pub fn is_fatal(&self) -> bool {
-        matches!(self, Failure::CallLimit | Failure::OutOfBudget)
+        matches!(
+            self,
+            Failure::CallLimit | Failure::OutOfBudget | Failure::TimeLimit
+        )
     }
 }
 
@@ -39,6 +51,12 @@ impl Failure {
 pub struct Budget {
     call: usize,
     total: usize,
+    /// Set at the first reading of the clock, unless it is given.
+    deadline: Option<Instant>,
+    /// The `total` at which the clock is read again.
+    next_reading: usize,
+    /// Whether a tenant wrote the expressions, so that their literal regular expressions are charged too.
+    pub(crate) charges_literals: bool,
     /// The regular expressions used so far. Those that come from the object are not known when the rule is checked.
     pub(crate) patterns: crate::pattern::Patterns,
 }
@@ -48,6 +66,14 @@ impl Budget {
     pub fn of(cost: usize) -> Budget {
         Budget {
             total: PER_OBJECT.saturating_sub(cost * UNIT),
+            ..Budget::default()
+        }
+    }
+
+    /// Ends evaluation at `deadline` instead of the default time limit.
+    pub fn until(deadline: Option<Instant>) -> Budget {
+        Budget {
+            deadline,
             ..Budget::default()
         }
     }
@@ -67,13 +93,29 @@ impl Budget {
 
     pub(crate) fn spend(&mut self, ticks: usize) -> Result<(), Failure> {
         self.call = self.call.saturating_add(ticks);
+        self.spend_of_total(ticks)
+    }
+
+    /// For work that the object's expressions share.
+    pub(crate) fn spend_of_total(&mut self, ticks: usize) -> Result<(), Failure> {
         self.total = self.total.saturating_add(ticks);
         if self.call > PER_CALL {
             Err(Failure::CallLimit)
         } else if self.total > PER_OBJECT {
             Err(Failure::OutOfBudget)
+        } else if self.total >= self.next_reading {
+            self.read_clock()
         } else {
             Ok(())
         }
+    }
+
+    fn read_clock(&mut self) -> Result<(), Failure> {
+        let now = Instant::now();
+        if now >= *self.deadline.get_or_insert(now + TIME_LIMIT) {
+            return Err(Failure::TimeLimit);
+        }
+        self.next_reading = self.total + CLOCK_EVERY;
+        Ok(())
     }
 }

@@ -63,7 +63,7 @@ fn by_domain<'a>(driver: &str, entries: impl Iterator<Item = (&'a str, Value)>) 
     Value::Domains(Arc::new(domains.collect()))
 }
 
-/// Compiling is charged to `budget` too.
+/// Compiling the expression and its regular expressions is charged to `budget` too.
 pub fn matches(
     expression: &str,
     device: &Device,
@@ -73,6 +73,7 @@ pub fn matches(
         Failure::OutOfBudget => SelectorError::Runtime(Failure::CallLimit),
         other => SelectorError::Runtime(other),
     };
+    budget.charges_literals = true;
     let program = cached(expression, budget)
         .map_err(runtime)?
         .map_err(SelectorError::Compile)?;
@@ -119,7 +120,7 @@ fn compile(expression: &str) -> Compiled {
         Type::Object(BTreeMap::from(fields.map(|(name, it)| (name.to_owned(), it))).into());
     let failed = |why| format!("compilation failed: {why}");
     let program = Program::parse(expression).map_err(failed)?;
-    let checked = program.check(&[("device", device)], &mut Patterns::default());
+    let checked = program.check(&[("device", device)], &mut Patterns::deferred());
     match checked.map_err(failed)?.result {
         result if result.may_be("bool") => Ok(Arc::new(program)),
         other => Err(format!(
@@ -133,6 +134,32 @@ fn compile(expression: &str) -> Compiled {
 mod tests {
     use super::*;
     use caravel_api::Quantity;
+
+    fn plain_device() -> Device {
+        Device::new("d.io", false, std::iter::empty(), std::iter::empty())
+    }
+
+    #[test]
+    fn regular_expressions_of_selectors_are_charged_by_compiled_size() {
+        let mut budget = Budget::default();
+        let selector = |number| format!(r"device.driver.matches(r'^\pL{{250}}{number}')");
+        let results =
+            (0..100).map(|number| matches(&selector(number), &plain_device(), &mut budget));
+        let accepted = results.take_while(Result::is_ok).count();
+        assert!((1..=4).contains(&accepted), "{accepted}");
+        let unused = format!(
+            "true || {}",
+            Vec::from_iter((4..100).map(selector)).join(" || ")
+        );
+        assert!(matches(&unused, &plain_device(), &mut Budget::default()).unwrap());
+    }
+
+    #[test]
+    fn evaluation_ends_at_its_time_limit() {
+        let mut budget = Budget::until(Some(std::time::Instant::now()));
+        let error = matches("true", &plain_device(), &mut budget).unwrap_err();
+        assert!(matches!(error, SelectorError::Runtime(Failure::TimeLimit)));
+    }
 
     #[test]
     #[rustfmt::skip]

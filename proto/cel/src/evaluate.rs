@@ -6,7 +6,7 @@ use crate::budget::{Budget, Failure, UNIT};
 use crate::host::{AUTHORIZER, Host};
 use crate::library;
 use crate::parse::named_type;
-use crate::pattern;
+use crate::pattern_cost;
 use crate::signatures::takes_pattern;
 use crate::syntax::{Access, Fold, Loop, Node, unescape};
 use crate::value::{Evaluated, Value};
@@ -136,14 +136,11 @@ impl<'a> Evaluator<'a> {
                 {
                     return it.call(name, rest, host, self.budget);
                 }
-                // Literal patterns were counted by the checker; others are paid for at their first use, cached or not.
                 if takes_pattern(name)
-                    && !matches!(arguments.get(1), Some(Node::Literal(_)))
                     && let Some(Value::Text(text)) = values.get(1)
-                    && !self.budget.patterns.contains(text)
                 {
-                    self.budget.spend(text.len() * 50 * UNIT)?;
-                    self.budget.spend(pattern::compiled(text).size / 2)?;
+                    let is_literal = matches!(arguments.get(1), Some(Node::Literal(_)));
+                    pattern_cost::charge(text, is_literal, self.budget)?;
                 }
                 library::call(name, &values, self.budget)
             }

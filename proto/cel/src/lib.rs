@@ -13,6 +13,7 @@ mod json;
 mod library;
 mod parse;
 mod pattern;
+mod pattern_cost;
 mod signatures;
 mod static_type;
 mod syntax;
@@ -25,6 +26,7 @@ pub use budget::{Budget, Failure};
 pub use check::Checked;
 pub use host::{AUTHORIZER, Host};
 pub use pattern::{BadPattern, Pattern, Patterns};
+pub use pattern_cost::folded_classes;
 pub use static_type::Type;
 pub use value::{AccessCheck, Authorization, ListKind, Value};
 

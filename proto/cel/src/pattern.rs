@@ -13,7 +13,7 @@ const MAX_TEXT: usize = 32 << 10;
 const MAX_COMPILED: usize = 16 << 20;
 /// The distinct expressions of one definition together.
 const MAX_TOTAL: usize = 64 << 20;
-/// The cache is emptied when it holds more.
+/// When the cache holds more, tenants' expressions are evicted, and those of definitions only if they fill most of it.
 const MAX_CACHED: usize = 128 << 20;
 /// What a search may remember between calls.
 const SEARCH_MEMORY: usize = 64 << 10;
@@ -23,8 +23,35 @@ static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]
 struct Cache {
-    by_text: BTreeMap<Box<str>, Arc<Compiled>>,
+    by_text: BTreeMap<Box<str>, (Arc<Compiled>, Author)>,
     size: usize,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Author {
+    /// Of a CRD or a policy.
+    Administrator,
+    Tenant,
+}
+
+impl Cache {
+    fn insert(&mut self, text: &str, compiled: Arc<Compiled>, author: Author) {
+        let size = |text: &str, compiled: &Compiled| text.len() + compiled.size + SEARCH_MEMORY;
+        if self.size > MAX_CACHED {
+            self.by_text
+                .retain(|_, (_, author)| *author == Author::Administrator);
+            self.size = self
+                .by_text
+                .iter()
+                .map(|(text, (compiled, _))| size(text, compiled))
+                .sum();
+            if self.size > MAX_CACHED / 4 * 3 {
+                *self = Cache::default();
+            }
+        }
+        self.size += size(text, &compiled);
+        self.by_text.insert(text.into(), (compiled, author));
+    }
 }
 
 /// An expression that is compiled when it is used.
@@ -64,10 +91,22 @@ impl Pattern {
 pub struct Patterns {
     seen: HashSet<Box<str>>,
     size: usize,
+    is_deferred: bool,
 }
 
 impl Patterns {
+    /// Compiles nothing: evaluation does, within its budget.
+    pub(crate) fn deferred() -> Patterns {
+        Patterns {
+            is_deferred: true,
+            ..Patterns::default()
+        }
+    }
+
     pub fn add(&mut self, text: &str) -> Result<(), BadPattern> {
+        if self.is_deferred {
+            return Ok(());
+        }
         self.fit().map_err(BadPattern)?;
         if text.len() > MAX_TEXT {
             return Err(BadPattern(format!(
@@ -104,16 +143,19 @@ pub(crate) struct Compiled {
 }
 
 pub(crate) fn compiled(text: &str) -> Arc<Compiled> {
-    if let Some(known) = CACHE.lock().by_text.get(text) {
+    cached(text, Author::Administrator)
+}
+
+pub(crate) fn compiled_for_tenant(text: &str) -> Arc<Compiled> {
+    cached(text, Author::Tenant)
+}
+
+fn cached(text: &str, author: Author) -> Arc<Compiled> {
+    if let Some((known, _)) = CACHE.lock().by_text.get(text) {
         return known.clone();
     }
-    let made = Arc::new(compile(&translated(text)));
-    let mut cache = CACHE.lock();
-    if cache.size > MAX_CACHED {
-        *cache = Default::default();
-    }
-    cache.size += text.len() + made.size + SEARCH_MEMORY;
-    cache.by_text.insert(text.into(), made.clone());
+    let made = Arc::new(caravel_threads::blocking(|| compile(&translated(text))));
+    CACHE.lock().insert(text, made.clone(), author);
     made
 }
 
@@ -252,6 +294,21 @@ mod tests {
             "error parsing regexp: unclosed character class"
         );
         assert!(Pattern::check("((((.{1000}){1000}){1000}){1000})").is_err());
+    }
+
+    #[test]
+    fn a_tenants_patterns_do_not_evict_those_of_definitions() {
+        let mut cache = Cache::default();
+        cache.insert("definition", Arc::new(compile("a")), Author::Administrator);
+        let large = Arc::new(Compiled {
+            size: MAX_COMPILED,
+            ..compile("a")
+        });
+        for number in 0..100 {
+            cache.insert(&number.to_string(), large.clone(), Author::Tenant);
+            assert!(cache.size <= MAX_CACHED + 2 * MAX_COMPILED);
+        }
+        assert!(cache.by_text.contains_key("definition"));
     }
 
     #[test]

@@ -1,10 +1,9 @@
 //! Runs reconciles and wakes off the async workers, since users choose how large their objects are.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 
+use caravel_threads::fair::FairSemaphore;
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::Semaphore;
 
 /// Even on one core, a few slow reconciles must not hold up all others.
 const MIN_THREADS: usize = 4;
@@ -13,25 +12,26 @@ const MIN_THREADS: usize = 4;
 #[derive(Debug)]
 pub(crate) struct Panicked;
 
-/// Limits how many blocking threads are busy, so that controllers do not crowd out the API server.
-pub(crate) struct Offload(Arc<Semaphore>);
+/// Limits how many blocking threads are busy, so that controllers do not crowd out the API server. Namespaces take turns.
+pub(crate) struct Offload(FairSemaphore<String>);
 
 impl Offload {
     pub fn new() -> Self {
         let workers = Handle::current().metrics().num_workers();
-        Offload(Arc::new(Semaphore::new(workers.max(MIN_THREADS))))
+        Offload(FairSemaphore::new(workers.max(MIN_THREADS)))
     }
 
     /// On a single-threaded runtime it runs in place, which keeps seeded tests deterministic.
     pub async fn run<T: Send + 'static>(
         &self,
+        namespace: &str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Panicked> {
         if Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread {
             tokio::task::coop::consume_budget().await;
             return catch_unwind(AssertUnwindSafe(work)).map_err(|_payload| Panicked);
         }
-        let permit = self.0.clone().acquire_owned().await;
+        let permit = self.0.acquire(&namespace.to_owned()).await;
         let done = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work()

@@ -216,7 +216,7 @@ async fn work(
         move || decide(controller, &leader, &key, &outcomes)
     };
     let before = leader.store.snapshot().revision();
-    let plan = leader.offload.run(decision).await.unwrap_or_else(|Panicked| {
+    let plan = leader.offload.run(&key.namespace, decision).await.unwrap_or_else(|Panicked| {
         tracing::error!(controller = controller.name, %key, "the reconcile panicked; this is a bug");
         None
     });

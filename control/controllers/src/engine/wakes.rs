@@ -63,13 +63,13 @@ impl Wakes {
             };
             let all = wakes.clone();
             // Panics are caught for each wake.
-            let everything = offload.run(move || all.dispatch_all(&snapshot));
+            let everything = offload.run("", move || all.dispatch_all(&snapshot));
             let changes = async {
                 while let Some(events) = next_batch(&mut watch).await {
                     let wakes = wakes.clone();
                     let cluster = Cluster::from(store.snapshot());
                     let _ = offload
-                        .run(move || wakes.dispatch_events(&events, &cluster))
+                        .run("", move || wakes.dispatch_events(&events, &cluster))
                         .await;
                 }
             };

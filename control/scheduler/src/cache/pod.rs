@@ -17,6 +17,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 
 use crate::cache::affinity::{PodRules, PodTerm, SpreadRule};
+use crate::cache::deadline::Deadline;
 use crate::cache::groups::Group;
 use crate::cache::resources::{self, Amounts};
 use crate::config::args::{self, Args};
@@ -56,6 +57,8 @@ pub struct PodView {
     pub devices: Devices,
     /// Its profile's settings, filled in when a node is sought.
     pub args: Arc<Args>,
+    /// Of the attempt that this view was read for.
+    pub deadline: Deadline,
 }
 
 /// A port of the node that a container takes.
@@ -95,6 +98,7 @@ impl PodView {
             })
             .collect();
         PodView {
+            deadline: Deadline::default(),
             uid: metadata.uid().to_owned(),
             created: metadata.creation_timestamp.as_ref().map(|time| time.0),
             priority: priority(spec),
@@ -132,6 +136,7 @@ impl PodView {
             devices: Devices::default(),
             volumes: Volumes::default(),
             args: args::DEFAULT.clone(),
+            deadline: Deadline::default(),
             ..self
         }
     }

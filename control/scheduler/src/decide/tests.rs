@@ -346,3 +346,15 @@ fn a_part_of_many_nodes_is_enough() {
         assert_eq!(enough(nodes, 0), expected, "{nodes}");
     }
 }
+
+#[test]
+fn an_attempt_past_its_deadline_judges_no_further_node() {
+    let cluster = cluster(&[node("a", json!({}))], &[]);
+    let mut late = pod("late", json!({}));
+    assert_eq!(decided(&late, &cluster), "a");
+    late.deadline.0 = Some(std::time::Instant::now());
+    let refusal = search(&Profile::default(), &late, &cluster, 0, None)
+        .err()
+        .unwrap();
+    assert!(refusal.verdicts.is_empty());
+}

@@ -1,6 +1,6 @@
 //! Chooses devices for a pod's claims on one node: a depth-first search, in the order in which drivers publish them.
 //!
-//! The problem is NP-hard and a tenant writes the input, so the search has a limit of steps. Upstream has a time limit instead.
+//! The problem is NP-hard and a tenant writes the input, so the search has a limit of steps beside the attempt's time limit.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use super::inventory::{Inventory, PoolId};
 use super::pool::{Fault, Offer, Pool};
 use super::request::{ClaimRequests, MAX_DEVICES, Request, too_many};
 use super::usage::{Usage, Use};
+use crate::cache::deadline::Deadline;
 use crate::volumes::Location;
 
 mod candidate;
@@ -41,6 +42,15 @@ pub struct Effort {
     selectors: Budget,
     /// Whether selectors match, by the addresses of the request and of the device.
     matches: HashMap<(usize, usize), bool>,
+}
+
+impl Effort {
+    pub fn until(deadline: Deadline) -> Effort {
+        Effort {
+            selectors: Budget::until(deadline.0),
+            ..Effort::default()
+        }
+    }
 }
 
 /// A chosen device.

@@ -7,9 +7,13 @@ use std::collections::HashMap;
 use caravel_api::ObjectName;
 
 use crate::cache::cluster::{Change, Cluster};
+use crate::cache::deadline::Deadline;
 use crate::cache::pod::PodView;
 use crate::decide::Refusal;
 use crate::plugins::{PLUGINS, Plugin};
+
+/// A pod with more terms is woken without checking them, since only an attempt is charged to its namespace.
+const HINTED_TERMS: usize = 64;
 
 type Pods = HashMap<ObjectName, (PodView, Vec<&'static Plugin>)>;
 
@@ -23,6 +27,7 @@ pub struct Parked {
 impl Parked {
     pub fn add(&mut self, mut pod: PodView, refusal: &Refusal) {
         pod.devices.demand = None;
+        pod.deadline = Deadline::default();
         pod.volumes.release_views();
         let refused = |plugin: &&Plugin| {
             refusal
@@ -59,7 +64,8 @@ impl Parked {
             .iter()
             .chain(others)
             .filter(|(_, (pod, plugins))| {
-                always_helps(pod, change, cluster)
+                pod.pods.near.len() + pod.pods.far.len() + pod.spread.len() > HINTED_TERMS
+                    || always_helps(pod, change, cluster)
                     || plugins.iter().any(|plugin| (plugin.helps)(pod, change))
             })
             .map(|(name, _)| name.clone())

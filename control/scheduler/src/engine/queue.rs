@@ -1,4 +1,4 @@
-//! The scheduling queue: active pods by priority and age, failed pods in back-off, and
+//! The scheduling queue: active pods by priority, their namespace's share and age, failed pods in back-off, and
 //! unschedulable pods until the cluster changes. Pure: the caller passes the time.
 //!
 //! Upstream: `pkg/scheduler/backend/queue`. Back-off doubles from 1 s to 10 s, and unschedulable
@@ -12,10 +12,9 @@ use caravel_api::ObjectName;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-const HOPELESS_AT_MOST: Duration = Duration::from_secs(300);
+use crate::engine::ready::{Ready, Turn};
 
-/// Higher priority first, then older, then by name.
-type Turn = (Reverse<i32>, Option<Timestamp>, ObjectName);
+const HOPELESS_AT_MOST: Duration = Duration::from_secs(300);
 
 /// The state of a pod in the scheduling queue.
 #[derive(Debug)]
@@ -44,8 +43,7 @@ struct Waiting {
 pub struct Queue {
     waiting: HashMap<ObjectName, Waiting>,
     back_off: BackOff,
-    /// Without and with extenders.
-    ready: [BTreeSet<Turn>; 2],
+    ready: Ready,
     backing_off: BTreeSet<(Instant, ObjectName)>,
     hopeless: BTreeSet<(Instant, ObjectName)>,
 }
@@ -109,16 +107,16 @@ impl Queue {
 
     /// The next pod. It is answered for by [`Queue::failed`], [`Queue::hopeless`] or [`Queue::remove`].
     pub fn take(&mut self, extended_too: bool) -> Option<ObjectName> {
-        let lanes = self.ready[..=usize::from(extended_too)]
-            .iter_mut()
-            .filter(|lane| !lane.is_empty());
-        let (_, _, name) = lanes
-            .min_by(|a, b| a.first().cmp(&b.first()))?
-            .pop_first()?;
+        let name = self.ready.take(extended_too)?;
         let waiting = self.waiting.get_mut(&name)?;
         waiting.standing = QueueState::Taken;
         waiting.attempts += 1;
         Some(name)
+    }
+
+    /// An attempt of a pod in `namespace` has ended.
+    pub fn charge(&mut self, namespace: &str, took: Duration, now: Instant) {
+        self.ready.charge(namespace, took, now);
     }
 
     /// From now on, the pod that was taken queues as if it had been created at this time.
@@ -165,6 +163,7 @@ impl Queue {
 
     /// Lets those go whose time has come.
     pub fn flush(&mut self, now: Instant) {
+        self.ready.resume(now);
         while let Some((until, name)) = self
             .backing_off
             .first()
@@ -192,7 +191,10 @@ impl Queue {
             .hopeless
             .first()
             .map(|(since, _)| *since + HOPELESS_AT_MOST);
-        back_off.into_iter().chain(hopeless).min()
+        [back_off, hopeless, self.ready.next_resume()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn ready_or_back_off(&mut self, name: &ObjectName, now: Instant) {
@@ -214,7 +216,7 @@ impl Queue {
     fn make_ready(&mut self, name: &ObjectName) {
         if let Some(waiting) = self.waiting.get_mut(name) {
             waiting.standing = QueueState::Ready;
-            self.ready[usize::from(waiting.extended)].insert(waiting.turn.clone());
+            self.ready.insert(&waiting.turn, waiting.extended);
         }
     }
 
@@ -224,7 +226,7 @@ impl Queue {
         };
         match &waiting.standing {
             QueueState::Ready => {
-                self.ready[usize::from(waiting.extended)].remove(&waiting.turn);
+                self.ready.remove(&waiting.turn, waiting.extended);
             }
             QueueState::BackingOff(until) => {
                 self.backing_off.remove(&(*until, name.clone()));

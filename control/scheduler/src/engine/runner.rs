@@ -26,6 +26,7 @@ use crate::scheduler::Scheduler;
 
 /// Pods looked at before changes are looked at again.
 const IN_A_ROW: usize = 32;
+const IN_A_ROW_AT_MOST: Duration = Duration::from_millis(10);
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
 
 /// Schedules while this replica leads, until `cancel`.
@@ -84,10 +85,9 @@ async fn schedule(context: StepExecutor) {
         match begin(&context, &mut scheduler).await {
             Ok(mut watches) => {
                 let mut writes = JoinSet::new();
-                if work(&context, &mut scheduler, &mut watches, &mut writes)
-                    .await
-                    .is_err()
-                {
+                // Tenants choose how long attempts and changes take.
+                let scheduling = work(&context, &mut scheduler, &mut watches, &mut writes);
+                if caravel_threads::offload(scheduling).await.is_err() {
                     tracing::warn!(
                         "the scheduler fell behind the store's changes and looks at everything again"
                     );
@@ -278,15 +278,21 @@ fn schedule_some(
     window: &mut Window<Id>,
 ) -> bool {
     let snapshot = context.store.snapshot();
-    for _ in 0..IN_A_ROW {
-        if window.is_full(Instant::now()) {
-            return false;
-        }
-        let Some(step) = scheduler.next(&snapshot, Instant::now()) else {
+    let until = Instant::now() + IN_A_ROW_AT_MOST;
+    let mut steps = 0;
+    while steps < IN_A_ROW && !window.is_full(Instant::now()) {
+        let began = Instant::now();
+        if let Some(step) = scheduler.next_step() {
+            let write = writes.spawn(context.clone().carry_out(step));
+            window.start(write.id(), began);
+            steps += 1;
+        } else if began > until {
+            break;
+        } else if let Some(pod) = scheduler.attempt_next(&snapshot, began) {
+            scheduler.charge(&pod.namespace, began.elapsed(), Instant::now());
+        } else {
             return true;
-        };
-        let write = writes.spawn(context.clone().carry_out(step));
-        window.start(write.id(), Instant::now());
+        }
     }
     false
 }

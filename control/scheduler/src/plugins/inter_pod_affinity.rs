@@ -65,18 +65,18 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             repelled.add(term, 1, nodes.clone());
         }
     }
-    for term in &pod.pods.far {
+    for term in pod.deadline.limit(&pod.pods.far) {
         unwanted.add(term, 1, selected(term, cluster));
     }
     let near = &pod.pods.near;
-    for term in near {
+    for term in pod.deadline.limit(near) {
         if !wanted.0.contains_key(term.topology_key.as_str()) {
             // A pod is wanted only where it satisfies every rule at once.
             wanted.add(
                 term,
                 1,
                 cluster.selected(&term.selector, term.only_namespace(), |group| {
-                    near.iter().all(|term| selects(term, group))
+                    !pod.deadline.has_passed() && near.iter().all(|term| selects(term, group))
                 }),
             );
         }
@@ -108,7 +108,7 @@ pub fn score<'a>(pod: &'a PodView, cluster: &'a Cluster, _: &[&'a NodeView]) -> 
         return None;
     }
     let mut places = TopologyCounts::default();
-    for (weight, term) in &pod.pods.preferred {
+    for (weight, term) in pod.deadline.limit(&pod.pods.preferred) {
         places.add(term, *weight, selected(term, cluster));
     }
     for (group, nodes) in cluster.with_terms_for(pod) {

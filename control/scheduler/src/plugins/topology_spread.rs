@@ -48,7 +48,7 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
         return None;
     }
     let mut domains = Vec::new();
-    for rule in &rules {
+    for rule in pod.deadline.limit(&rules) {
         let place = |node: &'a NodeView| {
             let complete =
                 rules.len() == 1 || rules.iter().all(|rule| node.labels.contains_key(&rule.key));
@@ -57,11 +57,8 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
                 .filter(|_| complete && counts(rule, pod, node))
         };
         let mut pods: HashMap<&str, i64> = HashMap::new();
-        for (node, count) in cluster
-            .nodes()
-            .map(|node| (node, 0))
-            .chain(peers(rule, pod, cluster))
-        {
+        let nodes = cluster.nodes().map(|node| (node, 0));
+        for (node, count) in pod.deadline.limit(nodes.chain(peers(rule, pod, cluster))) {
             if let Some(place) = place(node) {
                 *pods.entry(place).or_default() += count;
             }
@@ -125,7 +122,7 @@ pub fn score<'a>(
         !own || rules.iter().all(|rule| node.labels.contains_key(&rule.key))
     };
     let mut prepared: Vec<(SpreadRule, f64, HashMap<&'a str, i64>)> = Vec::new();
-    for rule in &rules {
+    for rule in pod.deadline.limit(&rules) {
         let judged_nodes = fitting.iter().filter(|node| judged(&rules, node));
         let size = if rule.key == HOSTNAME {
             judged_nodes.count()
@@ -136,7 +133,7 @@ pub fn score<'a>(
                 .len()
         };
         let mut pods: HashMap<&'a str, i64> = HashMap::new();
-        for (node, count) in peers(rule, pod, cluster) {
+        for (node, count) in pod.deadline.limit(peers(rule, pod, cluster)) {
             if let Some(place) = node.labels.get(&rule.key)
                 && judged(&rules, node)
                 && counts(rule, pod, node)

@@ -7,7 +7,7 @@ use caravel_store::Snapshot;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
-use super::Scheduler;
+use super::{Scheduler, TIMED_OUT};
 use crate::cache::budgets::Budgets;
 use crate::cache::pod::{self, PodView};
 use crate::config::profile::Profile;
@@ -56,6 +56,7 @@ impl Scheduler {
                 self.ask(pod, Work::Review(proposal.collect(), explain(refusal, "")));
             }
             Ok(found) => self.preempt(pod, found, explain(refusal, ""), snapshot, now),
+            Err(_) if view.deadline.has_passed() => self.fail(pod, TIMED_OUT, now),
             Err(why) => {
                 self.tell(pod, UNSCHEDULABLE, &explain(refusal, &why));
                 // No event says when an extender would answer otherwise.

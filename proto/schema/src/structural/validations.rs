@@ -198,7 +198,7 @@ fn explain(failure: &Failure, rule: &Rule) -> String {
         Failure::CallLimit => format!(
             "'{failure}': no further validation rules will be run due to call cost exceeds limit for rule: {name}"
         ),
-        Failure::OutOfBudget => failure.to_string(),
+        Failure::OutOfBudget | Failure::TimeLimit => failure.to_string(),
     }
 }
 

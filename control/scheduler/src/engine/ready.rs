@@ -1,0 +1,226 @@
+//! The active pods, and each namespace's share of the scheduler's time. Pure: the caller passes the time.
+//!
+//! Higher priority goes first, as upstream. Within a priority, the namespace that has used the least time goes first, and within a
+//! namespace the oldest pod. Any tenant may use any PriorityClass, so a namespace can get only [`LEAD`] ahead of one that waits.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use caravel_api::ObjectName;
+use jiff::Timestamp;
+use tokio::time::Instant;
+
+const LEAD: Duration = Duration::from_secs(1);
+/// An attempt cannot be interrupted for another pod. So a namespace pauses after a longer one, which leaves the scheduler mostly
+/// free for pods that have yet to arrive. A debug build is several times slower.
+const LONG_ATTEMPT: Duration =
+    Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 100 });
+const PAUSE_FACTOR: u32 = 4;
+const LONGEST_PAUSE: Duration = Duration::from_secs(8);
+
+/// Higher priority first, then older, then by name.
+pub type Turn = (Reverse<i32>, Option<Timestamp>, ObjectName);
+
+#[derive(Debug, Default)]
+struct Namespace {
+    /// Without and with extenders.
+    pods: [BTreeSet<Turn>; 2],
+    used: Duration,
+    is_paused: bool,
+}
+
+/// The first pod of each namespace that is not paused, with the namespace's time, in both orders.
+#[derive(Debug, Default)]
+struct Lane {
+    by_priority: BTreeSet<(Reverse<i32>, Duration, Turn)>,
+    by_time: BTreeSet<(Duration, Turn)>,
+}
+
+#[derive(Debug, Default)]
+pub struct Ready {
+    namespaces: HashMap<String, Namespace>,
+    lanes: [Lane; 2],
+    /// The least time of a waiting namespace. No namespace starts below it, so none saves up time while it has no pods.
+    floor: Duration,
+    /// Namespaces without pods, which are remembered until the floor reaches their time.
+    idle: BTreeSet<(Duration, String)>,
+    paused: BTreeSet<(Instant, String)>,
+}
+
+impl Ready {
+    pub fn insert(&mut self, turn: &Turn, extended: bool) {
+        let floor = self.floor;
+        self.update(&turn.2.namespace, |namespace| {
+            namespace.used = namespace.used.max(floor);
+            namespace.pods[usize::from(extended)].insert(turn.clone());
+        });
+    }
+
+    pub fn remove(&mut self, turn: &Turn, extended: bool) {
+        self.update(&turn.2.namespace, |namespace| {
+            namespace.pods[usize::from(extended)].remove(turn);
+        });
+    }
+
+    pub fn take(&mut self, extended_too: bool) -> Option<ObjectName> {
+        let lanes = || {
+            self.lanes
+                .iter()
+                .zip([false, true])
+                .take(1 + usize::from(extended_too))
+        };
+        let highest =
+            lanes().filter_map(|(lane, extended)| Some((lane.by_priority.first()?, extended)));
+        let least = lanes().filter_map(|(lane, extended)| Some((lane.by_time.first()?, extended)));
+        let (Some(((_, used, highest), highest_lane)), Some(((floor, least), least_lane))) =
+            (highest.min(), least.min())
+        else {
+            // Nobody waits, so nobody is ahead.
+            self.forget_idle(Duration::MAX);
+            return None;
+        };
+        let (turn, extended) = if *used > *floor + LEAD {
+            (least.clone(), least_lane)
+        } else {
+            (highest.clone(), highest_lane)
+        };
+        self.floor = self.floor.max(*floor);
+        self.forget_idle(self.floor);
+        self.remove(&turn, extended);
+        Some(turn.2)
+    }
+
+    pub fn charge(&mut self, name: &str, took: Duration, now: Instant) {
+        let pause = (took.saturating_sub(LONG_ATTEMPT) * PAUSE_FACTOR).min(LONGEST_PAUSE);
+        self.update(name, |namespace| {
+            namespace.used += took;
+            namespace.is_paused |= !pause.is_zero();
+        });
+        if !pause.is_zero() {
+            self.paused.insert((now + pause, name.to_owned()));
+        }
+    }
+
+    pub fn next_resume(&self) -> Option<Instant> {
+        self.paused.first().map(|(until, _)| *until)
+    }
+
+    pub fn resume(&mut self, now: Instant) {
+        while self.next_resume().is_some_and(|until| until <= now)
+            && let Some((_, name)) = self.paused.pop_first()
+        {
+            let floor = self.floor;
+            self.update(&name, |namespace| {
+                namespace.used = namespace.used.max(floor);
+                namespace.is_paused = false;
+            });
+        }
+    }
+
+    fn forget_idle(&mut self, up_to: Duration) {
+        while self.idle.first().is_some_and(|(used, _)| *used <= up_to)
+            && let Some((_, name)) = self.idle.pop_first()
+        {
+            self.namespaces.remove(&name);
+        }
+    }
+
+    /// Changes a namespace, and its entries in the lanes or among the idle.
+    fn update(&mut self, name: &str, change: impl FnOnce(&mut Namespace)) {
+        let namespace = self.namespaces.entry(name.to_owned()).or_default();
+        self.idle.remove(&(namespace.used, name.to_owned()));
+        for (lane, pods) in self.lanes.iter_mut().zip(&namespace.pods) {
+            if let Some(first) = pods.first() {
+                lane.by_priority
+                    .remove(&(first.0, namespace.used, first.clone()));
+                lane.by_time.remove(&(namespace.used, first.clone()));
+            }
+        }
+        change(namespace);
+        if namespace.is_paused {
+            return;
+        }
+        for (lane, pods) in self.lanes.iter_mut().zip(&namespace.pods) {
+            if let Some(first) = pods.first() {
+                lane.by_priority
+                    .insert((first.0, namespace.used, first.clone()));
+                lane.by_time.insert((namespace.used, first.clone()));
+            }
+        }
+        if namespace.pods.iter().all(BTreeSet::is_empty) {
+            self.idle.insert((namespace.used, name.to_owned()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn add(ready: &mut Ready, namespace: &str, priority: i32, count: usize) {
+        for number in 0..count {
+            let name = ObjectName::new(namespace, number.to_string());
+            ready.insert(&(Reverse(priority), None, name), false);
+        }
+    }
+
+    /// The namespaces of the next attempts, each of which takes `took`.
+    fn attempts(ready: &mut Ready, took: Duration, now: Instant) -> impl Iterator<Item = String> {
+        std::iter::from_fn(move || {
+            let namespace = ready.take(true)?.namespace;
+            ready.charge(&namespace, took, now);
+            Some(namespace)
+        })
+    }
+
+    #[test]
+    fn a_namespaces_backlog_delays_another_by_its_lead_at_most() {
+        for (priority, waits_for) in [(-1, 0..=0), (0, 0..=1), (1, 1000..=1001)] {
+            let (mut ready, now) = (Ready::default(), Instant::now());
+            add(&mut ready, "greedy", priority, 10_000);
+            assert_eq!(attempts(&mut ready, MS, now).take(3000).count(), 3000);
+            add(&mut ready, "other", 0, 1);
+            let before = attempts(&mut ready, MS, now).position(|namespace| namespace == "other");
+            assert!(
+                waits_for.contains(&before.unwrap()),
+                "{priority}: {before:?}"
+            );
+            assert_eq!(
+                attempts(&mut ready, MS, now).count(),
+                7000 - before.unwrap()
+            );
+            assert!(ready.namespaces.is_empty() && ready.idle.is_empty());
+        }
+    }
+
+    #[test]
+    fn namespaces_share_time_and_not_attempts() {
+        let (mut ready, now) = (Ready::default(), Instant::now());
+        add(&mut ready, "costly", 0, 100);
+        add(&mut ready, "other", 0, 100);
+        assert_eq!(attempts(&mut ready, 50 * MS, now).next().unwrap(), "costly");
+        assert!(
+            attempts(&mut ready, MS, now)
+                .take(50)
+                .all(|namespace| namespace == "other")
+        );
+    }
+
+    #[test]
+    fn a_long_attempt_pauses_only_its_namespace() {
+        let (mut ready, now) = (Ready::default(), Instant::now());
+        add(&mut ready, "costly", 9, 2);
+        assert_eq!(
+            attempts(&mut ready, LONG_ATTEMPT + 100 * MS, now).count(),
+            1
+        );
+        add(&mut ready, "other", 0, 3);
+        assert_eq!(attempts(&mut ready, MS, now).count(), 3);
+        assert_eq!(ready.next_resume(), Some(now + 400 * MS));
+        ready.resume(now + 400 * MS);
+        assert_eq!(attempts(&mut ready, MS, now).count(), 1);
+    }
+}

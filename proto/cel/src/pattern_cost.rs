@@ -1,0 +1,83 @@
+//! The price of compiling a tenant's regular expression: parsing by its text, beforehand, and the automaton by its size.
+
+use crate::budget::{Budget, Failure, UNIT};
+use crate::pattern;
+
+const PER_BYTE: usize = 50 * UNIT;
+/// Looking up and merging a Unicode class.
+const PER_CLASS: usize = 1_000 * UNIT;
+/// Case folding visits each character of a class, a million for a wide one, and leaves no trace in the automaton's size.
+const PER_FOLDED_CLASS: usize = 400_000 * UNIT;
+const COMPILED_BYTES_PER_TICK: usize = 2;
+
+/// Charges a pattern at its first use under `budget`, cached or not, so that the result does not depend on the cache.
+/// The literals of CRDs and policies are limited when those are written instead.
+pub(crate) fn charge(text: &str, is_literal: bool, budget: &mut Budget) -> Result<(), Failure> {
+    if (is_literal && !budget.charges_literals) || budget.patterns.contains(text) {
+        return Ok(());
+    }
+    let spend = if is_literal {
+        Budget::spend_of_total
+    } else {
+        Budget::spend
+    };
+    budget.patterns.fit().map_err(Failure::of)?;
+    spend(budget, text.len() * PER_BYTE)?;
+    let classes = count(text, &[r"\p", r"\P"]);
+    budget.spend_of_total(classes * PER_CLASS + folded_classes(text, &[]) * PER_FOLDED_CLASS)?;
+    spend(
+        budget,
+        pattern::compiled_for_tenant(text).size / COMPILED_BYTES_PER_TICK,
+    )
+}
+
+fn count(text: &str, parts: &[&str]) -> usize {
+    parts.iter().map(|part| text.matches(part).count()).sum()
+}
+
+/// At most how many wide classes a regular expression folds to ignore case. `also_wide` are further escapes that stand for one.
+pub fn folded_classes(text: &str, also_wide: &[&str]) -> usize {
+    let ignores_case = text.split("(?").skip(1).any(|group| {
+        let mut flags = group
+            .chars()
+            .take_while(|flag| !matches!(flag, ':' | ')' | '<'));
+        flags.any(|flag| flag == 'i')
+    });
+    if !ignores_case {
+        return 0;
+    }
+    let ends = text.split('-').skip(1);
+    let literal_ranges =
+        ends.filter(|end| !end.trim_start().bytes().take(2).all(|byte| byte.is_ascii()));
+    let escapes = [
+        r"\p", r"\P", r"\D", r"\S", r"\W", r"\x", r"\u", r"\U", "[:^",
+    ];
+    literal_ranges.count() + count(text, &escapes) + count(text, also_wide)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn case_folding_is_charged_before_it_is_done() {
+        for (class, is_costly) in [
+            ("[a-z]", false),
+            (r"[\x{0}-\x{10FFFF}]", true),
+            ("[ -\u{10FFFF}]", true),
+            (r"[\Wa]", true),
+            ("[[:^alpha:]a]", true),
+            (r"\p{Any}", true),
+        ] {
+            for flags in ["(?i)", "(?s:)(?mi)"] {
+                let text = format!("{flags}{}", class.repeat(100));
+                let charged = charge(&text, false, &mut Budget::default());
+                assert_eq!(charged.is_err(), is_costly, "{flags}{class}");
+            }
+        }
+        assert_eq!(
+            charge(r"(?i)^\pL+\S*$", false, &mut Budget::default()),
+            Ok(())
+        );
+    }
+}
