@@ -8,6 +8,7 @@ mod definition;
 mod devices;
 mod disruption_budget;
 pub(crate) mod dynamic;
+mod external_ips;
 mod growth;
 mod ingress;
 mod legacy_token;

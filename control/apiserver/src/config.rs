@@ -80,4 +80,6 @@ pub struct AdmissionSettings {
     pub node_grace_seconds: Option<i64>,
     /// Each new service account gets a token Secret that its pods mount, as before Kubernetes 1.24.
     pub legacy_token_secrets: bool,
+    /// The admission plugin DenyServiceExternalIPs.
+    pub deny_service_external_ips: bool,
 }

@@ -1,9 +1,10 @@
 //! The built-in plugins of admission, in their order. Mutating policies and webhooks run after `CHANGE`, validating ones last.
 
 use super::{
-    Admission, New, Old, allocate, definition, disruption_budget, ingress, legacy_token,
-    limit_range, mountable_secrets, namespace, node, pod, pod_preset, pod_security, policy_params,
-    priority, quota, rbac_escalation, resize, runtime_class, service_account, storage,
+    Admission, New, Old, allocate, definition, disruption_budget, external_ips, ingress,
+    legacy_token, limit_range, mountable_secrets, namespace, node, pod, pod_preset, pod_security,
+    policy_params, priority, quota, rbac_escalation, resize, runtime_class, service_account,
+    storage,
 };
 use Plugin::{Now, Waits};
 use caravel_api::ApiError;
@@ -57,6 +58,7 @@ const JUDGE: &[(&str, Plugin)] = &[
     ("RBACEscalation", Now(rbac_escalation::escalation)),
     ("AdmissionPolicyParams", Now(policy_params::readable)),
     ("PersistentVolumeClaimResize", Now(storage::resize)),
+    ("DenyServiceExternalIPs", Now(external_ips::deny)),
 ];
 
 /// These run for each attempt to commit, and put what they count or rely on into the transaction.

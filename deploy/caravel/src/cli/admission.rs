@@ -11,6 +11,14 @@ enum Profile {
     Fast,
 }
 
+/// The admission plugins that are off by default.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+enum Plugin {
+    /// Refuses new externalIPs of Services. Existing ones stay.
+    #[value(name = "DenyServiceExternalIPs")]
+    DenyServiceExternalIps,
+}
+
 #[derive(Args, Clone, Debug)]
 pub struct AdmissionArgs {
     /// How quickly the pods of a failed node are replaced. Use the same value on all servers.
@@ -27,6 +35,15 @@ pub struct AdmissionArgs {
     /// Create a non-expiring token Secret for each new ServiceAccount, as Kubernetes did before 1.24.
     #[arg(long, env = "CARAVEL_LEGACY_TOKEN_SECRETS")]
     legacy_token_secrets: bool,
+    /// Admission plugins to enable beside the default ones. Use the same value on all servers.
+    #[arg(
+        long,
+        env = "CARAVEL_ENABLE_ADMISSION_PLUGINS",
+        value_enum,
+        value_name = "PLUGIN",
+        value_delimiter = ','
+    )]
+    enable_admission_plugins: Vec<Plugin>,
 }
 
 impl AdmissionArgs {
@@ -36,6 +53,9 @@ impl AdmissionArgs {
             toleration_seconds: fast.then_some(2),
             node_grace_seconds: self.node_monitor_grace_period.or(fast.then_some(10)),
             legacy_token_secrets: self.legacy_token_secrets,
+            deny_service_external_ips: self
+                .enable_admission_plugins
+                .contains(&Plugin::DenyServiceExternalIps),
         }
     }
 }

@@ -27,7 +27,7 @@ const KEYS: &[(&str, &str)] = &[
     ("cluster-dns", "remove it; cluster DNS has the tenth address of \"service-cidr\""),
     ("lb-server-port", "use \"balancer-port\""),
     ("disable-agent", "run `caravel server`, which has no node"),
-    ("kubelet-arg kube-*", "supported settings are keys of their own, such as \"max-pods\", \"eviction-hard\", \"audit-log-path\" and \"oidc-issuer-url\""),
+    ("kubelet-arg kube-*", "supported settings are keys of their own, such as \"max-pods\", \"eviction-hard\", \"audit-log-path\", \"enable-admission-plugins\" and \"oidc-issuer-url\""),
     ("default-local-storage-path", "local-path volumes are stored in \"node-data-dir\""),
     ("system-default-registry airgap-extra-registry pause-image disable-helm-controller helm-job-image disable-cloud-controller servicelb-namespace prefer-bundled-bin",
         "remove it; Caravel runs no system pods and bundles no other programs"),
