@@ -10,6 +10,7 @@ use crate::config::{Config, ConfigError};
 use crate::connection::accept;
 use crate::connection::body::Body;
 use crate::connection::outbox::Outbox;
+use crate::connection::streams::Streams;
 use crate::endpoints::grpc;
 use crate::endpoints::pages::Pages;
 use crate::filters::audit;
@@ -81,7 +82,10 @@ impl ApiServer {
             registry: config.metrics,
             documents: Default::default(),
             pages: Pages::default(),
+            inbox: Default::default(),
             outbox: Outbox::new(),
+            streams: Streams::new(caravel_threads::cores()),
+            write_queue: Default::default(),
             advertise: config.advertise,
             authority: config.authority,
             store: config.store,

@@ -3,9 +3,12 @@
 pub(crate) mod accept;
 pub(crate) mod activity;
 pub(crate) mod body;
+pub(crate) mod inbox;
 pub(crate) mod outbox;
 mod pacer;
 pub(crate) mod peer;
 mod placement;
 pub(crate) mod rare;
+mod slots;
+pub(crate) mod streams;
 pub(crate) mod unread;

@@ -3,5 +3,6 @@
 pub(crate) mod audit;
 pub(crate) mod authorization;
 pub(crate) mod flow;
+mod pools;
 pub(crate) mod stack;
 pub(crate) mod views;

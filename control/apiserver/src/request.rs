@@ -2,7 +2,9 @@
 
 pub(crate) mod context;
 pub(crate) mod freshness;
+pub(crate) mod holder;
 pub(crate) mod info;
+pub(crate) mod keyed;
 pub(crate) mod negotiate;
 pub(crate) mod offload;
 pub(crate) mod options;
@@ -10,3 +12,4 @@ pub(crate) mod query;
 pub(crate) mod retry_after;
 pub(crate) mod selection;
 pub(crate) mod target;
+pub(crate) mod write_queue;

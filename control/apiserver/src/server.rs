@@ -7,12 +7,16 @@ use crate::aggregation::leader::Leader;
 use crate::authentication::issuers::Authentication;
 use crate::authentication::limit::Limits;
 use crate::config::AdmissionSettings;
+use crate::connection::inbox::Inbox;
 use crate::connection::outbox::Outbox;
+use crate::connection::streams::Streams;
 use crate::endpoints::documents::Documents;
 use crate::endpoints::pages::Pages;
 use crate::filters::audit;
 use crate::filters::flow::Flow;
 use crate::outbound::pool::Pool;
+use crate::request::keyed::Keyed;
+use crate::request::write_queue::WriteQueue;
 use caravel_auth::{Authenticator, Authority, Authorizer};
 use caravel_exporter::{Registry, RequestMetrics};
 use caravel_schema::Schema;
@@ -39,7 +43,9 @@ pub struct ApiServer {
     pub(crate) flow: Flow,
     pub(crate) pages: Pages,
     pub(crate) documents: Documents,
+    pub(crate) inbox: Inbox,
     pub(crate) outbox: Arc<Outbox>,
+    pub(crate) streams: Streams,
     pub(crate) advertise: String,
     pub(crate) audit: Option<audit::Log>,
     pub(crate) computed: Groups,
@@ -50,8 +56,9 @@ pub struct ApiServer {
     pub(crate) dynamic_metrics: metrics::Metrics,
     pub(crate) backends: Backends,
     pub(crate) connections: Pool,
-    /// Writers that meet at one quota or budget take turns here, by a hash of the namespace.
-    pub(crate) turns: [tokio::sync::Mutex<()>; 32],
+    /// Writers that meet at one quota or budget take turns here, by namespace.
+    pub(crate) turns: Keyed<String, tokio::sync::Mutex<()>>,
+    pub(crate) write_queue: WriteQueue,
     pub(crate) ending: CancellationToken,
 }
 

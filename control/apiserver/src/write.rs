@@ -19,9 +19,10 @@ pub(crate) use update::{Current, Edited, Part};
 
 use crate::conversion;
 use crate::request::context::Annotations;
-use crate::request::freshness;
+use crate::request::holder::Holder;
 use crate::request::options::WriteOptions;
 pub(crate) use crate::request::target::Target;
+use crate::request::{freshness, write_queue};
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::{ApiError, Encoded, Key, ObjectMetaExt, Revision};
@@ -97,6 +98,12 @@ impl Writer<'_> {
                 Err(conflict) => Proposed::Conflict(conflict.key, conflict.revision),
             });
         }
+        let holder = || Holder::of(self.user, None);
+        let _turn = self
+            .api
+            .write_queue
+            .enter(write_queue::size(&txn), holder)
+            .await;
         let outcome = match self.epoch {
             Some(epoch) => store.commit_under(epoch, txn).await,
             None => store.commit(txn).await,

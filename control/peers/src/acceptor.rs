@@ -1,14 +1,16 @@
 //! TLS on the peers' port. It follows a CA rotation, and closes the connections whose client certificate is of a dropped CA.
 
-use crate::tls::PeerTls;
+use crate::tls::{PeerTls, server_of};
 use caravel_auth::certificate::parse_pem;
 use caravel_auth::tls::{TlsError, chain_verifier, provider};
+use caravel_threads::shares::Pool;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -19,11 +21,12 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::TcpListenerStream;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// Handshakes at once.
-const HANDSHAKES: usize = 4096;
+/// Connections that have not shown a server's certificate. The address with the most loses its oldest.
+const STRANGERS: usize = 1024;
 /// After a failed accept, which mostly means that descriptors ran out.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -71,8 +74,11 @@ pub(crate) fn connections(
         }
         stream.ok()
     });
-    let handshakes = accepted.map(move |stream| handshake(stream, acceptor.clone()));
-    let done = handshakes.buffer_unordered(HANDSHAKES);
+    let strangers = Pool::new(STRANGERS);
+    let handshakes =
+        accepted.map(move |stream| handshake(stream, acceptor.clone(), strangers.clone()));
+    // More than the pool holds, so that a full pool does not stop accepting.
+    let done = handshakes.buffer_unordered(2 * STRANGERS);
     done.filter_map(|done| {
         let done = done.inspect_err(|error| tracing::debug!(%error, "a peer's TLS handshake"));
         std::future::ready(done.ok().map(Ok))
@@ -82,20 +88,32 @@ pub(crate) fn connections(
 async fn handshake(
     stream: TcpStream,
     mut acceptor: watch::Receiver<Acceptor>,
+    strangers: Pool<IpAddr>,
 ) -> io::Result<Connection> {
+    let too_many = || io::Error::other("too many connections without a server's certificate");
+    let evicted = CancellationToken::new();
+    let permit = strangers.take_replacing(stream.peer_addr()?.ip(), 1, evicted.clone());
+    let permit = permit.map_err(|_| too_many())?;
     // Without it a response waits for the other side's delayed acknowledgement, 40 ms.
     stream.set_nodelay(true)?;
     let tls = acceptor.borrow_and_update().tls.clone();
-    let stream = tokio::time::timeout(HANDSHAKE, tls.accept(stream)).await??;
+    let stream = evicted.run_until_cancelled(tokio::time::timeout(HANDSHAKE, tls.accept(stream)));
+    let stream = stream.await.ok_or_else(too_many)???;
     let chain = stream.get_ref().1.peer_certificates();
     let chain = chain.unwrap_or_default().to_vec();
-    let revoked = async move {
+    let is_server = chain.first().and_then(|leaf| server_of(leaf)).is_some();
+    let permit = (!is_server).then_some(permit);
+    let distrusted = async move {
         while acceptor.changed().await.is_ok() {
             if !acceptor.borrow_and_update().accepts(&chain) {
                 return;
             }
         }
         std::future::pending().await
+    };
+    let revoked = async move {
+        let _permit = permit;
+        evicted.run_until_cancelled(distrusted).await;
     };
     Ok(Connection {
         stream,
@@ -126,7 +144,9 @@ impl AsyncRead for Connection {
         self.revoked.take_if(|it| it.poll_unpin(cx).is_ready());
         match self.revoked {
             Some(_) => Pin::new(&mut self.stream).poll_read(cx, buf),
-            None => Poll::Ready(Err(io::Error::other("the peer's CA is no longer trusted"))),
+            None => Poll::Ready(Err(io::Error::other(
+                "the peer's CA is no longer trusted, or the peer is not a server",
+            ))),
         }
     }
 }
@@ -158,5 +178,40 @@ impl AsyncWrite for Connection {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_auth::Authority;
+    use caravel_auth::authority::DEFAULT_ISSUER;
+
+    #[tokio::test]
+    async fn silent_connections_to_the_peer_port_make_way_for_newer_ones() {
+        let authority = Authority::create(DEFAULT_ISSUER).unwrap();
+        let issued = authority.issue_peer(1).unwrap();
+        let tls = PeerTls {
+            ca: authority.ca_pem().to_string(),
+            certificate: issued.cert_pem,
+            key: issued.key_pem,
+        };
+        let (_sender, acceptor) = watch::channel(Acceptor::new(&tls).unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let strangers = Pool::new(2);
+        let mut connections = Vec::new();
+        for _ in 0..3 {
+            let client = TcpStream::connect(listener.local_addr().unwrap())
+                .await
+                .unwrap();
+            let (stream, _) = listener.accept().await.unwrap();
+            let mut pending = handshake(stream, acceptor.clone(), strangers.clone()).boxed();
+            assert!(pending.as_mut().now_or_never().is_none());
+            connections.push((client, pending));
+        }
+        let closed = connections
+            .iter_mut()
+            .map(|(_, pending)| pending.now_or_never().is_some());
+        assert_eq!(Vec::from_iter(closed), [true, false, false]);
     }
 }

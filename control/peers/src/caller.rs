@@ -53,11 +53,7 @@ impl Caller {
     /// # Errors
     /// PERMISSION_DENIED or FAILED_PRECONDITION, with the reason.
     pub(crate) fn check<T>(request: &Request<T>, store: &Store) -> Result<Self, Status> {
-        let certificates = request.peer_certs();
-        let server = certificates
-            .as_deref()
-            .and_then(|chain| tls::server_of(chain.first()?))
-            .ok_or_else(|| Status::permission_denied("the certificate is no server's"))?;
+        let server = server_of(request)?;
         let caller = Self::read(request.metadata())
             .ok_or_else(|| Status::invalid_argument("the call does not say who speaks"))?;
         if caller.from != server {
@@ -95,6 +91,15 @@ impl Caller {
         }
         Ok(())
     }
+}
+
+/// The server that the client certificate was issued to.
+pub(crate) fn server_of<T>(request: &Request<T>) -> Result<u64, Status> {
+    let certificates = request.peer_certs();
+    certificates
+        .as_deref()
+        .and_then(|chain| tls::server_of(chain.first()?))
+        .ok_or_else(|| Status::permission_denied("the certificate is no server's"))
 }
 
 #[cfg(test)]

@@ -17,7 +17,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
+use tonic::{Request, Status};
 
 /// The running peer listener. It stops when dropped.
 pub struct PeerServer {
@@ -95,6 +97,12 @@ impl PeerServer {
     }
 }
 
+/// Refuses the other holders of the CA's certificates before their message is read.
+fn only_servers(request: Request<()>) -> Result<Request<()>, Status> {
+    crate::caller::server_of(&request)?;
+    Ok(request)
+}
+
 /// Serves the peers' port on `listener`.
 ///
 /// # Errors
@@ -121,7 +129,7 @@ pub fn serve(
         .http2_keepalive_timeout(Some(PONG))
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(WINDOW)
-        .add_service(service.into_server());
+        .add_service(InterceptedService::new(service.into_server(), only_servers));
     let mut tasks = JoinSet::new();
     let ended = stop.clone();
     tasks.spawn(async move {

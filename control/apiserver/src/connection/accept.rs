@@ -2,7 +2,7 @@
 //!
 //! A connection has timeouts for the handshake, its first request, request headers and idleness, a
 //! limit on streams, and bounded buffers in both directions. On shutdown it is closed after a short
-//! grace period. A semaphore limits the number of connections. A client that stops reading is
+//! grace period. Connections are shared by address and user ([`crate::connection::slots`]). A client that stops reading is
 //! disconnected ([`crate::connection::outbox`]).
 
 use crate::connection::activity::Activity;
@@ -12,6 +12,8 @@ use crate::connection::pacer::{Class, Pacer};
 use crate::connection::peer::Peer;
 use crate::connection::placement::{Placement, Socket};
 use crate::connection::rare::rare;
+use crate::connection::slots::{Connections, Slot};
+use crate::connection::streams::{Abort, StreamSlot};
 use crate::filters::audit;
 use crate::server::ApiServer;
 use caravel_auth::Authority;
@@ -25,13 +27,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// An idle connection takes about 40 KiB. A machine with one core gets as many as one with two.
-const CONNECTIONS_PER_CORE: usize = 8_192;
 const MAX_STREAMS: u32 = 250;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 const HEAD: Duration = Duration::from_secs(20);
@@ -116,7 +115,7 @@ pub(crate) async fn serve(
     let leases = Arc::new(DedicatedThread::start("leases")?);
     let acceptor = tokio_rustls::TlsAcceptor::from(tls);
     let cores = caravel_threads::cores();
-    let limit = Arc::new(Semaphore::new(CONNECTIONS_PER_CORE * cores.max(2)));
+    let connections = Connections::new(cores);
     let tracker = TaskTracker::new();
     let pacer = Arc::new(Pacer::new(cores));
     // Not in the tracker: responses need it until the end of the grace period.
@@ -125,11 +124,6 @@ pub(crate) async fn serve(
     pacing.spawn(async move { running.run().await });
     tracker.spawn(sweep(api.clone(), shutdown.clone()));
     loop {
-        let permit = tokio::select! {
-            () = shutdown.cancelled() => break,
-            permit = limit.clone().acquire_owned() => permit,
-        };
-        let Ok(permit) = permit else { break };
         let accepted = tokio::select! {
             () = shutdown.cancelled() => break,
             accepted = listener.accept() => accepted,
@@ -143,23 +137,25 @@ pub(crate) async fn serve(
                 continue;
             }
         };
+        let client = Client::new(CancellationToken::new());
+        let Ok(slot) = connections.admit(address.ip(), client.end.clone()) else {
+            tracing::debug!(%address, "too many connections");
+            continue;
+        };
+        let accepted = Accepted {
+            stream,
+            address,
+            client,
+            slot: Arc::new(slot),
+        };
         let (api, acceptor, shutdown) = (api.clone(), acceptor.clone(), shutdown.clone());
         let (pacer, leases) = (pacer.clone(), leases.clone());
         tracker.spawn(async move {
             let placement = Arc::new(Placement::default());
-            let work = connection(
-                api,
-                pacer,
-                placement.clone(),
-                stream,
-                address,
-                acceptor,
-                shutdown,
-            );
+            let work = connection(api, pacer, placement.clone(), accepted, acceptor, shutdown);
             if let Err(error) = placement.run(&leases, Box::pin(work)).await {
                 tracing::debug!(%error, %address, "connection ended");
             }
-            drop(permit);
         });
     }
     // From here on a client is refused, and goes to another server, instead of waiting for a handshake.
@@ -178,19 +174,36 @@ pub(crate) async fn serve(
     Ok(())
 }
 
+struct Accepted {
+    stream: TcpStream,
+    address: SocketAddr,
+    client: Client,
+    slot: Arc<Slot>,
+}
+
 async fn connection(
     api: Arc<ApiServer>,
     pacer: Arc<Pacer>,
     placement: Arc<Placement>,
-    stream: TcpStream,
-    address: SocketAddr,
+    accepted: Accepted,
     acceptor: tokio_rustls::TlsAcceptor,
     shutdown: CancellationToken,
 ) -> Result<(), BoxError> {
+    let Accepted {
+        stream,
+        address,
+        client,
+        slot,
+    } = accepted;
     stream.set_nodelay(true)?;
     socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT)?;
-    let stream = Socket::new(stream, placement.clone());
-    let stream = tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await??;
+    let activity = Arc::new(Activity::new());
+    let stream = Socket::new(stream, placement.clone(), slot.clone(), activity.clone());
+    let handshake = tokio::time::timeout(HANDSHAKE, acceptor.accept(stream));
+    let Some(stream) = client.end.run_until_cancelled(handshake).await else {
+        return Ok(());
+    };
+    let stream = stream??;
     let certificates = stream
         .get_ref()
         .1
@@ -200,9 +213,7 @@ async fn connection(
     let peer = Peer::new(Some(address), certificates);
     let revoked = api.authority.revoked(peer.certificates.clone());
     let identity = (api.authority.clone(), peer.clone());
-    let activity = Arc::new(Activity::new());
     let asked = activity.clone();
-    let client = Client::new();
     let closed = client.end.clone();
     let streams = Streams {
         placement: placement.clone(),
@@ -215,13 +226,24 @@ async fn connection(
             let (api, open) = (api.clone(), Activity::open(&asked));
             let client = client.clone();
             let pacer = pacer.clone();
+            let slot = slot.clone();
+            slot.request_arrived();
             request.extensions_mut().insert(peer.clone());
-            let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+            let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
             async move {
                 if request.version() < http::Version::HTTP_2 {
                     placement.settled().await;
                 }
+                let stream = STREAM.try_with(Clone::clone);
+                let stream = stream.unwrap_or_else(|_| client.end.clone());
+                request.extensions_mut().insert(Abort(stream.clone()));
                 let response = api.handle(request).await;
+                if let Some(holder) = response.extensions().get() {
+                    slot.used_by(holder);
+                }
+                if response.status() == http::StatusCode::SWITCHING_PROTOCOLS {
+                    slot.upgraded();
+                }
                 let is_node = peer.is_node();
                 if let Some(renewal) = renewal
                     && response.status().is_success()
@@ -234,9 +256,8 @@ async fn connection(
                     _ if is_node => Class::Node,
                     _ => Class::Other,
                 };
-                let response = response.map(|body| pacer.pace(body, class));
-                let stream = STREAM.try_with(Clone::clone);
-                let stream = stream.unwrap_or_else(|_| client.end.clone());
+                let holder = response.extensions().get().cloned().unwrap_or_default();
+                let response = response.map(|body| pacer.pace(body, class, holder));
                 let response = api.outbox.send(response, &client, stream);
                 Ok::<_, std::convert::Infallible>(response.map(|body| open.until_sent(body)))
             }
@@ -284,7 +305,11 @@ async fn connection(
 }
 
 /// Copies bytes both ways between a client's upgraded connection and a node's, until either ends.
-pub(crate) fn tunnel(client: hyper::upgrade::OnUpgrade, node: hyper::upgrade::OnUpgrade) {
+pub(crate) fn tunnel(
+    client: hyper::upgrade::OnUpgrade,
+    node: hyper::upgrade::OnUpgrade,
+    slot: Option<StreamSlot>,
+) {
     let revoked = CLIENT.try_with(|(authority, peer)| authority.revoked(peer.certificates.clone()));
     let revoked = OptionFuture::from(revoked.ok());
     tokio::spawn(async move {
@@ -294,6 +319,7 @@ pub(crate) fn tunnel(client: hyper::upgrade::OnUpgrade, node: hyper::upgrade::On
             Ok(Err(error)) => return tracing::debug!(%error, "upgrade connection"),
             Err(_) => return tracing::debug!("upgrade connection: not within {HANDSHAKE:?}"),
         };
+        let aborted = OptionFuture::from(slot.as_ref().map(|slot| slot.abort.cancelled()));
         let (mut client, mut node) = (TokioIo::new(client), TokioIo::new(node));
         tokio::select! {
             copied = tokio::io::copy_bidirectional(&mut client, &mut node) => {
@@ -302,6 +328,7 @@ pub(crate) fn tunnel(client: hyper::upgrade::OnUpgrade, node: hyper::upgrade::On
                 }
             }
             Some(()) = revoked => {}
+            Some(()) = aborted => {}
         }
     });
 }

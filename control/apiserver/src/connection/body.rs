@@ -3,14 +3,17 @@
 //! A request body is never held beyond [`MAX_BODY`]; a list is copied out a piece at a time, so that its
 //! memory is the snapshot it shares and one buffer. Nothing here parses.
 
+use crate::connection::inbox::Charge;
+use crate::request::retry_after::too_many_requests;
 use bytes::{BufMut, Bytes, BytesMut};
+use caravel_api::ApiError;
+use futures::future::OptionFuture;
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::{BodyExt, Empty, Full};
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Any error of a body's source.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -26,25 +29,45 @@ const BODY_DEADLINE: Duration = Duration::from_secs(30);
 /// How much of a body that is too large is read and thrown away, and for how long.
 const DRAIN: usize = 32 * 1024 * 1024;
 const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
-/// Bodies larger than this are read when there is room for them: so many KiB at once, until they are dropped.
-const SMALL: usize = 64 * 1024;
-const ROOM: usize = 128 * 1024;
-static READING: Semaphore = Semaphore::const_new(ROOM);
 /// Pieces in which a list is sent.
 const PIECE: usize = 64 * 1024;
 
 /// Why a body could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Larger than [`MAX_BODY`].
-    #[error("limit is {MAX_BODY}")]
-    TooLarge,
+    /// Larger than this limit.
+    #[error("limit is {0}")]
+    TooLarge(usize),
+    #[error("the sender's request bodies take too much memory")]
+    OverShare,
     /// Not complete in time.
     #[error("request body was not received within {} s", BODY_DEADLINE.as_secs())]
     Slow,
     /// The client went away or broke the framing.
     #[error("unexpected end of request body: {0}")]
     Cut(#[source] BoxError),
+}
+
+impl From<ReadError> for ApiError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::TooLarge(_) => Self::too_large(error),
+            ReadError::OverShare => too_many_requests(1),
+            ReadError::Slow => Self::new(408, "Timeout", error.to_string()),
+            ReadError::Cut(_) => Self::bad_request(error.to_string()),
+        }
+    }
+}
+
+/// A response extension: the memory that its body holds beside the frames that it has yielded.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Footprint {
+    /// Bytes of its own.
+    pub retained: usize,
+    /// Bytes of stored objects, which cost memory once they are superseded.
+    pub pinned: usize,
+    /// Its frames are cut from a buffer of its own, so they look shared although no other response has them.
+    pub owns_frames: bool,
 }
 
 /// No bytes.
@@ -97,20 +120,38 @@ impl<T: Unpin> http_body::Body for GuardedBody<T> {
 /// # Errors
 /// See [`ReadError`].
 pub async fn read(body: Body) -> Result<Bytes, ReadError> {
-    let mut body = body;
-    let known = body.size_hint().lower() > MAX_BODY as u64;
-    let read = if known {
-        Err(ReadError::TooLarge)
-    } else {
-        tokio::time::timeout(BODY_DEADLINE, collect_in_turn(&mut body))
-            .await
-            .map_err(|_| ReadError::Slow)?
-    };
-    if matches!(read, Err(ReadError::TooLarge)) {
+    read_charged(body, None).await
+}
+
+pub(crate) async fn read_charged(
+    mut body: Body,
+    charge: Option<&mut Charge<'_>>,
+) -> Result<Bytes, ReadError> {
+    let read = read_within(&mut body, MAX_BODY, |_| None, charge).await;
+    if matches!(read, Err(ReadError::TooLarge(_) | ReadError::OverShare)) {
         // A client that is still sending reads no answer: let it finish, within reason.
         let _ = tokio::time::timeout(DRAIN_DEADLINE, drain(&mut body)).await;
     }
     read
+}
+
+/// Reads at most `limit` bytes. `announced` gives the size that a body's first bytes announce, if they do.
+pub(crate) async fn read_within(
+    body: &mut Body,
+    limit: usize,
+    announced: fn(&[u8]) -> Option<usize>,
+    charge: Option<&mut Charge<'_>>,
+) -> Result<Bytes, ReadError> {
+    if body.size_hint().lower() > limit as u64 {
+        return Err(ReadError::TooLarge(limit));
+    }
+    let revoked = OptionFuture::from(charge.as_deref().map(Charge::revoked));
+    tokio::select! {
+        biased;
+        read = collect(body, limit, announced, charge) => read,
+        Some(()) = revoked => Err(ReadError::OverShare),
+        () = tokio::time::sleep(BODY_DEADLINE) => Err(ReadError::Slow),
+    }
 }
 
 /// Reads on and throws away, up to [`DRAIN`] bytes.
@@ -127,40 +168,28 @@ pub(crate) async fn drain(body: &mut Body) -> bool {
     true
 }
 
-/// A body and its part of the room.
-struct Large {
-    bytes: Bytes,
-    _room: SemaphorePermit<'static>,
-}
-
-impl AsRef<[u8]> for Large {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-async fn collect_in_turn(body: &mut Body) -> Result<Bytes, ReadError> {
-    let most = MAX_BODY as u64;
-    let size = body.size_hint().upper().map_or(most, |size| size.min(most));
-    if size <= SMALL as u64 {
-        return collect(body).await;
-    }
-    let kib = u32::try_from(size / 1024).unwrap_or(u32::MAX);
-    let room = READING.acquire_many(kib).await;
-    let room = room.map_err(|closed| ReadError::Cut(closed.into()))?;
-    let bytes = collect(body).await?;
-    Ok(Bytes::from_owner(Large { bytes, _room: room }))
-}
-
-async fn collect(body: &mut Body) -> Result<Bytes, ReadError> {
+async fn collect(
+    body: &mut Body,
+    limit: usize,
+    announced: fn(&[u8]) -> Option<usize>,
+    mut charge: Option<&mut Charge<'_>>,
+) -> Result<Bytes, ReadError> {
+    let length = body.size_hint().upper();
+    let length = length.and_then(|length| usize::try_from(length).ok());
     let mut first: Option<Bytes> = None;
     let mut more = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame.map_err(ReadError::Cut)?.into_data() else {
             continue;
         };
-        if first.as_ref().map_or(0, Bytes::len) + more.len() + data.len() > MAX_BODY {
-            return Err(ReadError::TooLarge);
+        let received = first.as_ref().map_or(0, Bytes::len) + more.len() + data.len();
+        let expected = announced(first.as_ref().unwrap_or(&data)).or(length);
+        if received.max(expected.unwrap_or(0)) > limit {
+            return Err(ReadError::TooLarge(limit));
+        }
+        if let Some(charge) = &mut charge {
+            let charged = charge.add(data.len(), received, expected.unwrap_or(limit));
+            charged.await.map_err(|_| ReadError::OverShare)?;
         }
         match &first {
             None => first = Some(data),
@@ -194,16 +223,6 @@ impl Listing {
             left,
             offset: 0,
         }
-    }
-
-    /// Everything at once, for answers that are transformed further.
-    #[must_use]
-    pub fn into_bytes(self) -> Bytes {
-        let mut out = BytesMut::with_capacity(usize::try_from(self.left).unwrap_or(0));
-        for part in self.parts {
-            out.put(part);
-        }
-        out.freeze()
     }
 }
 
@@ -277,26 +296,8 @@ mod tests {
     async fn too_large_is_refused() {
         assert!(matches!(
             read(full(vec![0; MAX_BODY + 1])).await,
-            Err(ReadError::TooLarge)
+            Err(ReadError::TooLarge(_))
         ));
         assert_eq!(read(full("abc")).await.unwrap(), "abc");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn large_ones_wait_for_room() {
-        let large = || read(full(vec![0; MAX_BODY]));
-        let mut kept = Vec::new();
-        // The clock is paused: it moves when nothing else can.
-        let refused = loop {
-            match large().await {
-                Ok(body) => kept.push(body),
-                Err(error) => break error,
-            }
-        };
-        assert!(matches!(refused, ReadError::Slow), "{refused}");
-        assert_eq!(kept.len(), ROOM * 1024 / MAX_BODY);
-        assert_eq!(read(full("abc")).await.unwrap(), "abc");
-        kept.pop();
-        assert_eq!(large().await.unwrap().len(), MAX_BODY);
     }
 }

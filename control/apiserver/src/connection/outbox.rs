@@ -1,12 +1,12 @@
-//! What answers keep in memory until their clients take it: bounded for each client and for all, and who takes nothing is given up.
+//! Counts the memory of responses until their clients have read them, for each connection, each holder and in all.
 //!
-//! An answer's bytes are counted until their last copy is gone, wherever hyper keeps them. One of which nothing was taken for
-//! [`PATIENCE`] ends; while more than [`ROOM`] is kept in all, who waits longest goes sooner and lists are refused for a moment. A
-//! watch that ends so begins again at the revision that its client has seen. Upstream: apiserver/pkg/storage/cacher/cache_watcher.go
-//! (`add`), apiserver/pkg/server/filters/timeout.go. What comes from a node (logs, exec) keeps nothing here and may wait.
+//! A response's bytes are counted until their last copy is dropped, wherever hyper keeps them. One that makes no progress for
+//! [`PATIENCE`] is ended. While more than [`ROOM`] is in use, the largest holders' responses are ended sooner and their requests are
+//! refused. Upstream: apiserver/pkg/storage/cacher/cache_watcher.go (`add`), apiserver/pkg/server/filters/timeout.go.
 
-use crate::connection::body::{Body, BoxError};
+use crate::connection::body::{Body, BoxError, Footprint};
 use crate::encoding::respond;
+use crate::request::holder::Holder;
 use crate::request::retry_after::{RetryAfter, too_many_requests};
 use bytes::Bytes;
 use caravel_api::ApiError;
@@ -14,6 +14,7 @@ use http::Response;
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
+use std::collections::{HashMap, HashSet};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -28,8 +29,9 @@ const ROOM: u64 = 256 << 20;
 const CLIENT_ROOM: u64 = 64 << 20;
 /// Who takes nothing for so long is gone, or stuck.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The same while there is no room.
+/// The same for the largest holders while the outbox is full, and while it is overfull by half.
 const HURRY: Duration = Duration::from_secs(5);
+const RUSH: Duration = Duration::from_secs(1);
 /// An answer that does not last as long as its client likes has to be taken by then while there is no room.
 const WHOLE: Duration = Duration::from_secs(60);
 /// Bytes handed over at once: less is under way for one who stops, and what moves is seen sooner.
@@ -44,7 +46,7 @@ const SHARDS: usize = 32;
 pub(crate) enum Pace {
     /// As long as its client likes (a watch), if that takes what there is.
     Lasting,
-    /// It is passed on from somewhere else, which waits with it.
+    /// It is passed on from somewhere else, which waits with it. It is ended only if its holder is over its share.
     PassedOn,
 }
 
@@ -62,10 +64,10 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(end: CancellationToken) -> Self {
         Self {
             bytes: Arc::default(),
-            end: CancellationToken::new(),
+            end,
         }
     }
 }
@@ -76,6 +78,8 @@ pub(crate) struct Outbox {
     answers: [Mutex<Vec<Weak<ResponseState>>>; SHARDS],
     bytes: AtomicU64,
     full: AtomicBool,
+    /// The largest holders at the last sweep, if the outbox was full.
+    over_share: Mutex<HashSet<Holder>>,
     retry_after: Mutex<RetryAfter>,
 }
 
@@ -86,7 +90,10 @@ struct ResponseState {
     /// Ends what it is sent on alone: its HTTP/2 stream.
     stream: CancellationToken,
     begun: Instant,
-    lasting: bool,
+    pace: Option<Pace>,
+    holder: Holder,
+    footprint: Footprint,
+    bytes: AtomicU64,
     seat: Mutex<Option<Arc<dyn Send + Sync>>>,
     /// What was handed over and not taken.
     due: AtomicUsize,
@@ -101,6 +108,7 @@ impl Outbox {
             answers: Default::default(),
             bytes: AtomicU64::new(0),
             full: AtomicBool::new(false),
+            over_share: Mutex::default(),
             retry_after: Mutex::default(),
         })
     }
@@ -115,6 +123,18 @@ impl Outbox {
         }
     }
 
+    /// Refuses a holder that is over its share with 429.
+    pub(crate) fn admit(&self, holder: &Holder) -> Result<(), ApiError> {
+        if self.is_over(0) && !self.full.swap(true, Relaxed) {
+            // A burst must not go on until the next sweep.
+            self.sweep(0);
+        }
+        if self.full.load(Relaxed) && self.over_share.lock().contains(holder) {
+            return Err(self.retry_after.lock().reject());
+        }
+        Ok(())
+    }
+
     /// The same response, counted from now on. `stream` ends it.
     pub(crate) fn send(
         self: &Arc<Self>,
@@ -124,7 +144,7 @@ impl Outbox {
     ) -> Response<Body> {
         let seat = response.extensions_mut().remove::<Seat>();
         let pace = response.extensions().get().copied();
-        if pace == Some(Pace::PassedOn) || response.body().is_end_stream() {
+        if response.body().is_end_stream() {
             return response;
         }
         if client.bytes.load(Relaxed) > CLIENT_ROOM {
@@ -133,12 +153,17 @@ impl Outbox {
                 crate::request::negotiate::Accepted::default(),
             );
         }
+        let mut footprint: Footprint = response.extensions_mut().remove().unwrap_or_default();
+        footprint.owns_frames |= pace == Some(Pace::PassedOn);
         let answer = Arc::new(ResponseState {
             outbox: self.clone(),
             client: client.clone(),
             stream,
             begun: Instant::now(),
-            lasting: pace == Some(Pace::Lasting),
+            pace,
+            holder: response.extensions_mut().remove().unwrap_or_default(),
+            footprint,
+            bytes: AtomicU64::new(0),
             seat: Mutex::new(seat.map(|seat| seat.0)),
             due: AtomicUsize::new(0),
             moved: AtomicU64::new(0),
@@ -151,6 +176,7 @@ impl Outbox {
                 rest: Bytes::new(),
                 kept: None,
                 due: None,
+                _retained: FrameMemory::new(&answer, footprint.retained),
                 answer,
             };
             sending.boxed_unsync()
@@ -176,7 +202,16 @@ impl Outbox {
             });
         }
         answers.iter().for_each(|answer| answer.free_seat_if_slow());
-        answers.retain(|answer| answer.is_stuck(full));
+        let over_share = if full {
+            largest_holders(&answers, past)
+        } else {
+            HashSet::new()
+        };
+        let is_overfull = self.bytes.load(Relaxed) > ROOM + ROOM / 2;
+        let hurry = if is_overfull { RUSH } else { HURRY };
+        answers
+            .retain(|answer| answer.is_stuck(over_share.contains(&answer.holder).then_some(hurry)));
+        *self.over_share.lock() = over_share;
         answers.iter().for_each(|answer| answer.give_up());
         answers.len()
     }
@@ -184,6 +219,22 @@ impl Outbox {
     fn now(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
+}
+
+/// The holders with at least half as much as the largest. `past` is the size of the superseded objects that responses still pin.
+fn largest_holders(answers: &[Arc<ResponseState>], past: u64) -> HashSet<Holder> {
+    let mut holdings = HashMap::<&Holder, (u64, u64)>::new();
+    for answer in answers {
+        let (bytes, pinned) = holdings.entry(&answer.holder).or_default();
+        *bytes += answer.bytes.load(Relaxed);
+        if answer.due.load(Relaxed) > 0 {
+            *pinned += answer.footprint.pinned as u64;
+        }
+    }
+    let size = |(bytes, pinned): &(u64, u64)| bytes + past.min(*pinned);
+    let largest = holdings.values().map(size).max().unwrap_or(0);
+    holdings.retain(|_, holding| 2 * size(holding) >= largest.max(1));
+    holdings.into_keys().cloned().collect()
 }
 
 impl ResponseState {
@@ -194,14 +245,17 @@ impl ResponseState {
         }
     }
 
-    fn is_stuck(&self, full: bool) -> bool {
+    /// `hurry` is the patience for a holder that is over its share.
+    fn is_stuck(&self, hurry: Option<Duration>) -> bool {
+        if hurry.is_none() && self.pace == Some(Pace::PassedOn) {
+            return false;
+        }
         let unmoved = match self.due.load(Relaxed) {
             0 => 0,
             _ => self.outbox.now().saturating_sub(self.moved.load(Relaxed)),
         };
-        let patience = if full { HURRY } else { PATIENCE };
-        Duration::from_millis(unmoved) >= patience
-            || (full && !self.lasting && self.begun.elapsed() > WHOLE)
+        Duration::from_millis(unmoved) >= hurry.unwrap_or(PATIENCE)
+            || (hurry.is_some() && self.pace.is_none() && self.begun.elapsed() > WHOLE)
     }
 
     /// Its stream first; what a finished stream left behind goes with the connection.
@@ -221,13 +275,9 @@ struct FrameMemory {
 }
 
 impl FrameMemory {
-    fn new(answer: &Arc<ResponseState>, frame: &Bytes) -> Arc<Self> {
-        // What others have as well (an event, for all who watch) costs nothing more.
-        let bytes = if frame.is_unique() {
-            frame.len() as u64
-        } else {
-            0
-        };
+    fn new(answer: &Arc<ResponseState>, bytes: usize) -> Arc<Self> {
+        let bytes = bytes as u64;
+        answer.bytes.fetch_add(bytes, Relaxed);
         answer.outbox.bytes.fetch_add(bytes, Relaxed);
         answer.client.bytes.fetch_add(bytes, Relaxed);
         Arc::new(Self {
@@ -239,6 +289,7 @@ impl FrameMemory {
 
 impl Drop for FrameMemory {
     fn drop(&mut self) {
+        self.answer.bytes.fetch_sub(self.bytes, Relaxed);
         self.answer.outbox.bytes.fetch_sub(self.bytes, Relaxed);
         self.answer.client.bytes.fetch_sub(self.bytes, Relaxed);
     }
@@ -284,6 +335,7 @@ struct TrackedBody {
     kept: Option<Arc<FrameMemory>>,
     /// From when a piece is handed over until the next one is asked for: where it is copied, it says nothing itself.
     due: Option<PendingData>,
+    _retained: Arc<FrameMemory>,
     answer: Arc<ResponseState>,
 }
 
@@ -307,7 +359,10 @@ impl http_body::Body for TrackedBody {
                 Ok(data) => self.rest = data,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
-            self.kept = Some(FrameMemory::new(&self.answer, &self.rest));
+            // What others have as well (an event, for all who watch) costs nothing more.
+            let is_own = self.answer.footprint.owns_frames || self.rest.is_unique();
+            let bytes = if is_own { self.rest.len() } else { 0 };
+            self.kept = Some(FrameMemory::new(&self.answer, bytes));
         }
         let size = self.rest.len().min(PIECE);
         let piece = self.rest.split_to(size);
@@ -340,121 +395,4 @@ impl http_body::Body for TrackedBody {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use http::StatusCode;
-
-    const MB: usize = 1 << 20;
-
-    struct Sent {
-        body: Body,
-        client: Client,
-        stream: CancellationToken,
-    }
-
-    fn send(outbox: &Arc<Outbox>, client: &Client, size: usize, pace: Option<Pace>) -> Sent {
-        let mut response = respond::plain(StatusCode::OK, "text/plain", vec![b'x'; size].into());
-        if let Some(pace) = pace {
-            response.extensions_mut().insert(pace);
-        }
-        let stream = CancellationToken::new();
-        let response = outbox.send(response, client, stream.clone());
-        Sent {
-            body: response.into_body(),
-            client: client.clone(),
-            stream,
-        }
-    }
-
-    async fn piece(sent: &mut Sent) -> Bytes {
-        sent.body
-            .frame()
-            .await
-            .unwrap()
-            .unwrap()
-            .into_data()
-            .unwrap()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn who_takes_nothing_is_given_up_first_its_stream_then_its_connection() {
-        let outbox = Outbox::new();
-        let client = Client::new();
-        let mut stuck = send(&outbox, &client, MB, None);
-        let mut slow = send(&outbox, &client, MB, None);
-        let mut follows = send(&outbox, &client, MB, Some(Pace::PassedOn));
-        let idle = send(&outbox, &client, MB, Some(Pace::Lasting));
-        let (held, mut taken) = (piece(&mut stuck).await, piece(&mut slow).await);
-        assert_eq!(
-            (held.len(), outbox.bytes.load(Relaxed)),
-            (PIECE, 2 * MB as u64)
-        );
-        let passed = piece(&mut follows).await;
-        for ended in [0, 1, 1] {
-            tokio::time::advance(Duration::from_secs(31)).await;
-            taken = piece(&mut slow).await;
-            assert_eq!(outbox.sweep(0), ended);
-            assert_eq!(stuck.stream.is_cancelled(), ended > 0);
-        }
-        assert!(stuck.client.end.is_cancelled());
-        assert!(!slow.stream.is_cancelled() && !idle.stream.is_cancelled());
-        drop((held, taken, passed, stuck, slow, idle));
-        assert_eq!(outbox.bytes.load(Relaxed), 0);
-        assert_eq!(outbox.sweep(0), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
-        let (outbox, client, seats) = (Outbox::new(), Client::new(), Arc::new(()));
-        let taken = || Arc::strong_count(&seats) - 1;
-        let [mut slow, fast, mut paced] = [(); 3].map(|()| {
-            let mut response = respond::plain(StatusCode::OK, "text/plain", vec![0; MB].into());
-            response.extensions_mut().insert(Seat(seats.clone()));
-            let response = outbox.send(response, &client, CancellationToken::new());
-            response.into_body()
-        });
-        let _unread = slow.frame().await;
-        outbox.sweep(0);
-        assert_eq!(taken(), 3);
-        drop(fast.collect().await);
-        assert_eq!(taken(), 2);
-        tokio::time::advance(SEAT_PATIENCE).await;
-        outbox.sweep(0);
-        assert_eq!(
-            taken(),
-            1,
-            "it is not the client that the last one waits for"
-        );
-        while paced.frame().await.is_some() {}
-        drop(paced);
-        assert_eq!(taken(), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn all_together_and_each_have_a_bound() {
-        let outbox = Outbox::new();
-        let greedy = Client::new();
-        let mut sent = Vec::new();
-        // One client gets no more than its share, whatever it asks for.
-        let refused = loop {
-            let mut answer = send(&outbox, &greedy, 20 * MB, None);
-            if answer.body.size_hint().exact() != Some(20 * MB as u64) {
-                break piece(&mut answer).await;
-            }
-            let first = piece(&mut answer).await;
-            sent.push((answer, first));
-        };
-        assert!(String::from_utf8_lossy(&refused).contains("TooManyRequests"));
-        assert_eq!(sent.len(), 4);
-        assert!(outbox.sweep(0) == 0 && outbox.room().is_ok());
-        // What lists keep of the past counts as well. Those who move go on.
-        tokio::time::advance(HURRY).await;
-        sent[0].1 = piece(&mut sent[0].0).await;
-        assert_eq!(outbox.sweep(ROOM), 3);
-        assert_eq!(outbox.room().unwrap_err().code, 429);
-        assert!(!sent[0].0.stream.is_cancelled());
-        sent.truncate(1);
-        assert_eq!(outbox.sweep(0), 0);
-        assert!(outbox.room().is_ok());
-    }
-}
+mod tests;

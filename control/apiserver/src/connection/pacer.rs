@@ -4,8 +4,9 @@
 //! of them at each of its steps. So streams share a budget of bytes for each round of the runtime, and wait here in order when it is
 //! spent. No stream holds a permit, so a client that stops reading delays no other. A watch that waits sends its events in one batch.
 //! Lists and watches wait in separate queues, which take turns: a list has many pieces, and would wait for every watch at each.
+//! In each queue, holders take turns.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::connection::body::{Body, BoxError};
+use crate::request::holder::Holder;
 
 /// Bytes per core and round: a few milliseconds of work.
 const BUDGET: usize = 512 << 10;
@@ -40,7 +42,43 @@ pub(crate) struct Pacer {
 struct State {
     used: usize,
     /// By [`Class`].
-    waiting: [VecDeque<(usize, oneshot::Sender<()>)>; 3],
+    waiting: [Waiting; 3],
+}
+
+/// The cost of a stream's last write, and the signal that resumes it.
+type Waiter = (usize, oneshot::Sender<()>);
+
+#[derive(Default)]
+struct Waiting {
+    /// No queue is empty.
+    by_holder: HashMap<Holder, VecDeque<Waiter>>,
+    turns: VecDeque<Holder>,
+}
+
+impl Waiting {
+    fn is_empty(&self) -> bool {
+        self.turns.is_empty()
+    }
+
+    fn push(&mut self, holder: &Holder, waiter: Waiter) {
+        let queue = self.by_holder.entry(holder.clone()).or_default();
+        if queue.is_empty() {
+            self.turns.push_back(holder.clone());
+        }
+        queue.push_back(waiter);
+    }
+
+    fn pop(&mut self) -> Option<Waiter> {
+        let holder = self.turns.pop_front()?;
+        let queue = self.by_holder.get_mut(&holder)?;
+        let waiter = queue.pop_front();
+        if queue.is_empty() {
+            self.by_holder.remove(&holder);
+        } else {
+            self.turns.push_back(holder);
+        }
+        waiter
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -61,28 +99,29 @@ impl Pacer {
     }
 
     /// The first frame never waits, so neither does a response of one frame.
-    pub(crate) fn pace(self: Arc<Self>, body: Body, class: Class) -> Body {
+    pub(crate) fn pace(self: Arc<Self>, body: Body, class: Class, holder: Holder) -> Body {
         let paced = Paced {
             body,
             pacer: self,
             class,
+            holder,
             turn: None,
         };
         paced.boxed_unsync()
     }
 
     /// Counts a write. If this returns a receiver, the stream waits for it before it produces more.
-    fn charge(&self, bytes: usize, class: Class) -> Option<oneshot::Receiver<()>> {
+    fn charge(&self, bytes: usize, class: Class, holder: &Holder) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state.lock();
         if state.used < self.budget {
             state.used += bytes + WRITE;
             return None;
         }
         let (sender, receiver) = oneshot::channel();
-        if state.waiting.iter().all(VecDeque::is_empty) {
+        if state.waiting.iter().all(Waiting::is_empty) {
             self.spent.notify_one();
         }
-        state.waiting[class as usize].push_back((bytes + WRITE, sender));
+        state.waiting[class as usize].push(holder, (bytes + WRITE, sender));
         Some(receiver)
     }
 
@@ -111,8 +150,8 @@ impl Pacer {
         let mut state = self.state.lock();
         state.used = 0;
         let State { used, waiting } = &mut *state;
-        while *used < self.budget && !waiting.iter().all(VecDeque::is_empty) {
-            for (cost, sender) in waiting.iter_mut().filter_map(VecDeque::pop_front) {
+        while *used < self.budget && !waiting.iter().all(Waiting::is_empty) {
+            for (cost, sender) in waiting.iter_mut().filter_map(Waiting::pop) {
                 *used += cost;
                 resumed.push(sender);
             }
@@ -131,6 +170,7 @@ struct Paced {
     body: Body,
     pacer: Arc<Pacer>,
     class: Class,
+    holder: Holder,
     turn: Option<oneshot::Receiver<()>>,
 }
 
@@ -151,7 +191,7 @@ impl http_body::Body for Paced {
             && let Some(data) = frame.data_ref()
             && !self.body.is_end_stream()
         {
-            self.turn = self.pacer.charge(data.len(), self.class);
+            self.turn = self.pacer.charge(data.len(), self.class, &self.holder);
         }
         Poll::Ready(frame)
     }
@@ -187,9 +227,11 @@ mod tests {
         for _ in 0..streams {
             let pieces = futures::stream::repeat(Bytes::from_static(&[0; PIECE]));
             let frames = pieces.map(|piece| Ok(Frame::data(piece)));
-            let mut body = pacer
-                .clone()
-                .pace(StreamBody::new(frames).boxed_unsync(), Class::Watch);
+            let mut body = pacer.clone().pace(
+                StreamBody::new(frames).boxed_unsync(),
+                Class::Watch,
+                Holder::Server,
+            );
             let written = written.clone();
             tasks.spawn(async move {
                 while body.frame().await.is_some() {
@@ -224,28 +266,46 @@ mod tests {
     #[test]
     fn a_response_of_one_frame_never_waits() {
         let pacer = Arc::new(Pacer::new(1));
-        assert!(pacer.charge(BUDGET, Class::Watch).is_none());
+        assert!(
+            pacer
+                .charge(BUDGET, Class::Watch, &Holder::Server)
+                .is_none()
+        );
         let body = Full::new(Bytes::from_static(b"{}")).map_err(BoxError::from);
-        let body = pacer.pace(body.boxed_unsync(), Class::Other);
+        let body = pacer.pace(body.boxed_unsync(), Class::Other, Holder::Server);
         assert!(body.collect().now_or_never().is_some());
     }
 
     #[test]
     fn a_list_does_not_wait_for_every_watch_or_node() {
         let pacer = Pacer::new(1);
-        let _others = [Class::Watch, Class::Node]
-            .map(|class| Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE, class))));
-        let mut list = pacer.charge(PIECE, Class::Other).unwrap();
+        let _others = [Class::Watch, Class::Node].map(|class| {
+            Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE, class, &Holder::Server)))
+        });
+        let mut list = pacer.charge(PIECE, Class::Other, &Holder::Server).unwrap();
         assert!(pacer.next_round());
         assert!(list.try_recv().is_ok());
     }
 
     #[test]
+    fn a_watch_does_not_wait_for_all_watches_of_another_user() {
+        let (pacer, greedy) = (Pacer::new(1), Holder::User("greedy".into()));
+        let _flood = Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE, Class::Watch, &greedy)));
+        let mut other = pacer.charge(PIECE, Class::Watch, &Holder::Server).unwrap();
+        assert!(pacer.next_round());
+        assert!(other.try_recv().is_ok());
+    }
+
+    #[test]
     fn streams_resume_in_order_even_if_earlier_ones_are_stuck_or_gone() {
         let pacer = Pacer::new(1);
-        assert!(pacer.charge(BUDGET, Class::Watch).is_none());
+        assert!(
+            pacer
+                .charge(BUDGET, Class::Watch, &Holder::Server)
+                .is_none()
+        );
         let [_stuck, gone, mut last] =
-            [(); 3].map(|()| pacer.charge(BUDGET, Class::Watch).unwrap());
+            [(); 3].map(|()| pacer.charge(BUDGET, Class::Watch, &Holder::Server).unwrap());
         drop(gone);
         for _ in 0..3 {
             assert!(last.try_recv().is_err());
@@ -253,6 +313,10 @@ mod tests {
         }
         assert!(last.try_recv().is_ok());
         assert!(!pacer.next_round());
-        assert!(pacer.charge(BUDGET, Class::Watch).is_none());
+        assert!(
+            pacer
+                .charge(BUDGET, Class::Watch, &Holder::Server)
+                .is_none()
+        );
     }
 }

@@ -5,8 +5,12 @@ const MAX_INDENT: usize = 32;
 
 /// `json` must be a document as serde writes it; anything else is only badly indented.
 pub(crate) fn indent(json: &[u8]) -> Vec<u8> {
+    indent_at(json, 0)
+}
+
+/// As [`indent`], for a value that is nested `depth` levels deep.
+pub(crate) fn indent_at(json: &[u8], mut depth: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(json.len() * 2);
-    let mut depth = 0_usize;
     let mut rest = json;
     let line = |out: &mut Vec<u8>, depth: usize| {
         out.push(b'\n');

@@ -1,160 +1,183 @@
-//! List responses. In JSON the stored bytes are joined without being parsed.
+//! List responses, in every shape and encoding. A large one is encoded while it is sent (KEP-5116), so it holds one piece of memory
+//! beside the stored objects. In JSON the stored bytes are joined without being parsed.
+
+mod format;
+mod item;
+mod pieces;
+#[cfg(test)]
+mod tests;
 
 use bytes::Bytes;
-use caravel_api::ApiError;
-use caravel_codec::splice;
+use caravel_api::{ApiError, ResourceTypeRef, table};
 use http::{Response, StatusCode};
 use http_body_util::BodyExt;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::connection::body::{Body, Listing};
+use crate::connection::body::{Body, Footprint, Listing};
 use crate::encoding::respond;
+use crate::encoding::shape::Include;
+use crate::request::context::RequestContext;
+use crate::request::holder::Holder;
 use crate::request::negotiate::{Accepted, Encoding};
+use format::{Encoder, Format};
+pub(crate) use format::{GRPC, with_type};
+pub(crate) use item::Item;
+use item::{ItemShape, push_without_type_meta};
 
-/// Protobuf items are gathered in buffers of about this size, which are freed as they are sent.
-const CHUNK: usize = 256 * 1024;
+/// Lists with fewer bytes of objects are encoded at once.
+const STREAM_FROM: usize = 256 * 1024;
 
-/// A list whose items are whole JSON objects.
-pub(crate) struct List<'a> {
-    pub api_version: &'a str,
-    pub kind: &'a str,
-    pub metadata: &'a Value,
-    pub items: Vec<Bytes>,
-    /// The kind of the items, where it is built in. As upstream's, such items omit `apiVersion` and `kind`.
-    pub built_in: Option<&'a str>,
+pub(crate) struct List {
+    api_version: String,
+    kind: String,
+    metadata: Value,
+    items: Vec<Item>,
+    shape: ItemShape,
 }
 
-impl List<'_> {
-    pub(crate) fn respond(self, accepted: Accepted) -> Result<Response<Body>, ApiError> {
-        let (media_type, listing) = match accepted.encoding {
-            Encoding::Json if !accepted.pretty => ("application/json", self.json()),
-            Encoding::Protobuf if self.built_in.is_some() => {
-                let listing = self.protobuf().map_err(ApiError::internal)?;
-                (caravel_protobuf::MEDIA_TYPE, listing)
-            }
-            _ => {
-                return Ok(respond::document(
-                    StatusCode::OK,
-                    self.json().into_bytes(),
-                    accepted,
-                ));
-            }
-        };
-        Ok(respond::stream(
-            StatusCode::OK,
-            media_type,
-            listing.boxed_unsync(),
-        ))
+impl List {
+    /// `built_in` is the kind of the items, where it is built in. As upstream's, such items omit `apiVersion` and `kind`.
+    pub(crate) fn objects(
+        api_version: &str,
+        kind: &str,
+        metadata: Value,
+        items: Vec<Item>,
+        built_in: Option<&str>,
+    ) -> Self {
+        let prefix = |kind| format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}","#);
+        Self {
+            api_version: api_version.to_owned(),
+            kind: kind.to_owned(),
+            metadata,
+            items,
+            shape: built_in
+                .map(prefix)
+                .map_or(ItemShape::Whole, ItemShape::WithoutType),
+        }
     }
 
-    fn json(self) -> Listing {
+    /// A PartialObjectMetadataList. Its items keep their kind, as upstream's.
+    pub(crate) fn metadata(metadata: Value, items: Vec<Item>) -> Self {
+        Self {
+            shape: ItemShape::Metadata,
+            ..Self::objects(
+                "meta.k8s.io/v1",
+                "PartialObjectMetadataList",
+                metadata,
+                items,
+                None,
+            )
+        }
+    }
+
+    pub(crate) fn table(
+        of: &ResourceTypeRef,
+        metadata: Value,
+        items: Vec<Item>,
+        include: Include,
+    ) -> Self {
+        Self {
+            shape: ItemShape::Row(of.clone(), include, caravel_api::time::now()),
+            ..Self::objects("meta.k8s.io/v1", "Table", metadata, items, None)
+        }
+    }
+
+    pub(crate) fn respond(self, context: &RequestContext) -> Result<Response<Body>, ApiError> {
+        self.encode(context.accepted, context.is_from_grpc, context.holder())
+    }
+
+    fn encode(
+        self,
+        accepted: Accepted,
+        is_grpc: bool,
+        holder: Holder,
+    ) -> Result<Response<Body>, ApiError> {
+        let (head, field) = self.head();
+        if self.items.is_empty() {
+            let json = format!("{head},\"{field}\":[]}}\n");
+            return Ok(respond::document(StatusCode::OK, json.into(), accepted));
+        }
+        let size = self.items.iter().map(|item| item.json.len()).sum();
+        let copies = self.items.iter().filter(|item| item.json.is_unique());
+        let footprint = Footprint {
+            retained: copies.map(|item| item.json.len()).sum::<usize>()
+                + self.items.len() * size_of::<Item>(),
+            pinned: size,
+            owns_frames: false,
+        };
+        let is_large = size >= STREAM_FROM;
+        let format = match accepted.encoding {
+            _ if is_grpc && is_large => Format::Grpc,
+            Encoding::Yaml => Format::Yaml,
+            Encoding::Protobuf if format::protobuf(&self.api_version, &self.kind).is_ok() => {
+                Format::Protobuf
+            }
+            Encoding::Json if accepted.pretty => Format::Pretty,
+            Encoding::Json | Encoding::Protobuf => Format::Json,
+        };
+        let is_as_stored = matches!(self.shape, ItemShape::Whole | ItemShape::WithoutType(_))
+            && self.items.iter().all(Item::is_as_stored);
+        let body = if format == Format::Json && is_as_stored {
+            self.joined(&head).boxed_unsync()
+        } else {
+            let encoder = Encoder {
+                format,
+                api_version: self.api_version,
+                kind: self.kind,
+                metadata: self.metadata,
+                head,
+                field,
+                shape: self.shape,
+            };
+            if is_large {
+                pieces::stream(encoder, self.items, holder)?
+            } else {
+                pieces::whole(&encoder, &self.items)?
+            }
+        };
+        let mut response = respond::stream(StatusCode::OK, format.media_type(), body);
+        response.extensions_mut().insert(footprint);
+        Ok(response)
+    }
+
+    /// The list's JSON without its items and its closing brace, and the name of the field that holds the items.
+    fn head(&self) -> (String, &'static str) {
         let Self {
             api_version,
             kind,
             metadata,
             ..
         } = self;
+        let head =
+            format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}","metadata":{metadata}"#);
+        let ItemShape::Row(resource_type, ..) = &self.shape else {
+            return (head, "items");
+        };
+        let columns = json!(table::columns(resource_type.typed_version()));
+        (format!(r#"{head},"columnDefinitions":{columns}"#), "rows")
+    }
+
+    /// JSON whose parts share the stored bytes.
+    fn joined(self, head: &str) -> Listing {
         let mut parts = Vec::with_capacity(self.items.len() * 2 + 2);
-        let head = format!(
-            r#"{{"kind":"{kind}","apiVersion":"{api_version}","metadata":{metadata},"items":["#
-        );
-        parts.push(Bytes::from(head));
-        let type_meta = self
-            .built_in
-            .map(|kind| format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}","#));
-        for (index, item) in self.items.into_iter().enumerate() {
+        parts.push(Bytes::from(format!(r#"{head},"items":["#)));
+        for (index, Item { json, .. }) in self.items.into_iter().enumerate() {
             let comma = usize::from(index == 0);
-            match &type_meta {
-                Some(prefix) if item.starts_with(prefix.as_bytes()) => {
+            match &self.shape {
+                ItemShape::WithoutType(prefix) if json.starts_with(prefix.as_bytes()) => {
                     parts.extend([
                         Bytes::from_static(&b",{"[comma..]),
-                        item.slice(prefix.len()..),
+                        json.slice(prefix.len()..),
                     ]);
                 }
-                Some(_) => {
+                ItemShape::WithoutType(_) => {
                     parts.push(Bytes::from_static(&b","[comma..]));
-                    push_without_type_meta(&mut parts, item);
+                    push_without_type_meta(&mut parts, &json);
                 }
-                None => parts.extend([Bytes::from_static(&b","[comma..]), item]),
+                _ => parts.extend([Bytes::from_static(&b","[comma..]), json]),
             }
         }
         parts.push(Bytes::from_static(b"]}\n"));
         Listing::new(parts)
-    }
-
-    fn protobuf(&self) -> Result<Listing, caravel_protobuf::Error> {
-        let list =
-            caravel_protobuf::List::new(self.api_version, self.built_in.unwrap_or_default())?;
-        let (mut parts, mut chunk) = (vec![Bytes::new()], Vec::new());
-        for item in &self.items {
-            list.push(&mut chunk, item)?;
-            if chunk.len() >= CHUNK {
-                parts.push(Bytes::copy_from_slice(&chunk));
-                chunk.clear();
-            }
-        }
-        parts.push(chunk.into());
-        let length = parts.iter().map(Bytes::len).sum();
-        parts[0] = list
-            .head(self.metadata.to_string().as_bytes(), length)?
-            .into();
-        Ok(Listing::new(parts))
-    }
-}
-
-/// For objects with members between the two, such as a ConfigMap's `data`. The parts share the stored bytes.
-fn push_without_type_meta(parts: &mut Vec<Bytes>, item: Bytes) {
-    let mut spans: Vec<_> = ["apiVersion", "kind"]
-        .into_iter()
-        .filter_map(|name| splice::span(&item, &[name]))
-        .collect();
-    spans.sort_by_key(|span| span.start);
-    let mut from = 0;
-    for mut span in spans {
-        // Two leading members claim the same comma; the next one goes instead.
-        if span.start < from {
-            span = from..span.end + usize::from(item.get(span.end) == Some(&b','));
-        }
-        parts.push(item.slice(from..span.start));
-        from = span.end;
-    }
-    parts.push(item.slice(from..));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn only_built_in_items_lose_their_type() {
-        for (item, expected) in [
-            (
-                r#"{"apiVersion":"v1","kind":"K","a":{"kind":"K"}}"#,
-                json!({"a": {"kind": "K"}}),
-            ),
-            (
-                r#"{"apiVersion":"v1","data":{"kind":"x"},"kind":"K","z":1}"#,
-                json!({"data": {"kind": "x"}, "z": 1}),
-            ),
-            (r#"{"a":1,"apiVersion":"v1","kind":"K"}"#, json!({"a": 1})),
-            (r#"{"kind":"K","apiVersion":"v1","z":1}"#, json!({"z": 1})),
-            (r#"{"kind":"K","apiVersion":"v1"}"#, json!({})),
-            (r#"{"z":1}"#, json!({"z": 1})),
-        ] {
-            let whole: Value = serde_json::from_str(item).unwrap();
-            for (built_in, expected) in [(Some("K"), expected), (None, whole)] {
-                let items = vec![Bytes::from(item); 2];
-                let list = List {
-                    api_version: "v1",
-                    kind: "KList",
-                    metadata: &json!({}),
-                    items,
-                    built_in,
-                };
-                let sent: Value = serde_json::from_slice(&list.json().into_bytes()).unwrap();
-                assert_eq!(sent["items"], json!([expected, expected]), "{item}");
-            }
-        }
     }
 }

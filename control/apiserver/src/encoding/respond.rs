@@ -2,7 +2,7 @@
 //!
 //! It never looks into an object; shapes other than the object itself are made in `shape`.
 
-use crate::connection::body::{Body, BoxError, full};
+use crate::connection::body::{Body, BoxError, Footprint, full};
 use crate::encoding::indent::indent;
 use crate::request::negotiate::{Accepted, Encoding};
 use bytes::Bytes;
@@ -20,6 +20,8 @@ use std::task::{Context, Poll, ready};
 const GZIP_FROM: u64 = 128 * 1024;
 /// Bytes that are compressed before other tasks get their turn.
 const GZIP_SLICE: usize = 64 * 1024;
+/// The memory of one compressor.
+const GZIP_STATE: usize = 320 * 1024;
 
 /// Media types offered, for 406 and 415.
 pub(crate) const OFFERED: &[&str] = &[
@@ -133,15 +135,15 @@ pub(crate) fn warn(response: &mut Response<Body>, warnings: &[String]) {
 
 /// Compresses a large answer.
 pub(crate) fn gzip(response: Response<Body>) -> Response<Body> {
-    let large = response
-        .body()
-        .size_hint()
-        .exact()
-        .is_some_and(|size| size > GZIP_FROM);
+    let mut footprint: Footprint = response.extensions().get().copied().unwrap_or_default();
+    let size = response.body().size_hint().exact();
+    let large = size.unwrap_or(footprint.pinned as u64) > GZIP_FROM;
     if !large || response.headers().contains_key(header::CONTENT_ENCODING) {
         return response;
     }
     let (mut parts, body) = response.into_parts();
+    footprint.retained += GZIP_STATE;
+    parts.extensions.insert(footprint);
     parts.headers.remove(header::CONTENT_LENGTH);
     parts
         .headers

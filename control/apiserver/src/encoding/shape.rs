@@ -47,7 +47,7 @@ pub(crate) fn metadata(object: &[u8]) -> Result<Bytes, ApiError> {
 }
 
 /// One row of a Table.
-fn row_of(
+pub(crate) fn row_of(
     resource_type: &ResourceType,
     object: &Bytes,
     include: Include,

@@ -5,7 +5,6 @@ use crate::connection::body::Body;
 use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
-use crate::endpoints::verbs::list::metadata_list;
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::server::ApiServer;
@@ -59,19 +58,19 @@ pub(crate) fn answer(
             true,
         )?,
         (_, Shape::Metadata | Shape::MetadataList) => {
-            let items: Vec<_> = items.iter().map(encoded).collect();
-            return metadata_list(&json!({}), items.iter().map(|item| &item[..]))?
-                .respond(context.accepted);
+            let items = items.iter().map(|item| encoded(item).into()).collect();
+            return List::metadata(json!({}), items).respond(context);
         }
         _ => {
-            let list = List {
-                api_version: "v1",
-                kind: "ComponentStatusList",
-                metadata: &json!({}),
-                items: items.iter().map(encoded).collect(),
-                built_in: Some("ComponentStatus"),
-            };
-            return list.respond(context.accepted);
+            let items = items.iter().map(|item| encoded(item).into()).collect();
+            let list = List::objects(
+                "v1",
+                "ComponentStatusList",
+                json!({}),
+                items,
+                Some("ComponentStatus"),
+            );
+            return list.respond(context);
         }
     };
     Ok(respond::document(

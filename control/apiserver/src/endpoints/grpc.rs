@@ -2,22 +2,25 @@
 //! with the verb `post`.
 //!
 //! Open to everybody: health (as `/healthz` is) and joining, whose credential is a token of its own. Objects are let
-//! through too: each of their calls becomes a request over HTTP, which is asked the same questions.
+//! through too: each of their calls becomes a request over HTTP, which is asked the same questions. Every caller is
+//! authenticated before its message is read, and one without a user may send only a few KiB.
 
 mod call;
 mod health;
+mod message;
 mod objects;
 mod pod_logs;
 mod scale;
 mod usage;
 
-use crate::connection::body::Body;
+use crate::connection::body::{self, Body, Footprint, ReadError};
 use crate::connection::outbox::Pace;
+use crate::connection::streams::Kind;
 use crate::filters::audit::{AuditContext, Outcome};
 use crate::filters::stack;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
-use call::{Caller, server};
+use call::{Caller, StreamedResponse, server};
 use caravel_api::ApiError;
 use caravel_rpc::cluster::v1::DESCRIPTION;
 use caravel_rpc::cluster::v1::objects_server::ObjectsServer;
@@ -34,6 +37,8 @@ const JOIN: &str = "/caravel.cluster.v1.Join/";
 const HEALTH: &str = "/grpc.health.v1.Health/";
 /// Whose calls are let in one by one, as what they become.
 const OBJECTS: &str = "/caravel.cluster.v1.Objects/";
+/// The only service whose requests are a stream.
+const REFLECTION: &str = "/grpc.reflection.";
 /// Everything that is told of, by health and by reflection.
 const SERVICES: &[&str] = &[
     "caravel.cluster.v1.Cluster",
@@ -55,8 +60,16 @@ pub(crate) fn with_own(routes: Routes) -> Result<Routes, tonic_reflection::serve
     Ok(routes
         .add_service(ObjectsServer::new(objects::ObjectsService))
         .add_service(HealthServer::new(health::HealthService))
-        .add_service(reflection().build_v1()?)
-        .add_service(reflection().build_v1alpha()?))
+        .add_service(
+            reflection()
+                .build_v1()?
+                .max_decoding_message_size(message::SMALL),
+        )
+        .add_service(
+            reflection()
+                .build_v1alpha()?
+                .max_decoding_message_size(message::SMALL),
+        ))
 }
 
 pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
@@ -73,40 +86,99 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
         return refused(Status::unimplemented("this server offers no gRPC services"));
     };
     request.extensions_mut().insert(api.clone());
+    let mut context = RequestContext::new(&api.store, &request);
+    let limit = match admit(api, &mut context, &mut request).await {
+        Ok(limit) => limit,
+        Err(refusal) => return *refusal,
+    };
+    let mut response = serve(api, routes, &context, limit, request)
+        .await
+        .unwrap_or_else(refused);
+    response.extensions_mut().insert(context.holder());
+    response
+}
+
+/// Finds out who calls, and returns the largest message that the caller may send.
+async fn admit(
+    api: &ApiServer,
+    context: &mut RequestContext,
+    request: &mut Request<Body>,
+) -> Result<usize, Box<Response<Body>>> {
     let path = request.uri().path();
+    if path.starts_with(HEALTH) {
+        return Ok(message::SMALL);
+    }
     if path.starts_with(OBJECTS) {
-        let caller = Caller::of(&request);
+        // A failure is answered and audited by the HTTP request that the call becomes.
+        let _ = stack::authenticate(api, context, request.extensions()).await;
+        let caller = Caller::of(request);
         request.extensions_mut().insert(caller);
-    } else if path.starts_with(JOIN) {
+        let is_anonymous = context.user.is_anonymous();
+        return Ok(if is_anonymous {
+            message::SMALL
+        } else {
+            message::LARGE
+        });
+    }
+    let mut trail = AuditContext::begin(api.audit.as_ref(), context, request);
+    if path.starts_with(JOIN) {
         // Who has a credential may be known by it: a node that renews its certificates shows the old one.
-        let mut context = RequestContext::new(&api.store, &request);
-        let mut trail = AuditContext::begin(api.audit.as_ref(), &context, &request);
-        let known = stack::authenticate(api, &mut context, request.extensions()).await;
-        trail.authenticated(&context).await;
+        let known = stack::authenticate(api, context, request.extensions()).await;
+        trail.authenticated(context).await;
         trail.began().await;
         if known.is_ok() {
-            request.extensions_mut().insert(context.user);
+            request.extensions_mut().insert(context.user.clone());
         }
-    } else if !path.starts_with(HEALTH) {
-        let mut context = RequestContext::new(&api.store, &request);
-        let mut trail = AuditContext::begin(api.audit.as_ref(), &context, &request);
-        let admitted = stack::admit(api, &mut context, &mut trail, &mut request).await;
-        if let Err(error) = admitted {
-            let response = refused(status(&error));
-            let outcome = Outcome::Failed(Box::new(error));
-            return trail.answered(response, outcome, false).await;
-        }
-        trail.began().await;
-        request.extensions_mut().insert(context.user);
+        return Ok(message::JOIN);
     }
-    let request = request.map(tonic::body::Body::new);
-    match routes.oneshot(request).await {
-        Ok(mut response) => {
-            response.extensions_mut().insert(Pace::Lasting);
-            response.map(|body| body.map_err(Into::into).boxed_unsync())
-        }
-        Err(never) => match never {},
+    if let Err(error) = stack::admit(api, context, &mut trail, request).await {
+        let response = refused(status(&error));
+        let outcome = Outcome::Failed(Box::new(error));
+        return Err(Box::new(trail.answered(response, outcome, false).await));
     }
+    trail.began().await;
+    request.extensions_mut().insert(context.user.clone());
+    Ok(message::LARGE)
+}
+
+async fn serve(
+    api: &ApiServer,
+    routes: Routes,
+    context: &RequestContext,
+    limit: usize,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, Status> {
+    let is_on_objects = request.uri().path().starts_with(OBJECTS);
+    let slot = if is_on_objects {
+        None
+    } else {
+        let slot = api
+            .streams
+            .open(Kind::Session, context.holder(), request.extensions());
+        slot.map_err(|error| status(&error))?
+    };
+    let _charge = if request.uri().path().starts_with(REFLECTION) {
+        None
+    } else {
+        let read = message::read(&api.inbox, context.holder(), limit, &mut request).await;
+        Some(read.map_err(|error| match error {
+            ReadError::TooLarge(_) if is_on_objects && context.user.is_anonymous() => {
+                status(&ApiError::unauthorized())
+            }
+            error => message::status(&error),
+        })?)
+    };
+    let Ok(mut response) = routes.oneshot(request.map(tonic::body::Body::new)).await;
+    let streamed = response.extensions_mut().remove::<StreamedResponse>();
+    if let Some(response) = streamed.and_then(StreamedResponse::take) {
+        return Ok(response);
+    }
+    response.extensions_mut().insert(Pace::Lasting);
+    response.extensions_mut().insert(Footprint {
+        owns_frames: true,
+        ..Footprint::default()
+    });
+    Ok(response.map(|answer| body::keeping(answer.map_err(Into::into).boxed_unsync(), slot)))
 }
 
 fn refused(status: Status) -> Response<Body> {

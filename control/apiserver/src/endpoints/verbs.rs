@@ -6,7 +6,7 @@ pub(crate) mod patch;
 pub(crate) mod read;
 pub(crate) mod watch;
 
-use crate::connection::body::{self, Body, ReadError};
+use crate::connection::body::{self, Body};
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::encoding::version;
@@ -72,11 +72,7 @@ pub fn protobuf_to_json(bytes: &[u8]) -> Result<Bytes, ApiError> {
 
 /// Reads a body's bytes.
 pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
-    let bytes = body::read(body).await.map_err(|error| match error {
-        error @ ReadError::TooLarge => ApiError::too_large(error),
-        error @ ReadError::Slow => ApiError::new(408, "Timeout", error.to_string()),
-        error @ ReadError::Cut(_) => ApiError::bad_request(error.to_string()),
-    })?;
+    let bytes = body::read(body).await?;
     offload::reserve(bytes.len()).await;
     Ok(bytes)
 }

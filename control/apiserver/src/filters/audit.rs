@@ -13,11 +13,13 @@ pub(crate) mod policy;
 use crate::connection::body::{self, Body};
 use crate::connection::peer::Peer;
 use crate::request::context::RequestContext;
+use crate::request::holder::Holder;
 use bodies::{Captured, Truncated};
 use caravel_auth::UserInfo;
 use caravel_exporter::prometheus::{IntCounter, IntCounterVec, Opts};
 use caravel_exporter::warnings::Warning;
 use caravel_exporter::{MetricsError, Registry};
+use caravel_threads::shares::{Permit, Pool};
 use event::Event;
 pub(crate) use event::Outcome;
 use http::{Request, Response};
@@ -25,7 +27,7 @@ use policy::{AuditPolicy, Level, Stage, Verdict};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 /// Records that wait for the disk.
 pub(crate) const QUEUE: usize = 4_096;
@@ -60,17 +62,18 @@ impl AuditLog {
 /// What the writing thread is told.
 pub(crate) enum Job {
     /// A record, and the room that its bodies take in the queue.
-    Line(Vec<u8>, Option<OwnedSemaphorePermit>),
+    Line(Vec<u8>, Vec<Permit<Holder>>),
     /// Answered when everything before it is with the kernel.
     Flush(oneshot::Sender<()>),
 }
 
 /// The queue of records. Cheap to clone.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Log {
     jobs: mpsc::Sender<Job>,
     policy: Option<Arc<AuditPolicy>>,
-    room: Arc<Semaphore>,
+    /// A revoked permit's record is still written, so that another user's bodies are never dropped for a larger holder's.
+    room: Pool<Holder>,
     events: IntCounter,
     errors: IntCounter,
 }
@@ -102,7 +105,7 @@ impl Log {
         let log = Self {
             jobs,
             policy,
-            room: Arc::new(Semaphore::new(QUEUED_BODIES)),
+            room: Pool::new(QUEUED_BODIES),
             events,
             errors: errors.clone(),
         };
@@ -151,6 +154,7 @@ struct Open {
     log: Log,
     event: Event,
     verdict: Verdict,
+    holder: Holder,
     request: Option<Captured>,
     response: Option<Captured>,
 }
@@ -173,16 +177,12 @@ impl Open {
         if !self.verdict.records(stage) {
             return None;
         }
-        let mut room: Option<OwnedSemaphorePermit> = None;
+        let mut room = Vec::new();
         let [request, response] = [self.request.take(), self.response.take()].map(|body| {
             let json = body?.json(self.verdict.omit_managed_fields).transpose()?;
             let queued = json.and_then(|json| {
-                let size = u32::try_from(json.get().len()).map_err(|_| Truncated)?;
-                let more = self.log.room.clone().try_acquire_many_owned(size);
-                match (&mut room, more.map_err(|_| Truncated)?) {
-                    (Some(room), more) => room.merge(more),
-                    (none, more) => *none = Some(more),
-                }
+                let permit = self.log.room.take(self.holder.clone(), json.get().len());
+                room.push(permit.map_err(|_| Truncated)?);
                 Ok(json)
             });
             queued.map_err(|Truncated| self.event.truncated()).ok()
@@ -223,6 +223,7 @@ impl AuditContext {
                 log: log.clone(),
                 event,
                 verdict: Verdict::DEFAULT,
+                holder: Holder::Server,
                 request: None,
                 response: None,
             });
@@ -242,6 +243,7 @@ impl AuditContext {
     pub(crate) async fn authenticated(&mut self, context: &RequestContext) {
         if let Some(open) = &mut self.0 {
             open.event.user(&context.user);
+            open.holder = context.holder();
             open.decide(Some(&context.user), context);
             open.write(Stage::RequestReceived).await;
         }
@@ -415,5 +417,37 @@ impl Writer {
             message,
             "free space there, or change audit-log-path",
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_users_queued_audit_bodies_do_not_truncate_anothers() {
+        let store = caravel_store::Store::memory().await.unwrap();
+        let (log, _queue, _) = Log::new(&Registry::new(), None).unwrap();
+        let record = async |user: &str| {
+            let json = format!(r#"{{"text":"{}"}}"#, "x".repeat(250_000));
+            let request =
+                Request::post("/api/v1/namespaces").header("content-type", "application/json");
+            let mut request = request.body(body::full(json)).unwrap();
+            let mut context = RequestContext::new(&store, &request);
+            context.user = UserInfo::new(user, &[]);
+            let mut trail = AuditContext::begin(Some(&log), &context, &request);
+            trail.authenticated(&context).await;
+            let mut open = trail.0.take().unwrap();
+            open.request = Some(Captured::of_request(&mut request));
+            body::read(request.into_body()).await.unwrap();
+            let record = open.record(Stage::ResponseComplete);
+            open.event.request_object.is_some().then_some(record)
+        };
+        let mut queued = Vec::new();
+        while let Some(record) = record("greedy").await {
+            queued.push(record);
+        }
+        assert_eq!(queued.len(), QUEUED_BODIES / 250_011);
+        assert!(record("other").await.is_some());
     }
 }

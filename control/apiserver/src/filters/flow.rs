@@ -4,6 +4,7 @@
 //! Follows `apiserver/pkg/util/flowcontrol` with the cluster's FlowSchemas and priority levels ([`config`]); the decision is [`fair`]'s. Long-running
 //! requests (watches, logs, exec) take no seat, as upstream's after their start. Administrators (`system:masters`) are exempt.
 
+mod accounts;
 mod config;
 mod fair;
 mod metrics;
@@ -11,6 +12,7 @@ pub(crate) mod schema;
 
 use crate::request::info::RequestInfo;
 use crate::request::retry_after::RetryAfter;
+use accounts::{AccountFlows, OwnFlow};
 use caravel_api::{ApiError, Revision};
 use caravel_auth::UserInfo;
 use caravel_exporter::{MetricsError, Registry};
@@ -42,6 +44,7 @@ pub(crate) struct Flow {
     checked: AtomicU64,
     metrics: Metrics,
     hasher: RandomState,
+    accounts: AccountFlows,
     /// By priority level.
     retry_after: Mutex<HashMap<String, RetryAfter>>,
 }
@@ -66,6 +69,7 @@ struct Seat {
 /// Leave to run, until dropped.
 pub(crate) struct Permit {
     _seat: Option<Seat>,
+    _own_flow: Option<OwnFlow>,
     _running: metrics::GaugeGuard,
 }
 
@@ -84,6 +88,7 @@ impl Flow {
             checked: AtomicU64::new(0),
             metrics: Metrics::new(registry)?,
             hasher: RandomState::new(),
+            accounts: AccountFlows::default(),
             retry_after: Mutex::default(),
         };
         flow.apply(&flow.config.read().2);
@@ -149,16 +154,25 @@ impl Flow {
         continues: bool,
     ) -> Result<Permit, ApiError> {
         let labels = labels(schema);
+        let mut own_flow = None;
         let seat = if schema.exempt {
             None
         } else {
-            let flow = self
-                .hasher
-                .hash_one((&schema.name, schema.flow(user, info)));
+            let mut flow = (schema.flow(user, info), "");
+            if let Some((namespace, account)) = user.as_service_account()
+                && flow.0 == user.name
+            {
+                own_flow = self.accounts.enter(namespace, account);
+                if own_flow.is_none() {
+                    flow = ("", namespace);
+                }
+            }
+            let flow = self.hasher.hash_one((&schema.name, flow));
             Some(self.seat(&schema.level, flow, continues, labels).await?)
         };
         Ok(Permit {
             _seat: seat,
+            _own_flow: own_flow,
             _running: self.metrics.running(labels),
         })
     }
@@ -381,6 +395,24 @@ mod tests {
             &registry,
             "apiserver_flowcontrol_rejected_requests_total{flow_schema=\"global-default\",priority_level=\"global-default\",reason=\"queue-full\"} 100"
         ));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_accounts_of_one_namespace_do_not_fill_every_queue() {
+        let (flow, _) = flow();
+        let account = |namespace, name: usize| {
+            let mut user = UserInfo::service_account(namespace, &name.to_string(), "uid");
+            user.groups.push("system:authenticated".into());
+            user
+        };
+        let accounts = Vec::from_iter((0..200).map(|name| account("greedy", name)));
+        let (other, info) = (account("other", 0), pods("a"));
+        let users = accounts.iter().cycle().take(10_000);
+        let mut flood = Vec::from_iter(users.map(|user| enter(&flow, user, &info).boxed()));
+        let answered = Vec::from_iter(flood.iter_mut().filter_map(FutureExt::now_or_never));
+        assert!(flood.len() - answered.len() <= 5 * 6 * 50);
+        let queued = enter(&flow, &other, &info).now_or_never();
+        assert!(queued.is_none(), "it waits, and is not refused");
     }
 
     #[tokio::test(start_paused = true)]

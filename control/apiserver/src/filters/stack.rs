@@ -4,7 +4,7 @@
 //! (`DefaultBuildHandlerChain`).
 
 use crate::authentication::sign_in;
-use crate::connection::body::Body;
+use crate::connection::body::{self, Body};
 use crate::connection::outbox::Seat;
 use crate::connection::peer::Peer;
 use crate::connection::unread::UnreadBody;
@@ -14,10 +14,12 @@ use crate::endpoints::router;
 use crate::filters::audit::{AuditContext, Outcome};
 use crate::filters::authorization::{allowed, decide};
 use crate::filters::flow::schema::Schema;
+use crate::filters::pools;
 use crate::filters::views::View;
 use crate::request::context::RequestContext;
 use crate::request::info::Route;
 use crate::request::negotiate::{self};
+use crate::request::offload;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::impersonation::{self, ImpersonationError};
@@ -76,6 +78,7 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
     if let Some(schema) = flow {
         schema.identify(response.headers_mut());
     }
+    response.extensions_mut().insert(context.holder());
     record(api, &context, &response, started);
     if let Some(name) = context.created.get() {
         trail.created(name);
@@ -107,8 +110,13 @@ async fn run(
     trail.copy_request(context, &mut request);
     in_touch(api, context)?;
     negotiate_form(context)?;
+    let holder = context.holder();
+    offload::charge_to(holder.clone());
+    pools::admit_response(api, context, &holder)?;
+    let slot = pools::open_stream(api, context, &holder, &mut request)?;
     if context.is_long_running() {
-        return router::route(api, context, request).await;
+        let response = router::route(api, context, request).await?;
+        return Ok(response.map(|stream| body::keeping(stream, slot)));
     }
     let deadline = deadline(context)?;
     let schema = flow.insert(api.flow.classify(
@@ -117,23 +125,31 @@ async fn run(
         &context.info,
     ));
     let continues = context.info.verb == "list" && context.query.text("continue").is_some();
-    let permit = api
+    // Before the seat, so that a slow sender holds none.
+    let charge = tokio::time::timeout(
+        deadline,
+        pools::read_body(api, context, holder, &mut request),
+    );
+    let charge = charge.await.map_err(timed_out)??;
+    let seat = api
         .flow
-        .enter(schema, &context.user, &context.info, continues)
-        .await?;
+        .enter(schema, &context.user, &context.info, continues);
+    let permit = pools::unless_revoked(charge.as_ref(), seat).await?;
     let _counted = api.metrics.in_flight(!matches!(
         context.method,
         http::Method::GET | http::Method::HEAD
     ));
     let mut response = tokio::time::timeout(deadline, router::route(api, context, request))
         .await
-        .map_err(|_| {
-            ApiError::timeout("request did not complete within the allotted timeout", 0)
-        })??;
+        .map_err(timed_out)??;
     if context.info.verb == "list" {
         response.extensions_mut().insert(Seat(Arc::new(permit)));
     }
     Ok(response)
+}
+
+fn timed_out(_: tokio::time::error::Elapsed) -> ApiError {
+    ApiError::timeout("request did not complete within the allotted timeout", 0)
 }
 
 /// A client may shorten the deadline with the parameter `timeout`.

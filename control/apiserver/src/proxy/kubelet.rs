@@ -187,6 +187,7 @@ pub(crate) async fn forward_over(
     let bad = |error: http::Error| KubeletError::Request(node.host.clone(), error.into());
     let upgrade = wants_upgrade(original.headers());
     let client = upgrade.then(|| hyper::upgrade::on(&mut original));
+    let slot = original.extensions_mut().remove();
     let mut headers = passed_on(original.headers(), upgrade);
     let host = host_port(&node.host, node.port);
     let kept = original.extensions().get::<ClientHost>();
@@ -212,7 +213,7 @@ pub(crate) async fn forward_over(
                 "the node switched protocols unasked".into(),
             ));
         };
-        accept::tunnel(client, hyper::upgrade::on(&mut response));
+        accept::tunnel(client, hyper::upgrade::on(&mut response), slot);
         let (parts, _) = response.into_parts();
         return Ok(Response::from_parts(parts, empty()));
     }

@@ -4,6 +4,7 @@
 use crate::connection::accept;
 use crate::connection::body::{Body, BoxError, empty};
 use crate::connection::outbox::{Client, Outbox};
+use crate::connection::streams::StreamSlot;
 use crate::proxy::kubelet::wants_upgrade;
 use base64::Engine as _;
 use bytes::{Bytes, BytesMut};
@@ -73,7 +74,7 @@ impl Framing {
 /// `stream` as it is, unless the request is a WebSocket handshake.
 pub(crate) fn offer(
     outbox: &Arc<Outbox>,
-    stream: Response<Body>,
+    mut stream: Response<Body>,
     mut request: Request<Body>,
     content: Content,
 ) -> Result<Response<Body>, ApiError> {
@@ -123,9 +124,15 @@ pub(crate) fn offer(
     };
     let client = hyper::upgrade::on(&mut request);
     // The limits for slow clients apply, as without the upgrade.
-    let reader = Client::new();
+    let slot = request.extensions_mut().remove::<StreamSlot>();
+    let mut reader = Client::new(Default::default());
+    if let Some(slot) = &slot {
+        reader.end = slot.abort.clone();
+        stream.extensions_mut().insert(slot.holder.clone());
+    }
     let stream = outbox.send(stream, &reader, reader.end.clone()).into_body();
     accept::drive(async move {
+        let _slot = slot;
         let sent = reader
             .end
             .run_until_cancelled(send(stream, client, framing));

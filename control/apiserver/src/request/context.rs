@@ -1,6 +1,8 @@
 //! The context of one request: its user, attributes and audit annotations.
 
 use crate::connection::body::Body;
+use crate::connection::peer::Peer;
+use crate::request::holder::Holder;
 use crate::request::info::RequestInfo;
 use crate::request::negotiate::Accepted;
 use crate::request::query::Query;
@@ -9,6 +11,7 @@ use caravel_store::{Epoch, Store};
 use http::{HeaderMap, HeaderValue, Request, header};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::OnceLock;
 
 /// Limits on what webhooks and policies add to one request.
@@ -44,6 +47,10 @@ impl Annotations {
     }
 }
 
+/// A request extension: the request stands for a gRPC call. Its body is already charged, and a large list is sent as a gRPC message.
+#[derive(Clone, Copy)]
+pub(crate) struct FromGrpc;
+
 /// A request on its way: what is known of it.
 pub(crate) struct RequestContext {
     pub method: http::Method,
@@ -51,6 +58,8 @@ pub(crate) struct RequestContext {
     pub query: Query,
     pub headers: HeaderMap,
     pub user: UserInfo,
+    pub address: Option<IpAddr>,
+    pub is_from_grpc: bool,
     /// A leader's request writes only under its reign.
     pub epoch: Option<Epoch>,
     pub accepted: Accepted,
@@ -68,7 +77,12 @@ impl RequestContext {
         let info = RequestInfo::parse(request.method(), path, &query, &catalog);
         let id =
             given_id(request.headers()).map_or_else(caravel_api::generate::uuid, str::to_owned);
+        let peer = request.extensions().get::<Peer>();
         Self {
+            address: peer
+                .and_then(|peer| peer.address)
+                .map(|address| address.ip()),
+            is_from_grpc: request.extensions().get::<FromGrpc>().is_some(),
             method: request.method().clone(),
             accepted: Accepted::default(),
             headers: request.headers().clone(),
@@ -80,6 +94,10 @@ impl RequestContext {
             created: OnceLock::new(),
             annotations: Annotations::default(),
         }
+    }
+
+    pub(crate) fn holder(&self) -> Holder {
+        Holder::of(&self.user, self.address)
     }
 
     /// Watches, logs and upgraded connections last as long as they last.

@@ -2,7 +2,7 @@
 //!
 //! A request runs in a [`scope`] and calls [`reserve`] once it knows a size. Small requests go on in place and pay nothing. A large
 //! one is polled as blocking work from then on, while another thread takes over the worker. Permits bound how many such requests
-//! decode and encode at once, and so their threads and memory.
+//! decode and encode at once, and so their threads and memory. Holders get them in turns.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -10,8 +10,11 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use caravel_threads::blocking;
+use caravel_threads::fair::{FairPermit, FairSemaphore};
+use caravel_threads::shares::{Permit, Pool};
 use serde_json::Value;
-use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::request::holder::Holder;
 
 /// Costs are in bytes of JSON to decode. Work of this size takes a few milliseconds. A debug build is several times slower.
 pub(crate) const MEDIUM: usize = if cfg!(debug_assertions) {
@@ -42,25 +45,26 @@ impl Size {
 
 struct Permits {
     /// More than there are cores, so that a few slow requests do not hold up the others.
-    medium: Semaphore,
-    large: Semaphore,
-    streams: Semaphore,
+    medium: FairSemaphore<Holder>,
+    large: FairSemaphore<Holder>,
+    /// A revoked permit's piece of work still finishes, so a holder with fewer pieces running never waits for one with more.
+    streams: Pool<Holder>,
 }
 
 static PERMITS: LazyLock<Permits> = LazyLock::new(|| {
     let cores = caravel_threads::cores();
     Permits {
-        medium: Semaphore::new((2 * cores).max(16)),
-        large: Semaphore::new(cores.max(2)),
-        streams: Semaphore::new(cores.max(4)),
+        medium: FairSemaphore::new((2 * cores).max(16)),
+        large: FairSemaphore::new(cores.max(2)),
+        streams: Pool::new(cores.max(4)),
     }
 });
 
 /// A stream is not polled while its client does not read. In a semaphore's queue it would be given a permit and keep it.
-async fn stream_permit() -> SemaphorePermit<'static> {
+async fn stream_permit(pool: &Pool<Holder>, holder: Holder) -> Permit<Holder> {
     let mut pause = Duration::from_millis(1);
     loop {
-        if let Ok(permit) = PERMITS.streams.try_acquire() {
+        if let Ok(permit) = pool.take(holder.clone(), 1) {
             return permit;
         }
         tokio::time::sleep(pause).await;
@@ -71,7 +75,8 @@ async fn stream_permit() -> SemaphorePermit<'static> {
 #[derive(Default)]
 struct State {
     is_offloaded: Cell<bool>,
-    permit: RefCell<Option<(Size, SemaphorePermit<'static>)>>,
+    holder: RefCell<Holder>,
+    permit: RefCell<Option<(Size, FairPermit<Holder>)>>,
 }
 
 tokio::task_local! {
@@ -91,6 +96,12 @@ pub(crate) fn scope<F: Future>(request: F) -> impl Future<Output = F::Output> + 
         polled
     });
     STATE.scope(State::default(), polls)
+}
+
+/// Names the holder of the current request, once it is authenticated.
+pub(crate) fn charge_to(holder: Holder) {
+    // Outside a scope nothing is offloaded.
+    let _ = STATE.try_with(|state| state.holder.replace(holder));
 }
 
 /// Announces work of `cost`. It may wait for a permit, so the caller must hold no lock.
@@ -114,18 +125,24 @@ pub(crate) async fn reserve(cost: usize) {
             } else {
                 &PERMITS.medium
             };
-            permits.acquire().await.ok().map(|permit| (size, permit))
+            let holder = STATE.with(|state| state.holder.borrow().clone());
+            Some((size, permits.acquire(&holder).await))
         }
     };
     STATE.with(|state| state.permit.replace(permit));
 }
 
-/// Runs one piece of work outside a request's scope, as that of a response stream.
+/// Runs one piece of the server's own work outside a request's scope.
 pub(crate) async fn run<T>(cost: usize, work: impl FnOnce() -> T) -> T {
+    run_for(Holder::Server, cost, work).await
+}
+
+/// Runs one piece of work of a response stream.
+pub(crate) async fn run_for<T>(holder: Holder, cost: usize, work: impl FnOnce() -> T) -> T {
     if Size::of(cost) == Size::Small {
         return work();
     }
-    let _permit = stream_permit().await;
+    let _permit = stream_permit(&PERMITS.streams, holder).await;
     blocking(work)
 }
 
@@ -201,16 +218,18 @@ mod tests {
 
     #[tokio::test]
     async fn streams_that_are_no_longer_polled_keep_no_permit() {
-        let all = PERMITS.streams.available_permits();
-        let busy = PERMITS.streams.acquire_many(all as u32).await;
-        let mut stalled: Vec<_> = (0..all).map(|_| Box::pin(run(LARGE, || ()))).collect();
+        let pool = Pool::new(2);
+        let permit = |name: &str| Box::pin(stream_permit(&pool, Holder::User(name.into())));
+        let busy = [permit("greedy").await, permit("greedy").await];
+        let mut stalled = [permit("greedy"), permit("greedy")];
         assert!(
             stalled
                 .iter_mut()
                 .all(|stream| stream.now_or_never().is_none())
         );
+        assert!(permit("other").now_or_never().is_some());
         drop(busy);
-        assert_eq!(run(LARGE, || 7).now_or_never(), Some(7));
+        assert_eq!(pool.used(), 0);
     }
 
     #[tokio::test]

@@ -8,7 +8,6 @@ use crate::request::target::Target;
 use caravel_api::{ApiError, Encoded, Revision};
 use caravel_registry::Object;
 use caravel_store::{Change, Snapshot, Txn};
-use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// Each lost attempt means that another writer got through, so there may be many.
 const ATTEMPTS: usize = 64;
@@ -96,10 +95,8 @@ impl Writer<'_> {
                 Proposed::Conflict(_, found) => found,
             };
             if turn.is_none() {
-                let mut hash = DefaultHasher::new();
-                target.namespace.hash(&mut hash);
-                let turns = &self.api.turns;
-                turn = Some(turns[hash.finish() as usize % turns.len()].lock().await);
+                let lock = self.api.turns.get(&target.namespace, Default::default);
+                turn = Some(lock.lock_owned().await);
             }
             admission.snapshot = self.newer(found).await?;
         }

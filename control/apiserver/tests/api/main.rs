@@ -16,4 +16,5 @@ mod requests;
 mod rights;
 mod served;
 mod server;
+mod shares;
 mod writes;

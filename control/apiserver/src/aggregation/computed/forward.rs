@@ -74,7 +74,7 @@ pub(super) async fn get(
             .collect()
             .await
             .map_err(|error| failed(&error))?;
-        Ok((parts, body.to_bytes()))
+        Ok::<_, ApiError>((parts, body.to_bytes()))
     };
     let (parts, body) = tokio::time::timeout(WITHIN, asked)
         .await

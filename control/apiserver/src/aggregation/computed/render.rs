@@ -5,7 +5,6 @@ use crate::connection::body::Body;
 use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
-use crate::endpoints::verbs::list::metadata_list;
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use bytes::Bytes;
@@ -32,8 +31,11 @@ pub(super) fn show(
         }
         Shape::Metadata if !answer.list => return ok(shape::metadata(&only(answer)?)?),
         Shape::Metadata | Shape::MetadataList if answer.list => {
-            let objects = answer.items.iter().map(|item| &item.object[..]);
-            return metadata_list(&json!({}), objects)?.respond(context.accepted);
+            let objects = answer
+                .items
+                .into_iter()
+                .map(|item| Bytes::from(item.object).into());
+            return List::metadata(json!({}), objects.collect()).respond(context);
         }
         _ => {}
     }
@@ -41,15 +43,18 @@ pub(super) fn show(
         let kind = answer.kind;
         return ok(named(&only(answer)?, kind, &api_version));
     }
-    let objects = answer.items.into_iter().map(|item| item.object.into());
-    let list = List {
-        api_version: &api_version,
-        kind: answer.kind,
-        metadata: &json!({}),
-        items: objects.collect(),
-        built_in: None,
-    };
-    list.respond(context.accepted)
+    let objects = answer
+        .items
+        .into_iter()
+        .map(|item| Bytes::from(item.object).into());
+    List::objects(
+        &api_version,
+        answer.kind,
+        json!({}),
+        objects.collect(),
+        None,
+    )
+    .respond(context)
 }
 
 fn only(answer: ComputedResponse) -> Result<Vec<u8>, ApiError> {

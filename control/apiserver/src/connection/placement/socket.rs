@@ -1,28 +1,40 @@
 //! A TCP socket that follows its connection to another runtime, so that its readiness does not depend on the former one.
+//! It charges what it reads between requests to the connection's slot.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use super::Placement;
+use crate::connection::activity::Activity;
+use crate::connection::slots::Slot;
 
 pub(crate) struct Socket {
     /// `None` if a move failed.
     stream: Option<TcpStream>,
     placement: Arc<Placement>,
     is_dedicated: bool,
+    slot: Arc<Slot>,
+    activity: Arc<Activity>,
 }
 
 impl Socket {
-    pub(crate) fn new(stream: TcpStream, placement: Arc<Placement>) -> Self {
+    pub(crate) fn new(
+        stream: TcpStream,
+        placement: Arc<Placement>,
+        slot: Arc<Slot>,
+        activity: Arc<Activity>,
+    ) -> Self {
         Self {
             stream: Some(stream),
             placement,
             is_dedicated: false,
+            slot,
+            activity,
         }
     }
 
@@ -44,7 +56,13 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.stream()?.poll_read(context, buffer)
+        let before = buffer.filled().len();
+        ready!(self.stream()?.poll_read(context, buffer))?;
+        if self.activity.is_idle() {
+            let charged = self.slot.read_head(buffer.filled().len() - before);
+            charged.map_err(|_| io::Error::other("too many unfinished request headers"))?;
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

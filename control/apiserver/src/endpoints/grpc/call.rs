@@ -2,11 +2,16 @@
 
 use crate::connection::body::{self, Body};
 use crate::connection::peer::Peer;
+use crate::connection::streams::Abort;
+use crate::request::context::FromGrpc;
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_rpc::cluster::v1::Resource;
+use futures::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderName, Method, StatusCode, header};
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, BodyStream, LengthLimitError, Limited, StreamBody};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -21,6 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(super) struct Caller {
     peer: Option<Peer>,
+    abort: Option<Abort>,
     /// Its credentials, what it impersonates and what it calls itself.
     headers: HeaderMap,
 }
@@ -36,11 +42,33 @@ impl Caller {
         let headers = request.headers().iter();
         Self {
             peer: request.extensions().get().cloned(),
+            abort: request.extensions().get().cloned(),
             headers: headers
                 .filter(|(name, _)| passed(name))
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect(),
         }
+    }
+}
+
+/// An extension of a handler's response: the response to send instead. tonic would encode the whole message in memory.
+#[derive(Clone)]
+pub(super) struct StreamedResponse(Arc<Mutex<Option<http::Response<Body>>>>);
+
+impl StreamedResponse {
+    /// The body of `response` is a gRPC message with its prefix.
+    pub(super) fn new(response: http::Response<Body>) -> Self {
+        let (mut head, message) = response.into_parts();
+        head.headers.remove(header::CACHE_CONTROL);
+        let status = (HeaderName::from_static("grpc-status"), 0.into());
+        let trailers = Frame::trailers(HeaderMap::from_iter([status]));
+        let frames = BodyStream::new(message).chain(stream::iter([Ok(trailers)]));
+        let response = http::Response::from_parts(head, StreamBody::new(frames).boxed_unsync());
+        Self(Arc::new(Mutex::new(Some(response))))
+    }
+
+    pub(super) fn take(self) -> Option<http::Response<Body>> {
+        self.0.lock().take()
     }
 }
 
@@ -89,6 +117,10 @@ impl Call {
         if let Some(peer) = self.caller.peer {
             request.extensions_mut().insert(peer);
         }
+        if let Some(abort) = self.caller.abort {
+            request.extensions_mut().insert(abort);
+        }
+        request.extensions_mut().insert(FromGrpc);
         let response = self.api.handle(request).await;
         if response.status().is_success() {
             return Ok(response);
@@ -109,7 +141,7 @@ impl Call {
     }
 }
 
-async fn whole(body: Body) -> Result<Bytes, Status> {
+pub(super) async fn whole(body: Body) -> Result<Bytes, Status> {
     let body: Body = Limited::new(body, MAX_RESPONSE).boxed_unsync();
     match tokio::time::timeout(DEADLINE, body.collect()).await {
         Ok(Ok(collected)) => Ok(collected.to_bytes()),

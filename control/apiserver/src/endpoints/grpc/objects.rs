@@ -3,11 +3,13 @@
 //!
 //! Nothing is decided here. Credentials are those of the call; impersonation headers are passed on.
 
-use super::call::{Call, code, dry_run, flag, message, object_path, path, with_query};
+use super::call::{
+    Call, StreamedResponse, code, dry_run, flag, message, object_path, path, whole, with_query,
+};
 use super::{pod_logs, scale, usage};
 use crate::connection::body::Body;
+use crate::encoding::list::{GRPC, with_type};
 use bytes::{Buf as _, Bytes, BytesMut};
-use caravel_codec::splice;
 use caravel_rpc::cluster::v1::objects_server::Objects;
 use caravel_rpc::cluster::v1::{
     ApplyObjectRequest, ApplyObjectResponse, DeleteObjectRequest, DeleteObjectResponse,
@@ -142,19 +144,6 @@ fn event(line: &[u8]) -> Result<WatchObjectsResponse, Status> {
     ))
 }
 
-/// Over gRPC every object names its kind; the items of a built-in list over HTTP do not.
-fn with_type(item: &str, api_version: &str, list_kind: &str) -> Vec<u8> {
-    match (item.strip_prefix('{'), list_kind.strip_suffix("List")) {
-        (Some(members), Some(kind))
-            if members != "}" && splice::find(item.as_bytes(), &["kind"]).is_none() =>
-        {
-            let (api_version, kind) = (json!(api_version), json!(kind));
-            format!(r#"{{"apiVersion":{api_version},"kind":{kind},{members}"#).into()
-        }
-        _ => item.into(),
-    }
-}
-
 #[tonic::async_trait]
 impl Objects for ObjectsService {
     async fn get_object(
@@ -180,13 +169,24 @@ impl Objects for ObjectsService {
                 ("continue", &asked.r#continue),
             ],
         );
-        let bytes = call.bytes(Method::GET, uri, None).await?;
+        let response = call.send(Method::GET, uri, None).await?;
+        let media_type = response.headers().get(http::header::CONTENT_TYPE);
+        if media_type.is_some_and(|media_type| media_type == GRPC) {
+            let mut replaced = Response::new(ListObjectsResponse::default());
+            replaced
+                .extensions_mut()
+                .insert(StreamedResponse::new(response));
+            return Ok(replaced);
+        }
+        let bytes = whole(response.into_body()).await?;
         let list: List<'_> =
             serde_json::from_slice(&bytes).map_err(|error| Status::internal(error.to_string()))?;
         let objects = list.items.unwrap_or_default().into_iter();
         Ok(Response::new(ListObjectsResponse {
             objects: objects
-                .map(|item| with_type(item.get(), &list.api_version, &list.kind))
+                .map(|item| {
+                    with_type(item.get().as_bytes(), &list.api_version, &list.kind).into_owned()
+                })
                 .collect(),
             api_version: list.api_version,
             kind: list.kind,

@@ -6,8 +6,7 @@
 
 use crate::connection::body::Body;
 use crate::conversion;
-use crate::encoding::list::List;
-use crate::encoding::respond;
+use crate::encoding::list::{Item, List};
 use crate::encoding::shape::{self, Include};
 use crate::request::context::RequestContext;
 use crate::request::freshness;
@@ -24,7 +23,7 @@ use caravel_api::{
     ApiError, FieldError, Key, KeyRange, Path, ResourceType, ResourceTypeRef, Revision,
 };
 use caravel_store::{Entry, Snapshot};
-use http::{Response, StatusCode};
+use http::Response;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -86,7 +85,6 @@ pub(crate) async fn list(
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
 ) -> Result<Response<Body>, ApiError> {
-    api.outbox.room()?;
     let selection = Selection::of(resource_type, context)?;
     let whole = selection.range(&context.info.namespace);
     let limit = limit(&context.query)?.unwrap_or(usize::MAX);
@@ -109,7 +107,7 @@ pub(crate) async fn list(
         snapshot.revision().to_string().into(),
     );
     if let Some(next) = next {
-        api.pages.keep(resource_type, &snapshot);
+        api.pages.keep(context.holder(), resource_type, &snapshot);
         let start = next
             .key
             .strip_prefix(resource_type.prefix(None).start.as_str())
@@ -135,13 +133,11 @@ pub(crate) async fn list(
         let stored = found.into_iter().map(|entry| entry.json.clone()).collect();
         let mut objects = conversion::read_all(api, resource_type, stored).await?;
         objects.retain(|object| selection.matches_converted(object));
-        return answer(context, resource_type, objects, Value::Object(meta));
+        let items = objects.into_iter().map(Item::from).collect();
+        return answer(context, resource_type, items, Value::Object(meta));
     }
-    let objects = found
-        .into_iter()
-        .map(|entry| shape::versioned(resource_type, entry.json.clone(), entry.revision))
-        .collect::<Result<Vec<_>, _>>()?;
-    answer(context, resource_type, objects, Value::Object(meta))
+    let items = found.iter().map(|entry| Item::stored(resource_type, entry));
+    answer(context, resource_type, items.collect(), Value::Object(meta))
 }
 
 /// The cost of showing a stored object in the form that a client accepts, as [`offload`] counts.
@@ -168,43 +164,28 @@ pub(super) fn encoding_cost(
 
 fn answer(
     context: &RequestContext,
-    resource_type: &ResourceType,
-    items: Vec<Bytes>,
+    resource_type: &ResourceTypeRef,
+    items: Vec<Item>,
     meta: Value,
 ) -> Result<Response<Body>, ApiError> {
-    if context.accepted.shape == Shape::Table {
-        let include = Include::parse(context.query.get("includeObject"))?;
-        let table = shape::table(resource_type, &items, meta, include, true)?;
-        return Ok(respond::document(StatusCode::OK, table, context.accepted));
-    }
-    if matches!(
-        context.accepted.shape,
-        Shape::Metadata | Shape::MetadataList
-    ) {
-        return metadata_list(&meta, items.iter().map(|item| &item[..]))?.respond(context.accepted);
-    }
-    let list = List {
-        api_version: &resource_type.api_version(),
-        kind: &resource_type.list_kind(),
-        metadata: &meta,
-        items,
-        built_in: resource_type.made.is_none().then_some(&resource_type.kind),
+    let list = match context.accepted.shape {
+        Shape::Table => {
+            let include = Include::parse(context.query.get("includeObject"))?;
+            List::table(resource_type, meta, items, include)
+        }
+        Shape::Metadata | Shape::MetadataList => List::metadata(meta, items),
+        _ => {
+            let built_in = resource_type.made.is_none().then_some(&*resource_type.kind);
+            List::objects(
+                &resource_type.api_version(),
+                &resource_type.list_kind(),
+                meta,
+                items,
+                built_in,
+            )
+        }
     };
-    list.respond(context.accepted)
-}
-
-/// A PartialObjectMetadataList. Its items keep their kind, as upstream's.
-pub(crate) fn metadata_list<'a, 'b>(
-    metadata: &'a Value,
-    objects: impl Iterator<Item = &'b [u8]>,
-) -> Result<List<'a>, ApiError> {
-    Ok(List {
-        api_version: "meta.k8s.io/v1",
-        kind: "PartialObjectMetadataList",
-        metadata,
-        items: objects.map(shape::metadata).collect::<Result<_, _>>()?,
-        built_in: None,
-    })
+    list.respond(context)
 }
 
 fn limit(query: &Query) -> Result<Option<usize>, ApiError> {
@@ -358,14 +339,14 @@ fn expired(start: &str) -> ApiError {
 /// The response that lists what was deleted.
 pub(crate) fn deleted(
     context: &RequestContext,
-    resource_type: &ResourceType,
+    resource_type: &ResourceTypeRef,
     revision: Revision,
     objects: Vec<Bytes>,
 ) -> Result<Response<Body>, ApiError> {
     answer(
         context,
         resource_type,
-        objects,
+        objects.into_iter().map(Item::from).collect(),
         json!({ "resourceVersion": revision.to_string() }),
     )
 }

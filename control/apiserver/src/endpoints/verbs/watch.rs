@@ -4,13 +4,14 @@
 //! costs one batch of memory, since unread events stay in the store's ring.
 //! Upstream: apiserver/pkg/endpoints/handlers/{watch,get}.go, apiserver/pkg/storage/cacher.
 
-use crate::connection::body::{Body, BoxError};
+use crate::connection::body::{Body, BoxError, Footprint};
 use crate::connection::outbox::Pace;
 use crate::connection::rare::rare;
 use crate::encoding::{frame, respond};
 use crate::endpoints::verbs::list;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
+use crate::request::holder::Holder;
 use crate::request::offload;
 use crate::request::options::refuse;
 use crate::request::query::Query;
@@ -58,7 +59,6 @@ pub(crate) async fn watch(
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
 ) -> Result<Response<Body>, ApiError> {
-    api.outbox.room()?;
     let selection = Selection::of(resource_type, context)?;
     let bookmarks = context.query.flag("allowWatchBookmarks");
     let start = start(api, &context.query, bookmarks).await?;
@@ -66,6 +66,7 @@ pub(crate) async fn watch(
     let filter = selection.watch_filter();
     let form = Form::new(resource_type, context)?;
     let mut stream = Stream {
+        holder: context.holder(),
         form,
         selection,
         bookmarks,
@@ -243,6 +244,7 @@ fn seen(selection: &Selection, event: &Event) -> Option<EventKind> {
 }
 
 struct Stream {
+    holder: Holder,
     form: Form,
     selection: Selection,
     bookmarks: bool,
@@ -268,6 +270,10 @@ struct Stream {
 impl Stream {
     fn response(self) -> Response<Body> {
         let media_type = frame::media_type(self.form.encoding);
+        let footprint = Footprint {
+            pinned: self.initial.iter().map(|entry| entry.json.len()).sum(),
+            ..Footprint::default()
+        };
         let frames = futures::stream::unfold(self, |mut stream| async move {
             let piece = stream.next().await?;
             Some((Ok::<_, BoxError>(Frame::data(piece)), stream))
@@ -278,6 +284,7 @@ impl Stream {
             StreamBody::new(frames).boxed_unsync(),
         );
         response.extensions_mut().insert(Pace::Lasting);
+        response.extensions_mut().insert(footprint);
         response
     }
 
@@ -306,7 +313,7 @@ impl Stream {
                 self.form
                     .frame(EventKind::Added, &entry.json, entry.revision)
             };
-            let frame = offload::run(cost, encode).await;
+            let frame = offload::run_for(self.holder.clone(), cost, encode).await;
             self.push_made(frame);
             self.spend(cost).await;
         }
@@ -421,7 +428,7 @@ impl Stream {
             }
             _ => 0,
         };
-        offload::run(cost, || self.encode(item)).await;
+        offload::run_for(self.holder.clone(), cost, || self.encode(item)).await;
         self.spend(cost).await;
     }
 

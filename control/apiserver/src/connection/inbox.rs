@@ -1,0 +1,140 @@
+//! The memory of request bodies, over HTTP and gRPC. It is charged as bytes arrive, so announcing a body takes nothing from others.
+
+use crate::request::holder::Holder;
+use crate::request::keyed::Keyed;
+use caravel_threads::shares::{OverShare, Permit, Pool};
+use http::HeaderMap;
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::WaitForCancellationFutureOwned;
+
+const TOTAL: usize = 192 << 20;
+/// One holder's large bodies wait for each other above this announced size. Otherwise a burst would fill the pool with halves of
+/// bodies, and none would finish.
+const ANNOUNCED: usize = 128 << 20;
+/// Smaller bodies never wait.
+const SMALL: usize = 64 << 10;
+/// A request's task and context, beside its headers.
+const REQUEST: usize = 8 << 10;
+/// What HTTP/2 buffers for a body that waits.
+const WINDOW: usize = 256 << 10;
+
+pub(crate) struct Inbox {
+    pool: Pool<Holder>,
+    announced: Keyed<Holder, Semaphore>,
+}
+
+/// The memory of one request, until dropped.
+pub(crate) struct Charge<'a> {
+    inbox: &'a Inbox,
+    holder: Holder,
+    permit: Permit<Holder>,
+    turn: Option<OwnedSemaphorePermit>,
+}
+
+impl Default for Inbox {
+    fn default() -> Self {
+        Self {
+            pool: Pool::new(TOTAL),
+            announced: Keyed::default(),
+        }
+    }
+}
+
+impl Inbox {
+    pub(crate) fn open(
+        &self,
+        holder: Holder,
+        headers: &HeaderMap,
+    ) -> Result<Charge<'_>, OverShare> {
+        let sizes = headers
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len());
+        Ok(Charge {
+            inbox: self,
+            permit: self
+                .pool
+                .take(holder.clone(), REQUEST + sizes.sum::<usize>())?,
+            holder,
+            turn: None,
+        })
+    }
+}
+
+impl Charge<'_> {
+    /// Charges `added` bytes, which bring the body to `received` of `announced`.
+    pub(crate) async fn add(
+        &mut self,
+        added: usize,
+        received: usize,
+        announced: usize,
+    ) -> Result<(), OverShare> {
+        self.permit.grow(added)?;
+        if received <= SMALL || self.turn.is_some() {
+            return Ok(());
+        }
+        let turns = self
+            .inbox
+            .announced
+            .get(&self.holder, || Semaphore::new(ANNOUNCED));
+        let size = u32::try_from(announced).map_err(|_| OverShare)?;
+        if let Ok(turn) = Arc::clone(&turns).try_acquire_many_owned(size) {
+            self.turn = Some(turn);
+            return Ok(());
+        }
+        let buffered = announced.saturating_sub(received).min(WINDOW);
+        self.permit.grow(buffered)?;
+        self.turn = turns.acquire_many_owned(size).await.ok();
+        self.permit.shrink(buffered);
+        Ok(())
+    }
+
+    /// Completes when the pool is full and a smaller holder needs the memory.
+    pub(crate) fn revoked(&self) -> WaitForCancellationFutureOwned {
+        self.permit.revoked()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    const BODY: usize = 3 << 20;
+
+    fn open<'a>(inbox: &'a Inbox, name: &str) -> Result<Charge<'a>, OverShare> {
+        inbox.open(Holder::User(name.into()), &HeaderMap::new())
+    }
+
+    /// A body of which `received` bytes have arrived, unless it waits or is refused.
+    fn receive<'a>(inbox: &'a Inbox, name: &str, received: usize) -> Option<Charge<'a>> {
+        let mut charge = open(inbox, name).ok()?;
+        charge.add(received, received, BODY).now_or_never()?.ok()?;
+        Some(charge)
+    }
+
+    #[test]
+    fn unfinished_bodies_hold_up_only_their_sender() {
+        for received in [0, SMALL, SMALL + 1, BODY - 1] {
+            let inbox = Inbox::default();
+            let greedy = ["greedy", "accomplice"]
+                .map(|name| Vec::from_iter(std::iter::from_fn(|| receive(&inbox, name, received))));
+            assert!(greedy[0].len() >= ANNOUNCED / BODY && inbox.pool.used() <= TOTAL);
+            let others = [(); 8].map(|()| receive(&inbox, "other", BODY));
+            assert!(others.iter().all(Option::is_some), "{received}");
+            drop((greedy, others));
+            assert_eq!(inbox.pool.used(), 0);
+        }
+    }
+
+    #[test]
+    fn a_lone_senders_burst_waits_instead_of_being_refused() {
+        let inbox = Inbox::default();
+        let first = Vec::from_iter(std::iter::from_fn(|| receive(&inbox, "lone", BODY)));
+        let mut charge = open(&inbox, "lone").unwrap();
+        let mut waiting = Box::pin(charge.add(2 * SMALL, 2 * SMALL, BODY));
+        assert_eq!(waiting.as_mut().now_or_never(), None);
+        drop(first);
+        assert_eq!(waiting.now_or_never(), Some(Ok(())));
+    }
+}

@@ -1,0 +1,161 @@
+//! The pool of connections, and that of the handshakes and request headers that they have sent in part.
+//!
+//! A connection counts for its address until a request has authenticated, and then for that user: all pods of a node share an address.
+
+use crate::request::holder::Holder;
+use caravel_threads::shares::{OverShare, Permit, Pool};
+use parking_lot::Mutex;
+use std::net::IpAddr;
+use tokio_util::sync::CancellationToken;
+
+/// An idle connection takes about 40 KiB. A machine with one core gets as many as one with two.
+const CONNECTIONS_PER_CORE: usize = 8_192;
+/// Bytes of unfinished handshakes and headers, on all connections.
+const HEADS: usize = 32 << 20;
+/// An ordinary handshake and request are not charged.
+const FREE_HEAD: usize = 8 << 10;
+
+#[derive(Clone)]
+pub(crate) struct Connections {
+    open: Pool<Holder>,
+    heads: Pool<Holder>,
+}
+
+/// One connection's part of the pools. Its socket owns it, so an upgraded connection keeps it.
+pub(crate) struct Slot {
+    pools: Connections,
+    /// Closes the connection.
+    end: CancellationToken,
+    state: Mutex<State>,
+}
+
+struct State {
+    holder: Holder,
+    permit: Option<Permit<Holder>>,
+    /// Bytes read since the last request arrived, while none was open.
+    head_bytes: usize,
+    head: Option<Permit<Holder>>,
+    is_upgraded: bool,
+}
+
+impl Connections {
+    pub(crate) fn new(cores: usize) -> Self {
+        Self {
+            open: Pool::new(CONNECTIONS_PER_CORE * cores.max(2)),
+            heads: Pool::new(HEADS),
+        }
+    }
+
+    pub(crate) fn admit(&self, address: IpAddr, end: CancellationToken) -> Result<Slot, OverShare> {
+        let holder = Holder::address(address);
+        let permit = self.open.take_replacing(holder.clone(), 1, end.clone())?;
+        Ok(Slot {
+            pools: self.clone(),
+            end,
+            state: Mutex::new(State {
+                holder,
+                permit: Some(permit),
+                head_bytes: 0,
+                head: None,
+                is_upgraded: false,
+            }),
+        })
+    }
+}
+
+impl Slot {
+    /// Charges bytes that belong to no request yet.
+    pub(crate) fn read_head(&self, bytes: usize) -> Result<(), OverShare> {
+        let mut state = self.state.lock();
+        if state.is_upgraded {
+            return Ok(());
+        }
+        state.head_bytes += bytes;
+        if state.head_bytes > FREE_HEAD {
+            state.head = None;
+            let (holder, end) = (state.holder.clone(), self.end.clone());
+            state.head = Some(
+                self.pools
+                    .heads
+                    .take_replacing(holder, state.head_bytes, end)?,
+            );
+        }
+        Ok(())
+    }
+
+    pub(crate) fn request_arrived(&self) {
+        let mut state = self.state.lock();
+        state.head_bytes = 0;
+        state.head = None;
+    }
+
+    pub(crate) fn upgraded(&self) {
+        self.state.lock().is_upgraded = true;
+    }
+
+    /// The first user of a connection takes it over from its address.
+    pub(crate) fn used_by(&self, user: &Holder) {
+        let mut state = self.state.lock();
+        let is_first = matches!(state.holder, Holder::Address(_));
+        if !is_first || matches!(user, Holder::Address(_)) {
+            return;
+        }
+        state.permit = None;
+        state.holder = user.clone();
+        match self
+            .pools
+            .open
+            .take_cancelling(user.clone(), 1, self.end.clone())
+        {
+            Ok(permit) => state.permit = Some(permit),
+            Err(OverShare) => self.end.cancel(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn connect(pools: &Connections, user: Option<&str>) -> Slot {
+        let node = IpAddr::from([192, 0, 2, 1]);
+        let slot = pools.admit(node, CancellationToken::new()).unwrap();
+        if let Some(user) = user {
+            slot.used_by(&Holder::Namespace(user.into()));
+        }
+        slot
+    }
+
+    fn still_open(slots: &[Slot]) -> usize {
+        slots.iter().filter(|slot| !slot.end.is_cancelled()).count()
+    }
+
+    #[test]
+    fn a_flood_of_connections_closes_none_of_another_user_at_the_same_address() {
+        let total = 2 * CONNECTIONS_PER_CORE;
+        for flooder in [None, Some("greedy")] {
+            let pools = Connections::new(1);
+            let before = connect(&pools, Some("other"));
+            let flood = Vec::from_iter((0..total + 100).map(|_| connect(&pools, flooder)));
+            let after = connect(&pools, Some("other"));
+            assert_eq!(still_open(&flood), total - 2);
+            assert_eq!(still_open(&[before, after]), 2);
+        }
+    }
+
+    #[test]
+    fn unfinished_headers_are_bounded_and_close_the_oldest_of_their_address() {
+        let pools = Connections::new(1);
+        let send = |bytes| {
+            let slot = connect(&pools, None);
+            slot.read_head(bytes).unwrap();
+            slot
+        };
+        let ordinary = send(FREE_HEAD);
+        let flood = Vec::from_iter((0..1000).map(|_| send(256 << 10)));
+        assert_eq!(still_open(&flood), HEADS / (256 << 10));
+        assert_eq!(still_open(&[ordinary, send(64 << 10)]), 2);
+        flood.iter().for_each(Slot::request_arrived);
+        assert_eq!(pools.heads.used(), 0);
+    }
+}

@@ -1,0 +1,96 @@
+//! The pools of long-running requests, which take no seat in priority and fairness.
+
+use crate::request::holder::Holder;
+use crate::request::retry_after::too_many_requests;
+use caravel_api::ApiError;
+use caravel_threads::shares::{Permit, Pool};
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// A machine with one core gets as many as one with two.
+const WATCHES_PER_CORE: usize = 32_768;
+const SESSIONS_PER_CORE: usize = 2_048;
+
+/// A request extension: ends its HTTP/2 stream, or its HTTP/1 connection. Requests from this process have none.
+#[derive(Clone)]
+pub(crate) struct Abort(pub CancellationToken);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Kind {
+    Watch,
+    /// Logs, exec, attach, port-forward and proxy, which hold a second connection; and gRPC calls other than those on objects.
+    Session,
+}
+
+pub(crate) struct Streams {
+    watches: Pool<Holder>,
+    sessions: Pool<Holder>,
+}
+
+/// A place in a pool, until its last clone is dropped. Also a request extension, for a tunnel that outlives the response.
+#[derive(Clone)]
+pub(crate) struct StreamSlot {
+    pub holder: Holder,
+    /// Cancelled when the slot is revoked.
+    pub abort: CancellationToken,
+    _permit: Arc<Permit<Holder>>,
+}
+
+impl Streams {
+    pub(crate) fn new(cores: usize) -> Self {
+        Self {
+            watches: Pool::new(WATCHES_PER_CORE * cores.max(2)),
+            sessions: Pool::new(SESSIONS_PER_CORE * cores.max(2)),
+        }
+    }
+
+    pub(crate) fn open(
+        &self,
+        kind: Kind,
+        holder: Holder,
+        request: &http::Extensions,
+    ) -> Result<Option<StreamSlot>, ApiError> {
+        let Some(Abort(abort)) = request.get() else {
+            return Ok(None);
+        };
+        let pool = match kind {
+            Kind::Watch => &self.watches,
+            Kind::Session => &self.sessions,
+        };
+        let permit = if matches!(holder, Holder::Address(_)) {
+            pool.take_replacing(holder.clone(), 1, abort.clone())
+        } else {
+            pool.take_cancelling(holder.clone(), 1, abort.clone())
+        };
+        Ok(Some(StreamSlot {
+            holder,
+            abort: abort.clone(),
+            _permit: Arc::new(permit.map_err(|_| too_many_requests(1))?),
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_namespace_that_holds_all_streams_loses_one_to_another() {
+        for (kind, total) in [
+            (Kind::Watch, 2 * WATCHES_PER_CORE),
+            (Kind::Session, 2 * SESSIONS_PER_CORE),
+        ] {
+            let streams = Streams::new(1);
+            let open = |namespace: &str| {
+                let mut request = http::Extensions::new();
+                request.insert(Abort(CancellationToken::new()));
+                streams.open(kind, Holder::Namespace(namespace.into()), &request)
+            };
+            let greedy = Vec::from_iter(std::iter::from_fn(|| open("greedy").ok()?));
+            assert_eq!(greedy.len(), total);
+            assert!(open("other").is_ok());
+            let aborted = greedy.iter().filter(|slot| slot.abort.is_cancelled());
+            assert_eq!(aborted.count(), 1);
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! The encodings of a list, as what precedes its items, a run of items, and what follows them.
+
+use std::borrow::Cow;
+
+use caravel_api::ApiError;
+use caravel_codec::splice;
+use serde_json::{Map, Value, json};
+
+use super::item::{Item, ItemShape};
+use crate::encoding::indent::{indent, indent_at};
+
+pub(crate) const GRPC: &str = "application/grpc";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Format {
+    Json,
+    Pretty,
+    Yaml,
+    Protobuf,
+    /// A `ListObjectsResponse` with gRPC's prefix.
+    Grpc,
+}
+
+impl Format {
+    pub(super) fn media_type(self) -> &'static str {
+        match self {
+            Self::Json | Self::Pretty => "application/json",
+            Self::Yaml => "application/yaml",
+            Self::Protobuf => caravel_protobuf::MEDIA_TYPE,
+            Self::Grpc => GRPC,
+        }
+    }
+
+    /// Whether the length of the encoded items precedes them.
+    pub(super) fn needs_length(self) -> bool {
+        matches!(self, Self::Protobuf | Self::Grpc)
+    }
+}
+
+pub(super) struct Encoder {
+    pub format: Format,
+    pub api_version: String,
+    pub kind: String,
+    pub metadata: Value,
+    /// The list's JSON without `field` and the closing brace.
+    pub head: String,
+    pub field: &'static str,
+    pub shape: ItemShape,
+}
+
+impl Encoder {
+    /// What precedes and what follows the items, of which there is at least one. `length` is theirs, if the format needs it.
+    pub(super) fn envelope(&self, length: usize) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
+        let opening = || format!(r#"{},"{}":["#, self.head, self.field).into_bytes();
+        match self.format {
+            Format::Json => Ok((opening(), b"]}\n".to_vec())),
+            Format::Pretty => Ok((indent(&opening()), b"\n  ]\n}".to_vec())),
+            Format::Yaml => self.yaml_envelope(),
+            Format::Protobuf => {
+                let list = protobuf(&self.api_version, &self.kind)?;
+                let head = list.head(self.metadata.to_string().as_bytes(), length);
+                Ok((head.map_err(ApiError::internal)?, Vec::new()))
+            }
+            Format::Grpc => self.grpc_envelope(length),
+        }
+    }
+
+    /// The keys are sorted, as in any other YAML response.
+    fn yaml_envelope(&self) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
+        let members: Map<String, Value> =
+            serde_json::from_str(&format!("{}}}", self.head)).map_err(ApiError::internal)?;
+        let (before, after): (Map<_, _>, Map<_, _>) = members
+            .into_iter()
+            .partition(|(name, _)| name.as_str() < self.field);
+        let text = |members: Map<String, Value>| {
+            if members.is_empty() {
+                String::new()
+            } else {
+                caravel_yaml::to_string(&members.into())
+            }
+        };
+        Ok((
+            format!("{}{}:\n", text(before), self.field).into(),
+            text(after).into(),
+        ))
+    }
+
+    fn grpc_envelope(&self, length: usize) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
+        let metadata = |name: &str| self.metadata[name].as_str().unwrap_or_default();
+        let mut tail = Vec::new();
+        push_field(&mut tail, 2, self.api_version.as_bytes());
+        push_field(&mut tail, 3, self.kind.as_bytes());
+        push_field(&mut tail, 4, metadata("resourceVersion").as_bytes());
+        push_field(&mut tail, 5, metadata("continue").as_bytes());
+        let length = u32::try_from(length + tail.len())
+            .map_err(|_| ApiError::too_large("the response is larger than 4 GiB; list in pages"))?;
+        Ok(([&[0][..], &length.to_be_bytes()].concat(), tail))
+    }
+
+    pub(super) fn items(&self, items: &[Item], is_first: bool) -> Result<Vec<u8>, ApiError> {
+        let shape = match &self.shape {
+            ItemShape::WithoutType(_) if self.format.needs_length() => &ItemShape::Whole,
+            shape => shape,
+        };
+        let list =
+            (self.format == Format::Protobuf).then(|| protobuf(&self.api_version, &self.kind));
+        let list = list.transpose()?;
+        let mut out = Vec::new();
+        for (index, item) in items.iter().enumerate() {
+            let json = item.shown(shape)?;
+            let separator = |text: &'static [u8]| {
+                if is_first && index == 0 {
+                    &[][..]
+                } else {
+                    text
+                }
+            };
+            match (self.format, &list) {
+                (_, Some(list)) => list.push(&mut out, &json).map_err(ApiError::internal)?,
+                (Format::Grpc, _) => push_field(
+                    &mut out,
+                    1,
+                    &with_type(&json, &self.api_version, &self.kind),
+                ),
+                (Format::Yaml, _) => {
+                    let value: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
+                    out.extend_from_slice(caravel_yaml::to_string(&vec![value].into()).as_bytes());
+                }
+                (Format::Pretty, _) => {
+                    out.extend_from_slice(separator(b",\n    "));
+                    out.extend_from_slice(&indent_at(&json, 2));
+                }
+                _ => {
+                    out.extend_from_slice(separator(b","));
+                    out.extend_from_slice(&json);
+                }
+            }
+        }
+        Ok(out)
+    }
+
+    /// The cost of encoding `items`, as [`crate::request::offload`] counts.
+    pub(super) fn cost(&self, items: &[Item]) -> usize {
+        let decodes = self.format == Format::Yaml || matches!(self.shape, ItemShape::Row(..));
+        let cost = |item: &Item| {
+            if decodes || !item.is_as_stored() {
+                item.json.len()
+            } else {
+                item.json.len() / 8
+            }
+        };
+        items.iter().map(cost).sum()
+    }
+}
+
+/// Fails for a kind of list that has no protobuf form.
+pub(super) fn protobuf<'a>(
+    api_version: &'a str,
+    list_kind: &'a str,
+) -> Result<caravel_protobuf::List<'a>, ApiError> {
+    let kind = list_kind.strip_suffix("List").unwrap_or_default();
+    caravel_protobuf::List::new(api_version, kind).map_err(ApiError::internal)
+}
+
+/// A length-delimited protobuf field.
+fn push_field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
+    out.push(number << 3 | 2);
+    let mut length = bytes.len();
+    while length >= 0x80 {
+        out.push(length.to_le_bytes()[0] | 0x80);
+        length >>= 7;
+    }
+    out.push(length.to_le_bytes()[0]);
+    out.extend_from_slice(bytes);
+}
+
+/// Over gRPC every object names its kind; the items of a built-in list over HTTP do not.
+pub(crate) fn with_type<'a>(item: &'a [u8], api_version: &str, list_kind: &str) -> Cow<'a, [u8]> {
+    match (item.strip_prefix(b"{"), list_kind.strip_suffix("List")) {
+        (Some(members), Some(kind))
+            if members != b"}" && splice::find(item, &["kind"]).is_none() =>
+        {
+            let start = format!(
+                r#"{{"apiVersion":{},"kind":{},"#,
+                json!(api_version),
+                json!(kind)
+            );
+            [start.as_bytes(), members].concat().into()
+        }
+        _ => item.into(),
+    }
+}

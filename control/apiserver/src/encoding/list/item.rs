@@ -1,0 +1,87 @@
+//! The items of a list, which are converted to their version and shape only when they are sent.
+
+use bytes::Bytes;
+use caravel_api::{ApiError, ResourceTypeRef, Revision};
+use caravel_codec::splice;
+use caravel_store::Entry;
+
+use crate::encoding::shape::{self, Include};
+
+pub(crate) struct Item {
+    pub(super) json: Bytes,
+    /// The version to show it in and the revision that wrote it, unless it is served as it is.
+    conversion: Option<(ResourceTypeRef, Revision)>,
+}
+
+pub(super) enum ItemShape {
+    Whole,
+    /// With the start of an object whose `kind` and `apiVersion` come first.
+    WithoutType(String),
+    Metadata,
+    Row(ResourceTypeRef, Include, jiff::Timestamp),
+}
+
+impl From<Bytes> for Item {
+    fn from(json: Bytes) -> Self {
+        Self {
+            json,
+            conversion: None,
+        }
+    }
+}
+
+impl Item {
+    pub(crate) fn stored(resource_type: &ResourceTypeRef, entry: &Entry) -> Self {
+        let is_as_stored = shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
+        Self {
+            json: entry.json.clone(),
+            conversion: (!is_as_stored).then(|| (resource_type.clone(), entry.revision)),
+        }
+    }
+
+    pub(super) fn is_as_stored(&self) -> bool {
+        self.conversion.is_none()
+    }
+
+    /// Its JSON.
+    pub(super) fn shown(&self, shape: &ItemShape) -> Result<Bytes, ApiError> {
+        let mut json = self.json.clone();
+        if let Some((resource_type, written)) = &self.conversion {
+            json = shape::versioned(resource_type, json, *written)?;
+        }
+        match shape {
+            ItemShape::Whole => Ok(json),
+            ItemShape::WithoutType(_) => {
+                let mut parts = Vec::new();
+                push_without_type_meta(&mut parts, &json);
+                Ok(parts.concat().into())
+            }
+            ItemShape::Metadata => shape::metadata(&json),
+            ItemShape::Row(resource_type, include, now) => {
+                let row = shape::row_of(resource_type, &json, *include, *now)?;
+                serde_json::to_vec(&row)
+                    .map(Bytes::from)
+                    .map_err(ApiError::internal)
+            }
+        }
+    }
+}
+
+/// For objects with members between the two, such as a ConfigMap's `data`. The parts share the stored bytes.
+pub(super) fn push_without_type_meta(parts: &mut Vec<Bytes>, item: &Bytes) {
+    let mut spans: Vec<_> = ["apiVersion", "kind"]
+        .into_iter()
+        .filter_map(|name| splice::span(item, &[name]))
+        .collect();
+    spans.sort_by_key(|span| span.start);
+    let mut from = 0;
+    for mut span in spans {
+        // Two leading members claim the same comma; the next one goes instead.
+        if span.start < from {
+            span = from..span.end + usize::from(item.get(span.end) == Some(&b','));
+        }
+        parts.push(item.slice(from..span.start));
+        from = span.end;
+    }
+    parts.push(item.slice(from..));
+}

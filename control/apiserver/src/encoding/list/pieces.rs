@@ -1,0 +1,138 @@
+//! The body of a list that is encoded piece by piece, as its client reads it.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use caravel_api::ApiError;
+use futures::{StreamExt as _, stream};
+use http_body::{Frame, SizeHint};
+use http_body_util::{BodyExt, StreamBody};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::format::Encoder;
+use super::item::Item;
+use crate::connection::body::{self, Body, BoxError};
+use crate::request::holder::Holder;
+use crate::request::offload;
+
+/// Bytes of objects in one piece.
+const PIECE: usize = 64 << 10;
+/// A format that begins with its length is encoded once to measure it. So many bytes of that are kept for all lists together; the
+/// rest is encoded again. No list waits for this memory or fails without it, so it needs no shares.
+pub(super) const MEASURED_BYTES: usize = 32 << 20;
+static MEASURED: Semaphore = Semaphore::const_new(MEASURED_BYTES);
+
+enum Piece {
+    Encoded {
+        bytes: Vec<u8>,
+        _kept: SemaphorePermit<'static>,
+    },
+    Items(Vec<Item>),
+}
+
+pub(super) fn whole(encoder: &Encoder, items: &[Item]) -> Result<Body, ApiError> {
+    let items = encoder.items(items, true)?;
+    let (head, tail) = encoder.envelope(items.len())?;
+    Ok(body::full([head, items, tail].concat()))
+}
+
+pub(super) fn stream(encoder: Encoder, items: Vec<Item>, holder: Holder) -> Result<Body, ApiError> {
+    let needs_length = encoder.format.needs_length();
+    let mut length = 0;
+    let mut pieces = Vec::new();
+    for batch in batches(items) {
+        if !needs_length {
+            pieces.push(Piece::Items(batch));
+            continue;
+        }
+        let mut bytes = encoder.items(&batch, pieces.is_empty())?;
+        length += bytes.len();
+        let size = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+        pieces.push(match MEASURED.try_acquire_many(size) {
+            Ok(kept) => {
+                bytes.shrink_to_fit();
+                Piece::Encoded { bytes, _kept: kept }
+            }
+            Err(_) => Piece::Items(batch),
+        });
+    }
+    let (head, tail) = encoder.envelope(length)?;
+    let left = (head.len() + length + tail.len()) as u64;
+    let encoder = Arc::new(encoder);
+    let items = stream::iter(pieces.into_iter().enumerate())
+        .then(move |(index, piece)| encode(encoder.clone(), holder.clone(), piece, index == 0));
+    let tail = Some(tail).filter(|tail| !tail.is_empty());
+    let frames = stream::iter([Ok(head)])
+        .chain(items)
+        .chain(stream::iter(tail.map(Ok)));
+    let frames = frames.map(|bytes| bytes.map(|bytes| Frame::data(Bytes::from(bytes))));
+    let body = StreamBody::new(frames).boxed_unsync();
+    Ok(if needs_length {
+        Measured { body, left }.boxed_unsync()
+    } else {
+        body
+    })
+}
+
+fn batches(items: Vec<Item>) -> impl Iterator<Item = Vec<Item>> {
+    let mut items = items.into_iter();
+    std::iter::from_fn(move || {
+        let mut batch = Vec::new();
+        let mut size = 0;
+        while size < PIECE
+            && let Some(item) = items.next()
+        {
+            size += item.json.len();
+            batch.push(item);
+        }
+        (!batch.is_empty()).then_some(batch)
+    })
+}
+
+async fn encode(
+    encoder: Arc<Encoder>,
+    holder: Holder,
+    piece: Piece,
+    is_first: bool,
+) -> Result<Vec<u8>, BoxError> {
+    match piece {
+        Piece::Encoded { bytes, .. } => Ok(bytes),
+        Piece::Items(items) => {
+            let work = || encoder.items(&items, is_first);
+            Ok(offload::run_for(holder, encoder.cost(&items), work).await?)
+        }
+    }
+}
+
+/// A streamed body whose length is known.
+struct Measured {
+    body: Body,
+    left: u64,
+}
+
+impl http_body::Body for Measured {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        if let Some(Ok(frame)) = &frame {
+            let sent = frame.data_ref().map_or(0, Bytes::len);
+            self.left = self.left.saturating_sub(sent as u64);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.left == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left)
+    }
+}

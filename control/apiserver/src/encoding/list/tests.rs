@@ -1,0 +1,134 @@
+//! A list that is sent in pieces equals the one that is encoded whole.
+
+use super::*;
+use caravel_api::Kind;
+use http_body::Body as _;
+use k8s_openapi::api::core::v1::ConfigMap;
+
+async fn frames(list: List, accepted: Accepted) -> Vec<Bytes> {
+    let mut body = list
+        .encode(accepted, false, Holder::Server)
+        .unwrap()
+        .into_body();
+    let length = body.size_hint().exact();
+    let mut frames = Vec::new();
+    while let Some(frame) = body.frame().await {
+        frames.push(frame.unwrap().into_data().unwrap());
+    }
+    assert!(length.is_none_or(|length| length == frames.concat().len() as u64));
+    frames
+}
+
+fn config_maps(count: usize, size: usize) -> Vec<Item> {
+    let text = "a \"line\"\n".repeat(size / 12);
+    let object = |number| {
+        json!({"kind": "ConfigMap", "apiVersion": "v1", "data": {"text": text},
+        "metadata": {"name": format!("m{number}"), "annotations": {"text": text}, "labels": {}}})
+    };
+    (0..count)
+        .map(|number| Bytes::from(object(number).to_string()).into())
+        .collect()
+}
+
+fn shapes(count: usize, size: usize) -> [List; 3] {
+    let metadata = || json!({"resourceVersion": "7", "continue": "next"});
+    let items = || config_maps(count, size);
+    [
+        List::objects(
+            "v1",
+            "ConfigMapList",
+            metadata(),
+            items(),
+            Some("ConfigMap"),
+        ),
+        List::metadata(metadata(), items()),
+        List::table(
+            &ConfigMap::resource_type().into(),
+            metadata(),
+            items(),
+            Include::Object,
+        ),
+    ]
+}
+
+#[tokio::test]
+async fn lists_stream_in_every_shape_and_encoding() {
+    for count in [0, 2, 40] {
+        for (encoding, pretty) in [
+            (Encoding::Json, true),
+            (Encoding::Yaml, false),
+            (Encoding::Protobuf, false),
+        ] {
+            let accepted = Accepted {
+                encoding,
+                pretty,
+                ..Accepted::default()
+            };
+            for (list, same) in shapes(count, 5000).into_iter().zip(shapes(count, 5000)) {
+                let case = format!("{count} {encoding:?} {}", list.kind);
+                let json = frames(same, Accepted::default()).await;
+                let whole = respond::document(StatusCode::OK, json.concat().into(), accepted);
+                let whole = whole.into_body().collect().await.unwrap().to_bytes();
+                let sent = frames(list, accepted).await;
+                assert!(sent.concat() == whole, "{case}");
+                assert!(
+                    sent.iter()
+                        .chain(&json)
+                        .all(|frame| frame.len() < 200 << 10),
+                    "{case}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_protobuf_list_is_complete_beyond_the_memory_for_measuring() {
+    let object = config_maps(1, 500_000).remove(0).json;
+    let count = pieces::MEASURED_BYTES / 700_000 + 2;
+    let items = (0..count).map(|_| object.clone().into()).collect();
+    let list = List::objects("v1", "ConfigMapList", json!({}), items, Some("ConfigMap"));
+    let accepted = Accepted {
+        encoding: Encoding::Protobuf,
+        ..Accepted::default()
+    };
+    let sent = frames(list, accepted).await;
+    assert!(sent.concat().len() > pieces::MEASURED_BYTES);
+    assert!(sent.len() == count + 1 && sent[1..].iter().all(|frame| *frame == sent[1]));
+}
+
+#[tokio::test]
+async fn only_built_in_items_lose_their_type() {
+    for (item, expected) in [
+        (
+            r#"{"apiVersion":"v1","kind":"K","a":{"kind":"K"}}"#,
+            json!({"a": {"kind": "K"}}),
+        ),
+        (
+            r#"{"apiVersion":"v1","data":{"kind":"x"},"kind":"K","z":1}"#,
+            json!({"data": {"kind": "x"}, "z": 1}),
+        ),
+        (r#"{"a":1,"apiVersion":"v1","kind":"K"}"#, json!({"a": 1})),
+        (r#"{"kind":"K","apiVersion":"v1","z":1}"#, json!({"z": 1})),
+        (r#"{"kind":"K","apiVersion":"v1"}"#, json!({})),
+        (r#"{"z":1}"#, json!({"z": 1})),
+    ] {
+        let whole: Value = serde_json::from_str(item).unwrap();
+        for (built_in, expected) in [(Some("K"), expected), (None, whole)] {
+            for pretty in [false, true] {
+                let items = vec![Bytes::from(item).into(), Bytes::from(item).into()];
+                let list = List::objects("v1", "KList", json!({}), items, built_in);
+                let sent = frames(
+                    list,
+                    Accepted {
+                        pretty,
+                        ..Accepted::default()
+                    },
+                )
+                .await;
+                let sent: Value = serde_json::from_slice(&sent.concat()).unwrap();
+                assert_eq!(sent["items"], json!([expected, expected]), "{item}");
+            }
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Limits the flows of one namespace. A tenant can create any number of service accounts, and as so many flows it would fill every
+//! queue of its priority level.
+
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use crate::request::keyed::Keyed;
+
+/// Accounts of a namespace with requests in progress that have a flow of their own. Further ones share one.
+const OWN_FLOWS: usize = 4;
+
+type Active = Mutex<HashMap<String, Weak<()>>>;
+
+#[derive(Default)]
+pub(super) struct AccountFlows(Keyed<String, Active>);
+
+/// Keeps an account's flow its own, until dropped.
+pub(super) struct OwnFlow {
+    _namespace: Arc<Active>,
+    _account: Arc<()>,
+}
+
+impl AccountFlows {
+    pub(super) fn enter(&self, namespace: &str, account: &str) -> Option<OwnFlow> {
+        let namespace = self.0.get(&namespace.to_owned(), Active::default);
+        let mut active = namespace.lock();
+        active.retain(|_, requests| requests.strong_count() > 0);
+        let requests = match active.get(account).and_then(Weak::upgrade) {
+            Some(requests) => requests,
+            None if active.len() >= OWN_FLOWS => return None,
+            None => {
+                let requests = Arc::new(());
+                active.insert(account.to_owned(), Arc::downgrade(&requests));
+                requests
+            }
+        };
+        drop(active);
+        Some(OwnFlow {
+            _namespace: namespace,
+            _account: requests,
+        })
+    }
+}

@@ -1,0 +1,90 @@
+//! Charges an authorized request to the pools of responses, streams and request bodies (`docs/limits.md`).
+
+use crate::aggregation;
+use crate::connection::body::{self, Body, ReadError};
+use crate::connection::inbox::Charge;
+use crate::connection::streams::{Kind, StreamSlot};
+use crate::proxy::kubelet::wants_upgrade;
+use crate::request::context::RequestContext;
+use crate::request::holder::Holder;
+use crate::request::info::Route;
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use futures::future::OptionFuture;
+use http::Request;
+use http_body::Body as _;
+
+/// A holder with too many unread responses gets no more. Nodes and administrators lose only lists and watches.
+pub(crate) fn admit_response(
+    api: &ApiServer,
+    context: &RequestContext,
+    holder: &Holder,
+) -> Result<(), ApiError> {
+    let is_trusted = context.user.is_master() || context.user.as_node().is_some();
+    let is_collection = matches!(context.info.verb.as_str(), "list" | "watch");
+    if is_trusted && !is_collection {
+        return Ok(());
+    }
+    api.outbox.admit(holder)
+}
+
+/// The slot of a request that outlasts its seat.
+pub(crate) fn open_stream(
+    api: &ApiServer,
+    context: &RequestContext,
+    holder: &Holder,
+    request: &mut Request<Body>,
+) -> Result<Option<StreamSlot>, ApiError> {
+    let kind = if context.info.verb == "watch" {
+        Kind::Watch
+    } else if context.is_long_running() || wants_upgrade(request.headers()) {
+        Kind::Session
+    } else {
+        return Ok(None);
+    };
+    let slot = api
+        .streams
+        .open(kind, holder.clone(), request.extensions())?;
+    if let Some(slot) = &slot {
+        request.extensions_mut().insert(slot.clone());
+    }
+    Ok(slot)
+}
+
+/// Reads the body of a write into memory. That of an aggregated API is streamed to its server instead.
+pub(crate) async fn read_body<'a>(
+    api: &'a ApiServer,
+    context: &RequestContext,
+    holder: Holder,
+    request: &mut Request<Body>,
+) -> Result<Option<Charge<'a>>, ReadError> {
+    let info = &context.info;
+    let is_write = info.is_resource && !matches!(info.verb.as_str(), "get" | "list");
+    let is_from_socket = context.address.is_some() && !context.is_from_grpc;
+    if !is_write || !is_from_socket || request.body().is_end_stream() {
+        return Ok(None);
+    }
+    if !matches!(info.place, Route::Kind(..))
+        && let Some((group, version)) = info.extension()
+        && aggregation::remote(&api.store.snapshot(), group, version).is_some()
+    {
+        return Ok(None);
+    }
+    let charge = api.inbox.open(holder, &context.headers);
+    let mut charge = charge.map_err(|_| ReadError::OverShare)?;
+    let sent = std::mem::take(request.body_mut());
+    *request.body_mut() = body::full(body::read_charged(sent, Some(&mut charge)).await?);
+    Ok(Some(charge))
+}
+
+/// Stops waiting if the request's body loses its memory meanwhile.
+pub(crate) async fn unless_revoked<T>(
+    charge: Option<&Charge<'_>>,
+    wait: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
+    tokio::select! {
+        biased;
+        done = wait => done,
+        Some(()) = OptionFuture::from(charge.map(Charge::revoked)) => Err(ReadError::OverShare.into()),
+    }
+}
