@@ -46,6 +46,15 @@ pub(crate) fn text(text: &'static str) -> Body {
         .boxed_unsync()
 }
 
+/// Keeps `held` until the body is dropped.
+pub(crate) fn holding(body: Body, held: impl Send + 'static) -> Body {
+    let body = body.map_err(move |error| {
+        let _held = &held;
+        error
+    });
+    body.boxed_unsync()
+}
+
 pub(crate) fn limited(
     inner: Incoming,
     bytes: u64,

@@ -1,5 +1,7 @@
 //! Connections to pods. A request goes to another pod if it was not sent, or if it is safe to repeat and got no response.
 
+mod http2;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,14 +11,15 @@ use std::time::Duration;
 use http::{Request, Response};
 use http_body::Body as _;
 use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::body::{self, Body, BoxError};
 use crate::spawn;
+pub(crate) use http2::Stream;
 
 const TRIES: usize = 4;
 /// A pod that was deleted a moment ago does not refuse; it is silent.
@@ -26,12 +29,12 @@ const MAX_IDLE_PER_POD: usize = 256;
 #[derive(Default)]
 pub(crate) struct Pool {
     idle: Mutex<HashMap<SocketAddr, Vec<http1::SendRequest<Body>>>>,
-    shared: Mutex<HashMap<SocketAddr, http2::SendRequest<Body>>>,
+    shared: http2::Connections,
     turn: AtomicUsize,
 }
 
 impl Pool {
-    /// `pods` must not be empty.
+    /// `pods` must not be empty. A response over HTTP/2 has an `Arc<Stream>` among its extensions, to be kept with its body.
     pub async fn send(
         self: &Arc<Self>,
         pods: &[SocketAddr],
@@ -44,8 +47,16 @@ impl Pool {
         for pod in (first..first + TRIES).map(|index| pods[index % pods.len()]) {
             let copy = repeatable(&request);
             let sent = if request.version() == http::Version::HTTP_2 {
-                match self.http2(pod).await {
-                    Ok(mut sender) => sender.try_send_request(request).await,
+                match self.shared.stream(pod).await {
+                    Ok((mut sender, stream)) => {
+                        let stream = Arc::new(stream);
+                        let request = request.map(|body| body::holding(body, stream.clone()));
+                        let mut sent = sender.try_send_request(request).await;
+                        if let Ok(response) = &mut sent {
+                            response.extensions_mut().insert(stream);
+                        }
+                        sent
+                    }
                     Err(error) => {
                         failure = error;
                         continue;
@@ -79,7 +90,7 @@ impl Pool {
     /// Closes the connections that are not in use, including those to pods that are gone.
     pub fn clear(&self) {
         self.idle.lock().clear();
-        self.shared.lock().clear();
+        self.shared.clear();
     }
 
     async fn http1(&self, pod: SocketAddr) -> Result<http1::SendRequest<Body>, BoxError> {
@@ -104,21 +115,6 @@ impl Pool {
                 idle.extend((idle.len() < MAX_IDLE_PER_POD).then_some(sender));
             }
         });
-    }
-
-    async fn http2(&self, pod: SocketAddr) -> Result<http2::SendRequest<Body>, BoxError> {
-        if let Some(sender) = self.shared.lock().get(&pod).filter(|it| !it.is_closed()) {
-            return Ok(sender.clone());
-        }
-        // Clients that do not read must not use up the window of the connection that all share.
-        let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder
-            .initial_stream_window_size(256 << 10)
-            .initial_connection_window_size(1 << 30);
-        let (sender, connection) = builder.handshake(connect(pod).await?).await?;
-        spawn::connection(async move { _ = connection.await });
-        self.shared.lock().insert(pod, sender.clone());
-        Ok(sender)
     }
 }
 

@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::body::{self, Body, Cut};
 use crate::connection::Connection;
 use crate::headers;
+use crate::pool::Stream;
 use crate::spawn;
 use crate::state::State;
 use crate::upstreams::Upstream;
@@ -143,7 +144,12 @@ async fn pass(
     headers::remove_hop_by_hop(response.headers_mut());
     // An HTTP/1.0 backend must not end the client's keep-alive.
     *response.version_mut() = http::Version::HTTP_11;
-    response.map(|body| body::limited(body, u64::MAX, timeout, progress.clone()))
+    let stream = response.extensions_mut().remove::<Arc<Stream>>();
+    let response = response.map(|body| body::limited(body, u64::MAX, timeout, progress.clone()));
+    match stream {
+        Some(stream) => response.map(|body| body::holding(body, stream)),
+        None => response,
+    }
 }
 
 fn tunnel(connection: Arc<Connection>, client: OnUpgrade, pod: OnUpgrade) {

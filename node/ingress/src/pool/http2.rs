@@ -1,0 +1,195 @@
+//! HTTP/2 connections to pods, shared by all clients. When a pod's connections are at its stream limit, another one is opened.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared, poll_fn};
+use hyper::client::conn::http2::{Builder, SendRequest};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::body::{Body, BoxError};
+use crate::spawn;
+
+/// At the usual limit of 100 streams, these carry more requests than the proxy admits.
+const MAX_CONNECTIONS_PER_POD: usize = 256;
+const STREAM_WINDOW: u32 = 256 << 10;
+/// Clients that do not read must not use up the window of a connection that others share.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+/// Their windows fit into that of the connection.
+const MAX_STREAMS: usize = 1024;
+
+/// Requests that arrive during a handshake wait for it, instead of each opening a connection.
+type Opening = Shared<BoxFuture<'static, Result<Arc<Connection>, String>>>;
+
+#[derive(Default)]
+pub(super) struct Connections(Mutex<HashMap<SocketAddr, Vec<Opening>>>);
+
+struct Connection {
+    sender: SendRequest<Body>,
+    streams: Arc<Streams>,
+}
+
+struct Streams {
+    open: AtomicUsize,
+    /// The pod's `SETTINGS_MAX_CONCURRENT_STREAMS`.
+    limit: AtomicUsize,
+}
+
+/// Counts as an open stream until it is dropped. The bodies of both directions hold it.
+pub(crate) struct Stream(Arc<Streams>);
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.0.open.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Connections {
+    pub async fn stream(&self, pod: SocketAddr) -> Result<(SendRequest<Body>, Stream), BoxError> {
+        loop {
+            let opening = {
+                let mut pods = self.0.lock();
+                let connections = pods.entry(pod).or_default();
+                connections.retain(|opening| match opening.peek() {
+                    Some(Ok(connection)) => !connection.sender.is_closed(),
+                    Some(Err(_)) => false,
+                    None => true,
+                });
+                let mut open = connections.iter().filter_map(|it| it.peek()?.as_ref().ok());
+                if let Some(stream) = open.find_map(|connection| connection.stream()) {
+                    return Ok(stream);
+                }
+                match connections.last().filter(|last| last.peek().is_none()) {
+                    Some(opening) => opening.clone(),
+                    None if connections.len() >= MAX_CONNECTIONS_PER_POD => {
+                        return Err("all connections to the pod are at its stream limit".into());
+                    }
+                    None => {
+                        let opening = connect(pod).map(|it| it.map_err(|error| error.to_string()));
+                        let opening = opening.boxed().shared();
+                        connections.push(opening.clone());
+                        opening
+                    }
+                }
+            };
+            let connection = opening.await?;
+            if let Some(stream) = connection.stream() {
+                return Ok(stream);
+            }
+        }
+    }
+
+    /// Each connection closes after its last stream.
+    pub fn clear(&self) {
+        self.0.lock().clear();
+    }
+}
+
+impl Connection {
+    fn stream(&self) -> Option<(SendRequest<Body>, Stream)> {
+        let limit = self.streams.limit.load(Relaxed).min(MAX_STREAMS);
+        let one_more = |open| (open < limit).then_some(open + 1);
+        self.streams
+            .open
+            .fetch_update(Relaxed, Relaxed, one_more)
+            .ok()?;
+        Some((self.sender.clone(), Stream(self.streams.clone())))
+    }
+}
+
+/// Completes when the pod has announced its stream limit.
+async fn connect(pod: SocketAddr) -> Result<Arc<Connection>, BoxError> {
+    let tasks = Tasks::default();
+    let mut builder = Builder::new(tasks.clone());
+    builder
+        .initial_max_send_streams(0)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    let (sender, mut connection) = builder.handshake(super::connect(pod).await?).await?;
+    while connection.current_max_send_streams() == 0 {
+        tokio::select! {
+            _ = &mut connection => return Err("the pod closed the HTTP/2 connection".into()),
+            () = tasks.polled.notified() => {}
+        }
+    }
+    let streams = Arc::new(Streams {
+        open: AtomicUsize::new(0),
+        limit: connection.current_max_send_streams().into(),
+    });
+    let updated = streams.clone();
+    spawn::connection(poll_fn(move |context| {
+        let limit = connection.current_max_send_streams();
+        updated.limit.store(limit, Relaxed);
+        Pin::new(&mut connection).poll(context).map(drop)
+    }));
+    Ok(Arc::new(Connection { sender, streams }))
+}
+
+/// Runs hyper's tasks of one connection. hyper does not tell when SETTINGS have arrived, so this tells of every poll.
+#[derive(Clone, Default)]
+struct Tasks {
+    polled: Arc<Notify>,
+}
+
+impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Tasks {
+    fn execute(&self, task: F) {
+        let polled = self.polled.clone();
+        spawn::connection(async move {
+            let mut task = pin!(task);
+            poll_fn(|context| {
+                let poll = task.as_mut().poll(context).map(drop);
+                polled.notify_one();
+                poll
+            })
+            .await;
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use tokio::net::TcpListener;
+
+    /// A pod that allows two streams on a connection, and the number of connections that it accepted.
+    async fn pod() -> (SocketAddr, Arc<AtomicUsize>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, accepted) = (
+            listener.local_addr().unwrap(),
+            Arc::<AtomicUsize>::default(),
+        );
+        let count = accepted.clone();
+        spawn::connection(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                count.fetch_add(1, Relaxed);
+                let respond = async |_| Ok::<_, BoxError>(http::Response::new(String::new()));
+                let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
+                    .max_concurrent_streams(2)
+                    .serve_connection(TokioIo::new(stream), hyper::service::service_fn(respond));
+                spawn::connection(served.map(drop));
+            }
+        });
+        (address, accepted)
+    }
+
+    #[tokio::test]
+    async fn a_pod_at_its_stream_limit_gets_another_connection_up_to_a_limit() {
+        let ((pod, accepted), connections) = (pod().await, Connections::default());
+        let burst = (0..5).map(|_| connections.stream(pod));
+        let mut streams = futures::future::try_join_all(burst).await.unwrap();
+        assert_eq!(accepted.load(Relaxed), 3);
+        while let Ok(stream) = connections.stream(pod).await {
+            streams.push(stream);
+        }
+        assert_eq!(streams.len(), 2 * MAX_CONNECTIONS_PER_POD);
+        streams.swap_remove(0);
+        assert!(connections.stream(pod).await.is_ok());
+        assert_eq!(accepted.load(Relaxed), MAX_CONNECTIONS_PER_POD);
+    }
+}
