@@ -11,6 +11,7 @@ pub(crate) mod dynamic;
 mod external_ips;
 mod growth;
 mod ingress;
+mod ingress_claims;
 mod legacy_token;
 mod limit_range;
 pub(crate) mod lists;

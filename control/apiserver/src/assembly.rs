@@ -63,6 +63,7 @@ impl ApiServer {
             dynamic_metrics: dynamic::metrics::Metrics::new(&config.metrics)?,
             backends: Default::default(),
             connections: Default::default(),
+            wanted_secrets: Default::default(),
             turns: Default::default(),
             authenticator: Authenticator::new(config.authority.clone())?,
             authentication: Authentication::new(

@@ -58,6 +58,7 @@ pub struct ApiServer {
     pub(crate) connections: Pool,
     /// Writers that meet at one quota or budget take turns here, by namespace.
     pub(crate) turns: Keyed<String, tokio::sync::Mutex<()>>,
+    pub(crate) wanted_secrets: crate::endpoints::certificate_feed::WantedSecrets,
     pub(crate) write_queue: WriteQueue,
     pub(crate) ending: CancellationToken,
 }

@@ -16,12 +16,12 @@ const RETRY: Duration = Duration::from_secs(1);
 
 pub(crate) type Certificates = Arc<HashMap<ObjectName, Arc<CertifiedKey>>>;
 /// `None` until all have been read once.
-type Loaded = watch::Sender<Option<Certificates>>;
+pub(crate) type Loaded = watch::Sender<Option<Certificates>>;
 
 /// Never returns.
-pub(crate) async fn follow(client: &kube::Client, loaded: &Loaded) {
+pub(crate) async fn follow(client: kube::Client, loaded: Loaded) {
     loop {
-        if let Err(error) = stream(client, loaded).await {
+        if let Err(error) = stream(&client, &loaded).await {
             tracing::debug!(%error, "the stream of certificates was interrupted");
         }
         sleep(RETRY).await;

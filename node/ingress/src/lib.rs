@@ -10,6 +10,7 @@ mod demand;
 mod headers;
 mod pool;
 mod proxy;
+mod routes;
 mod server;
 mod source;
 mod spawn;
@@ -29,18 +30,19 @@ use std::sync::Arc;
 /// When the fallback certificate cannot be made.
 pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow::Result<()> {
     let current = state::Current::default();
-    let server = Arc::new(server::Server::new(current.clone())?);
+    let certificates = certificates::Loaded::default();
+    let server = Arc::new(server::Server::new(current.clone(), certificates.clone())?);
     let states = current.subscribe();
     let read = || {
-        states
-            .borrow()
-            .as_ref()
-            .map(|it| it.counters.read())
-            .unwrap_or_default()
+        let state = states.borrow().clone();
+        state.map(|it| it.routes.traffic()).unwrap_or_default()
     };
+    let feed = certificates::follow(config.client.clone(), certificates.clone());
+    let source = source::follow(config.client.clone(), current, certificates);
     tokio::select! {
         () = traffic::serve(&config.run_dir, read) => {}
-        () = spawn::source(Box::pin(source::follow(config.client.clone(), current))) => {}
+        () = spawn::source(Box::pin(feed)) => {}
+        () = spawn::source(Box::pin(source)) => {}
         () = Box::pin(server.serve(&config, shutdown)) => {}
     }
     Ok(())

@@ -39,19 +39,19 @@ pub(crate) async fn handle(
         );
     }
     let name = headers::host_name(&host);
-    let Some(backend) = state.table.route(&name, head.uri.path()) else {
+    let Some((backend, target)) = state.routes.route(&name, head.uri.path()) else {
         return page(StatusCode::NOT_FOUND, "404 page not found\n");
     };
     let started = Instant::now();
     let logged = (backend.options.access_log).then(|| (head.method.clone(), head.uri.clone()));
     let redirects = !connection.client.is_tls
         && backend.options.ssl_redirect
-        && state.table.secret(&name).is_some()
+        && state.routes.table.secret(&name).is_some()
         && !head.uri.path().starts_with(ACME_CHALLENGE);
     let response = if redirects {
         redirect(&name, &head.uri)
     } else {
-        let upstream = &state.upstreams.of(backend);
+        let upstream = &target.upstream.read().clone();
         pass(
             connection,
             backend,
@@ -62,7 +62,7 @@ pub(crate) async fn handle(
         .await
     };
     if !redirects {
-        state.counters.of_backends[backend.index].count(response.status(), started.elapsed());
+        target.counter.count(response.status(), started.elapsed());
     }
     if let Some((method, uri)) = logged {
         let (ingress, status) = (&backend.ingress, response.status().as_u16());

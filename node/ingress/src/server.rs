@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+use crate::certificates::Loaded;
 use crate::connection::Connection;
 use crate::headers::Client;
 use crate::pool::Pool;
@@ -59,6 +60,7 @@ pub(crate) struct Server {
 
 struct Resolver {
     current: Current,
+    certificates: Loaded,
     /// Self-signed, for hosts without a usable certificate.
     fallback: Arc<CertifiedKey>,
 }
@@ -72,19 +74,22 @@ impl std::fmt::Debug for Resolver {
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let state = self.current.borrow().clone()?;
-        let own = state.certificate(hello.server_name().unwrap_or_default());
+        let (table, host) = (&state.routes.table, hello.server_name().unwrap_or_default());
+        let secret = table.secret(host).or_else(|| table.default_secret());
+        let own = secret.and_then(|name| self.certificates.borrow().as_ref()?.get(name).cloned());
         Some(own.unwrap_or_else(|| self.fallback.clone()))
     }
 }
 
 impl Server {
-    pub fn new(current: Current) -> anyhow::Result<Self> {
+    pub fn new(current: Current, certificates: Loaded) -> anyhow::Result<Self> {
         let made = rcgen::generate_simple_self_signed(["ingress.invalid".to_owned()])?;
         let (chain, key) = (made.cert.pem(), made.signing_key.serialize_pem());
         let fallback =
             caravel_ingress_rules::certificate::from_pem(chain.as_bytes(), key.as_bytes());
         let resolver = Resolver {
             current: current.clone(),
+            certificates,
             fallback: fallback.map_err(anyhow::Error::msg)?.key.into(),
         };
         let mut tls = rustls::ServerConfig::builder()

@@ -1,12 +1,10 @@
 //! Counts each Ingress's requests to each of its Services, and gives the counts to the node's daemon.
 
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use caravel_ingress_rules::Table;
+use caravel_api::ObjectName;
 use caravel_ingress_rules::traffic::{SOCKET, Traffic};
 use http::StatusCode;
 use tokio::io::AsyncWriteExt as _;
@@ -26,41 +24,15 @@ impl Counter {
         self.requests[class - 1].fetch_add(1, Relaxed);
         self.micros.fetch_add(took.as_micros() as u64, Relaxed);
     }
-}
 
-#[derive(Default)]
-pub(crate) struct Counters {
-    /// By namespace, Ingress and Service.
-    named: BTreeMap<[String; 3], Arc<Counter>>,
-    /// For each of the table's backends.
-    pub of_backends: Vec<Arc<Counter>>,
-}
-
-impl Counters {
-    /// Those of a new table. What it has in common with the last one keeps counting.
-    pub fn carried_to(&self, table: &Table) -> Self {
-        let mut new = Self::default();
-        for it in &table.backends {
-            let key = [&it.ingress.namespace, &it.ingress.name, &it.service].map(String::clone);
-            let old = self.named.get(&key).cloned();
-            let counter = new
-                .named
-                .entry(key)
-                .or_insert_with(|| old.unwrap_or_default());
-            new.of_backends.push(counter.clone());
+    pub fn read(&self, ingress: &ObjectName, service: &str) -> Traffic {
+        Traffic {
+            namespace: ingress.namespace.clone(),
+            ingress: ingress.name.clone(),
+            service: service.to_owned(),
+            requests: self.requests.each_ref().map(|it| it.load(Relaxed)),
+            seconds: self.micros.load(Relaxed) as f64 / 1e6,
         }
-        new
-    }
-
-    pub fn read(&self) -> Vec<Traffic> {
-        let read = |([namespace, ingress, service], it): (&[String; 3], &Arc<Counter>)| Traffic {
-            namespace: namespace.clone(),
-            ingress: ingress.clone(),
-            service: service.clone(),
-            requests: it.requests.each_ref().map(|it| it.load(Relaxed)),
-            seconds: it.micros.load(Relaxed) as f64 / 1e6,
-        };
-        self.named.iter().map(read).collect()
     }
 }
 
@@ -80,7 +52,7 @@ pub(crate) async fn serve(run_dir: &Path, read: impl Fn() -> Vec<Traffic>) {
             tokio::time::sleep(WITHIN).await;
             continue;
         };
-        let json = serde_json::to_vec(&read()).unwrap_or_default();
+        let json = caravel_threads::blocking(|| serde_json::to_vec(&read())).unwrap_or_default();
         _ = tokio::time::timeout(WITHIN, stream.write_all(&json)).await;
     }
 }

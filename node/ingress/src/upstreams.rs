@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use caravel_endpoints::ServiceIndex;
-use caravel_ingress_rules::{Backend, Port, Table};
+use caravel_ingress_rules::{Backend, Port};
 use parking_lot::RwLock;
 
 /// The pods behind one port of a Service.
@@ -17,43 +17,42 @@ pub(crate) struct Upstream {
     pub h2c: bool,
 }
 
-/// Shared by all paths that route to one port of a Service, and by successive tables.
-type Slot = Arc<RwLock<Arc<Upstream>>>;
+/// Shared by all Ingresses that route to one port of a Service.
+pub(crate) type Slot = Arc<RwLock<Arc<Upstream>>>;
 
+/// Each slot with the number of backends that use it.
 #[derive(Default)]
-pub(crate) struct Upstreams {
-    by_service: HashMap<ObjectName, HashMap<Port, Slot>>,
-    /// For each of the table's backends.
-    of_backends: Vec<Slot>,
-}
+pub(crate) struct Upstreams(HashMap<ObjectName, HashMap<Port, (Slot, usize)>>);
 
 impl Upstreams {
-    pub fn of(&self, backend: &Backend) -> Arc<Upstream> {
-        self.of_backends[backend.index].read().clone()
+    /// The slot is kept current until [`Upstreams::release`]. Only a port that nothing used yet is resolved.
+    pub fn acquire(&mut self, backend: &Backend, index: &ServiceIndex) -> Slot {
+        let service = ObjectName::new(&backend.ingress.namespace, &backend.service);
+        let resolve = || (Arc::new(resolve(index, &service, &backend.port).into()), 0);
+        let ports = self.0.entry(service.clone()).or_default();
+        let (slot, users) = ports.entry(backend.port.clone()).or_insert_with(resolve);
+        *users += 1;
+        slot.clone()
     }
 
-    /// Those of a new table. Only the ports that the last one lacked are resolved.
-    pub fn carried_to(&self, table: &Table, index: &ServiceIndex) -> Self {
-        let mut new = Self::default();
-        for backend in &table.backends {
-            let service = ObjectName::new(&backend.ingress.namespace, &backend.service);
-            let old = self
-                .by_service
-                .get(&service)
-                .and_then(|ports| ports.get(&backend.port));
-            let resolve = || Arc::new(RwLock::new(resolve(index, &service, &backend.port)));
-            let ports = new.by_service.entry(service.clone()).or_default();
-            let slot = ports.entry(backend.port.clone());
-            let slot = slot.or_insert_with(|| old.cloned().unwrap_or_else(resolve));
-            new.of_backends.push(slot.clone());
+    pub fn release(&mut self, backend: &Backend) {
+        let service = ObjectName::new(&backend.ingress.namespace, &backend.service);
+        let Some(ports) = self.0.get_mut(&service) else {
+            return;
+        };
+        match ports.get_mut(&backend.port) {
+            Some((_, users)) if *users > 1 => *users -= 1,
+            _ => _ = ports.remove(&backend.port),
         }
-        new
+        if ports.is_empty() {
+            self.0.remove(&service);
+        }
     }
 
     /// Resolves the Services that have changed since the last call.
     pub fn update(&self, index: &mut ServiceIndex) {
         for service in index.take_changed() {
-            for (port, slot) in self.by_service.get(&service).into_iter().flatten() {
+            for (port, (slot, _)) in self.0.get(&service).into_iter().flatten() {
                 let upstream = resolve(index, &service, port);
                 *slot.write() = upstream;
             }
@@ -123,6 +122,7 @@ fn is_reachable(ip: &IpAddr) -> bool {
 mod tests {
     use super::*;
     use caravel_endpoints::Update;
+    use caravel_ingress_rules::Rules;
     use kube::runtime::watcher::Event;
     use rand::rngs::StdRng;
     use rand::{Rng as _, SeedableRng as _};
@@ -132,7 +132,7 @@ mod tests {
     fn ready_pods_come_before_terminating_ones() {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let ingress = json!({"metadata": {"namespace": "a"}, "spec": {"ingressClassName": "caravel", "defaultBackend": backend}});
-        let table = Table::build([&from_value(ingress).unwrap()]);
+        let rules = Rules::of(&from_value(ingress).unwrap()).unwrap();
         let service = json!({"metadata": {"namespace": "a", "name": "web"}, "spec": {"ports": [{"name": "http", "port": 80}]}});
         // The slice's namespace; the address, readiness and serving of each endpoint; what is used.
         for (namespace, endpoints, expected) in [
@@ -163,11 +163,8 @@ mod tests {
             let mut index = ServiceIndex::default();
             apply(&mut index, service.clone(), true);
             apply(&mut index, slice, true);
-            let found = Upstreams::default().carried_to(&table, &index);
-            assert_eq!(
-                format!("{:?}", found.of(&table.backends[0]).addresses),
-                expected
-            );
+            let found = Upstreams::default().acquire(&rules.backends[0], &index);
+            assert_eq!(format!("{:?}", found.read().addresses), expected);
         }
     }
 
@@ -197,14 +194,15 @@ mod tests {
     }
 
     /// One route to each Service and port.
-    fn table(backends: impl Iterator<Item = (u32, u32)>) -> Table {
+    fn routes(backends: impl Iterator<Item = (u32, u32)>) -> Vec<Backend> {
         let paths = backends.enumerate().map(|(path, (service, port))| {
             let backend =
                 json!({"service": {"name": format!("s{service}"), "port": {"number": port}}});
             json!({"path": format!("/{path}"), "pathType": "Exact", "backend": backend})
         });
         let spec = json!({"ingressClassName": "caravel", "rules": [{"http": {"paths": Vec::from_iter(paths)}}]});
-        Table::build([&from_value(json!({"metadata": {"namespace": "a"}, "spec": spec})).unwrap()])
+        let ingress = from_value(json!({"metadata": {"namespace": "a"}, "spec": spec})).unwrap();
+        Rules::of(&ingress).unwrap().backends
     }
 
     #[test]
@@ -212,25 +210,29 @@ mod tests {
         let mut random = StdRng::seed_from_u64(1);
         let mut draw = |below: u32| random.random_range(0..below);
         let mut index = ServiceIndex::default();
-        let mut routes = Table::default();
+        let (mut backends, mut slots) = (Vec::new(), Vec::new());
         let mut upstreams = Upstreams::default();
         for step in 0..3000 {
             match draw(8) {
                 0 => {
-                    routes = table((0..5).map(|_| (draw(4), 80 + draw(2))));
-                    upstreams = upstreams.carried_to(&routes, &index);
+                    let new = routes((0..5).map(|_| (draw(4), 80 + draw(2))));
+                    slots = new.iter().map(|it| upstreams.acquire(it, &index)).collect();
+                    backends.iter().for_each(|old| upstreams.release(old));
+                    backends = new;
                 }
                 1..4 => apply(&mut index, service(draw(4), 80 + draw(2)), draw(4) > 0),
                 _ => apply(&mut index, slice(draw(6), draw(4), draw(9)), draw(4) > 0),
             }
             if draw(2) == 0 {
                 upstreams.update(&mut index);
-                let rebuilt = Upstreams::default().carried_to(&routes, &index);
-                for backend in &routes.backends {
-                    assert_eq!(upstreams.of(backend), rebuilt.of(backend), "step {step}");
+                for (backend, slot) in backends.iter().zip(&slots) {
+                    let rebuilt = Upstreams::default().acquire(backend, &index);
+                    assert_eq!(*slot.read(), *rebuilt.read(), "step {step}");
                 }
             }
         }
+        backends.iter().for_each(|old| upstreams.release(old));
+        assert!(upstreams.0.is_empty());
     }
 
     #[test]
@@ -242,15 +244,14 @@ mod tests {
                 apply(&mut index, slice(number, number, 1), true);
             }
             index.take_changed();
-            let routes = table((0..count).map(|number| (number, 80)));
-            let upstreams = Upstreams::default().carried_to(&routes, &index);
-            let before =
-                Vec::from_iter(routes.backends.iter().map(|backend| upstreams.of(backend)));
+            let mut upstreams = Upstreams::default();
+            let backends = routes((0..count).map(|number| (number, 80)));
+            let slots = Vec::from_iter(backends.iter().map(|it| upstreams.acquire(it, &index)));
+            let before = Vec::from_iter(slots.iter().map(|slot| slot.read().clone()));
             apply(&mut index, slice(1, 1, 2), true);
-            let upstreams = upstreams.carried_to(&routes, &index);
             upstreams.update(&mut index);
-            let pairs = routes.backends.iter().zip(&before);
-            let resolved = pairs.filter(|(backend, old)| !Arc::ptr_eq(&upstreams.of(backend), old));
+            let pairs = slots.iter().zip(&before);
+            let resolved = pairs.filter(|(slot, old)| !Arc::ptr_eq(&slot.read(), old));
             assert_eq!(resolved.count(), 1);
         }
     }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use caravel_api::Quantity;
 use caravel_api::field::abbreviated;
+use caravel_api::{Quantity, names};
 
 const PREFIX: &str = "ingress.caravel.io/";
 const MAX_TIMEOUT_SECONDS: u64 = 86_400;
+const MAX_SHARED_WITH: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
@@ -31,19 +32,48 @@ impl Default for Options {
     }
 }
 
+/// The namespaces that may use an Ingress's hosts and what it reserves, or `*`. Separated by commas.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct SharedWith(String);
+
+impl SharedWith {
+    fn parse(value: &str) -> Result<Self, &'static str> {
+        let listed = Vec::from_iter(value.split(',').map(str::trim).take(MAX_SHARED_WITH + 1));
+        let are_names = listed.iter().all(|name| names::dns_label(name).is_empty());
+        if listed == ["*"] || are_names && listed.len() <= MAX_SHARED_WITH {
+            Ok(Self(listed.join(",")))
+        } else {
+            Err("must be * or up to 64 namespaces, separated by commas")
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn contains(&self, namespace: &str) -> bool {
+        self.0 == "*" || self.0.split(',').any(|name| name == namespace)
+    }
+}
+
 impl Options {
     /// The options, and a message for each annotation that was ignored.
-    pub(crate) fn parse(annotations: Option<&BTreeMap<String, String>>) -> (Self, Vec<String>) {
-        let (mut options, mut ignored) = (Self::default(), Vec::new());
+    pub(crate) fn parse(
+        annotations: Option<&BTreeMap<String, String>>,
+    ) -> (Self, SharedWith, Vec<String>) {
+        let (mut options, mut shared_with, mut ignored) =
+            (Self::default(), SharedWith::default(), Vec::new());
         for (key, value) in annotations.into_iter().flatten() {
-            if let Some(Err(why)) = key
-                .strip_prefix(PREFIX)
-                .map(|name| options.set(name, value))
-            {
+            let result = match key.strip_prefix(PREFIX) {
+                Some("shared-with") => SharedWith::parse(value).map(|parsed| shared_with = parsed),
+                Some(name) => options.set(name, value),
+                None => Ok(()),
+            };
+            if let Err(why) = result {
                 ignored.push(format!("{key}: {:?}: {why}", abbreviated(value)));
             }
         }
-        (options, ignored)
+        (options, shared_with, ignored)
     }
 
     fn set(&mut self, name: &str, value: &str) -> Result<(), &'static str> {
@@ -89,11 +119,13 @@ mod tests {
             ("max-body-size", "-1", Err("such as 10Mi")),
             ("timeout-seconds", "5", Ok(Options { timeout: Duration::from_secs(5), ..default })),
             ("timeout-seconds", "99999999999", Err("1 to 86400")),
+            ("shared-with", "a, b", Ok(default)),
+            ("shared-with", "a,*", Err("up to 64 namespaces")),
             ("rewrite-target", "/", Err("unknown annotation")),
         ];
         for (name, value, expected) in cases {
             let annotations = [(format!("{PREFIX}{name}"), value.to_owned())].into();
-            let (options, ignored) = Options::parse(Some(&annotations));
+            let (options, _, ignored) = Options::parse(Some(&annotations));
             assert_eq!(options, expected.unwrap_or(default), "{name}={value}");
             assert_eq!(ignored.len(), usize::from(expected.is_err()));
             assert!(

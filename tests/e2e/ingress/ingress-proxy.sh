@@ -67,10 +67,12 @@ ok "an Ingress without a class is served over HTTPS, and a new certificate is us
 event IngressPortUnavailable 'not served on port 80'
 shows Forbidden kubectl get --raw /caravel/v1/ingress-certificates
 kubectl create namespace "$NS-other"
-kubectl -n "$NS-other" create ingress thief --rule='www.shop.test/x=web:80'
+shows 'Warning: host www.shop.test is not served' kubectl -n "$NS-other" create ingress thief --rule='www.shop.test/x=web:80'
 event HostConflict 'host www.shop.test is not served'
 is "$(code https://www.shop.test/x)" 200
-ok "a taken port and a taken host are reported, and only nodes get the keys"
+k annotate ingress web "ingress.caravel.io/shared-with=$NS-other"
+eventually 30 shows 503 code https://www.shop.test/x
+ok "a taken port and a taken host are reported, an owner shares its host, and only nodes get the keys"
 
 background backend server-1 "${probes[@]}" backend
 k apply -f - << END

@@ -2,9 +2,9 @@
 
 use super::{
     Admission, New, Old, allocate, definition, disruption_budget, external_ips, ingress,
-    legacy_token, limit_range, mountable_secrets, namespace, node, pod, pod_preset, pod_security,
-    policy_params, priority, quota, rbac_escalation, resize, runtime_class, service_account,
-    storage,
+    ingress_claims, legacy_token, limit_range, mountable_secrets, namespace, node, pod, pod_preset,
+    pod_security, policy_params, priority, quota, rbac_escalation, resize, runtime_class,
+    service_account, storage,
 };
 use Plugin::{Now, Waits};
 use caravel_api::ApiError;
@@ -68,6 +68,7 @@ const RESERVE: &[Rule] = &[
     service_account::holds,
     legacy_token::make,
     allocate::admit,
+    ingress_claims::record,
     disruption_budget::spend,
     quota::charge,
 ];

@@ -2,6 +2,8 @@
 //!
 //! Only to nodes: a role for all non-resource URLs, as monitoring often has, must not yield private keys.
 
+mod wanted;
+
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
 use crate::encoding::respond;
@@ -10,48 +12,57 @@ use crate::request::freshness;
 use crate::request::offload;
 use crate::server::ApiServer;
 use bytes::Bytes;
-use caravel_api::{ApiError, Kind, ObjectName, Revision};
+use caravel_api::{ApiError, Key, Kind, ObjectName, Revision};
+use caravel_auth::UserInfo;
 use caravel_codec::splice;
 use caravel_ingress_rules::feed::{HEARTBEAT, PATH, Update};
-use caravel_ingress_rules::{CLASS, Table, certificate, is_built_in};
-use caravel_store::{Entry, Event, Snapshot, Store, View, Watch, WatchFilter, WatchItem};
+use caravel_ingress_rules::{CLASS, certificate, is_built_in};
+use caravel_store::{Event, Store, Watch, WatchFilter, WatchItem};
+use caravel_threads::blocking_if_large;
 use futures::future::BoxFuture;
 use http::{Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, OnceLock};
+use k8s_openapi::api::networking::v1::IngressClass;
+use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
+pub(crate) use wanted::WantedSecrets;
 
 /// Lines are sent together up to this many bytes.
 const BATCH: usize = 64 * 1024;
 /// A stream lasts one to two times this many seconds; then the node is authorized again.
 const LIFETIME: u64 = 1800;
-/// After working out the wanted Secrets, a stream pauses for this many times as long.
-const PAUSE: u32 = 100;
+/// After comparing all Secrets, a stream waits this many times as long before it does so again. Changed Secrets do not wait.
+const PAUSE: u32 = 20;
 /// Of checking that a Secret is unchanged, as [`offload`] counts.
 const COST_PER_SECRET: usize = 32;
 
 struct Feed {
     store: Store,
-    ingresses: Watch,
     secrets: Watch,
-    /// `None` after a change of the Ingresses.
-    wanted: Option<Arc<HashSet<ObjectName>>>,
+    subscription: wanted::Subscription,
+    wanted: wanted::Names,
+    /// When all Secrets are compared next, and the earliest time for that.
+    scan_at: Instant,
     paused_until: Instant,
+    /// The Secrets that may differ from what was sent.
+    pending: Vec<ObjectName>,
     sent: HashMap<ObjectName, Revision>,
-    is_synced: bool,
     ended: BoxFuture<'static, ()>,
+}
+
+/// The node for which the caller acts.
+fn node_of(user: &UserInfo) -> Option<&str> {
+    user.as_node()
 }
 
 pub(crate) async fn serve(
     api: &ApiServer,
     context: &RequestContext,
 ) -> Result<Response<Body>, ApiError> {
-    if context.user.as_node().is_none() {
+    if node_of(&context.user).is_none() {
         return Err(ApiError::forbidden_path(&context.user.name, "get", PATH));
     }
     api.outbox.room()?;
@@ -64,38 +75,30 @@ pub(crate) async fn serve(
     {
         return Err(ApiError::not_found(IngressClass::resource_type(), CLASS));
     }
-    let watch = async |range, filter| {
-        let watch = api
-            .store
-            .watch_where(range, filter, snapshot.revision())
-            .await;
-        watch.map_err(|_| ApiError::unavailable("the watch expired; try again"))
-    };
     let lifetime = Duration::from_secs(LIFETIME + rand::random_range(0..LIFETIME));
     let certificates = WatchFilter::default().when("has certificate", has_certificate);
+    let range = Secret::resource_type().prefix(None);
+    let secrets = api
+        .store
+        .watch_where(range, certificates, snapshot.revision());
+    let expired = |_| ApiError::unavailable("the watch expired; try again");
     let feed = Feed {
         store: api.store.clone(),
-        ingresses: watch(
-            Ingress::resource_type().prefix(None),
-            WatchFilter::default(),
-        )
-        .await?,
-        secrets: watch(Secret::resource_type().prefix(None), certificates).await?,
-        wanted: None,
+        secrets: secrets.await.map_err(expired)?,
+        subscription: api.wanted_secrets.subscribe(&api.store),
+        wanted: wanted::Names::default(),
+        scan_at: Instant::now(),
         paused_until: Instant::now(),
+        pending: Vec::new(),
         sent: HashMap::new(),
-        is_synced: false,
         ended: crate::endpoints::verbs::watch::ended(api, lifetime),
     };
     let frames = futures::stream::unfold(feed, |mut feed| async move {
-        if feed.is_synced {
+        if feed.pending.is_empty() {
             feed.changed().await?;
         }
-        let cost = match &feed.wanted {
-            Some(wanted) => wanted.len() * COST_PER_SECRET,
-            None => offload::MEDIUM,
-        };
-        let lines = offload::run(cost, || feed.difference()).await?;
+        let cost = feed.pending.len() * COST_PER_SECRET;
+        let lines = offload::run(cost, || feed.batch()).await?;
         Some((Ok::<_, BoxError>(Frame::data(lines)), feed))
     });
     let body = StreamBody::new(frames).boxed_unsync();
@@ -106,91 +109,86 @@ pub(crate) async fn serve(
 
 /// In every method, `None` ends the stream.
 impl Feed {
-    /// Waits for a change that may matter, or for the next heartbeat.
+    /// Waits for a change of a wanted Secret or for the next scan, which is also the heartbeat.
     async fn changed(&mut self) -> Option<()> {
-        let mut due = Instant::now() + HEARTBEAT;
+        self.subscription
+            .clone()
+            .wait_for(Option::is_some)
+            .await
+            .ok()?;
         loop {
             tokio::select! {
                 biased;
                 () = &mut self.ended => return None,
-                () = sleep_until(due) => return Some(()),
-                item = self.ingresses.next() => if let WatchItem::Event(_) = item.ok()? {
-                    (self.wanted, due) = (None, due.min(self.paused_until));
-                },
+                changed = self.subscription.changed() => {
+                    changed.ok()?;
+                    self.scan_at = self.scan_at.min(self.paused_until);
+                }
+                () = sleep_until(self.scan_at) => {
+                    self.wanted = self.subscription.borrow_and_update().clone()?;
+                    let cost = (self.wanted.len() + self.sent.len()) * COST_PER_SECRET;
+                    offload::run(cost, || self.scan()).await;
+                    return Some(());
+                }
                 item = self.secrets.next() => if let WatchItem::Event(event) = item.ok()? {
-                    let is_wanted = |wanted: &Arc<HashSet<_>>| wanted.contains(&event.entry.key.object());
-                    if self.wanted.as_ref().is_some_and(is_wanted) {
-                        due = due.min(self.paused_until);
+                    let name = event.entry.key.object();
+                    if self.wanted.contains(&name) {
+                        self.pending.push(name);
+                        return Some(());
                     }
                 },
             }
         }
     }
 
-    /// One batch of what the node lacks.
-    fn difference(&mut self) -> Option<Bytes> {
-        let (snapshot, started, mut out) = (self.store.snapshot(), Instant::now(), Vec::new());
-        let wanted = self.wanted.get_or_insert_with(|| wanted(&snapshot));
-        let entry = |name: &ObjectName| {
-            snapshot.entry(&Secret::resource_type().key(&name.namespace, &name.name))
+    fn scan(&mut self) {
+        let (snapshot, started) = (self.store.snapshot(), Instant::now());
+        let is_outdated = |name: &&ObjectName| {
+            let entry = snapshot.entry(&key(name));
+            entry.map(|entry| entry.revision) != self.sent.get(name).copied()
         };
-        for (name, _) in self
-            .sent
-            .extract_if(|name, _| !wanted.contains(name) || entry(name).is_none())
+        let outdated = self.wanted.iter().filter(is_outdated);
+        let unwanted = self.sent.keys().filter(|name| !self.wanted.contains(name));
+        self.pending = outdated.chain(unwanted).cloned().collect();
+        self.scan_at = Instant::now() + HEARTBEAT;
+        self.paused_until = Instant::now() + started.elapsed() * PAUSE;
+    }
+
+    fn batch(&mut self) -> Option<Bytes> {
+        let (snapshot, mut out) = (self.store.snapshot(), Vec::new());
+        while out.len() < BATCH
+            && let Some(name) = self.pending.pop()
         {
-            write(&mut out, &Update::Removed(name))?;
-        }
-        self.is_synced = false;
-        for (name, entry) in wanted.iter().filter_map(|name| Some((name, entry(name)?))) {
-            if out.len() >= BATCH {
-                return Some(out.into());
-            }
+            let entry = snapshot.entry(&key(&name));
+            let Some(entry) = entry.filter(|_| self.wanted.contains(&name)) else {
+                if self.sent.remove(&name).is_some() {
+                    write(&mut out, &Update::Removed(name))?;
+                }
+                continue;
+            };
             if self.sent.insert(name.clone(), entry.revision) != Some(entry.revision) {
-                let secret = entry.decode::<Secret>().unwrap_or_default();
+                let secret = blocking_if_large(entry.json.len(), || entry.decode::<Secret>());
+                let secret = secret.unwrap_or_default();
                 let pem = certificate::pem(&secret).unwrap_or_default();
-                let ([chain, key], name) = (
-                    pem.map(|it| String::from_utf8_lossy(it).into()),
-                    name.clone(),
-                );
+                let [chain, key] = pem.map(|it| String::from_utf8_lossy(it).into());
                 write(&mut out, &Update::Secret { name, chain, key })?;
             }
         }
-        write(&mut out, &Update::Synced)?;
-        (self.is_synced, self.paused_until) = (true, Instant::now() + started.elapsed() * PAUSE);
+        if self.pending.is_empty() {
+            write(&mut out, &Update::Synced)?;
+        }
         Some(out.into())
     }
+}
+
+fn key(secret: &ObjectName) -> Key {
+    Secret::resource_type().key(&secret.namespace, &secret.name)
 }
 
 /// Any other change of a wanted Secret is sent with the next heartbeat.
 fn has_certificate(event: &Event) -> bool {
     let mut versions = std::iter::once(&event.entry).chain(&event.previous);
     versions.any(|secret| splice::find(&secret.json, &["data", "tls.crt"]).is_some())
-}
-
-/// The Secrets that the Ingresses use: computed by the first stream that needs them after a change, and shared by all.
-#[derive(Clone, Default)]
-struct UsedSecrets(OnceLock<Arc<HashSet<ObjectName>>>);
-
-impl View for UsedSecrets {
-    type Kind = Ingress;
-
-    fn add(&mut self, _: &Arc<Entry>) {
-        self.0.take();
-    }
-
-    fn remove(&mut self, _: &Arc<Entry>) {
-        self.0.take();
-    }
-}
-
-fn wanted(snapshot: &Snapshot) -> Arc<HashSet<ObjectName>> {
-    let used = snapshot.view::<UsedSecrets>();
-    let compute = || {
-        let ingresses: Vec<_> = snapshot.all::<Ingress>(None).flatten().collect();
-        let table = Table::build(ingresses.iter().map(AsRef::as_ref));
-        Arc::new(table.secrets().cloned().collect())
-    };
-    used.0.get_or_init(compute).clone()
 }
 
 fn write(out: &mut Vec<u8>, update: &Update) -> Option<()> {

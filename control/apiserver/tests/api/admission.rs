@@ -1,6 +1,7 @@
 //! Admission webhooks, admission policies and conversion webhooks, against a webhook server on loopback.
 
 mod conversion;
+mod ingresses;
 mod policies;
 mod webhook_server;
 mod webhooks;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use caravel_api::storage::annotation;
-use caravel_ingress_rules::{CLASS, is_built_in, is_ours};
+use caravel_ingress_rules::{CLASS, claims, is_built_in, is_ours};
 use caravel_net::{Family, Port, node};
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, Node};
@@ -199,7 +199,9 @@ fn reported(ingress: &Ingress) -> &[IngressLoadBalancerIngress] {
 }
 
 fn with_addresses(ingress: &Ingress, addresses: &[IngressLoadBalancerIngress]) -> Option<Action> {
-    (is_ours(ingress) && reported(ingress) != addresses).then(|| {
+    // Any write makes admission fix the rank of new claims (ADR 44).
+    let is_outdated = reported(ingress) != addresses || claims::has_new(ingress);
+    (is_ours(ingress) && is_outdated).then(|| {
         let mut ingress = ingress.clone();
         ingress.status.get_or_insert_default().load_balancer = Some(IngressLoadBalancerStatus {
             ingress: (!addresses.is_empty()).then(|| addresses.to_vec()),

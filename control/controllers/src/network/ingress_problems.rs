@@ -2,16 +2,18 @@
 //!
 //! A key is one Ingress, or [`SECRET_LIMITS`].
 
-mod conflicts;
+mod routes;
 mod secret_limits;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use caravel_api::{ObjectName, time};
-use caravel_ingress_rules::{Backend, Port, Table, certificate, is_ours, secret_names};
+use caravel_ingress_rules::{
+    Backend, MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, Port, Rules, SecretNames, certificate, is_ours,
+    secret_names,
+};
 use caravel_net::balancer::granted_ports;
 use caravel_store::{Entry, Index, Undecodable};
 use jiff::Timestamp;
@@ -20,10 +22,11 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use super::ingress::{PORTS, built_in};
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan, name_of, reference};
+use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::events::EventRecord;
 use crate::query::summary::{differs, versions};
+use routes::Routes;
 use secret_limits::NamedSecrets;
 
 pub const CONTROLLER: Controller = Controller {
@@ -44,7 +47,7 @@ const REPEAT_SECONDS: i64 = 1800;
 const MAX_EVENTS: usize = 8;
 
 const INVALID_CERTIFICATE: &str = "InvalidCertificate";
-/// The key that reports the Secrets beyond the limits. Only this needs the table of all Ingresses, and only beyond a limit.
+/// The key that reports the Secrets beyond the limits. Only this reads all Ingresses, and only beyond a limit.
 const SECRET_LIMITS: &str = "secret-limits";
 
 static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
@@ -53,11 +56,8 @@ static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
 });
 
 static BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
-    let backends = Table::build([ingress]).backends;
-    backends
-        .iter()
-        .map(|backend| backend.service.clone())
-        .collect()
+    let backends = Rules::of(ingress).into_iter().flat_map(|it| it.backends);
+    backends.map(|backend| backend.service).collect()
 });
 
 static WITH_PROXY_PORT: Index<Service> =
@@ -68,15 +68,13 @@ fn names<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> Vec<ObjectName> {
 }
 
 fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let ingresses = versions::<Ingress>(changed);
-    let [before, after] = ingresses.each_ref().map(|ingress| {
-        let ingress = ingress.as_ref().filter(|ingress| is_ours(ingress))?;
-        Some((&ingress.spec, &ingress.metadata.annotations))
-    });
-    if before == after {
+    let versions = versions::<Ingress>(changed).map(|ingress| Rules::of(&*ingress?));
+    if versions[0] == versions[1] {
         return Vec::new();
     }
-    let mut keys = conflicts::affected(changed);
+    let table = &changed.cluster.view::<Routes>().0;
+    let affected = versions.iter().flatten().flat_map(|it| table.affected(it));
+    let mut keys = Vec::from_iter(affected);
     keys.push(changed.name());
     if changed.cluster.view::<NamedSecrets>().exceed_a_limit() {
         keys.push(ObjectName::cluster(SECRET_LIMITS));
@@ -144,7 +142,7 @@ fn reconcile(
         .get::<Ingress>(key)?
         .filter(|ingress| is_ours(ingress))
     {
-        let problems = problems(cluster, key, &ingress, context.now)?;
+        let problems = problems(cluster, key, context.now)?;
         plan.actions.extend(events(&ingress, problems));
         may_expire = secret_names(&ingress).next().is_some();
     }
@@ -160,31 +158,22 @@ type Problem = (&'static str, String);
 fn problems(
     cluster: &Cluster,
     name: &ObjectName,
-    ingress: &Ingress,
     now: Timestamp,
 ) -> Result<Vec<Problem>, Undecodable> {
-    let winners = conflicts::winners(cluster, name, ingress);
-    let table = Table::build(winners.iter().map(Arc::as_ref).chain([ingress]));
-    let own = table
-        .problems
-        .iter()
-        .filter(|problem| problem.ingress == *name);
-    let mut problems = Vec::from_iter(own.map(|problem| (problem.reason, problem.message.clone())));
-    for backend in table
-        .backends
-        .iter()
-        .filter(|backend| backend.ingress == *name)
-    {
+    let table = &cluster.view::<Routes>().0;
+    let Some(rules) = table.get(name) else {
+        return Ok(Vec::new());
+    };
+    let own = table.problems(name).into_iter();
+    let mut problems = Vec::from_iter(own.map(|problem| (problem.reason, problem.message)));
+    for backend in &rules.backends {
         problems.extend(backend_problem(cluster, backend)?.map(|why| ("BackendNotFound", why)));
     }
     problems.extend(taken_port(cluster).map(|why| ("PortInUse", why)));
-    let mut unchecked = BTreeSet::from_iter(table.secrets());
-    for secret in secret_names(ingress) {
-        let name = ObjectName::new(&name.namespace, secret);
-        if unchecked.remove(&name)
-            && let Some(why) = certificate_problem(cluster.get::<Secret>(&name)?.as_deref(), now)
-        {
-            problems.push((INVALID_CERTIFICATE, format!("Secret {secret}: {why}")));
+    for secret in rules.secrets.iter().take(MAX_SECRETS_OF_NAMESPACE) {
+        if let Some(why) = certificate_problem(cluster.get::<Secret>(secret)?.as_deref(), now) {
+            let message = format!("Secret {}: {why}", secret.name);
+            problems.push((INVALID_CERTIFICATE, message));
         }
     }
     Ok(problems)
@@ -194,19 +183,22 @@ fn secrets_beyond_limits(cluster: &Cluster) -> Vec<Action> {
     if !cluster.view::<NamedSecrets>().exceed_a_limit() {
         return Vec::new();
     }
-    let ingresses = built_in(cluster).filter_map(|entry| entry.decode::<Ingress>().ok());
-    let ingresses: Vec<_> = ingresses.collect();
-    let mut by_ingress = BTreeMap::<ObjectName, Vec<Problem>>::new();
-    for problem in Table::build(ingresses.iter().map(Arc::as_ref)).problems {
-        if problem.reason == INVALID_CERTIFICATE {
-            let problems = by_ingress.entry(problem.ingress).or_default();
-            problems.push((problem.reason, problem.message));
-        }
+    let (table, mut names) = (&cluster.view::<Routes>().0, SecretNames::default());
+    for rules in table.ingresses() {
+        names.set(&rules.name, Some(rules));
     }
+    let used = names.used();
+    let message = format!(
+        "too many Secrets: at most {MAX_SECRETS_OF_NAMESPACE} of a namespace and {MAX_SECRETS} in all are used"
+    );
     let mut actions = Vec::new();
-    for ingress in &ingresses {
-        let problems = by_ingress.remove(&name_of(&**ingress));
-        actions.extend(events(ingress, problems.unwrap_or_default()));
+    for rules in table.ingresses() {
+        if !rules.secrets.iter().all(|secret| used.contains(secret))
+            && let Ok(Some(ingress)) = cluster.get::<Ingress>(&rules.name)
+        {
+            let problem = (INVALID_CERTIFICATE, message.clone());
+            actions.extend(events(&ingress, vec![problem]));
+        }
     }
     actions
 }

@@ -2,7 +2,8 @@
 
 use caravel_adapter::Inventory;
 use caravel_api::{Kind, Meta, ObjectName};
-use caravel_store::Store;
+use caravel_ingress_rules::is_ours;
+use caravel_store::{Index, Store};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 use parking_lot::Mutex;
@@ -11,6 +12,9 @@ use std::time::{Duration, Instant};
 
 /// Every node of a round needs the same list of namespaces.
 const FRESH: Duration = Duration::from_secs(1);
+
+static BUILT_IN: Index<Ingress> =
+    Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(String::new)));
 
 pub(super) struct Stored(pub Store, pub Mutex<Option<(Instant, Vec<String>)>>);
 
@@ -28,11 +32,8 @@ impl Inventory for Stored {
             return known.clone();
         }
         let snapshot = self.0.snapshot();
-        let all = snapshot.all::<Ingress>(None).flatten();
-        let ours = all.filter(|it| caravel_ingress_rules::is_ours(it));
-        let mut namespaces: Vec<String> = ours
-            .filter_map(|it| it.metadata.namespace.clone())
-            .collect();
+        let ours = snapshot.lookup(&BUILT_IN, None, "");
+        let mut namespaces = Vec::from_iter(ours.map(|entry| entry.meta.namespace.clone()));
         namespaces.dedup();
         *self.1.lock() = Some((Instant::now(), namespaces.clone()));
         namespaces

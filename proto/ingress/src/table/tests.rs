@@ -1,6 +1,7 @@
 //! Requests and the Services that they reach.
 
 use super::*;
+use crate::rules::MAX_PATH;
 use serde_json::{Value, json};
 
 fn backend(service: &str) -> Value {
@@ -21,6 +22,16 @@ fn ingress(namespace: &str, day: u8, rules: &[[&str; 4]], mut spec: Value) -> In
 fn service<'a>(table: &'a Table, url: &str) -> &'a str {
     let (host, path) = url.split_at(url.find('/').unwrap());
     table.route(host, path).map_or("404", |it| &it.service)
+}
+
+fn problems(table: &Table) -> Vec<(&str, &str)> {
+    let mut all = Vec::new();
+    for rules in table.ingresses() {
+        let problems = table.problems(&rules.name).into_iter();
+        all.extend(problems.map(|problem| (rules.name.name.as_str(), problem.reason)));
+    }
+    all.sort_unstable();
+    all
 }
 
 #[test]
@@ -51,7 +62,7 @@ fn hosts_and_paths() {
     ] {
         assert_eq!(service(&table, url), expected, "{url}");
     }
-    assert!(table.problems.is_empty());
+    assert_eq!(problems(&table), []);
 }
 
 #[test]
@@ -83,14 +94,8 @@ fn the_older_namespace_owns_a_host_and_may_add_paths() {
         assert_eq!(service(&table, url), expected, "{url}");
     }
     assert_eq!(table.secret("a.test"), Some(&ObjectName::new("a", "own")));
-    let problems = Vec::from_iter(
-        table
-            .problems
-            .iter()
-            .map(|it| (it.ingress.name.as_str(), it.reason)),
-    );
     assert_eq!(
-        problems,
+        problems(&table),
         [
             ("i2", "HostConflict"),
             ("i3", "HostConflict"),
@@ -149,19 +154,10 @@ fn a_wildcard_certificate_stays_in_its_namespace() {
 }
 
 #[test]
-fn paths_and_secrets_are_limited() {
-    let tls = (0..=MAX_SECRETS_OF_NAMESPACE)
-        .map(|n| json!({"hosts": [format!("{n}.test")], "secretName": n.to_string()}));
-    let long = "/a".repeat(MAX_PATH);
-    let table = Table::build([&ingress(
-        "a",
-        1,
-        &[["", "Prefix", &long, "a"]],
-        json!({"tls": Vec::from_iter(tls)}),
-    )]);
-    assert_eq!(table.secrets().count(), MAX_SECRETS_OF_NAMESPACE);
-    assert_eq!(
-        Vec::from_iter(table.problems.iter().map(|it| it.reason)),
-        ["InvalidPath", "InvalidCertificate"]
-    );
+fn paths_are_limited() {
+    let (longest, longer) = ("/a".repeat(MAX_PATH / 2), "/a".repeat(MAX_PATH));
+    let rules = [["", "Prefix", &longest, "a"], ["", "Prefix", &longer, "b"]];
+    let table = Table::build([&ingress("a", 1, &rules, json!({}))]);
+    assert_eq!(service(&table, &longer), "a");
+    assert_eq!(problems(&table), [("i1", "InvalidPath")]);
 }

@@ -1,6 +1,7 @@
 //! Reports for single Ingresses, compared with the routing table of all of them.
 
 use caravel_api::Kind;
+use caravel_ingress_rules::Table;
 use k8s_openapi::ByteString;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -73,12 +74,9 @@ async fn an_ingress_has_the_conflicts_that_the_whole_table_shows() {
         let texts = Vec::from_iter(objects.iter().map(Value::to_string));
         let snapshot = cluster(&texts).await.0.snapshot();
         for name in typed.iter().map(name_of) {
-            let problems = table
-                .problems
-                .iter()
-                .filter(|problem| problem.ingress == name);
+            let problems = table.problems(&name).into_iter();
             let mut expected = Vec::from_iter(
-                problems.map(|problem| (problem.reason.to_owned(), problem.message.clone())),
+                problems.map(|problem| (problem.reason.to_owned(), problem.message)),
             );
             expected.dedup();
             let mut reported = events(&snapshot, &name.to_string());

@@ -1,0 +1,39 @@
+//! What admission records on Ingresses of the built-in class.
+
+use super::*;
+use caravel_ingress_rules::claims::ANNOTATION;
+
+const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
+
+fn ingress(name: &str, hosts: impl IntoIterator<Item = impl Into<Value>>) -> Value {
+    let rules = Vec::from_iter(hosts.into_iter().map(|host| json!({"host": host.into()})));
+    json!({"metadata": {"name": name, "annotations": {ANNOTATION: "t0x1"}}, "spec": {"ingressClassName": "caravel", "rules": rules}})
+}
+
+#[tokio::test]
+async fn a_claim_keeps_the_revision_that_made_it_whatever_the_writer_says() {
+    let api = api().await;
+    let record = |object: &Value| object["metadata"]["annotations"][ANNOTATION].clone();
+    let created = create(&api, INGRESSES, ingress("a", ["b.test"])).await;
+    assert_eq!(record(&created), "newx1");
+    let revision = created["metadata"]["resourceVersion"].as_str().unwrap();
+    let (kept, extended) = (format!("r{revision}x1"), format!("newx1,r{revision}x1"));
+    for (subresource, patch, expected) in [
+        ("/status", json!({}), &kept),
+        ("", json!({"metadata": {"annotations": null}}), &kept),
+        ("", ingress("a", ["b.test", "a.test"]), &extended),
+    ] {
+        let path = format!("merge:{INGRESSES}/a{subresource}");
+        let (_, patched) = ask(&api, "PATCH", &path, &patch.to_string()).await;
+        assert_eq!(record(&patched), *expected, "{patch}");
+    }
+    let sibling = create(&api, INGRESSES, ingress("b", ["b.test"])).await;
+    assert_eq!(record(&sibling), kept);
+
+    let namespace = json!({"metadata": {"name": "other"}});
+    create(&api, "/api/v1/namespaces", namespace).await;
+    let path = INGRESSES.replace("default", "other");
+    let (code, warnings) = post_as(&api, admin(), &path, ingress("a", ["b.test"])).await;
+    assert_eq!(code, 201);
+    assert!(warnings.contains("b.test is not served"), "{warnings}");
+}

@@ -1,0 +1,27 @@
+//! The proxies' routing table, as a view.
+
+use std::sync::Arc;
+
+use caravel_ingress_rules::{Rules, Table};
+use caravel_store::{Entry, View};
+use k8s_openapi::api::networking::v1::Ingress;
+
+#[derive(Clone, Default)]
+pub(super) struct Routes(pub Table);
+
+impl View for Routes {
+    type Kind = Ingress;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        let rules = entry.decode().ok().and_then(|ingress| Rules::of(&ingress));
+        self.0.set(&entry.key.object(), rules);
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.0.set(&entry.key.object(), None);
+    }
+
+    fn replace(&mut self, _: &Arc<Entry>, new: &Arc<Entry>) {
+        self.add(new);
+    }
+}

@@ -1,0 +1,75 @@
+//! The routing table, with the pods and the counters of each backend. A changed Ingress replaces only its own part.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use caravel_endpoints::ServiceIndex;
+use caravel_ingress_rules::traffic::Traffic;
+use caravel_ingress_rules::{Backend, Rules, Table};
+
+use crate::traffic::Counter;
+use crate::upstreams::{Slot, Upstreams};
+
+/// A clone shares its memory.
+#[derive(Clone, Default)]
+pub(crate) struct Routes {
+    pub table: Table,
+    /// For each backend of each Ingress.
+    targets: imbl::HashMap<Arc<ObjectName>, Arc<[Target]>>,
+}
+
+pub(crate) struct Target {
+    pub upstream: Slot,
+    /// Shared by the ports of one Service.
+    pub counter: Arc<Counter>,
+}
+
+impl Routes {
+    pub fn route(&self, host: &str, path: &str) -> Option<(&Backend, &Target)> {
+        let backend = self.table.route(host, path)?;
+        let target = self.targets.get(&backend.ingress)?.get(backend.index)?;
+        Some((backend, target))
+    }
+
+    /// Adds, replaces or removes an Ingress. The Services that it keeps keep their counts.
+    pub fn set(
+        &mut self,
+        name: &ObjectName,
+        rules: Option<Rules>,
+        upstreams: &mut Upstreams,
+        services: &ServiceIndex,
+    ) {
+        let old = self.table.get(name).cloned();
+        if !self.table.set(name, rules) {
+            return;
+        }
+        let old_backends = old.iter().flat_map(|old| &old.backends);
+        let old_targets = self.targets.remove(name).unwrap_or_default();
+        if let Some(new) = self.table.get(name) {
+            let counted = old_backends.clone().zip(old_targets.iter());
+            let mut counters: HashMap<_, _> = counted
+                .map(|(backend, target)| (&backend.service, target.counter.clone()))
+                .collect();
+            let targets = new.backends.iter().map(|backend| Target {
+                upstream: upstreams.acquire(backend, services),
+                counter: counters.entry(&backend.service).or_default().clone(),
+            });
+            self.targets.insert(new.name.clone(), targets.collect());
+        }
+        old_backends.for_each(|backend| upstreams.release(backend));
+    }
+
+    pub fn traffic(&self) -> Vec<Traffic> {
+        let mut traffic = Vec::new();
+        for rules in self.table.ingresses() {
+            let targets = self.targets.get(&rules.name).into_iter();
+            let services = rules.backends.iter().map(|backend| &backend.service);
+            let counters = BTreeMap::from_iter(services.zip(targets.flat_map(|all| all.iter())));
+            for (service, target) in counters {
+                traffic.push(target.counter.read(&rules.name, service));
+            }
+        }
+        traffic
+    }
+}

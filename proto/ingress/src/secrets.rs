@@ -1,0 +1,73 @@
+//! The Secrets that nodes get. Beyond the limit for all, the namespaces with the most lose those of their newest Ingresses.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use imbl::OrdMap;
+
+use crate::claims::Rank;
+use crate::rules::Rules;
+
+/// Every node that serves Ingresses holds them all.
+pub const MAX_SECRETS: usize = 8192;
+pub const MAX_SECRETS_OF_NAMESPACE: usize = 512;
+
+/// The age and the Secrets of each Ingress that has any. A clone shares its memory.
+#[derive(Clone, Default)]
+pub struct SecretNames(OrdMap<ObjectName, (Rank, Arc<[ObjectName]>)>);
+
+impl SecretNames {
+    /// Adds, replaces or removes an Ingress. Returns whether that changed anything.
+    pub fn set(&mut self, ingress: &ObjectName, rules: Option<&Rules>) -> bool {
+        let rules = rules.filter(|rules| !rules.secrets.is_empty());
+        let Some(new) = rules.map(|rules| (rules.created, Arc::from(&*rules.secrets))) else {
+            return self.0.remove(ingress).is_some();
+        };
+        self.0.insert(ingress.clone(), new.clone()) != Some(new)
+    }
+
+    /// Those within the limits.
+    pub fn used(&self) -> HashSet<ObjectName> {
+        let mut ingresses = Vec::from_iter(self.0.values());
+        ingresses.sort_by_key(|(created, _)| *created);
+        let mut seen = HashSet::new();
+        let mut by_namespace = BTreeMap::<_, Vec<_>>::new();
+        for secret in ingresses.iter().flat_map(|(_, secrets)| secrets.iter()) {
+            let own = by_namespace.entry(&secret.namespace).or_default();
+            if own.len() < MAX_SECRETS_OF_NAMESPACE && seen.insert(secret) {
+                own.push(secret);
+            }
+        }
+        let turn = |turn: usize| by_namespace.values().filter_map(move |own| own.get(turn));
+        let in_turns = (0..MAX_SECRETS_OF_NAMESPACE).flat_map(turn);
+        in_turns.take(MAX_SECRETS).copied().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn namespaces_with_many_secrets_displace_none_of_a_newer_one() {
+        let mut names = SecretNames::default();
+        let mut add = |namespace: &str, count: usize| {
+            let tls =
+                |n: usize| json!({"hosts": [format!("{n}.test")], "secretName": n.to_string()});
+            let spec =
+                json!({"ingressClassName": "caravel", "tls": Vec::from_iter((0..count).map(tls))});
+            let ingress = json!({"metadata": {"namespace": namespace}, "spec": spec});
+            let rules = Rules::of(&serde_json::from_value(ingress).unwrap()).unwrap();
+            assert!(names.set(&rules.name, Some(&rules)));
+            assert!(!names.set(&rules.name, Some(&rules)));
+            names.used()
+        };
+        assert_eq!(add("a", 513).len(), MAX_SECRETS_OF_NAMESPACE);
+        (0..16).for_each(|number| _ = add(&format!("b{number}"), 512));
+        let used = add("z", 3);
+        assert_eq!(used.len(), MAX_SECRETS);
+        assert_eq!(used.iter().filter(|it| it.namespace == "z").count(), 3);
+    }
+}

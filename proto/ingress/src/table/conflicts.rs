@@ -1,0 +1,100 @@
+//! The rules of an Ingress that lose to others, and the Ingresses for which a change may alter that.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use caravel_api::ObjectName;
+
+use super::Table;
+use super::index::{Claimant, Key, Scope, Slot, segment_of};
+use crate::rules::{ANY, Item, Kind, MAX_PROBLEMS, Problem, Rules, wildcard_of};
+
+impl Table {
+    /// The first few parts of an Ingress that have no effect. No message names another namespace.
+    pub fn problems(&self, ingress: &ObjectName) -> Vec<Problem> {
+        let Some(rules) = self.get(ingress) else {
+            return Vec::new();
+        };
+        let mut users = HashMap::new();
+        let conflicts = rules.items.iter().filter_map(|item| {
+            let users = users.entry(&item.host).or_insert_with(|| {
+                let owner = self.owner(&item.host);
+                owner.map(|owner| self.users(owner)).unwrap_or_default()
+            });
+            self.conflict(rules, item, users)
+        });
+        let all = rules.problems.iter().cloned().chain(conflicts);
+        all.take(MAX_PROBLEMS).collect()
+    }
+
+    fn conflict(&self, rules: &Rules, item: &Item, users: &[&str]) -> Option<Problem> {
+        let (namespace, host) = (rules.name.namespace.as_str(), &*item.host);
+        let has_host = host == ANY || users.contains(&namespace);
+        if item.kind == Kind::Host && !has_host {
+            return Some(Problem {
+                reason: "HostConflict",
+                message: format!(
+                    "host {host} is not served: another namespace had it or its wildcard first"
+                ),
+            });
+        }
+        let path = item.path().filter(|_| has_host)?;
+        let winner = if host == ANY {
+            self.winner(item.slot(namespace), &self.prefixes(path))
+        } else {
+            let mut users = users.iter();
+            users.find_map(|user| self.index.first(item.slot(user)))
+        };
+        let why = match winner {
+            Some(winner) if std::ptr::eq(winner.item, item) => return None,
+            Some(_) => "an older rule has it",
+            None => "another namespace had a prefix of it first",
+        };
+        let path = if path.is_empty() { "/" } else { path };
+        Some(Problem {
+            reason: "PathConflict",
+            message: format!("path {host}{path} is not served: {why}"),
+        })
+    }
+
+    /// The Ingresses whose problems may have changed because `rules` were added to this table or removed from it.
+    pub fn affected(&self, rules: &Rules) -> BTreeSet<ObjectName> {
+        let namespace = &rules.name.namespace;
+        let mut slots = HashSet::new();
+        let mut next_in_line = Vec::new();
+        for item in &rules.items {
+            slots.extend(self.contested(namespace, item));
+            if item.path().is_some() {
+                let mut others = self.index.all(item.slot(namespace));
+                next_in_line.extend(others.find(|other| other.rules.name != rules.name));
+            }
+        }
+        let all = slots.into_iter().flat_map(|slot| self.index.all(slot));
+        let names = BTreeSet::from_iter(all.chain(next_in_line).map(|it| &*it.rules.name));
+        names.into_iter().cloned().collect()
+    }
+
+    /// The slot in which the item can decide between namespaces.
+    fn contested(&self, namespace: &str, item: &Item) -> Option<Key> {
+        let is_foreign = |other: Claimant<'_>| other.namespace() != namespace;
+        let has_foreign = |slot: Key| self.index.contenders(slot).any(is_foreign);
+        // Whether the wildcard or `/` reserves the space depends on who is first in it.
+        let decides = |space: Slot<'_>, catch_all: Key| {
+            let is_first = (self.index.first(space)).is_none_or(|first| item.rank <= first.rank);
+            item.slot(namespace) == catch_all || is_first && self.index.first(catch_all).is_some()
+        };
+        if item.kind == Kind::Host {
+            let wildcard = wildcard_of(&item.host).unwrap_or_default();
+            let (domain, catch_all) = (Slot::Domain(&wildcard), Slot::Host(&wildcard).into());
+            if decides(domain, catch_all) {
+                return Some(domain.into());
+            }
+            let host = item.slot(namespace);
+            return (has_foreign(host) || has_foreign(catch_all)).then_some(host);
+        }
+        let path = item.path().filter(|_| *item.host == *ANY)?;
+        if decides(Slot::Hostless, Scope::HOSTLESS.prefix("")) {
+            return Some(Slot::Hostless.into());
+        }
+        Some(segment_of(path).into())
+    }
+}

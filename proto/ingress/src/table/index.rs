@@ -1,0 +1,262 @@
+//! The rules of all Ingresses, sorted by what they compete for and then by rank. Adding an Ingress touches only its own entries.
+
+use std::cmp::Ordering;
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::iter::successors;
+use std::sync::{Arc, LazyLock};
+
+use imbl::OrdSet;
+
+use crate::claims::Rank;
+use crate::rules::{ANY, Backend, Item, Kind, MAX_PATH, Rules, wildcard_of};
+
+/// What entries compete for. Only its hash is kept, which has a secret key so that no tenant can make two collide.
+#[derive(Clone, Copy, Hash)]
+pub(super) enum Slot<'a> {
+    Host(&'a str),
+    /// Has one entry for each Ingress that names this wildcard or a host that it matches.
+    Domain(&'a str),
+    /// Has one entry for each Ingress with hostless paths.
+    Hostless,
+    /// The same for those with this first segment.
+    Segment(&'a str),
+    /// Has one entry for each Ingress with paths or a default backend.
+    Routed(Scope<'a>),
+    Exact(Scope<'a>, &'a str),
+    /// Where the chain of [`Scope::prefixes`] starts.
+    Prefixes(Scope<'a>),
+    Default(Scope<'a>),
+    Certificate(Scope<'a>),
+    /// The Ingresses of a namespace that share what they have in another slot.
+    Sharing(&'a str, Key),
+}
+
+/// A host within one namespace. The rules without a host are one scope for all namespaces.
+#[derive(Clone, Copy, Hash)]
+pub(super) struct Scope<'a>(&'a str, &'a str);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct Key(u64);
+
+impl Key {
+    fn of(value: impl Hash) -> Self {
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        Self(HASHER.hash_one(value))
+    }
+}
+
+impl From<Slot<'_>> for Key {
+    fn from(slot: Slot<'_>) -> Self {
+        Self::of(slot)
+    }
+}
+
+impl<'a> Scope<'a> {
+    pub const HOSTLESS: Self = Self("", ANY);
+
+    pub fn new(namespace: &'a str, host: &'a str) -> Self {
+        Self(if host == ANY { "" } else { namespace }, host)
+    }
+
+    /// The slots of the prefixes that match `path`, the shortest first.
+    pub fn prefixes(self, path: &str) -> impl Iterator<Item = Key> {
+        let start = (Key::from(Slot::Prefixes(self)), 0);
+        path.split('/').scan(start, |(key, length), segment| {
+            *length += segment.len() + 1;
+            (*length <= MAX_PATH + 1).then(|| {
+                *key = Key::of((*key, segment));
+                *key
+            })
+        })
+    }
+
+    pub fn prefix(self, path: &str) -> Key {
+        let last = self.prefixes(path).last();
+        last.unwrap_or_else(|| Slot::Prefixes(self).into())
+    }
+}
+
+impl Item {
+    pub(super) fn slot(&self, namespace: &str) -> Key {
+        let scope = Scope::new(namespace, &self.host);
+        match &self.kind {
+            Kind::Host => Slot::Host(&self.host).into(),
+            Kind::Exact(path, _) => Slot::Exact(scope, path).into(),
+            Kind::Prefix(path, _) => scope.prefix(path),
+            Kind::Default(_) => Slot::Default(scope).into(),
+            Kind::Certificate(_) => Slot::Certificate(scope).into(),
+        }
+    }
+
+    pub(super) fn path(&self) -> Option<&str> {
+        match &self.kind {
+            Kind::Exact(path, _) | Kind::Prefix(path, _) => Some(path),
+            _ => None,
+        }
+    }
+
+    /// The slots in which it stands for its whole Ingress.
+    fn groups(&self, namespace: &str) -> Vec<Key> {
+        match (&self.kind, self.path()) {
+            (Kind::Host, _) => {
+                Vec::from_iter(wildcard_of(&self.host).map(|name| Slot::Domain(&name).into()))
+            }
+            (Kind::Certificate(_), _) => Vec::new(),
+            (_, Some(path)) if *self.host == *ANY => {
+                vec![Slot::Hostless.into(), segment_of(path).into()]
+            }
+            _ => vec![Slot::Routed(Scope::new(namespace, &self.host)).into()],
+        }
+    }
+}
+
+pub(super) fn segment_of(path: &str) -> Slot<'_> {
+    Slot::Segment(path.split('/').nth(1).unwrap_or_default())
+}
+
+#[derive(Clone)]
+struct Entry {
+    key: Key,
+    rank: Rank,
+    /// `None` sorts before all Ingresses.
+    rules: Option<Arc<Rules>>,
+    item: u32,
+    /// Sorts after all Ingresses of the namespace.
+    is_end: bool,
+}
+
+impl Ord for Entry {
+    fn cmp(&self, other: &Self) -> Ordering {
+        fn within_rank(entry: &Entry) -> impl Ord {
+            let rules = entry.rules.as_deref()?;
+            let (namespace, name) = (&rules.name.namespace, &rules.name.name);
+            Some((namespace, entry.is_end, rules.created, name, entry.item))
+        }
+        let order = (self.key, self.rank).cmp(&(other.key, other.rank));
+        order.then_with(|| within_rank(self).cmp(&within_rank(other)))
+    }
+}
+
+impl PartialOrd for Entry {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Entry {}
+
+/// An item of an Ingress, as it competes in one slot.
+#[derive(Clone, Copy)]
+pub(super) struct Claimant<'a> {
+    pub key: Key,
+    pub rank: Rank,
+    pub rules: &'a Rules,
+    pub item: &'a Item,
+}
+
+impl<'a> Claimant<'a> {
+    pub fn namespace(&self) -> &'a str {
+        &self.rules.name.namespace
+    }
+
+    pub fn backend(&self) -> Option<&'a Backend> {
+        match self.item.kind {
+            Kind::Exact(_, index) | Kind::Prefix(_, index) | Kind::Default(index) => {
+                self.rules.backends.get(index)
+            }
+            Kind::Host | Kind::Certificate(_) => None,
+        }
+    }
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Index(OrdSet<Entry>);
+
+impl Index {
+    pub fn insert(&mut self, rules: &Arc<Rules>) {
+        self.0.extend(entries(rules));
+    }
+
+    pub fn remove(&mut self, rules: &Arc<Rules>) {
+        for entry in entries(rules) {
+            self.0.remove(&entry);
+        }
+    }
+
+    pub fn first(&self, slot: impl Into<Key>) -> Option<Claimant<'_>> {
+        self.start(slot.into())?.claimant()
+    }
+
+    /// All of a slot, the lowest rank first.
+    pub fn all(&self, slot: impl Into<Key>) -> impl Iterator<Item = Claimant<'_>> {
+        self.walk(slot.into(), false)
+    }
+
+    /// As [`Index::all`], but only the first of those with one rank and namespace.
+    pub fn contenders(&self, slot: impl Into<Key>) -> impl Iterator<Item = Claimant<'_>> {
+        self.walk(slot.into(), true)
+    }
+
+    fn walk(&self, key: Key, is_end: bool) -> impl Iterator<Item = Claimant<'_>> {
+        let next = move |last: &&Entry| {
+            let mut after = Entry::clone(last);
+            (after.item, after.is_end) = (after.item + 1, is_end);
+            self.0.get_next(&after).filter(|next| next.key == key)
+        };
+        successors(self.start(key), next).filter_map(Entry::claimant)
+    }
+
+    fn start(&self, key: Key) -> Option<&Entry> {
+        let start = Entry {
+            key,
+            rank: Rank::Created(i64::MIN),
+            rules: None,
+            item: 0,
+            is_end: false,
+        };
+        self.0.get_next(&start).filter(|first| first.key == key)
+    }
+}
+
+impl Entry {
+    fn claimant(&self) -> Option<Claimant<'_>> {
+        let rules = self.rules.as_deref()?;
+        Some(Claimant {
+            key: self.key,
+            rank: self.rank,
+            rules,
+            item: rules.items.get(self.item as usize)?,
+        })
+    }
+}
+
+fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
+    let namespace = &rules.name.namespace;
+    let (mut own, mut groups) = (Vec::new(), HashMap::new());
+    for (number, item) in (0..).zip(&rules.items) {
+        let (key, position) = (item.slot(namespace), (item.rank, number));
+        own.push((key, position));
+        if !rules.shared_with.is_empty() && (item.kind == Kind::Host || *item.host == *ANY) {
+            own.push((Slot::Sharing(namespace, key).into(), position));
+        }
+        for group in item.groups(namespace) {
+            let lowest = groups.entry(group).or_insert(position);
+            *lowest = position.min(*lowest);
+        }
+    }
+    let all = own.into_iter().chain(groups);
+    all.map(|(key, (rank, item))| Entry {
+        key,
+        rank,
+        rules: Some(rules.clone()),
+        item,
+        is_end: false,
+    })
+}

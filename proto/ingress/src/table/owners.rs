@@ -1,0 +1,93 @@
+//! Which namespace has a host or a hostless path: the one that claimed it first, unless another's wildcard or prefix reserved it.
+//!
+//! A wildcard or the prefix `/` reserves nothing where another namespace was first, or one tenant could close a shared domain.
+
+use super::Table;
+use super::index::{Claimant, Key, Scope, Slot};
+use crate::claims::{Claim, Rank};
+use crate::rules::wildcard_of;
+
+impl Table {
+    /// The rank for a namespace's new claim, if it has made that claim before or has reserved it. So it can move a host from one
+    /// Ingress to another while a second namespace waits for it.
+    pub fn inherited(&self, namespace: &str, claim: Claim<'_>) -> Option<Rank> {
+        let hostless = Scope::HOSTLESS;
+        let (slot, covers): (Key, _) = match claim {
+            Claim::Host(host) => (Slot::Host(host).into(), Vec::from_iter(self.wildcard(host))),
+            Claim::ExactPath(path) => (Slot::Exact(hostless, path).into(), self.prefixes(path)),
+            Claim::PathPrefix(path) => (hostless.prefix(path), self.prefixes(path)),
+            Claim::DefaultBackend => (Slot::Default(hostless).into(), Vec::new()),
+            Claim::DefaultCertificate => (Slot::Certificate(hostless).into(), Vec::new()),
+        };
+        let is_own = |claimant: &Claimant<'_>| claimant.namespace() == namespace;
+        let is_free = self.winner(slot, &covers).is_none();
+        let cover = covers.last().copied();
+        let cover = cover.filter(|cover| is_free && is_own(cover) && self.reserves(cover));
+        let earlier = self.index.contenders(slot).find(is_own);
+        earlier.or(cover).map(|claimant| claimant.rank)
+    }
+
+    pub(super) fn owner(&self, host: &str) -> Option<Claimant<'_>> {
+        let slot = Slot::Host(host).into();
+        self.index.first(slot)?;
+        self.winner(slot, self.wildcard(host).as_slice())
+    }
+
+    /// The namespaces whose rules for a host are served: the owner's, then those with which it shares.
+    pub(super) fn users<'a>(&'a self, owner: Claimant<'a>) -> Vec<&'a str> {
+        let mut users = vec![owner.namespace()];
+        if let Some(sharing) = self.sharing(&owner) {
+            let others = self.index.contenders(owner.key).map(|it| it.namespace());
+            let is_guest = |other: &&str| {
+                *other != owner.namespace() && sharing.rules.shared_with.contains(other)
+            };
+            users.extend(others.filter(is_guest));
+        }
+        users
+    }
+
+    /// The served hostless prefixes that match `path`, the shortest first.
+    pub(super) fn prefixes(&self, path: &str) -> Vec<Claimant<'_>> {
+        let mut served = Vec::new();
+        for slot in Scope::HOSTLESS.prefixes(path) {
+            served.extend(self.winner(slot, &served));
+        }
+        served
+    }
+
+    /// `covers` are the wildcard or the prefixes that also match what the slot stands for, the widest first.
+    pub(super) fn winner(&self, slot: Key, covers: &[Claimant<'_>]) -> Option<Claimant<'_>> {
+        self.index.contenders(slot).find(|claimant| {
+            let mut earlier = covers.iter().filter(|cover| cover.rank <= claimant.rank);
+            let cover = earlier.rfind(|cover| cover.key != slot && self.reserves(cover));
+            cover.is_none_or(|cover| self.admits(cover, claimant))
+        })
+    }
+
+    fn wildcard(&self, host: &str) -> Option<Claimant<'_>> {
+        self.index.first(Slot::Host(&wildcard_of(host)?))
+    }
+
+    fn reserves(&self, cover: &Claimant<'_>) -> bool {
+        let space = match cover.item.path() {
+            None => Slot::Domain(&cover.item.host),
+            Some("") => Slot::Hostless,
+            Some(_) => return true,
+        };
+        let first = self.index.first(space);
+        first.is_some_and(|first| first.namespace() == cover.namespace())
+    }
+
+    /// Older releases reserved nothing, and what they served stays.
+    fn admits(&self, cover: &Claimant<'_>, claimant: &Claimant<'_>) -> bool {
+        let is_shared = |it: Claimant<'_>| it.rules.shared_with.contains(claimant.namespace());
+        cover.namespace() == claimant.namespace()
+            || matches!(claimant.rank, Rank::Created(_))
+            || self.sharing(cover).is_some_and(is_shared)
+    }
+
+    fn sharing(&self, owner: &Claimant<'_>) -> Option<Claimant<'_>> {
+        let slot = Slot::Sharing(owner.namespace(), owner.key);
+        self.index.first(slot)
+    }
+}

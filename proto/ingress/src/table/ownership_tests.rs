@@ -1,0 +1,150 @@
+//! Sequences of writes, as the API server records them, and the namespaces that requests then reach.
+
+use std::collections::BTreeMap;
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use serde_json::json;
+
+use super::*;
+use crate::claims;
+
+#[derive(Default)]
+struct Cluster {
+    stored: BTreeMap<ObjectName, Ingress>,
+    table: Table,
+    revision: u64,
+}
+
+impl Cluster {
+    /// `NAMESPACE/NAME WORD...`: a word is a rule (`host/prefix`, `host/exact$`), `share=NAMESPACES`, `forge=RECORD`, or `old` for
+    /// an older release's write. Without a word, the Ingress is deleted.
+    fn write(&mut self, line: &str) -> ObjectName {
+        let mut words = line.split_whitespace();
+        let (namespace, name) = words.next().unwrap().split_once('/').unwrap();
+        let key = ObjectName::new(namespace, name);
+        let (mut rules, mut annotations, mut is_recorded) = (vec![], json!({}), true);
+        for word in words {
+            match word.split_once('=') {
+                Some(("share", with)) => {
+                    annotations["ingress.caravel.io/shared-with"] = with.into()
+                }
+                Some((_, record)) => annotations[claims::ANNOTATION] = record.into(),
+                None if word == "old" => is_recorded = false,
+                None => {
+                    let (host, path) = word.split_at(word.find('/').unwrap());
+                    let kind = if path.ends_with('$') {
+                        "Exact"
+                    } else {
+                        "Prefix"
+                    };
+                    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+                    let path = json!({"path": path.trim_end_matches('$'), "pathType": kind, "backend": backend});
+                    rules.push(json!({"host": host, "http": {"paths": [path]}}));
+                }
+            }
+        }
+        self.revision += 1;
+        let old = self.stored.remove(&key);
+        if !rules.is_empty() {
+            let now = k8s_openapi::jiff::Timestamp::from_second(self.revision as i64).unwrap();
+            let created = old.as_ref().map(|it| &it.metadata.creation_timestamp);
+            let metadata = json!({"namespace": namespace, "name": name, "annotations": annotations,
+                "creationTimestamp": created.map_or(json!(now.to_string()), |it| json!(it))});
+            let spec = json!({"ingressClassName": "caravel", "rules": rules});
+            let mut new: Ingress =
+                serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
+            if is_recorded {
+                let inherited = |claim: claims::Claim<'_>| self.table.inherited(namespace, claim);
+                claims::record(&mut new, old.as_ref(), inherited);
+            }
+            new.metadata.resource_version = Some(self.revision.to_string());
+            self.stored.insert(key.clone(), new);
+        }
+        self.table
+            .set(&key, self.stored.get(&key).and_then(Rules::of));
+        key
+    }
+}
+
+fn reached<'a>(table: &'a Table, url: &str) -> &'a str {
+    let (host, path) = url.split_at(url.find('/').unwrap());
+    let backend = table.route(host, path);
+    backend.map_or("404", |backend| &backend.ingress.namespace)
+}
+
+#[test]
+fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
+    // The writes; a request; the namespace that it reaches; the Ingresses with a conflict.
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("b/1 b.t/; a/1 a.t/; b/1 a.t/", "a.t/", "a", "b/1"),
+        ("b/1 b.t/; a/1 a.t/; b/1 a.t/ forge=t0x1", "a.t/", "a", "b/1"),
+        ("a/1 a.t/; b/1 a.t/x; a/1 a.t/ c.t/; a/1 a.t/", "a.t/x", "a", "b/1"),
+        ("a/1 a.t/; b/1 a.t/; a/2 a.t/; a/1", "a.t/", "a", "b/1"),
+        ("c/1 c.t/; a/1 a.t/; b/1 a.t/; a/1; c/1 a.t/", "a.t/", "b", "c/1"),
+        ("a/1 a.t/ share=b; b/1 a.t/x; c/1 a.t/x/y", "a.t/x/y", "b", "c/1"),
+        ("a/1 a.t/ share=*; b/1 a.t/", "a.t/", "a", "b/1"),
+        ("a/1 a.t/; b/1 a.t/x share=*", "a.t/x", "a", "b/1"),
+        // Wildcards.
+        ("a/1 *.t/; b/1 x.t/", "x.t/", "a", "b/1"),
+        ("a/1 *.t/; b/1 x.y.t/", "x.y.t/", "b", ""),
+        ("a/1 *.t/ share=c,b; b/1 x.t/", "x.t/", "b", ""),
+        ("a/1 *.t/ share=b; b/1 x.t/; a/2 x.t/", "x.t/", "b", "a/2"),
+        ("a/1 *.t/ share=b; b/1 x.t/; a/1 *.t/", "x.t/", "a", "b/1"),
+        ("a/1 *.t/; b/1 x.t/; a/1 x.t/", "x.t/", "a", "b/1"),
+        ("b/1 x.t/; a/1 *.t/; c/1 y.t/", "y.t/", "c", ""),
+        // Rules without a host.
+        ("a/1 /a; b/1 /b", "h/b", "b", ""),
+        ("a/1 /a; b/1 /a/x", "h/a/x", "a", "b/1"),
+        ("a/1 /a; b/1 /a$", "h/a", "a", "b/1"),
+        ("b/1 /b; a/1 /a; b/1 /a", "h/a", "a", "b/1"),
+        ("b/1 /a/x; a/1 /a", "h/a/x", "b", ""),
+        ("a/1 /; b/1 /b", "h/b", "a", "b/1"),
+        ("a/1 / share=*; b/1 /b; c/1 /b/c", "h/b/c", "b", "c/1"),
+        ("b/1 /b; a/1 /; c/1 /c", "h/c", "c", ""),
+        // What an older release served.
+        ("a/1 *.t/ old; b/1 x.t/ old; a/1 *.t/; b/1 x.t/ y.t/", "x.t/", "b", "b/1"),
+        ("a/1 / old; b/1 /b old; a/2 /b/x", "h/b/x", "b", "a/2"),
+        ("b/0 b.t/ old; a/1 a.t/ old; b/1 a.t/ old; b/0 a.t/", "a.t/", "a", "b/0 b/1"),
+        ("a/1 a.t/ old; b/1 a.t/ old; a/2 a.t/; a/1", "a.t/", "a", "b/1"),
+    ];
+    for (writes, url, expected, losers) in cases {
+        let mut cluster = Cluster::default();
+        writes.split(';').for_each(|line| _ = cluster.write(line));
+        assert_eq!(reached(&cluster.table, url), expected, "{writes}");
+        let names = cluster.stored.keys();
+        let found = names.filter(|name| !cluster.table.problems(name).is_empty());
+        let found = Vec::from_iter(found.map(ObjectName::to_string));
+        assert_eq!(found.join(" "), losers, "{writes}");
+    }
+}
+
+#[test]
+fn changes_give_the_table_of_a_rebuild_and_name_all_whom_they_affect() {
+    let (random, mut cluster) = (&mut StdRng::seed_from_u64(1), Cluster::default());
+    let urls = ["x.t/", "x.t/a", "y.t/", "*.t/", "/", "/a", "/a/b", "/b"];
+    let extras = ["", "", "", "old", "share=*", "share=a", "/a$"];
+    for _ in 0..2000 {
+        let namespace = ["a", "a-b", "c"].choose(random).unwrap();
+        let mut line = format!("{namespace}/{}", random.random_range(0..2));
+        for _ in 0..random.random_range(0..3) {
+            let (url, extra) = (urls.choose(random).unwrap(), extras.choose(random).unwrap());
+            line += &format!(" {url} {extra}");
+        }
+        let before = cluster.table.clone();
+        let changed = cluster.write(&line);
+        let (after, rebuilt) = (&cluster.table, Table::build(cluster.stored.values()));
+        for url in urls {
+            assert_eq!(reached(after, url), reached(&rebuilt, url), "{line}");
+        }
+        let versions = [before.get(&changed), after.get(&changed)];
+        let affected = versions.into_iter().flatten();
+        let affected = Vec::from_iter(affected.flat_map(|rules| after.affected(rules)));
+        for name in cluster.stored.keys().filter(|name| **name != changed) {
+            let is_same = before.problems(name) == after.problems(name);
+            assert!(is_same || affected.contains(name), "{name} after {line}");
+        }
+    }
+}
