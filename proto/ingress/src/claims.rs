@@ -6,7 +6,8 @@ use std::iter::repeat_n;
 use caravel_api::storage::annotation;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress};
 
-use crate::is_ours;
+use crate::class::is_ours;
+use crate::tls::certificates;
 
 /// The ranks of the sorted claims, run-length encoded: `r812x2,t1767225600x1,newx1`.
 pub const ANNOTATION: &str = "caravel.io/ingress-claims";
@@ -64,7 +65,7 @@ fn claims(ingress: &Ingress) -> BTreeSet<Claim<'_>> {
     if has_hostless {
         claims.extend(spec.default_backend.as_ref().map(|_| Claim::DefaultBackend));
         // Rules without a host also serve the hosts that only `tls` names.
-        claims.extend(crate::certificates(spec).keys().map(|host| match *host {
+        claims.extend(certificates(spec).keys().map(|host| match *host {
             "" => Claim::DefaultCertificate,
             host => Claim::Host(host),
         }));

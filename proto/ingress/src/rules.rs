@@ -7,7 +7,9 @@ use caravel_api::{ObjectMetaExt as _, ObjectName};
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressRule};
 
 use crate::claims::{self, Claim, Rank};
+use crate::class::is_ours;
 use crate::options::{Options, SharedWith};
+use crate::tls::certificates;
 
 /// The host of the rules that have none.
 pub(crate) const ANY: &str = "";
@@ -85,7 +87,7 @@ struct Compiler<'a> {
 impl Rules {
     /// `None` for an Ingress of another class.
     pub fn of(ingress: &Ingress) -> Option<Self> {
-        let spec = ingress.spec.as_ref().filter(|_| crate::is_ours(ingress))?;
+        let spec = ingress.spec.as_ref().filter(|_| is_ours(ingress))?;
         let meta = &ingress.metadata;
         let (options, shared_with, ignored) = Options::parse(meta.annotations.as_ref());
         let mut compiler = Compiler {
@@ -113,7 +115,7 @@ impl Rules {
             [] => _ = compiler.host(ANY, true),
             rules => rules.iter().for_each(|rule| compiler.rule(rule)),
         }
-        compiler.finish(default, &crate::certificates(spec));
+        compiler.finish(default, &certificates(spec));
         Some(compiler.rules)
     }
 }

@@ -12,7 +12,7 @@ fn backend(service: &str) -> Value {
 fn ingress(namespace: &str, day: u8, rules: &[[&str; 4]], mut spec: Value) -> Ingress {
     let rule = |[host, kind, path, service]: &[&str; 4]| json!({"host": host, "http": {"paths": [{"pathType": kind, "path": path, "backend": backend(service)}]}});
     spec["rules"] = rules.iter().map(rule).collect();
-    spec["ingressClassName"] = crate::CLASS.into();
+    spec["ingressClassName"] = crate::class::CLASS.into();
     let created = format!("2026-01-{day:02}T00:00:00Z");
     let metadata =
         json!({"namespace": namespace, "name": format!("i{day}"), "creationTimestamp": created});

@@ -1,0 +1,21 @@
+//! The built-in IngressClass, and which Ingresses belong to it.
+
+use caravel_api::storage::annotation;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+
+pub const CLASS: &str = "caravel";
+pub const CONTROLLER: &str = "caravel.io/ingress";
+
+/// Whether an Ingress names the built-in class, by its field or by the older annotation.
+pub fn is_ours(ingress: &Ingress) -> bool {
+    let spec = ingress.spec.as_ref();
+    let class = spec.and_then(|spec| spec.ingress_class_name.as_deref());
+    class.or(annotation(&ingress.metadata, "kubernetes.io/ingress.class")) == Some(CLASS)
+}
+
+/// Whether this is the built-in class. Without it, nothing is served.
+pub fn is_built_in(class: &IngressClass) -> bool {
+    let spec = class.spec.as_ref();
+    class.metadata.name.as_deref() == Some(CLASS)
+        && spec.and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER)
+}
