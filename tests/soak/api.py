@@ -49,6 +49,16 @@ def until(what: str, check: Callable[[], T], timeout: float = WAIT_TIMEOUT) -> T
 class Server:
     address: str
     tls: ssl.SSLContext
+    token: str = ""
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return {"Authorization": f"Bearer {self.token}"} if self.token else {}
+
+    def head(self, method: str, path: str, headers: dict[str, str]) -> bytes:
+        """The start of an HTTP/1.1 request, for a caller that writes to the socket itself."""
+        lines = "".join(f"{name}: {value}\r\n" for name, value in ({"Host": self.address} | self.headers | headers).items())
+        return f"{method} {path} HTTP/1.1\r\n{lines}\r\n".encode()
 
     def connect(self) -> http.client.HTTPSConnection:
         return http.client.HTTPSConnection(self.address, timeout=REQUEST_TIMEOUT, context=self.tls)
@@ -58,15 +68,16 @@ class Client:
     """One connection, for one thread."""
 
     def __init__(self, server: Server) -> None:
-        self.connection = server.connect()
+        self.server, self.connection = server, server.connect()
 
     def close(self) -> None:
         self.connection.close()
 
-    def request(self, method: str, path: str, body: Object | None = None) -> tuple[int, str]:
-        media = "application/merge-patch+json" if method == "PATCH" else "application/json"
+    def request(self, method: str, path: str, body: Object | bytes | None = None, media: str = "") -> tuple[int, str]:
+        media = media or ("application/merge-patch+json" if method == "PATCH" else "application/json")
+        data = json.dumps(body).encode() if isinstance(body, dict) else body
         try:
-            self.connection.request(method, path, body and json.dumps(body).encode(), {"Content-Type": media})
+            self.connection.request(method, path, data, {"Content-Type": media} | self.server.headers)
             response = self.connection.getresponse()
             return response.status, response.read().decode()
         except ERRORS:
@@ -106,10 +117,8 @@ class WebSocket:
         self.socket: socket.socket = connection.sock
         self.reader = self.socket.makefile("rb")
         key = base64.b64encode(os.urandom(16)).decode()
-        self.socket.sendall(
-            f"GET {path} HTTP/1.1\r\nHost: {server.address}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
-            f"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {key}\r\nSec-WebSocket-Protocol: v4.channel.k8s.io\r\n\r\n".encode()
-        )
+        version = {"Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": key, "Sec-WebSocket-Protocol": "v4.channel.k8s.io"}
+        self.socket.sendall(server.head("GET", path, {"Connection": "Upgrade", "Upgrade": "websocket"} | version))
         status = self.reader.readline()
         http.client.parse_headers(self.reader)
         if b" 101 " not in status:

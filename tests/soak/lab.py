@@ -54,18 +54,21 @@ class Lab:
     def kubectl(self, *arguments: str) -> list[str]:
         return ["kubectl", f"--kubeconfig={self.dir}/kubeconfig.yaml", f"--cache-dir={self.work}/kubectl", *arguments]
 
+    def create(self, nodes: int, *flags: str) -> None:
+        self.command("up", "--isolated", f"--servers={len(SERVERS)}", f"--nodes={nodes}", *flags)
+        record = json.loads((self.dir / "lab.json").read_text())
+        self.cgroup = f"caravel-lab-{record['id']}"
+        self.addresses: dict[str, str] = {host["name"]: host["address"] for host in record["hosts"]}
+        tls = self.credentials()
+        self.servers = {name: Server(f"{self.addresses[name]}:6443", tls) for name in SERVERS}
+        self.server = self.servers[STEADY_SERVER]
+
     def up(self, images: Path) -> None:
         # Slow elections, so that a starved CPU does not move the leader.
         timing = ["--server-config=heartbeat-interval: 500", "--server-config=election-timeout: 5000"]
-        self.command("up", "--isolated", f"--servers={len(SERVERS)}", f"--nodes={len(NODES)}", f"--images={images}/busybox.tar", *timing)
-        record = json.loads((self.dir / "lab.json").read_text())
-        self.cgroup = f"caravel-lab-{record['id']}"
-        tls = self.credentials()
-        self.servers = {host["name"]: Server(f"{host['address']}:6443", tls) for host in record["hosts"] if host["name"] in SERVERS}
-        self.server = self.servers[STEADY_SERVER]
-        steady = next(host["address"] for host in record["hosts"] if host["name"] == STEADY_SERVER)
+        self.create(len(NODES), f"--images={images}/busybox.tar", *timing)
         config = (self.dir / "kubeconfig.yaml").read_text()
-        (self.work / "kubeconfig").write_text(re.sub("server: .*", f"server: https://{steady}:6443", config))
+        (self.work / "kubeconfig").write_text(re.sub("server: .*", f"server: https://{self.server.address}", config))
         for node in NODES:
             self.shell(node, f"mkdir -p /etc/caravel/runtimes; ln -s {E2E}/crun-handler /etc/caravel/runtimes/crun")
             self.start_plugins(node)
@@ -74,10 +77,18 @@ class Lab:
         config = json.loads(run(*self.kubectl("config", "view", "--raw", "--minify", "--output=json")))
         user, identity = config["users"][0]["user"], self.work / "client.pem"
         identity.write_bytes(b"\n".join(base64.b64decode(user[f"client-{part}-data"]) for part in ("certificate", "key")))
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.load_verify_locations(cadata=base64.b64decode(config["clusters"][0]["cluster"]["certificate-authority-data"]).decode())
+        self.ca = base64.b64decode(config["clusters"][0]["cluster"]["certificate-authority-data"]).decode()
+        tls = self.anonymous()
         tls.load_cert_chain(identity)
         return tls
+
+    def anonymous(self) -> ssl.SSLContext:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.load_verify_locations(cadata=self.ca)
+        return tls
+
+    def panics(self) -> list[str]:
+        return [f"{log.name} has a panic" for log in (self.dir / "logs").iterdir() if b"panicked at" in log.read_bytes()]
 
     def daemon(self, host: str) -> int:
         return int((self.dir / "pids" / host).read_text().split()[0])

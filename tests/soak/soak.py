@@ -7,10 +7,7 @@ fault, deletes what it created, rests, and takes a sample. To add a kind, write 
 import json
 import os
 import random
-import shutil
-import signal
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -25,6 +22,7 @@ from churn_volumes import ATTACHMENTS, install_driver
 from faults import FAULTS
 from growth import MIN_SAMPLES
 from lab import NODES, Lab
+from own_lab import run_in_own_lab
 from sample import Sample, cpu_seconds, sample
 from trial import KINDS, Churn, Trial
 from verdict import judge_churn, judge_growth
@@ -76,6 +74,7 @@ def run_round(lab: Lab, api: Client, namespace: str) -> list[tuple[str, str]]:
 
 def soak(lab: Lab, minutes: float) -> list[str]:
     """Returns the problems found."""
+    lab.up(Path(os.environ["IMAGES"]))
     api = Client(lab.server)
     until("the default service account", lambda: api.get("/api/v1/namespaces/default/serviceaccounts/default"))
     install_driver(api)
@@ -100,36 +99,13 @@ def soak(lab: Lab, minutes: float) -> list[str]:
     growth_table, growth_problems = judge_growth(samples)
     print(f"\n{churn_table}\n\n{growth_table}\n")
     print(f"{took / 60:.0f} min at {(cpu_seconds(lab) - start_cpu) / took:.2f} cores; in each round:", *(it.__name__ for it in FAULTS))
-    panics = [f"{log.name} has a panic" for log in (lab.dir / "logs").iterdir() if b"panicked at" in log.read_bytes()]
-    return churn_problems + growth_problems + panics
+    return churn_problems + growth_problems
 
 
 def main() -> int:
     if len(sys.argv) != 2 or not sys.argv[1].isdecimal() or not {"CARAVEL", "IMAGES"} <= os.environ.keys():
         sys.exit(__doc__)
-    sys.stdout.reconfigure(line_buffering=True)
-    for stop in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(stop, lambda *_: INTERRUPTED.set())
-    lab = Lab(Path(tempfile.mkdtemp(prefix="caravel-soak.", dir=os.environ.get("TMPDIR", "/var/tmp"))), Path(os.environ["CARAVEL"]))
-    print(f"the lab and samples.jsonl are in {lab.work}")
-    problems = ["the test itself crashed"]
-    try:
-        lab.up(Path(os.environ["IMAGES"]))
-        problems = soak(lab, int(sys.argv[1]))
-    except ERRORS as error:
-        problems = [str(error)]
-    finally:
-        if problems and lab.dir.exists():
-            shutil.copytree(lab.dir / "logs", lab.work / "logs")
-        if os.environ.get("KEEP"):
-            print(f"to remove the lab: {lab.program} lab down --dir {lab.dir}")
-        else:
-            lab.command("down")
-            lab.program.unlink() if problems else shutil.rmtree(lab.work)
-    for problem in problems:
-        print("FAIL", problem)
-    print(f"soak: failed; logs and samples are in {lab.work}" if problems else "soak: nothing keeps growing")
-    return 1 if problems else 0
+    return run_in_own_lab("soak", lambda lab: soak(lab, int(sys.argv[1])), "nothing keeps growing")
 
 
 if __name__ == "__main__":

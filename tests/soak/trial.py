@@ -17,6 +17,12 @@ def is_ready(pod: Object) -> bool:
     return any(it["type"] == "Ready" and it["status"] == "True" for it in pod["status"].get("conditions", []))
 
 
+def collection(version: str, kind: str, namespace: str = "") -> str:
+    scope = f"/namespaces/{namespace}" if namespace else ""
+    plural = kind.lower().removesuffix("y") + ("ies" if kind.endswith("y") else "es" if kind.endswith("s") else "s")
+    return f"/{'api' if version == 'v1' else 'apis'}/{version}{scope}/{plural}"
+
+
 class Trial:
     def __init__(self, lab: Lab, namespace: str, node: str, name: str) -> None:
         self.lab, self.namespace, self.node, self.name = lab, namespace, node, name
@@ -25,9 +31,7 @@ class Trial:
 
     def create(self, version: str, kind: str, *, namespaced: bool = True, **fields: object) -> str:
         """Creates an object with the trial's name, which is also its label `trial`. Returns its path."""
-        scope = f"/namespaces/{self.namespace}" if namespaced else ""
-        plural = kind.lower().removesuffix("y") + ("ies" if kind.endswith("y") else "es" if kind.endswith("s") else "s")
-        path = f"/{'api' if version == 'v1' else 'apis'}/{version}{scope}/{plural}"
+        path = collection(version, kind, self.namespace if namespaced else "")
         metadata = {"name": self.name, "labels": {"trial": self.name}}
         self.created.append(f"{path}/{self.name}")
         self.api.write("POST", path, {"apiVersion": version, "kind": kind, "metadata": metadata, **fields})
