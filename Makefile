@@ -89,6 +89,7 @@ bench: build images
 	@tests/bench/run
 	@tests/bench/definitions
 	@tests/bench/ui
+	@tests/bench/neighbour
 
 chaos: build images
 	cargo build $(TEST_BUILD) --bin caravel-chaos
