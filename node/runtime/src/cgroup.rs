@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::spec::{Qos, Resources};
@@ -28,9 +29,18 @@ pub enum Hierarchy {
 }
 
 impl Hierarchy {
+    /// The mount table grows with the pods, so it is read only until cgroups are found in it.
     pub fn detect() -> Hierarchy {
+        static FOUND: OnceLock<Hierarchy> = OnceLock::new();
+        if let Some(found) = FOUND.get() {
+            return found.clone();
+        }
         let mountinfo = caravel_tree::mounts::table().unwrap_or_default();
-        Hierarchy::parse(&String::from_utf8_lossy(&mountinfo))
+        let found = Hierarchy::parse(&String::from_utf8_lossy(&mountinfo));
+        if !found.directories("/").is_empty() {
+            FOUND.get_or_init(|| found.clone());
+        }
+        found
     }
 
     fn parse(mountinfo: &str) -> Hierarchy {
@@ -90,6 +100,15 @@ impl Hierarchy {
 
     /// Makes a group and its ancestors, with all controllers available in it.
     pub fn create(&self, group: &str) -> io::Result<()> {
+        self.create_leaf(group)?;
+        if let Hierarchy::V2 { root } = self {
+            delegate(&root.join(group.trim_start_matches('/')))?;
+        }
+        Ok(())
+    }
+
+    /// Makes a group for processes: in version 2, one that hands controllers on to children cannot hold any.
+    pub fn create_leaf(&self, group: &str) -> io::Result<()> {
         let parts: Vec<&str> = group.split('/').filter(|part| !part.is_empty()).collect();
         for depth in 1..=parts.len() {
             let group = parts[..depth].join("/");
@@ -106,10 +125,19 @@ impl Hierarchy {
                 }
             }
         }
-        if let Hierarchy::V2 { root } = self {
-            delegate(&root.join(parts.join("/")))?;
-        }
         Ok(())
+    }
+
+    /// Moves a process into a group, in every hierarchy that takes it.
+    pub fn attach(&self, group: &str, pid: u32) -> io::Result<()> {
+        let mut result = Ok(());
+        for directory in self.directories(group) {
+            let file = directory.join("cgroup.procs");
+            if let Err(error) = fs::write(&file, pid.to_string()) {
+                result = Err(named(&file, error));
+            }
+        }
+        result
     }
 
     /// A new version 1 cpuset is empty and refuses processes until it has CPUs and memory nodes.

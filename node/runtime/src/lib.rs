@@ -1,8 +1,8 @@
 //! The container runtime: pod sandboxes, one shim process per container, exec, logs and statistics.
 //!
 //! The daemon uses only the [`Runtime`] trait. Its real implementation, [`Shims`], never calls
-//! libcontainer itself: it re-executes this binary as `caravel shim` and `caravel exec-helper`.
-//! Their entry points are [`shim::main`] and [`exec_helper::main`], which the program must dispatch
+//! libcontainer itself: it re-executes this binary as `caravel shim`, which forks the shims, and as
+//! `caravel exec-helper`. Their entry points are [`shim::main`] and [`exec_helper::main`], which the program must dispatch
 //! before it starts any thread. Containers therefore outlive the daemon, and a restarted daemon
 //! finds them by scanning the state directory.
 //!

@@ -23,18 +23,20 @@ use crate::spec::ContainerSpec;
 use crate::state::{Process, Sandbox, Started};
 
 mod final_output;
-mod footprint;
 mod idmap;
 mod image_volumes;
 mod launch;
+mod launcher;
 pub mod log;
 mod mount_points;
+mod parent;
 mod pause;
 mod relay;
+mod title;
 mod trial;
 mod volumes;
 
-/// What the shim tells the daemon that started it, as one line of JSON on its stdout.
+/// What the shim tells the daemon that started it, as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Report {
     Started(Started),
@@ -52,8 +54,8 @@ pub struct Order {
     pub layer: PathBuf,
 }
 
-/// `args` are those after the word `shim`: `run <directory>`, `pause <directory>` or `trial <JSON>`. To be called
-/// before the program starts any thread.
+/// `args` are those after the word `shim`: `parent <room for a title>`, `pause <directory>` or `trial <JSON>`. To be called before the
+/// program starts any thread.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
     let [verb, dir] = args.as_slice() else {
@@ -63,9 +65,12 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     detach();
     crate::host::inherited::reset_umask();
     crate::host::inherited::reset_affinity();
+    let stdout = || fds::own(1).map(File::from);
     let code = match verb.to_str() {
-        Some("run") => run(&dir),
-        Some("pause") => pause::run(&dir),
+        Some("parent") => parent::run(run),
+        // What the daemon of an earlier release runs, between the replacement of its program and its restart.
+        Some("run") => stdout().map_or(1, |report| run(&dir, report)),
+        Some("pause") => stdout().map_or(1, |report| pause::run(&dir, report)),
         Some("trial") => trial::run(dir.as_os_str().as_encoded_bytes()),
         _ => 2,
     };
@@ -85,10 +90,8 @@ fn detach() {
     let _ = std::env::set_current_dir("/");
 }
 
-/// Keeps the report's channel and points the standard streams at nothing; errors of libraries go to a
-/// file in the container's directory.
-fn take_report(dir: &Path) -> std::io::Result<File> {
-    let report = File::from(fds::own(1)?);
+/// Points the standard streams at nothing; errors of libraries go to a file in the container's directory.
+fn redirect_streams(dir: &Path) -> std::io::Result<()> {
     let null: OwnedFd = OpenOptions::new()
         .read(true)
         .write(true)
@@ -99,8 +102,7 @@ fn take_report(dir: &Path) -> std::io::Result<File> {
         .append(true)
         .open(dir.join("shim.log"))?
         .into();
-    fds::redirect(&null, &null, &errors)?;
-    Ok(report)
+    fds::redirect(&null, &null, &errors)
 }
 
 fn send(report: &mut File, message: &Report) {
@@ -118,15 +120,14 @@ fn record_exit(dir: &Path, exit: &crate::state::Exit) {
     }
 }
 
-fn run(dir: &Path) -> i32 {
-    let Ok(mut report) = take_report(dir) else {
+fn run(dir: &Path, mut report: File) -> i32 {
+    if redirect_streams(dir).is_err() {
         return 1;
-    };
+    }
     match begin(dir) {
         Ok((relay, started)) => {
             send(&mut report, &Report::Started(started));
             drop(report);
-            footprint::release();
             relay.run();
             0
         }
@@ -164,15 +165,10 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), String> {
     let listener = SocketPath::of(&socket)
         .and_then(|short| UnixListener::bind(&short))
         .map_err(|error| format!("{}: {error}", socket.display()))?;
-    let launched = launch::launch(dir, &order.layer, &spec, &order.sandbox, &order.group)?;
+    let launched = launcher::in_child(|| {
+        launch::launch(dir, &order.layer, &spec, &order.sandbox, &order.group)
+    })?;
     let started = launch::started(launched.process);
-    let hierarchy = Hierarchy::detect();
-    if let (Hierarchy::V2 { .. }, Some(group)) =
-        (&hierarchy, hierarchy.directory("memory", &order.group))
-    {
-        // As the kubelet's default (NoSwap); a kernel without swap has no such file.
-        let _ = std::fs::write(group.join("memory.swap.max"), "0");
-    }
     write_atomic(
         &dir.join(paths::STARTED),
         &serde_json::to_vec(&started).map_err(|e| text(&e))?,

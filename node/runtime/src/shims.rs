@@ -2,17 +2,14 @@
 //! only memory. Whatever this process forgets when it is killed, it finds again by scanning.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use tokio::io::AsyncReadExt;
 use tokio::sync::broadcast;
 
 use crate::cgroup::{Hierarchy, stats};
@@ -33,10 +30,12 @@ mod classes;
 mod cleaner;
 mod exec;
 mod inspect;
+mod parent;
 mod program;
 mod recovery;
 mod resize;
 mod signal;
+mod start;
 mod terminal;
 mod trial;
 
@@ -65,6 +64,7 @@ pub struct Shims {
     config: ShimsConfig,
     paths: Paths,
     hierarchy: Hierarchy,
+    parent: parent::Parent,
     boot_id: String,
     opened_at: Timestamp,
     exits: broadcast::Sender<ContainerExit>,
@@ -97,6 +97,7 @@ impl Shims {
             boot_id,
             opened_at,
             hierarchy: Hierarchy::detect(),
+            parent: parent::Parent::default(),
             paths,
             config,
             exits: broadcast::channel(HINTS).0,
@@ -187,60 +188,16 @@ impl Shims {
         })
     }
 
-    /// Runs `caravel shim <verb> <dir>` up to its report.
-    async fn shim(&self, verb: &str, dir: &Path) -> Result<Report, RuntimeError> {
-        let spawn = RuntimeError::io(format!("running {}", self.config.program.display()));
-        let mut command = program::command(&self.config.program);
-        if verb == "pause" {
-            // The pod may be able to read it, and the daemon's may hold a join token.
-            command.env_clear();
-        }
-        let mut child = command
-            .args([OsStr::new("shim"), OsStr::new(verb), dir.as_os_str()])
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .current_dir("/")
-            .spawn()
-            .map_err(spawn)?;
-        let mut report = Vec::new();
-        let read = async {
-            if let Some(stdout) = child.stdout.take() {
-                stdout.take(64 * 1024).read_to_end(&mut report).await?;
-            }
-            child.wait().await
-        };
-        match tokio::time::timeout(START, read).await {
-            Ok(result) => result
-                .map(drop)
-                .map_err(RuntimeError::io("waiting for the shim"))?,
-            Err(_) => {
-                if let Ok(Some(shim)) = read_json::<Process>(&dir.join(paths::SHIM)) {
-                    let _ = shim.signal(libc::SIGKILL);
-                }
-                if dir.join(paths::STARTED).exists() {
-                    return Err(RuntimeError::Timeout(START));
-                }
-                return Err(RuntimeError::StartTimeout(START));
-            }
-        }
-        serde_json::from_slice(&report).map_err(|_| {
-            let log = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
-            let last: String = log.chars().take(500).collect();
-            RuntimeError::Refused(format!("the shim ended without a report: {last}"))
-        })
-    }
-
     /// Starts the pause process of a shared PID namespace.
     async fn pause(&self, dir: &Path, sandbox: &mut Sandbox) -> Result<(), RuntimeError> {
-        match self.shim("pause", dir).await? {
+        match self.start_pause(dir).await? {
             Report::Paused(pause) => {
                 let group = format!("{}/pause", sandbox.cgroup);
                 self.hierarchy
-                    .create(&group)
+                    .create_leaf(&group)
                     .map_err(RuntimeError::io("creating the pause process's group"))?;
-                for directory in self.hierarchy.directories(&group) {
-                    let _ = std::fs::write(directory.join("cgroup.procs"), pause.pid.to_string());
+                if let Err(error) = self.hierarchy.attach(&group, pause.pid.unsigned_abs()) {
+                    tracing::warn!(%error, "the pause process is not in its pod's cgroup");
                 }
                 sandbox.pause = Some(pause);
                 sandbox.pid = Some(dir.join("pid"));
@@ -432,7 +389,7 @@ impl Runtime for Shims {
             self.paths.layer(&id),
         );
         let report = match background::on_own_thread(move || record.save(&layer)).await {
-            Ok(()) => self.shim("run", &dir).await,
+            Ok(()) => self.start_shim(&dir).await,
             Err(error) => Err(RuntimeError::io("writing the run record")(error)),
         };
         let result = match report {

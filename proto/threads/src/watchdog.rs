@@ -11,6 +11,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Cursor, Write as _};
 use std::path::Path;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use poll::{Poll, Sample};
@@ -24,6 +25,8 @@ const PERIOD: libc::timespec = libc::timespec {
 const FRAMES: usize = 400;
 
 static REPORTS: OnceLock<File> = OnceLock::new();
+/// Where the program is mapped, which differs from process to process.
+static LOAD_ADDRESS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     static TIMER: Cell<Option<libc::timer_t>> = const { Cell::new(None) };
@@ -40,6 +43,13 @@ pub fn start_from_environment() -> io::Result<()> {
 
 fn start(reports: &Path) -> io::Result<()> {
     let file = OpenOptions::new().create(true).append(true).open(reports)?;
+    // SAFETY: all zeros are a valid `Dl_info`, and `dladdr` writes nothing else.
+    let program = unsafe {
+        let mut info: libc::Dl_info = std::mem::zeroed();
+        libc::dladdr((&raw const REPORTS).cast(), &mut info);
+        info
+    };
+    LOAD_ADDRESS.store(program.dli_fbase as usize, Ordering::Relaxed);
     // The first call loads the unwinder, which a signal handler must not do.
     backtrace(&mut [0; FRAMES]);
     // SAFETY: all zeros are a valid `sigaction`, and the handler neither allocates nor locks.
@@ -114,13 +124,15 @@ fn cpu_time() -> Duration {
         + Duration::from_nanos(time.tv_nsec.unsigned_abs())
 }
 
-/// One line in one write, since several processes share the file: milliseconds, then return addresses, the innermost first.
+/// One line in one write, since several processes share the file: milliseconds, then return addresses in the program's file, the
+/// innermost first.
 fn report(used: Duration) -> io::Result<()> {
     let mut frames = [0; FRAMES];
     let mut line = Cursor::new([0_u8; 20 * (FRAMES + 2)]);
     write!(line, "{}", used.as_millis())?;
+    let base = LOAD_ADDRESS.load(Ordering::Relaxed);
     for address in backtrace(&mut frames) {
-        write!(line, " {address:#x}")?;
+        write!(line, " {:#x}", address.wrapping_sub(base))?;
     }
     writeln!(line)?;
     let length = usize::try_from(line.position()).unwrap_or(0);

@@ -17,4 +17,14 @@ eventually 60 k wait --for=condition=Ready pod/two --timeout=1s
 is "$(of spared '.containerID}{.restartCount}{.state.running.startedAt')" "$spared" 'the other container'
 is "$(pgrep -fc "^sleep $mark\$")" 1 'processes of the container whose shim was killed'
 ok 'a killed shim: its container is started again, no process is left over, the other one is untouched'
-k delete pod two --now > /dev/null
+
+shim=$(pgrep -f "shim run .*$(of hit .containerID | sed 's|.*://||')")
+parent=$(ps -o ppid= -p "$shim" | xargs)
+shows 'shim parent' ps -o args= -p "$parent"
+kill -9 "$parent"
+k run later --image=busybox:1.36 --overrides="{\"spec\": {\"nodeName\": \"$(k get pod two -o jsonpath='{.spec.nodeName}')\"}}" \
+  --command -- sleep 3603 > /dev/null
+k wait --for=condition=Ready pod/later --timeout=60s > /dev/null
+is "$(k exec two -c hit -- echo alive) $(of hit .restartCount)" 'alive 1' 'a container whose shim lost its parent'
+ok "the shims' parent is replaced when it is killed, and its shims keep running"
+k delete pod two later --now > /dev/null

@@ -6,12 +6,23 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixListener;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
+use nix::sys::socket::{
+    AddressFamily, ControlMessage, ControlMessageOwned, MsgFlags, SockFlag, SockType, recvmsg,
+    sendmsg, socketpair,
+};
 
 use crate::runtime::Size;
 
 /// Most descriptors in one message.
 const MOST: usize = 4;
+/// Bytes of one message.
+pub const MAX_PAYLOAD: usize = 8192;
+
+/// Connected sockets that keep the boundaries of messages, and see the other's end.
+pub fn message_pair() -> io::Result<(OwnedFd, OwnedFd)> {
+    let (family, kind) = (AddressFamily::Unix, SockType::SeqPacket);
+    Ok(socketpair(family, kind, None, SockFlag::SOCK_CLOEXEC)?)
+}
 
 pub fn send(socket: &impl AsRawFd, payload: &[u8], fds: &[RawFd]) -> io::Result<()> {
     let rights = [ControlMessage::ScmRights(fds)];
@@ -28,7 +39,7 @@ pub fn send(socket: &impl AsRawFd, payload: &[u8], fds: &[RawFd]) -> io::Result<
 
 /// One message and the descriptors that came with it; an empty payload is the end.
 pub fn receive(socket: &impl AsRawFd) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
-    let mut payload = vec![0u8; 8192];
+    let mut payload = vec![0u8; MAX_PAYLOAD];
     let mut space = nix::cmsg_space!([RawFd; MOST]);
     let mut buffers = [IoSliceMut::new(&mut payload)];
     let (length, fds) = {

@@ -12,14 +12,14 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Gid, Pid, Uid, fork};
 
-use super::{Report, send, take_report};
+use super::{Report, redirect_streams, send};
 use crate::paths::{self, write_atomic};
 use crate::state::Process;
 
-pub fn run(dir: &Path) -> i32 {
-    let Ok(mut report) = take_report(dir) else {
+pub fn run(dir: &Path, mut report: File) -> i32 {
+    if redirect_streams(dir).is_err() {
         return 1;
-    };
+    }
     let message = match begin(dir) {
         Ok(process) => Report::Paused(process),
         Err(error) => Report::Failed(format!("pause: {error}")),

@@ -1,0 +1,79 @@
+//! Launches the container in a short-lived child, so that the shim keeps none of the memory or namespaces that a launch needs.
+//!
+//! The shim is a subreaper, so the container becomes its child when the launcher exits.
+#![allow(unsafe_code)]
+
+use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
+
+use nix::sys::signal::Signal;
+use nix::sys::wait::waitpid;
+use nix::unistd::{ForkResult, fork};
+
+use super::launch::{Launched, Streams};
+use crate::host::fds;
+
+/// Returns what `launch` returns in the child.
+pub fn in_child(launch: impl FnOnce() -> Result<Launched, String>) -> Result<Launched, String> {
+    let failed = |error: io::Error| format!("failed to run the launcher: {error}");
+    let (ours, theirs) = fds::message_pair().map_err(failed)?;
+    // SAFETY: this process has one thread.
+    match unsafe { fork() }.map_err(|errno| failed(errno.into()))? {
+        ForkResult::Child => {
+            // The daemon kills a shim that takes too long.
+            let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
+            let sent = send(&theirs, &launch());
+            // SAFETY: ends the child without running its parent's destructors.
+            unsafe { libc::_exit(i32::from(sent.is_err())) }
+        }
+        ForkResult::Parent { child } => {
+            // Not until the socket closes: a container that was never started holds a copy of it.
+            let status = waitpid(child, None).map_err(|errno| failed(errno.into()))?;
+            fds::set_nonblocking(&ours).map_err(failed)?;
+            let message = fds::receive(&ours);
+            let (payload, streams) =
+                message.map_err(|_| format!("the launcher exited without a report: {status:?}"))?;
+            decode(&payload, streams)
+        }
+    }
+}
+
+/// A process with its streams, or the text of an error without any.
+fn send(socket: &OwnedFd, result: &Result<Launched, String>) -> io::Result<()> {
+    match result {
+        Ok(Launched { process, streams }) => {
+            let all = [
+                &streams.terminal,
+                &streams.stdout,
+                &streams.stderr,
+                &streams.stdin,
+            ];
+            let open: Vec<RawFd> = all.into_iter().flatten().map(|fd| fd.as_raw_fd()).collect();
+            fds::send(socket, &serde_json::to_vec(process)?, &open)
+        }
+        Err(text) => fds::send(
+            socket,
+            &text.as_bytes()[..text.len().min(fds::MAX_PAYLOAD)],
+            &[],
+        ),
+    }
+}
+
+fn decode(payload: &[u8], open: Vec<OwnedFd>) -> Result<Launched, String> {
+    let mut open = open.into_iter();
+    let streams = match open.len() {
+        0 => return Err(String::from_utf8_lossy(payload).into_owned()),
+        1 => Streams {
+            terminal: open.next(),
+            ..Streams::default()
+        },
+        _ => Streams {
+            stdout: open.next(),
+            stderr: open.next(),
+            stdin: open.next(),
+            terminal: None,
+        },
+    };
+    let process = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
+    Ok(Launched { process, streams })
+}

@@ -1,0 +1,53 @@
+//! `caravel shim parent`: forks a shim for each request of the daemon, so that all shims share one copy of the program's data (ADR 26).
+//!
+//! It holds no state, and exits when the daemon closes its socket. Shims do not depend on it.
+#![allow(unsafe_code)]
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use nix::sys::signal::{SigHandler, Signal, signal};
+use nix::unistd::{ForkResult, fork};
+
+use super::title::Title;
+use super::{Report, send};
+use crate::cgroup::Hierarchy;
+use crate::host::fds;
+
+/// Reads requests from stdin: a container's directory, with the pipe for its report. Each shim runs `shim` and exits with its result.
+pub fn run(shim: fn(&Path, File) -> i32) -> i32 {
+    let mut title = Title::of_this_process();
+    title.set(&[b"shim", b"parent"]);
+    // Cached, so that no shim reads the mount table for it.
+    Hierarchy::detect();
+    on_child_exit(SigHandler::SigIgn);
+    loop {
+        let Ok((dir, mut pipes)) = fds::receive(&std::io::stdin()) else {
+            return 1;
+        };
+        let Some(mut report) = pipes.pop().map(File::from) else {
+            return 0;
+        };
+        // SAFETY: this process has one thread.
+        match unsafe { fork() } {
+            Ok(ForkResult::Parent { .. }) => {}
+            Ok(ForkResult::Child) => {
+                on_child_exit(SigHandler::SigDfl);
+                title.set(&[b"shim", b"run", &dir]);
+                return shim(Path::new(OsStr::from_bytes(&dir)), report);
+            }
+            Err(errno) => {
+                let message = format!("failed to fork the shim: {errno}");
+                send(&mut report, &Report::Failed(message));
+            }
+        }
+    }
+}
+
+/// While SIGCHLD is ignored, the kernel reaps the children.
+fn on_child_exit(handler: SigHandler) {
+    // SAFETY: the callers pass no function.
+    let _ = unsafe { signal(Signal::SIGCHLD, handler) };
+}

@@ -1,0 +1,56 @@
+//! Rewrites this process's command line, so that `ps` shows which container a forked shim belongs to.
+#![allow(unsafe_code)]
+
+/// The memory of the arguments after the program's name. `std::env::args` is meaningless once it is overwritten.
+pub struct Title(&'static mut [u8]);
+
+impl Title {
+    /// To be called once, in a process with one thread. Without `/proc`, the title cannot be changed.
+    pub fn of_this_process() -> Self {
+        let stat = std::fs::read("/proc/self/stat").unwrap_or_default();
+        let Some((start, end)) = arguments(&String::from_utf8_lossy(&stat)) else {
+            return Self(&mut []);
+        };
+        // SAFETY: the kernel has put the arguments there, on the stack that lasts as long as the process, and nothing borrows them.
+        let all = unsafe { std::slice::from_raw_parts_mut(start as *mut u8, end - start) };
+        let name = all.iter().position(|byte| *byte == 0);
+        Self(&mut all[name.map_or(0, |length| length + 1)..])
+    }
+
+    /// Cuts what does not fit.
+    pub fn set(&mut self, words: &[&[u8]]) {
+        let text = words.join(&0);
+        let length = text.len().min(self.0.len().saturating_sub(1));
+        self.0.fill(0);
+        self.0[..length].copy_from_slice(&text[..length]);
+    }
+}
+
+/// Fields 48 and 49 of `/proc/PID/stat`.
+fn arguments(stat: &str) -> Option<(usize, usize)> {
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(45);
+    let (start, end) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+    (0 < start && start < end).then_some((start, end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_title_replaces_the_arguments_and_stays_terminated() {
+        let mut title = Title(vec![b'x'; 8].leak());
+        title.set(&[b"a", b"bc"]);
+        assert_eq!(title.0, b"a\0bc\0\0\0\0");
+        title.set(&[b"longer", b"than that"]);
+        assert_eq!(title.0, b"longer\0\0");
+        Title(&mut []).set(&[b"a"]);
+    }
+
+    #[test]
+    fn the_arguments_are_found() {
+        let (start, end) = arguments(&std::fs::read_to_string("/proc/self/stat").unwrap()).unwrap();
+        let expected = std::fs::read("/proc/self/cmdline").unwrap();
+        assert_eq!(end - start, expected.len());
+    }
+}

@@ -1,0 +1,63 @@
+//! The daemon's connection to the process that forks shims. It is started at the first request, and again if it was killed.
+
+use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::path::Path;
+use std::process::Stdio;
+
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::net::unix::pipe;
+use tokio::sync::Mutex;
+
+use super::program;
+use crate::host::fds;
+
+/// Bytes of the parent's command line, which each shim overwrites with its container's directory.
+const TITLE: usize = 256;
+
+#[derive(Default)]
+pub struct Parent(Mutex<Option<AsyncFd<OwnedFd>>>);
+
+impl Parent {
+    /// Has a shim forked for the container in `dir`. Returns the pipe of its report.
+    pub async fn fork(&self, program: &Path, dir: &Path) -> io::Result<pipe::Receiver> {
+        let (reader, writer) = io::pipe()?;
+        let request = |socket: &OwnedFd| {
+            fds::send(
+                socket,
+                dir.as_os_str().as_encoded_bytes(),
+                &[writer.as_raw_fd()],
+            )
+        };
+        let mut running = self.0.lock().await;
+        let is_sent = match &*running {
+            Some(socket) => socket.async_io(Interest::WRITABLE, request).await.is_ok(),
+            None => false,
+        };
+        if !is_sent {
+            let socket = running.insert(start(program).await?);
+            socket.async_io(Interest::WRITABLE, request).await?;
+        }
+        pipe::Receiver::from_owned_fd(reader.into())
+    }
+}
+
+async fn start(program: &Path) -> io::Result<AsyncFd<OwnedFd>> {
+    let (ours, theirs) = fds::message_pair()?;
+    let mut command = program::command(program);
+    command
+        .args(["shim", "parent", &" ".repeat(TITLE)])
+        .stdin(theirs)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    // It detaches at once.
+    let status = command.status().await?;
+    if !status.success() {
+        return Err(io::Error::other(format!(
+            "the shims' parent failed: {status}"
+        )));
+    }
+    fds::set_nonblocking(&ours)?;
+    fds::watch(ours)
+}

@@ -1,0 +1,69 @@
+//! Starts a container's shim or a pod's pause process, and waits for its report.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::Path;
+use std::process::Stdio;
+
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+use super::{START, Shims, program};
+use crate::paths::{self, read_json};
+use crate::runtime::RuntimeError;
+use crate::shim::Report;
+use crate::state::Process;
+
+const MAX_REPORT: u64 = 64 * 1024;
+
+impl Shims {
+    pub(super) async fn start_shim(&self, dir: &Path) -> Result<Report, RuntimeError> {
+        let report = async { read(self.parent.fork(&self.config.program, dir).await?).await };
+        self.wait_for(dir, report).await
+    }
+
+    /// The pod may be able to read this process's memory, so it shares no addresses with the shims, and has none of the daemon's
+    /// environment, which may hold a join token.
+    pub(super) async fn start_pause(&self, dir: &Path) -> Result<Report, RuntimeError> {
+        let report = async {
+            let mut child = program::command(&self.config.program)
+                .env_clear()
+                .args([OsStr::new("shim"), OsStr::new("pause"), dir.as_os_str()])
+                .stdin(Stdio::null())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::null())
+                .spawn()?;
+            let report = read(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).await;
+            child.wait().await?;
+            report
+        };
+        self.wait_for(dir, report).await
+    }
+
+    async fn wait_for(
+        &self,
+        dir: &Path,
+        report: impl Future<Output = io::Result<Vec<u8>>>,
+    ) -> Result<Report, RuntimeError> {
+        let Ok(report) = tokio::time::timeout(START, report).await else {
+            if let Ok(Some(shim)) = read_json::<Process>(&dir.join(paths::SHIM)) {
+                let _ = shim.signal(libc::SIGKILL);
+            }
+            if dir.join(paths::STARTED).exists() {
+                return Err(RuntimeError::Timeout(START));
+            }
+            return Err(RuntimeError::StartTimeout(START));
+        };
+        let running = format!("running {}", self.config.program.display());
+        serde_json::from_slice(&report.map_err(RuntimeError::io(running))?).map_err(|_| {
+            let log = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
+            let last: String = log.chars().take(500).collect();
+            RuntimeError::Refused(format!("the shim ended without a report: {last}"))
+        })
+    }
+}
+
+async fn read(pipe: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
+    let mut report = Vec::new();
+    pipe.take(MAX_REPORT).read_to_end(&mut report).await?;
+    Ok(report)
+}
