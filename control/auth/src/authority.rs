@@ -327,6 +327,20 @@ impl Authority {
         self.sign(csr_pem, &profile)
     }
 
+    /// Signs the key of a node's DNS server or Ingress proxy.
+    pub fn sign_node_service(
+        &self,
+        service: user::NodeService,
+        node: &str,
+        csr_pem: &str,
+    ) -> Result<String, CertificateError> {
+        let profile = Profile::Client {
+            name: service.user_name(node),
+            group: Some(service.group.into()),
+        };
+        self.sign(csr_pem, &profile)
+    }
+
     /// Signs a node's key as the server behind its port 10250.
     pub fn sign_node_server(
         &self,

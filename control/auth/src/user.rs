@@ -14,6 +14,25 @@ pub const SERVICE_ACCOUNTS: &str = "system:serviceaccounts";
 pub(crate) const NODE_PREFIX: &str = "system:node:";
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
+/// A process of every node with an identity of its own: the user `GROUP:NODE` in the group `GROUP`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeService {
+    pub group: &'static str,
+}
+
+pub const DNS_SERVER: NodeService = NodeService {
+    group: "system:node-dns",
+};
+pub const INGRESS_PROXY: NodeService = NodeService {
+    group: "system:node-ingress",
+};
+
+impl NodeService {
+    pub fn user_name(self, node: &str) -> String {
+        format!("{}:{node}", self.group)
+    }
+}
+
 /// `status.userInfo` of a SelfSubjectReview, in the same words.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserInfo {
@@ -93,6 +112,12 @@ impl UserInfo {
             .filter(|n| !n.is_empty() && self.in_group(NODES))
     }
 
+    /// The node whose `service` this identity is.
+    pub fn as_node_service(&self, service: NodeService) -> Option<&str> {
+        let node = self.name.strip_prefix(service.group)?.strip_prefix(':')?;
+        (!node.is_empty() && self.in_group(service.group)).then_some(node)
+    }
+
     /// (namespace, name) of the service account that this identity is.
     pub fn as_service_account(&self) -> Option<(&str, &str)> {
         self.name
@@ -109,6 +134,21 @@ pub fn service_account_name(namespace: &str, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_service_is_neither_its_node_nor_another_service() {
+        let name = INGRESS_PROXY.user_name("n1");
+        let proxy = UserInfo::new(&name, &[INGRESS_PROXY.group]);
+        assert_eq!(proxy.as_node_service(INGRESS_PROXY), Some("n1"));
+        assert_eq!(
+            (proxy.as_node(), proxy.as_node_service(DNS_SERVER)),
+            (None, None)
+        );
+        assert_eq!(
+            UserInfo::new(name, &[]).as_node_service(INGRESS_PROXY),
+            None
+        );
+    }
 
     #[test]
     fn names_that_stand_for_nodes_and_service_accounts() {

@@ -174,7 +174,16 @@ impl Join for JoinService {
         })?;
         let unusable =
             |error: caravel_auth::CertificateError| Status::invalid_argument(error.to_string());
+        let sign_service = |service, csr: &str| match csr {
+            "" => Ok(String::new()),
+            csr => self
+                .authority
+                .sign_node_service(service, node, csr)
+                .map_err(unusable),
+        };
         let answer = SignNodeResponse {
+            dns_certificate: sign_service(user::DNS_SERVER, &request.dns_csr)?,
+            ingress_certificate: sign_service(user::INGRESS_PROXY, &request.ingress_csr)?,
             client_certificate: self
                 .authority
                 .sign_node_client(node, &request.client_csr)
@@ -255,6 +264,10 @@ mod tests {
             (caller("system:node:b", &["system:nodes"]), false),
             (caller("system:node:a", &["system:authenticated"]), false),
             (caller("a", &["system:nodes"]), false),
+            (
+                caller("system:node-ingress:a", &["system:node-ingress"]),
+                false,
+            ),
             (
                 caller("system:anonymous", &["system:unauthenticated"]),
                 false,

@@ -1,5 +1,6 @@
 //! Loads a node's identity from its data directory, or at the first start requests one from a server with the join token.
 
+use crate::service_credentials::{Keys, ServiceCredentials};
 use anyhow::Context as _;
 use caravel_auth::certificate;
 use caravel_auth::join::JoinToken;
@@ -30,6 +31,9 @@ pub struct Identity {
     pub dns_ip: String,
     pub domain: String,
     pub servers: Vec<String>,
+    /// Absent until every server is of a release that knows them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub services: Option<ServiceCredentials>,
 }
 
 /// What a first start needs.
@@ -112,14 +116,16 @@ async fn first_join(joining: Joining<'_>) -> anyhow::Result<Identity> {
     let token = joining.token.context("this node has not joined yet: give the --token that `caravel token create` prints on a server")?;
     let (client_key, client_csr) = certificate::signing_request(joining.node)?;
     let (server_key, server_csr) = certificate::signing_request(joining.node)?;
-    let request = SignNodeRequest {
+    let mut request = SignNodeRequest {
         token_id: token.id.clone(),
         token_secret: token.secret.clone(),
         node_name: joining.node.to_owned(),
         client_csr,
         server_csr,
         addresses: joining.addresses.iter().map(IpAddr::to_string).collect(),
+        ..SignNodeRequest::default()
     };
+    let service_keys = Keys::request_with(&mut request)?;
     let target = JoinTarget {
         servers: joining.servers.to_vec(),
         ca_hash: token.ca_hash,
@@ -135,6 +141,7 @@ async fn first_join(joining: Joining<'_>) -> anyhow::Result<Identity> {
         }
     };
     tracing::info!(node = joining.node, "joined the cluster");
+    let services = service_keys.signed(&answer);
     let ClusterConfig {
         cluster_cidr,
         service_cidr,
@@ -156,5 +163,27 @@ async fn first_join(joining: Joining<'_>) -> anyhow::Result<Identity> {
         dns_ip,
         domain,
         servers,
+        services,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_identities_open_with_and_without_service_credentials() {
+        let stored = include_str!("../../../tests/upgrade/node-identity/identity.json");
+        let mut json: serde_json::Value = serde_json::from_str(stored).unwrap();
+        let identity: Identity = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_value(&identity).unwrap(), json);
+        assert_eq!(identity.services.unwrap().ingress.key, "ingress key");
+        json.as_object_mut().unwrap().remove("services");
+        assert!(
+            serde_json::from_value::<Identity>(json)
+                .unwrap()
+                .services
+                .is_none()
+        );
+    }
 }

@@ -7,4 +7,5 @@ pub mod joining;
 pub mod renewal;
 pub mod resident;
 pub mod servers;
+pub mod service_credentials;
 pub mod signals;

@@ -4,6 +4,7 @@
 mod trust;
 
 use crate::joining::{Identity, keep};
+use crate::service_credentials::Keys;
 use anyhow::Context as _;
 use caravel_agent::rotation;
 use caravel_auth::certificate;
@@ -22,6 +23,10 @@ const ADDRESS_RETRY: Duration = Duration::from_secs(5);
 /// The nodes' renewals in a CA rotation are spread over this time, after the same time for `kube-root-ca.crt` to be updated.
 const ROTATION_SPREAD: Duration = Duration::from_secs(2);
 const LONGEST_ROTATION_WAIT: Duration = Duration::from_secs(30);
+/// How long each server has to show that it signs the credentials of the node's services.
+const SERVICES_WITHIN: Duration = Duration::from_secs(3);
+/// Longer than a replaced service drains, since new credentials replace it again.
+const SERVICES_RETRY: Duration = Duration::from_secs(300);
 
 pub struct Renewal<'a> {
     /// Where the identity is stored.
@@ -32,12 +37,47 @@ pub struct Renewal<'a> {
 }
 
 impl Renewal<'_> {
-    /// Tries once, if renewal is due.
+    /// Tries once, if renewal is due or the node's services have no credentials.
     pub async fn at_start(&self, old: Identity) -> Identity {
-        match self.time_left(&old).is_zero() {
+        let identity = match self.time_left(&old).is_zero() {
             true => self.attempt(&old).await.unwrap_or(old),
             false => old,
+        };
+        match identity.services {
+            Some(_) => identity,
+            None => self.with_services(&identity).await.unwrap_or(identity),
         }
+    }
+
+    /// Waits until the node's services can get credentials of their own. Never returns if they have some.
+    pub async fn when_services_are_signed(&self, old: &Identity) -> Identity {
+        if old.services.is_some() {
+            return std::future::pending().await;
+        }
+        let _warning = Warning::notice(
+            "the DNS server and the Ingress proxy use the node's own credential",
+            "upgrade all servers; the node then requests narrower ones by itself",
+        );
+        loop {
+            tokio::time::sleep(SERVICES_RETRY).await;
+            if let Some(new) = self.with_services(old).await {
+                return new;
+            }
+        }
+    }
+
+    /// Asks every server: one of an earlier release would refuse the Ingress proxy its certificates.
+    async fn with_services(&self, old: &Identity) -> Option<Identity> {
+        let requests = self.known_servers(old).into_iter().map(|server| {
+            tokio::time::timeout(SERVICES_WITHIN, self.request_from(vec![server], old, true))
+        });
+        let responses = futures::future::join_all(requests).await;
+        let mut signed: Vec<Identity> = responses.into_iter().flatten().flatten().collect();
+        if signed.iter().any(|new| new.services.is_none()) {
+            return None;
+        }
+        let stored = self.store(signed.pop()?);
+        stored.inspect_err(|error| tracing::warn!("{error:#}")).ok()
     }
 
     /// Waits until renewal is due, and tries until it succeeds.
@@ -140,23 +180,38 @@ impl Renewal<'_> {
         Ok(new)
     }
 
+    /// The servers that the node joined may have moved or left since.
+    fn known_servers(&self, identity: &Identity) -> Vec<String> {
+        crate::servers::current(self.dir, &[self.servers, &identity.servers].concat())
+    }
+
     async fn request(&self, old: &Identity) -> anyhow::Result<Identity> {
+        self.request_from(self.known_servers(old), old, old.services.is_some())
+            .await
+    }
+
+    async fn request_from(
+        &self,
+        servers: Vec<String>,
+        old: &Identity,
+        with_services: bool,
+    ) -> anyhow::Result<Identity> {
         let (client_key, client_csr) = certificate::signing_request(&old.node)?;
         let (server_key, server_csr) = certificate::signing_request(&old.node)?;
-        let request = SignNodeRequest {
+        let mut request = SignNodeRequest {
             node_name: old.node.clone(),
             client_csr,
             server_csr,
             addresses: vec![self.address.to_string()],
             ..SignNodeRequest::default()
         };
-        // The servers that the node joined may have moved or left since.
-        let known = [self.servers, &old.servers].concat();
+        let service_keys = with_services.then(|| Keys::request_with(&mut request));
+        let service_keys = service_keys.transpose()?;
         let mut response = None;
         // During a rotation, a server may have either CA.
         for ca_hash in certificate::hashes(&old.ca) {
             let target = JoinTarget {
-                servers: crate::servers::current(self.dir, &known),
+                servers: servers.clone(),
                 ca_hash,
             };
             let (cert, key) = (&old.client_cert, &old.client_key);
@@ -172,6 +227,7 @@ impl Renewal<'_> {
             self.address
         );
         Ok(Identity {
+            services: service_keys.and_then(|keys| keys.signed(&response)),
             client_cert: response.client_certificate,
             client_key,
             server_cert: response.server_certificate,

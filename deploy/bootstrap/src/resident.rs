@@ -4,15 +4,23 @@
 //! (both can listen, by SO_REUSEPORT) and then terminates the old one. The state is stored in files, so the daemon may be killed
 //! at any step.
 
+pub mod confinement;
+mod directory;
 pub mod failures;
+mod own_files;
+
+pub use own_files::OwnFiles;
 
 use anyhow::Context as _;
 use caravel_agent::Residents;
 use caravel_client::{Config, Kubeconfig};
 use caravel_exporter::warnings::Warning;
 use caravel_lab::process::Process;
+use confinement::Confinement;
+use directory::Directory;
 use failures::Failures;
 use nix::sys::signal::Signal;
+use own_files::{NEWEST, PREDECESSOR, STATUS};
 use std::hash::{Hash as _, Hasher as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -28,6 +36,9 @@ pub fn inherit(flag: String) {
     INHERITED.get_or_init(|| flag);
 }
 
+/// In a resident process's working directory.
+const KUBECONFIG: &str = "kubeconfig";
+
 /// How often it is looked whether the process lives.
 const LOOK: Duration = Duration::from_secs(1);
 /// A new process has this long to read the cluster's state, or to fail, before its predecessor goes.
@@ -42,6 +53,7 @@ pub struct Resident {
     /// `/run/caravel`.
     pub run_dir: PathBuf,
     pub client: Config,
+    pub confinement: Confinement,
     /// Whether the process reads the CA in its kubeconfig again, and so is kept when only that changes.
     pub reloads_ca: bool,
     /// How long a predecessor may take to end.
@@ -141,9 +153,12 @@ impl Resident {
             }
             if is_needed && let Err(error) = self.step(&mut children, &mut asked, is_serving) {
                 tracing::error!("`caravel {}`: {error:#}", self.command);
-                if Process::load(&self.file("pid")).is_none() {
+                if Process::load(&self.file(NEWEST)).is_none() {
                     failures.failed(format!("{error:#}"));
                 }
+            }
+            if let Err(error) = self.exchange_files() {
+                tracing::warn!("the files of `caravel {}`: {error}", self.command);
             }
             is_serving = has_taken_over();
             self.report(failures.lasting(), &mut warning);
@@ -155,15 +170,37 @@ impl Resident {
     }
 
     fn last_error(&self) -> Option<String> {
-        let error = std::fs::read_to_string(self.file("error")).ok()?;
-        drop(std::fs::remove_file(self.file("error")));
-        Some(error)
+        let error = self.directory().take(failures::ERROR)?;
+        Some(String::from_utf8_lossy(&error).into_owned())
+    }
+
+    fn directory(&self) -> Directory {
+        Directory {
+            path: self.file("d"),
+            user: self.confinement.service.user(),
+        }
+    }
+
+    fn exchange_files(&self) -> std::io::Result<()> {
+        if !self.file("d").exists() {
+            return Ok(());
+        }
+        let directory = self.directory();
+        for (source, name) in &self.confinement.inputs {
+            directory.copy_in(source, name)?;
+        }
+        for name in [NEWEST, PREDECESSOR] {
+            directory.copy_in(&self.file(name), name)?;
+        }
+        directory
+            .take(STATUS)
+            .map_or(Ok(()), |status| std::fs::write(self.file(STATUS), status))
     }
 
     /// While a predecessor still serves, pods lack nothing, so the failure is only a warning.
     fn report(&self, mut failure: Option<&String>, warning: &mut Option<Warning>) {
         *warning = failure
-            .take_if(|_| Process::load(&self.file("old")).is_some())
+            .take_if(|_| Process::load(&self.file(PREDECESSOR)).is_some())
             .map(|error| {
                 let message = format!(
                     "`caravel {}` keeps exiting, and its predecessor still serves",
@@ -186,7 +223,7 @@ impl Resident {
         asked: &mut Option<Instant>,
         has_taken_over: bool,
     ) -> anyhow::Result<()> {
-        let predecessor = Process::load(&self.file("old"));
+        let predecessor = Process::load(&self.file(PREDECESSOR));
         let seen = Observed {
             newest: self.newest()?,
             predecessor: predecessor.map(|_| asked.map(|at| at.elapsed())),
@@ -194,7 +231,7 @@ impl Resident {
         };
         match (plan(seen, self.grace), predecessor) {
             (Transition::Replace, _) => {
-                std::fs::rename(self.file("pid"), self.file("old"))
+                std::fs::rename(self.file(NEWEST), self.file(PREDECESSOR))
                     .context("put the old process aside")?;
                 *asked = None;
                 children.push(self.start()?);
@@ -215,7 +252,7 @@ impl Resident {
     }
 
     fn newest(&self) -> anyhow::Result<Newest> {
-        let file = self.file("pid");
+        let file = self.file(NEWEST);
         if Process::load(&file).is_none() {
             return Ok(Newest::Ended);
         }
@@ -229,8 +266,11 @@ impl Resident {
     }
 
     fn arguments(&self) -> Vec<String> {
-        let kubeconfig = format!("--kubeconfig={}", self.file("kubeconfig").display());
-        let mut arguments = vec![self.command.to_owned(), kubeconfig];
+        let mut arguments = vec![
+            self.command.to_owned(),
+            format!("--kubeconfig={KUBECONFIG}"),
+        ];
+        arguments.extend(self.confinement.arguments(self.command));
         arguments.extend((self.arguments)());
         arguments.extend(INHERITED.get().cloned());
         arguments
@@ -259,8 +299,11 @@ impl Resident {
     }
 
     fn write_kubeconfig(&self) -> anyhow::Result<()> {
-        std::fs::create_dir_all(&self.run_dir)
-            .with_context(|| format!("make {}", self.run_dir.display()))?;
+        let directory = self.directory();
+        let failed = || format!("write {}", directory.path.display());
+        directory
+            .create(self.confinement.shared)
+            .with_context(failed)?;
         let server = self.client.servers.first().context("no server is known")?;
         let kubeconfig = Kubeconfig {
             cluster: "caravel".into(),
@@ -271,17 +314,21 @@ impl Resident {
             credential: self.client.credential.clone(),
             namespace: None,
         };
-        let (part, file) = (self.file("part"), self.file("kubeconfig"));
-        private(&part, &kubeconfig.to_yaml()?)?;
-        std::fs::rename(part, &file).with_context(|| format!("write {}", file.display()))
+        let text = kubeconfig.to_yaml()?;
+        directory
+            .write(KUBECONFIG, text.as_bytes())
+            .with_context(failed)
     }
 
     fn start(&self) -> anyhow::Result<Child> {
         self.write_kubeconfig()?;
+        self.exchange_files().context("copy its files")?;
         let mut child = Command::new(&self.program)
             .args(self.arguments())
-            .env(failures::FILES, self.run_dir.join(self.command))
-            .current_dir("/")
+            .env_clear()
+            .envs(confinement::environment())
+            .env(failures::SUPERVISED, "1")
+            .current_dir(self.file("d"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .process_group(0)
@@ -302,7 +349,7 @@ impl Resident {
             .ok()
             .and_then(Process::of)
             .context("it ended at once")?;
-        process.save(&self.file("pid"))?;
+        process.save(&self.file(NEWEST))?;
         private(&self.file("args"), &self.fingerprint()?)
     }
 }
@@ -337,6 +384,7 @@ mod tests {
                 credential: Credential::Anonymous,
                 namespace: None,
             },
+            confinement: Confinement::new(caravel_privileges::Service::Dns, "/", 1),
             reloads_ca: false,
             grace: Duration::ZERO,
             residents: Residents::new(caravel_network::services::DnsPorts { dns: 1, metrics: 2 }),

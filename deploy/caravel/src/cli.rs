@@ -27,7 +27,7 @@ pub use kubeconfig::KubeconfigArgs;
 pub use lab::{IpFamily, LabCommand, LabDir, LabImageCommand};
 pub use node::{NodeArgs, NodeSettings, Overlay};
 pub use quorum::{MemberCommand, SnapshotCommand, TokenCommand, TokenRole};
-pub use resident::{BalancerArgs, DnsArgs, IngressArgs};
+pub use resident::{BalancerArgs, ConfinementArgs, DnsArgs, IngressArgs};
 pub use ui::UiArgs;
 pub use upgrade::UpgradeCommand;
 

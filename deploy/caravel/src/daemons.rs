@@ -6,6 +6,7 @@ pub(crate) mod dns;
 pub(crate) mod ingress;
 pub(crate) mod manifests;
 pub(crate) mod node;
+pub(crate) mod privileges;
 pub(crate) mod server;
 pub(crate) mod shutdown;
 pub(crate) mod up;

@@ -58,6 +58,14 @@ fn main() -> ExitCode {
         return fail(&error);
     }
     config_file::hazards::warn(&cli.command, &cli.config, &file);
+    if cli.command.is_daemon()
+        && let Err(error) = caravel_threads::watchdog::start_from_environment()
+    {
+        tracing::warn!(%error, "slow polls are not reported");
+    }
+    if let Err(error) = daemons::privileges::drop_unneeded(&cli.command) {
+        return fail(&error);
+    }
     caravel_client::connect::install_crypto();
     let runtime = match workers::runtime(&cli) {
         Ok(runtime) => runtime,

@@ -12,11 +12,6 @@ pub fn runtime(cli: &Cli) -> std::io::Result<tokio::runtime::Runtime> {
     if let Some(workers) = cli.worker_threads.filter(|workers| *workers > 0) {
         caravel_bootstrap::resident::inherit(format!("--worker-threads={workers}"));
     }
-    if cli.command.is_daemon()
-        && let Err(error) = caravel_threads::watchdog::start_from_environment()
-    {
-        tracing::warn!(%error, "slow polls are not reported");
-    }
     caravel_threads::runtime("worker", count(cli, caravel_threads::cores()))
 }
 

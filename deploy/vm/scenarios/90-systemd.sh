@@ -42,6 +42,11 @@ say "a pod runs: $of_kernel"
 is "$(kubectl exec steady -- cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/cpu.max | tr '\n' ' ')" '67108864 50000 100000 ' "the container's limits"
 say 'its limits are the kernel'"'"'s: memory.max 67108864, cpu.max 50000 100000'
 
+dns=$(cut -d' ' -f1 /run/caravel/dns.pid)
+is "$(stat -c %u "/proc/$dns") $(cat "/proc/$dns"/{cgroup,oom_score_adj} /sys/fs/cgroup/caravel/services/dns/memory.max | xargs)" \
+  '4000000000 0::/caravel/services/dns 0 536870912' 'the DNS server'
+say "the DNS server has its own user and memory limit, and not the unit's OOM score"
+
 disk=$(stat -c '%t %T' /dev/vda)
 raw=$(kubectl exec steady -- sh -c "mknod /disk b $((0x${disk% *})) $((0x${disk#* })) && head -c 1 /disk" 2>&1 || true)
 [[ $raw == *'/disk: Operation not permitted'* ]] || { say "the machine's disk in a container: $raw"; false; }

@@ -66,6 +66,8 @@ for unit in "${units[@]}"; do
   until_ok 300 kubectl exec steady -- true
 done
 runs ./caravel
+is "$(awk '/^(CapPrm|NoNewPrivs)/ { print $2 }' "/proc/$(systemctl show -p MainPID --value caravel-server)/status" | xargs)" \
+  '000000000000000a 1' "the server's capabilities and no_new_privs"
 sleeper new
 ready new
 kubectl delete pod new --timeout=120s

@@ -4,7 +4,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use socket2::{Domain, Socket, Type};
+use socket2::{Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
 /// Connections that wait to be taken.
@@ -31,14 +31,13 @@ pub fn listener(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn bound(address: SocketAddr, kind: Type) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), kind, None)?;
-    socket.set_reuse_address(true)?;
-    socket.set_reuse_port(true)?;
-    match address {
-        SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
-        SocketAddr::V6(_) => socket.set_freebind_v6(true)?,
-    }
-    socket.set_nonblocking(true)?;
-    socket.bind(&address.into())?;
-    Ok(socket)
+    caravel_privileges::sockets::bind(address, kind, |socket| {
+        socket.set_reuse_address(true)?;
+        socket.set_reuse_port(true)?;
+        match address {
+            SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
+            SocketAddr::V6(_) => socket.set_freebind_v6(true)?,
+        }
+        socket.set_nonblocking(true)
+    })
 }

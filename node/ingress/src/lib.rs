@@ -21,7 +21,11 @@ mod upstreams;
 pub use demand::demand;
 pub use server::{Config, LONGEST_EXIT};
 
+use caravel_ingress_rules::traffic::{LISTENERS, SOCKET};
 use std::sync::Arc;
+
+/// What the proxy creates in [`Config::run_dir`] for the node's daemon and for its own successor.
+pub const SHARED_FILES: &[&str] = &[SOCKET, LISTENERS, "ingress.80.lock", "ingress.443.lock"];
 
 /// Serves until `shutdown`, or until no Ingress needs it, and then lets open requests finish. If `shutdown` yields true, another
 /// process is to replace this one, and the ports stay open until that listens.

@@ -55,7 +55,8 @@ struct Feed {
 
 /// The node for which the caller acts.
 fn node_of(user: &UserInfo) -> Option<&str> {
-    user.as_node()
+    user.as_node_service(caravel_auth::user::INGRESS_PROXY)
+        .or(user.as_node())
 }
 
 pub(crate) async fn serve(

@@ -1,7 +1,7 @@
 //! The default roles for people, nodes and components, and who has them.
 //!
-//! Upstream's `bootstrappolicy/policy.go` and `namespace_policy.go`, with two of Caravel's own at the end of each table:
-//! a node here is also its proxy and its DNS server, so nodes have `system:node-proxier` and `caravel:node`.
+//! Upstream's `bootstrappolicy/policy.go` and `namespace_policy.go`, with Caravel's own at the end of each table:
+//! a node here is also its kube-proxy, so nodes have `system:node-proxier` and `caravel:node`. Its DNS server and Ingress proxy have less.
 
 use super::Bootstrap;
 use super::table::{
@@ -118,6 +118,11 @@ const ROLES: &[(&str, Labels, &[RuleSpec])] = &[
     // Stays when metrics-server is uninstalled and takes that one with it.
     ("caravel:metrics-reader", &[TO_VIEW], &[(READ, "metrics.k8s.io", "pods nodes")]),
     ("caravel:node", &[], &[(READ, "core", "namespaces"), (READ, "networking.k8s.io", "networkpolicies"), ("get", "url", "/caravel/v1/network-policy"), (READ, "networking.k8s.io", "ingresses ingressclasses"), ("get", "url", "/caravel/v1/ingress-certificates")]),
+    ("caravel:dns-server", &[], &[("list watch", "core", "nodes services"), ("list watch", "discovery.k8s.io", "endpointslices")]),
+    ("caravel:ingress-proxy", &[], &[
+        ("list watch", "core", "services"), ("list watch", "discovery.k8s.io", "endpointslices"), ("list watch", "networking.k8s.io", "ingresses ingressclasses"),
+        ("get", "url", "/caravel/v1/ingress-certificates"),
+    ]),
 ];
 
 /// (name, labels, labels of the roles that it is made of)
@@ -147,6 +152,8 @@ const BINDINGS: &[(&str, &str, &str)] = &[
     ("caravel:service-account-issuer-discovery", "system:service-account-issuer-discovery", "group:system:unauthenticated"),
     ("caravel:node-proxier", "system:node-proxier", "group:system:nodes"),
     ("caravel:node", "caravel:node", "group:system:nodes"),
+    ("caravel:dns-server", "caravel:dns-server", "group:system:node-dns"),
+    ("caravel:ingress-proxy", "caravel:ingress-proxy", "group:system:node-ingress"),
 ];
 
 const LEADER_LOCKS: RuleSpec = (
@@ -164,6 +171,8 @@ const NAMESPACED: &[(&str, &str, &[RuleSpec])] = &[
     ("kube-system", "system::leader-locking-kube-controller-manager", &[("watch", "core", "configmaps"), ("get update", "core", "configmaps [kube-controller-manager]"), LEADER_LOCKS]),
     ("kube-system", "system::leader-locking-kube-scheduler", &[("watch", "core", "configmaps"), ("get update", "core", "configmaps [kube-scheduler]"), LEADER_LOCKS]),
     ("kube-public", "system:controller:bootstrap-signer", &[(READ, "core", "configmaps"), ("update", "core", "configmaps [cluster-info]"), EVENTS]),
+    ("kube-system", "caravel:dns-server", &[("list watch", "core", "configmaps [kube-dns]")]),
+    ("default", "caravel:ingress-proxy", &[("create", "core", "events")]),
 ];
 
 #[rustfmt::skip] // a table
@@ -175,6 +184,8 @@ const NAMESPACED_BINDINGS: &[(&str, &str, &str, &str)] = &[
     ("kube-system", "system::leader-locking-kube-controller-manager", "system::leader-locking-kube-controller-manager", "user:system:kube-controller-manager sa:kube-system/kube-controller-manager"),
     ("kube-system", "system::leader-locking-kube-scheduler", "system::leader-locking-kube-scheduler", "user:system:kube-scheduler sa:kube-system/kube-scheduler"),
     ("kube-public", "system:controller:bootstrap-signer", "system:controller:bootstrap-signer", "sa:kube-system/bootstrap-signer"),
+    ("kube-system", "caravel:dns-server", "caravel:dns-server", "group:system:node-dns"),
+    ("default", "caravel:ingress-proxy", "caravel:ingress-proxy", "group:system:node-ingress"),
 ];
 
 /// What the node authorizer allows any node, beside its rules about particular objects.

@@ -49,6 +49,7 @@ const ROUTES: &[(&str, &str, i32, &str, &str, Requests)] = &[
     ("system-node-lists", "system", 399, "ByUser", "group=system:nodes", Requests::NodeLists),
     ("system-node-high", "node-high", 400, "ByUser", "group=system:nodes", Requests::Heartbeats),
     ("system-nodes", "system", 500, "ByUser", "group=system:nodes", Requests::All),
+    ("system-node-services", "system", 501, "ByUser", "group=system:node-dns group=system:node-ingress", Requests::All),
     ("kube-controller-manager", "workload-high", 800, "ByNamespace", "user=system:kube-controller-manager", Requests::All),
     ("kube-scheduler", "workload-high", 800, "ByNamespace", "user=system:kube-scheduler", Requests::All),
     ("kube-system-service-accounts", "workload-high", 900, "ByNamespace", "account=*", Requests::All),

@@ -1,26 +1,28 @@
 //! Detects a crash loop of a resident process, and passes its last error to the supervising daemon.
 
-use std::path::{Path, PathBuf};
+use super::directory::OUT;
+use std::fs::File;
+use std::io::Write as _;
+use std::path::Path;
 use std::time::Duration;
 
-/// In a resident process's environment: the path of its files, without an extension.
-pub const FILES: &str = "RESIDENT_FILES";
+/// Set in a resident process's environment.
+pub(super) const SUPERVISED: &str = "CARAVEL_SUPERVISED";
+/// In `out`.
+pub(super) const ERROR: &str = "error";
 /// A process that has run this long has started well.
 pub const SETTLED: Duration = Duration::from_secs(5);
 /// Early failures in a row that are reported.
 const REPORTED: u32 = 4;
 const MAX_ERROR: usize = 500;
 
-/// In a resident process, one of its files. `None` in any other.
-pub fn own_file(extension: &str) -> Option<PathBuf> {
-    Some(Path::new(&std::env::var_os(FILES)?).with_extension(extension))
-}
-
 /// Called with the error that ends this process.
 pub fn record(error: &str) {
-    if let Some(file) = own_file("error") {
-        // It is in the log as well.
-        drop(std::fs::write(file, format!("{error:.MAX_ERROR$}")));
+    if std::env::var_os(SUPERVISED).is_some() {
+        let file = Path::new(OUT).join(ERROR);
+        // This may still be root, so it follows no link. The error is in the log as well.
+        drop(std::fs::remove_file(&file));
+        drop(File::create_new(file).and_then(|mut file| write!(file, "{error:.MAX_ERROR$}")));
     }
 }
 

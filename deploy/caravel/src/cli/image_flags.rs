@@ -39,7 +39,7 @@ pub struct ImageFlags {
 }
 
 #[derive(Debug, Clone)]
-struct ByteCount(u64);
+pub struct ByteCount(pub u64);
 
 impl std::str::FromStr for ByteCount {
     type Err = &'static str;

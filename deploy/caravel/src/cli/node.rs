@@ -115,6 +115,8 @@ pub struct NodeSettings {
     pub balancer_port: u16,
     #[command(flatten)]
     pub dns: super::resident::DnsPortArgs,
+    #[command(flatten)]
+    pub memory_limits: super::resident::MemoryLimitArgs,
     /// Directory of static pod manifests.
     #[arg(
         long,

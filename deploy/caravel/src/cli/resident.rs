@@ -1,5 +1,6 @@
 //! The flags of the processes that a node's daemon starts.
 
+use super::image_flags::ByteCount;
 use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
 use caravel_network::services::DnsPorts;
 use clap::Args;
@@ -31,6 +32,36 @@ impl DnsPortArgs {
     }
 }
 
+#[derive(Args, Debug, Clone)]
+pub struct MemoryLimitArgs {
+    /// Memory limit of the node's DNS server.
+    #[arg(
+        long,
+        env = "CARAVEL_DNS_MEMORY_LIMIT",
+        value_name = "SIZE",
+        default_value = "512Mi"
+    )]
+    pub dns_memory_limit: ByteCount,
+    /// Memory limit of the node's Ingress proxy.
+    #[arg(
+        long,
+        env = "CARAVEL_INGRESS_MEMORY_LIMIT",
+        value_name = "SIZE",
+        default_value = "1Gi"
+    )]
+    pub ingress_memory_limit: ByteCount,
+}
+
+#[derive(Args, Debug)]
+pub struct ConfinementArgs {
+    /// Cgroup to enter before dropping privileges. Without one, the process keeps those that it was started with.
+    #[arg(long)]
+    pub cgroup: Option<String>,
+    /// Memory limit of that cgroup, in bytes.
+    #[arg(long, requires = "cgroup")]
+    pub memory_limit: Option<i64>,
+}
+
 #[derive(Args, Debug)]
 pub struct DnsArgs {
     /// Addresses to listen on, UDP and TCP, as ADDRESS:PORT.
@@ -51,6 +82,8 @@ pub struct DnsArgs {
     /// Kubeconfig for the API server.
     #[arg(long)]
     pub kubeconfig: PathBuf,
+    #[command(flatten)]
+    pub confinement: ConfinementArgs,
 }
 
 #[derive(Args, Debug)]
@@ -64,6 +97,8 @@ pub struct IngressArgs {
     /// Kubeconfig for the API server.
     #[arg(long)]
     pub kubeconfig: PathBuf,
+    #[command(flatten)]
+    pub confinement: ConfinementArgs,
 }
 
 #[derive(Args, Debug)]
@@ -77,4 +112,6 @@ pub struct BalancerArgs {
     /// Kubeconfig that contains the cluster's CA certificate.
     #[arg(long)]
     pub kubeconfig: PathBuf,
+    #[command(flatten)]
+    pub confinement: ConfinementArgs,
 }

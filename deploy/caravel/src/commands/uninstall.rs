@@ -33,6 +33,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 struct InstallPaths {
     node: PathBuf,
     pods: String,
+    services: String,
     bridge: String,
     server: PathBuf,
     etc: PathBuf,
@@ -50,6 +51,7 @@ impl InstallPaths {
         Ok(Self {
             node: args.node.node_data_dir,
             pods: format!("{}/kubepods", args.node.cgroup_parent.trim_end_matches('/')),
+            services: caravel_bootstrap::resident::confinement::cgroup(&args.node.cgroup_parent),
             bridge: args.node.bridge,
             server: args.server.server_data_dir,
             etc: args.server.etc_dir,
@@ -132,6 +134,7 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     };
     mounts::detach_below_but(Path::new("/"), |point| !inside(point))?;
     cgroups::remove(&places.pods)?;
+    cgroups::remove(&places.services)?;
     if places.pods.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
         for directory in caravel_runtime::cgroup::Hierarchy::detect().directories(DEFAULT_CGROUP) {
             let _ = fs::remove_dir(directory);

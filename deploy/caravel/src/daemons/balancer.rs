@@ -8,7 +8,6 @@ use anyhow::Context as _;
 use caravel_bootstrap::servers;
 use caravel_client::{Kubeconfig, balance};
 use caravel_lab::process::Process;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,6 +22,9 @@ const CA_PERIOD: Duration = Duration::from_secs(30);
 /// How long it goes on with the connections that it has, once a successor takes the new ones.
 pub const DRAIN: Duration = Duration::from_secs(60);
 
+/// Several times what the connections that it accepts can buffer.
+pub const MEMORY_LIMIT: u64 = 512 << 20;
+
 pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     let ca = watch::Sender::new(read_ca(&args.kubeconfig)?);
     let list = watch::Sender::new(servers::read(&args.servers)?);
@@ -33,7 +35,6 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     };
     let listeners = args.listen.into_iter().map(listen);
     let listeners = listeners.collect::<anyhow::Result<_>>()?;
-    raise_files();
     let end = CancellationToken::new();
     caravel_bootstrap::signals::cancel_after(caravel_bootstrap::signals::terminated(), end.clone());
     tokio::select! {
@@ -51,15 +52,6 @@ pub fn is_port_taken(address: SocketAddr, run_dir: &Path) -> bool {
     !["balancer.pid", "balancer.old"].into_iter().any(is_running)
         && std::net::TcpListener::bind(address)
             .is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-}
-
-/// Two for each connection; a shell's usual limit is 1,024.
-pub fn raise_files() {
-    let raised = getrlimit(Resource::RLIMIT_NOFILE)
-        .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
-    if let Err(error) = raised {
-        tracing::warn!(%error, "the limit of open files stays as it is");
-    }
 }
 
 fn read_ca(kubeconfig: &Path) -> anyhow::Result<String> {

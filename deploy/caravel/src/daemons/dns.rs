@@ -6,13 +6,15 @@
 use crate::cli::DnsArgs;
 use anyhow::Context as _;
 use caravel_agent::NodeConfig;
-use caravel_bootstrap::resident::{Resident, failures};
-use caravel_client::{Kubeconfig, connect};
+use caravel_bootstrap::resident::confinement::Confinement;
+use caravel_bootstrap::resident::{OwnFiles, Resident};
+use caravel_client::{Config, Kubeconfig, connect};
 use caravel_dns::{DnsConfig, Nameservers, Status};
 use caravel_exporter::warnings::Warning;
 use caravel_lab::process::Process;
 use caravel_net::node::DNS_PORT;
 use caravel_network::services::DnsPorts;
+use caravel_privileges::Service;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,6 +24,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Of each kind.
 const MAX_PROBLEMS: usize = 10;
+/// The copy in the process's working directory.
+const RESOLV_CONF: &str = "resolv.conf";
 
 /// `dns.status` in the run directory, written by a process once it listens.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,7 +41,7 @@ pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
     let text = caravel_yaml::read_file(&args.kubeconfig)
         .with_context(|| format!("read {}", args.kubeconfig.display()))?;
     let config = Kubeconfig::parse(&text)?.config();
-    let predecessor = failures::own_file("old").and_then(|file| Process::load(&file));
+    let predecessor = OwnFiles(&args.kubeconfig).predecessor();
     let dns = DnsConfig {
         listen: args.listen.clone(),
         metrics: args.metrics,
@@ -50,7 +54,6 @@ pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
         client: connect::multiplexed_client(&config, &config.servers[0])?,
         has_predecessor: predecessor.is_some(),
     };
-    crate::daemons::balancer::raise_files();
     let status = watch::Sender::default();
     tokio::select! {
         result = Box::pin(caravel_dns::run(dns, &status, caravel_bootstrap::signals::terminated())) => Ok(result?),
@@ -60,16 +63,14 @@ pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
 
 /// Keeps `dns.status` current.
 async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow::Result<()> {
-    let Some(file) = failures::own_file("status") else {
-        return std::future::pending().await;
-    };
+    let file = OwnFiles(&args.kubeconfig).status();
     let pid = std::process::id();
     let part = file.with_extension(format!("status-{pid}"));
     loop {
         status.changed().await?;
         let now = status.borrow_and_update().clone();
-        let successor = read(&file).filter(|other| other.pid != pid && is_newest(&file, other));
-        if !now.is_listening || successor.is_some() {
+        let predecessor = OwnFiles(&args.kubeconfig).predecessor();
+        if !now.is_listening || predecessor.is_some_and(|old| old.pid.unsigned_abs() == pid) {
             continue;
         }
         let (namespace, name) = caravel_dns::CONFIG_MAP;
@@ -138,24 +139,31 @@ fn serving_ports(
 }
 
 /// Keeps the DNS server running until `shutdown`; the process goes on after it.
-pub fn keep(config: &NodeConfig, shutdown: CancellationToken) -> impl Future<Output = ()> + use<> {
+pub fn keep(
+    config: &NodeConfig,
+    client: Config,
+    memory_limit: u64,
+    shutdown: CancellationToken,
+) -> impl Future<Output = ()> + use<> {
     let residents = config.residents.clone();
     let wanted = *residents.dns_ports.borrow();
     let address = |port| SocketAddr::new(config.cluster_dns, port);
-    // The process does not start in the daemon's working directory.
-    let resolv_conf = std::path::absolute(&config.resolv_conf).unwrap_or_default();
     let arguments = vec![
         format!("--listen={}", address(wanted.dns)),
         format!("--metrics={}", address(wanted.metrics)),
         format!("--domain={}", config.cluster_domain),
-        format!("--resolv-conf={}", resolv_conf.display()),
+        format!("--resolv-conf={RESOLV_CONF}"),
     ];
     let resident = Resident {
         command: "dns",
         arguments: Box::new(move || arguments.clone()),
         program: config.program.clone(),
         run_dir: config.run_dir.clone(),
-        client: config.client.clone(),
+        client,
+        confinement: Confinement {
+            inputs: vec![(config.resolv_conf.clone(), RESOLV_CONF)],
+            ..Confinement::new(Service::Dns, &config.cgroup_parent, memory_limit)
+        },
         reloads_ca: false,
         grace: Duration::from_secs(5),
         residents: residents.clone(),

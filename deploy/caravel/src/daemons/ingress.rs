@@ -3,9 +3,10 @@
 use crate::cli::IngressArgs;
 use anyhow::Context as _;
 use caravel_agent::NodeConfig;
-use caravel_bootstrap::resident::Resident;
-use caravel_client::{Kubeconfig, connect};
-use caravel_lab::process::Process;
+use caravel_bootstrap::resident::confinement::Confinement;
+use caravel_bootstrap::resident::{OwnFiles, Resident};
+use caravel_client::{Config, Kubeconfig, connect};
+use caravel_privileges::Service;
 use futures::StreamExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,18 +16,15 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
     let text = caravel_yaml::read_file(&args.kubeconfig)
         .with_context(|| format!("read {}", args.kubeconfig.display()))?;
     let config = Kubeconfig::parse(&text)?.config();
-    // The keeper writes the kubeconfig beside its other files.
-    let run_dir = args.kubeconfig.with_file_name("");
     let config = caravel_ingress::Config {
         node: args.node,
         listen: args.listen,
-        run_dir: run_dir.clone(),
+        run_dir: OwnFiles(&args.kubeconfig).writable_directory(),
         client: connect::multiplexed_client(&config, &config.servers[0])?,
     };
-    crate::daemons::balancer::raise_files();
     let shutdown = async {
         caravel_bootstrap::signals::terminated().await;
-        let newest = Process::load(&run_dir.join("ingress.pid"));
+        let newest = OwnFiles(&args.kubeconfig).newest();
         newest.is_some_and(|it| it.pid.unsigned_abs() != std::process::id())
     };
     Box::pin(caravel_ingress::run(config, shutdown)).await
@@ -35,6 +33,8 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
 /// Keeps the proxy running while an Ingress needs it, until `shutdown`. The proxy exits by itself when none does.
 pub fn keep(
     config: &NodeConfig,
+    proxy_client: Config,
+    memory_limit: u64,
     shutdown: CancellationToken,
 ) -> anyhow::Result<impl Future<Output = ()> + use<>> {
     let client = connect::multiplexed_client(&config.client, &config.client.servers[0])?;
@@ -47,7 +47,11 @@ pub fn keep(
         arguments: Box::new(move || arguments.clone()),
         program: config.program.clone(),
         run_dir: config.run_dir.clone(),
-        client: config.client.clone(),
+        client: proxy_client,
+        confinement: Confinement {
+            shared: caravel_ingress::SHARED_FILES,
+            ..Confinement::new(Service::Ingress, &config.cgroup_parent, memory_limit)
+        },
         reloads_ca: false,
         residents: config.residents.clone(),
         grace: caravel_ingress::LONGEST_EXIT + Duration::from_secs(5),

@@ -1,7 +1,7 @@
 //! `caravel node`: joins the cluster and runs the node agent with the configuration that the flags give.
 
 use crate::cli::{NodeArgs, NodeSettings, Overlay};
-use crate::daemons::balancer::DRAIN;
+use crate::daemons::balancer::{DRAIN, MEMORY_LIMIT};
 use crate::daemons::server::host_name;
 use anyhow::Context as _;
 use caravel_agent::{Drain, ImageThresholds, NodeConfig, Sysctls};
@@ -10,10 +10,12 @@ use caravel_bootstrap::address::{lasting, own_address};
 use caravel_bootstrap::joining::{Identity, Joining, identity};
 use caravel_bootstrap::renewal::Renewal;
 use caravel_bootstrap::resident::Resident;
+use caravel_bootstrap::resident::confinement::Confinement;
 use caravel_bootstrap::servers::Servers;
 use caravel_bootstrap::signals;
 use caravel_client::{Config, Credential};
 use caravel_net::{Cidrs, Family};
+use caravel_privileges::Service;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -93,7 +95,7 @@ pub async fn join_and_run(
             servers,
         };
         identity = tokio::select! {
-            identity = renewal.at_start(identity) => identity,
+            identity = Box::pin(renewal.at_start(identity)) => identity,
             () = shutdown.cancelled() => return Ok(()),
         };
         let ranges = identity.cluster_cidr.parse::<Cidrs>().ok();
@@ -116,6 +118,7 @@ pub async fn join_and_run(
             let next = tokio::select! {
                 () = caravel_bootstrap::address::second_moved(address, second_ip), if detects => (identity.clone(), address),
                 new = renewal.when_due(&identity) => (new, address),
+                new = Box::pin(renewal.when_services_are_signed(&identity)) => (new, address),
                 new = Box::pin(renewal.when_ca_changes(&identity, settings.balancer_port)) => (new, address),
                 new = caravel_bootstrap::address::moved(address, first, towards), if settings.node_ip.is_empty() => (identity.clone(), new),
             };
@@ -150,6 +153,7 @@ async fn run_as(
 ) -> anyhow::Result<()> {
     let tls = settings.node_data_dir.join("tls");
     let way = SocketAddr::from(([127, 0, 0, 1], settings.balancer_port));
+    let (services, limits) = (identity.services.clone(), &settings.memory_limits);
     let (settings, name, identity) = (settings.clone(), name.to_owned(), identity.clone());
     let mut config = config(settings, name, address, identity, servers, drain.clone())?;
     config.second_ip = second_ip;
@@ -161,8 +165,17 @@ async fn run_as(
     let direct = std::mem::replace(&mut config.client.servers, vec![format!("https://{way}")]);
     let client = config.client.clone();
     let balancer = balancer(&config, way, &servers);
-    let dns = crate::daemons::dns::keep(&config, shutdown.clone());
-    let ingress = crate::daemons::ingress::keep(&config, shutdown.clone())?;
+    let [dns_client, ingress_client] = match services {
+        Some(own) => [own.dns, own.ingress].map(|pair| Config {
+            credential: pair.credential(),
+            ..client.clone()
+        }),
+        None => [client.clone(), client.clone()],
+    };
+    let (dns_limit, ingress_limit) = (limits.dns_memory_limit.0, limits.ingress_memory_limit.0);
+    let dns = crate::daemons::dns::keep(&config, dns_client, dns_limit, shutdown.clone());
+    let ingress =
+        crate::daemons::ingress::keep(&config, ingress_client, ingress_limit, shutdown.clone())?;
     if crate::daemons::balancer::is_port_taken(way, &config.run_dir) {
         // The node can then say why it is not Ready.
         config.client.servers = direct;
@@ -184,9 +197,10 @@ async fn run_as(
 }
 
 fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident {
+    const SERVERS: &str = "servers.json";
     let arguments = vec![
         format!("--listen={way},{}", config.api_for_pods),
-        format!("--servers={}", servers.file().display()),
+        format!("--servers={SERVERS}"),
     ];
     Resident {
         command: "balancer",
@@ -197,6 +211,10 @@ fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident
         client: Config {
             credential: Credential::Anonymous,
             ..config.client.clone()
+        },
+        confinement: Confinement {
+            inputs: vec![(servers.file().to_owned(), SERVERS)],
+            ..Confinement::new(Service::Balancer, &config.cgroup_parent, MEMORY_LIMIT)
         },
         reloads_ca: true,
         residents: config.residents.clone(),

@@ -13,7 +13,7 @@ use caravel_ingress_rules::traffic::LISTENERS;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
-use socket2::{Domain, Socket, TcpKeepalive, Type};
+use socket2::{Socket, TcpKeepalive, Type};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
@@ -43,8 +43,6 @@ impl Drop for Port {
 impl Port {
     /// Waits until another proxy has the port too.
     pub async fn handed_over(&self) {
-        // Connections that wait for this listener then move to the other one (Linux 5.14).
-        _ = std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1");
         while self.lock.try_lock().is_ok() {
             _ = self.lock.lock_shared();
             sleep(Duration::from_millis(100)).await;
@@ -101,22 +99,21 @@ pub(super) async fn open(port: u16, config: &Config) -> Port {
 
 /// Accepted connections inherit these options. A successor binds beside this process, so that an upgrade leaves no gap.
 fn bound(address: SocketAddr) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    if address.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-    socket.set_reuse_address(true)?;
-    socket.set_reuse_port(true)?;
-    socket.set_nonblocking(true)?;
-    socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_keepalive(
-        &TcpKeepalive::new()
-            .with_time(UNRESPONSIVE / 2)
-            .with_interval(UNRESPONSIVE / 8),
-    )?;
-    socket.set_tcp_user_timeout(Some(UNRESPONSIVE))?;
-    socket.bind(&address.into())?;
-    Ok(socket)
+    caravel_privileges::sockets::bind(address, Type::STREAM, |socket| {
+        if address.is_ipv6() {
+            socket.set_only_v6(false)?;
+        }
+        socket.set_reuse_address(true)?;
+        socket.set_reuse_port(true)?;
+        socket.set_nonblocking(true)?;
+        socket.set_tcp_nodelay(true)?;
+        socket.set_tcp_keepalive(
+            &TcpKeepalive::new()
+                .with_time(UNRESPONSIVE / 2)
+                .with_interval(UNRESPONSIVE / 8),
+        )?;
+        socket.set_tcp_user_timeout(Some(UNRESPONSIVE))
+    })
 }
 
 fn event(node: &str, message: String) -> Event {

@@ -264,6 +264,12 @@ fn specification(
         |path| inside::read(rootfs, path).map_err(|error| format!("{path} of the image: {error}"));
     let identity = user::resolve(&spec.user, &read("/etc/passwd")?, &read("/etc/group")?)
         .map_err(|error| error.to_string())?;
+    if caravel_privileges::is_reserved(identity.uid) {
+        return Err(format!(
+            "user {} is reserved for the node's own services",
+            identity.uid
+        ));
+    }
     let mut ids = [identity.uid, identity.gid]
         .into_iter()
         .chain(identity.additional.iter().copied());

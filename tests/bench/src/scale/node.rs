@@ -123,7 +123,7 @@ async fn join(cluster: &Cluster, name: &str, index: usize) -> Result<Target> {
         node_name: name.to_owned(),
         client_csr: request.clone(),
         server_csr: request,
-        addresses: Vec::new(),
+        ..SignNodeRequest::default()
     };
     let signed = Box::pin(caravel_client::join(&target, request)).await?;
     Ok(Target {

@@ -1,0 +1,136 @@
+//! The working directory of a resident process, which is all that its user can reach of the node's files (ADR 45).
+//!
+//! `COMMAND.d` holds what the daemon gives the process, and only root writes it. `COMMAND.d/out` is the process's own. The daemon trusts
+//! nothing in there, and never writes through it.
+
+use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{self, Read as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown, lchown, symlink};
+use std::path::{Path, PathBuf};
+
+/// Relative to a resident process's working directory.
+pub(super) const OUT: &str = "out";
+const MAX_OUTPUT: u64 = 64 * 1024;
+
+pub(super) struct Directory {
+    pub path: PathBuf,
+    /// Also the group. `None` if the process keeps the daemon's.
+    pub user: Option<u32>,
+}
+
+impl Directory {
+    /// Makes each of `shared`, beside this directory, a link into `out`. What a process that ran as root has left there moves in.
+    pub fn create(&self, shared: &[&str]) -> io::Result<()> {
+        let out = self.path.join(OUT);
+        fs::create_dir_all(&out)?;
+        for (path, owner, mode) in [(&self.path, None, 0o750), (&out, self.user, 0o700)] {
+            chown(path, owner, self.user)?;
+            fs::set_permissions(path, Permissions::from_mode(mode))?;
+        }
+        for name in shared {
+            let link = self.path.with_file_name(name);
+            match link.symlink_metadata() {
+                Ok(found) if found.is_symlink() => continue,
+                Ok(_) => {
+                    lchown(&link, self.user, self.user)?;
+                    // After a rollback, an older one may be in the way.
+                    drop(fs::remove_dir_all(out.join(name)));
+                    fs::rename(&link, out.join(name))?;
+                }
+                Err(_) => {}
+            }
+            symlink(out.join(name), link)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces a file for the process to read.
+    pub fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let part = self.path.join("part");
+        fs::write(&part, content)?;
+        // The directory keeps other users out.
+        fs::set_permissions(&part, Permissions::from_mode(0o644))?;
+        fs::rename(part, self.path.join(name))
+    }
+
+    /// Makes `name` equal to `source`, also in its absence.
+    pub fn copy_in(&self, source: &Path, name: &str) -> io::Result<()> {
+        match (fs::read(source).ok(), fs::read(self.path.join(name)).ok()) {
+            (new, old) if new == old => Ok(()),
+            (Some(new), _) => self.write(name, &new),
+            (None, _) => fs::remove_file(self.path.join(name)),
+        }
+    }
+
+    /// Removes and returns a file that the process has written.
+    pub fn take(&self, name: &str) -> Option<Vec<u8>> {
+        let out = self.path.join(OUT);
+        // Renamed first, so that a newer one is not removed unread.
+        let taken = out.join("taken");
+        fs::rename(out.join(name), &taken).ok()?;
+        let file = OpenOptions::new()
+            .read(true)
+            .custom_flags(O_NOFOLLOW | O_NONBLOCK)
+            .open(&taken);
+        drop(fs::remove_file(taken));
+        let mut content = Vec::new();
+        file.ok()?.take(MAX_OUTPUT).read_to_end(&mut content).ok()?;
+        Some(content)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn directory(run_dir: &Path) -> Directory {
+        Directory {
+            path: run_dir.join("dns.d"),
+            user: None,
+        }
+    }
+
+    #[test]
+    fn what_the_process_writes_is_bounded_and_leads_nowhere() {
+        let run = tempfile::tempdir().unwrap();
+        let directory = directory(run.path());
+        directory.create(&[]).unwrap();
+        let (secret, file) = (run.path().join("secret"), directory.path.join("out/file"));
+        fs::write(&secret, "key").unwrap();
+        symlink(&secret, &file).unwrap();
+        assert_eq!(directory.take("file"), None);
+        nix::unistd::mkfifo(&file, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        assert_eq!(directory.take("file"), Some(Vec::new()));
+        fs::write(&file, vec![0; 1 << 20]).unwrap();
+        assert_eq!(directory.take("file").unwrap().len() as u64, MAX_OUTPUT);
+        assert!(secret.exists() && directory.take("file").is_none());
+    }
+
+    #[test]
+    fn a_predecessors_lock_stays_the_same_file() {
+        let run = tempfile::tempdir().unwrap();
+        let directory = directory(run.path());
+        let held = fs::File::create(run.path().join("lock")).unwrap();
+        held.lock_shared().unwrap();
+        for _ in 0..2 {
+            directory.create(&["lock", "socket"]).unwrap();
+        }
+        for path in [run.path().join("lock"), directory.path.join("out/lock")] {
+            assert!(fs::File::open(path).unwrap().try_lock().is_err());
+        }
+    }
+
+    #[test]
+    fn a_copy_follows_its_source() {
+        let run = tempfile::tempdir().unwrap();
+        let (directory, source) = (directory(run.path()), run.path().join("source"));
+        directory.create(&[]).unwrap();
+        for content in [None, Some("a"), Some("b"), None] {
+            drop(content.map_or_else(|| fs::remove_file(&source), |it| fs::write(&source, it)));
+            directory.copy_in(&source, "copy").unwrap();
+            let copy = fs::read_to_string(directory.path.join("copy")).ok();
+            assert_eq!(copy.as_deref(), content);
+        }
+    }
+}

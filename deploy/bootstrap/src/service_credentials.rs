@@ -1,0 +1,58 @@
+//! The credentials of a node's DNS server and Ingress proxy, which are signed together with the node's own (ADR 45).
+
+use caravel_auth::certificate;
+use caravel_client::Credential;
+use caravel_rpc::cluster::v1::{SignNodeRequest, SignNodeResponse};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ServiceCredentials {
+    pub dns: KeyPair,
+    pub ingress: KeyPair,
+}
+
+/// In PEM.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct KeyPair {
+    pub cert: String,
+    pub key: String,
+}
+
+impl KeyPair {
+    pub fn credential(&self) -> Credential {
+        Credential::Certificate {
+            cert: self.cert.clone(),
+            key: self.key.clone(),
+        }
+    }
+}
+
+/// New keys that wait for their certificates.
+pub(crate) struct Keys {
+    dns: String,
+    ingress: String,
+}
+
+impl Keys {
+    /// Adds their signing requests to the node's.
+    pub fn request_with(request: &mut SignNodeRequest) -> anyhow::Result<Self> {
+        let (dns, ingress);
+        (dns, request.dns_csr) = certificate::signing_request(&request.node_name)?;
+        (ingress, request.ingress_csr) = certificate::signing_request(&request.node_name)?;
+        Ok(Self { dns, ingress })
+    }
+
+    /// `None` if the server is of a release that does not sign them.
+    pub fn signed(self, response: &SignNodeResponse) -> Option<ServiceCredentials> {
+        let pair = |cert: &str, key| {
+            (!cert.is_empty()).then(|| KeyPair {
+                cert: cert.to_owned(),
+                key,
+            })
+        };
+        Some(ServiceCredentials {
+            dns: pair(&response.dns_certificate, self.dns)?,
+            ingress: pair(&response.ingress_certificate, self.ingress)?,
+        })
+    }
+}

@@ -1,0 +1,146 @@
+//! Decides which privileges each daemon keeps, and drops the others before the process starts a thread (ADR 45).
+
+use crate::cli::{Command, ConfinementArgs, ServerArgs};
+use anyhow::Context as _;
+use caravel_bootstrap::resident::OwnFiles;
+use caravel_privileges::{Capability, Service, sockets};
+use caravel_runtime::Resources;
+use caravel_runtime::cgroup::Hierarchy;
+use socket2::Type;
+use std::net::SocketAddr;
+
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+/// How often the proxy may open its ports: it closes them while no Ingress exists.
+const INGRESS_OPENINGS: usize = 8;
+
+/// A node's daemon, alone or in `caravel up`, keeps everything: containers can have only what it has.
+pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
+    let tcp = |address: &SocketAddr| (*address, Type::STREAM);
+    match command {
+        Command::Server(args) => {
+            if let Err(error) = caravel_privileges::restrict(&of_server(args)) {
+                tracing::warn!(%error, "the server keeps privileges that it does not need");
+            }
+            Ok(())
+        }
+        Command::Dns(args) => {
+            let udp = args.listen.iter().map(|address| (*address, Type::DGRAM));
+            let listeners = args.listen.iter().chain(&args.metrics).map(tcp).chain(udp);
+            confine(Service::Dns, &args.confinement, listeners.collect())
+        }
+        Command::Balancer(args) => confine(
+            Service::Balancer,
+            &args.confinement,
+            args.listen.iter().map(tcp).collect(),
+        ),
+        Command::Ingress(args) => {
+            if OwnFiles(&args.kubeconfig).predecessor().is_some() {
+                // Connections that wait for the predecessor's listeners then move to ours when it closes them (Linux 5.14).
+                _ = std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1");
+            }
+            let listeners = [80, 443].map(|port| tcp(&(args.listen, port).into()));
+            confine(
+                Service::Ingress,
+                &args.confinement,
+                listeners.repeat(INGRESS_OPENINGS),
+            )
+        }
+        _ => Ok(()),
+    }
+}
+
+fn of_server(args: &ServerArgs) -> Vec<Capability> {
+    // Its kubeconfig, backups and audit log may be in any user's directory.
+    let mut keep = vec![Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER];
+    keep.extend(to_bind([args.https_listen_port, args.peer_port]));
+    if args.api_address.is_some() {
+        keep.extend([Capability::CAP_NET_ADMIN, Capability::CAP_NET_RAW]);
+    }
+    keep
+}
+
+/// Port 0 is the kernel's choice.
+fn to_bind(ports: impl IntoIterator<Item = u16>) -> Option<Capability> {
+    let is_privileged = |port| (1..FIRST_UNPRIVILEGED_PORT).contains(&port);
+    ports
+        .into_iter()
+        .any(is_privileged)
+        .then_some(Capability::CAP_NET_BIND_SERVICE)
+}
+
+fn confine(
+    service: Service,
+    args: &ConfinementArgs,
+    listeners: Vec<(SocketAddr, Type)>,
+) -> anyhow::Result<()> {
+    raise_open_files();
+    // The daemon of an earlier release names none, and its files are root's alone.
+    let Some(cgroup) = &args.cgroup else {
+        return Ok(());
+    };
+    if let Err(error) = limit_memory(cgroup, args.memory_limit) {
+        tracing::warn!(?service, %error, "the memory limit is not in force");
+    }
+    // The daemon's score would have the kernel kill pods first.
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "0") {
+        tracing::warn!(?service, %error, "the OOM score stays the daemon's");
+    }
+    for (address, kind) in &listeners {
+        sockets::reserve(*address, *kind)
+            .with_context(|| format!("create a socket for {address}"))?;
+    }
+    let keep = to_bind(listeners.iter().map(|(address, _)| address.port()));
+    let user = service.user();
+    if user.is_none() {
+        tracing::warn!(
+            ?service,
+            "no unprivileged user is available, so only capabilities are dropped"
+        );
+    }
+    caravel_privileges::confine(user, keep.as_slice()).context("drop privileges")
+}
+
+fn limit_memory(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> {
+    let hierarchy = Hierarchy::detect();
+    hierarchy.create_leaf(cgroup)?;
+    let limited = hierarchy.limit(
+        cgroup,
+        &Resources {
+            memory_limit,
+            ..Resources::default()
+        },
+    );
+    hierarchy.attach(cgroup, std::process::id()).and(limited)
+}
+
+/// A proxy needs two for each connection, and a shell's usual limit is 1,024.
+fn raise_open_files() {
+    use nix::sys::resource::{Resource, getrlimit, setrlimit};
+    let raised = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
+    if let Err(error) = raised {
+        tracing::warn!(%error, "the limit of open files stays as it is");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser as _;
+
+    #[test]
+    fn a_server_keeps_network_capabilities_only_for_flags_that_need_them() {
+        for (flag, expected) in [
+            ("--https-listen-port=6443", "[]"),
+            ("--https-listen-port=443", "[CAP_NET_BIND_SERVICE]"),
+            ("--api-address=192.0.2.9", "[CAP_NET_ADMIN, CAP_NET_RAW]"),
+        ] {
+            let Command::Server(args) =
+                crate::cli::Cli::parse_from(["caravel", "server", flag]).command
+            else {
+                unreachable!()
+            };
+            assert_eq!(format!("{:?}", &of_server(&args)[2..]), expected);
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The users of the node's services. They are in no `/etc/passwd`, so an installation creates nothing.
+
+/// Above the highest `runAsUser` that the API accepts: a pod with the same ID would share the kernel's limits for each user.
+const FIRST: u32 = 4_000_000_000;
+/// For a node in a user namespace of 65,536 IDs, such as an unprivileged LXC container.
+const FIRST_IN_NAMESPACE: u32 = 65_531;
+
+/// A process that serves the network for a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Service {
+    Dns,
+    Ingress,
+    Balancer,
+}
+
+impl Service {
+    /// Its user and group ID. `None` if this process is not root, or its user namespace has no ID to spare.
+    pub fn user(self) -> Option<u32> {
+        let map = std::fs::read_to_string("/proc/self/uid_map").ok();
+        self.user_in(map.as_deref())
+            .filter(|_| nix::unistd::geteuid().is_root())
+    }
+
+    /// A kernel without user namespaces has no `uid_map`.
+    fn user_in(self, uid_map: Option<&str>) -> Option<u32> {
+        let candidates = [FIRST, FIRST_IN_NAMESPACE].map(|first| first + self as u32);
+        candidates
+            .into_iter()
+            .find(|id| uid_map.is_none_or(|map| is_mapped(*id, map)))
+    }
+}
+
+/// Whether no container may run as this user.
+pub fn is_reserved(uid: u32) -> bool {
+    (FIRST..=FIRST + Service::Balancer as u32).contains(&uid)
+}
+
+fn is_mapped(id: u32, uid_map: &str) -> bool {
+    uid_map.lines().any(|line| {
+        let numbers: Vec<u64> = line.split_whitespace().flat_map(str::parse).collect();
+        matches!(numbers[..], [first, _, count] if (first..first + count).contains(&id.into()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_gets_a_user_that_its_namespace_has() {
+        for (map, expected) in [
+            (None, Some(4_000_000_001)),
+            (
+                Some("         0          0 4294967295\n"),
+                Some(4_000_000_001),
+            ),
+            (Some("0 1000 1\n1 100000 65536\n"), Some(65_532)),
+            (Some("0 1000 1\n"), None),
+        ] {
+            assert_eq!(Service::Ingress.user_in(map), expected, "{map:?}");
+        }
+        assert!(is_reserved(4_000_000_002) && !is_reserved(65_532));
+    }
+}
