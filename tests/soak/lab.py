@@ -18,6 +18,8 @@ STEADY_NODE, KILLED_NODE, REBOOTED_NODE = NODES = ("node-1", "node-2", "node-3")
 # The first server starts as the leader, and so runs the controllers and the scheduler.
 STEADY_SERVER, KILLED_SERVER, _ = SERVERS = ("server-1", "server-2", "server-3")
 RESTARTED = (KILLED_NODE, REBOOTED_NODE, KILLED_SERVER)
+# So that a starved CPU does not move the leader.
+SLOW_ELECTIONS = ("--server-config=heartbeat-interval: 500", "--server-config=election-timeout: 5000")
 
 E2E = Path(__file__).resolve().parents[1] / "e2e" / "support"
 PLUGINS = ["node_plugins.py csi", "node_plugins.py devices", "dra_driver.py v1"]
@@ -64,9 +66,7 @@ class Lab:
         self.server = self.servers[STEADY_SERVER]
 
     def up(self, images: Path) -> None:
-        # Slow elections, so that a starved CPU does not move the leader.
-        timing = ["--server-config=heartbeat-interval: 500", "--server-config=election-timeout: 5000"]
-        self.create(len(NODES), f"--images={images}/busybox.tar", *timing)
+        self.create(len(NODES), f"--images={images}/busybox.tar", *SLOW_ELECTIONS)
         config = (self.dir / "kubeconfig.yaml").read_text()
         (self.work / "kubeconfig").write_text(re.sub("server: .*", f"server: https://{self.server.address}", config))
         for node in NODES:

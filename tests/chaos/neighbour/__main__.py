@@ -22,7 +22,7 @@ from neighbour.generator import Plan, generate
 from neighbour.health import Monitor, cap_memory
 from neighbour.loads import api_pools, api_work, ingress, network, node, private_image, scheduler  # noqa: F401
 from neighbour.report import load_table, ratio_table
-from neighbour.verdict import judge_loads, judge_operations
+from neighbour.verdict import judge_loads, judge_operations, loads_beside
 
 
 def parse() -> argparse.Namespace:
@@ -34,6 +34,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--hold", type=float, default=15, help="seconds for which a load stays once it is in place (15)")
     parser.add_argument("--alone", type=float, default=20, help="seconds for which the other tenant is measured first (20)")
     parser.add_argument("--one-server", action="store_true", help="both tenants use the first server, rather than all in turn")
+    parser.add_argument("--slow-elections", action="store_true", help="an election timeout of 5 s, for a debug build or a busy machine")
     options = parser.parse_args()
     if unknown := set(options.loads) - LOADS.keys():
         parser.error(f"unknown loads: {' '.join(sorted(unknown))}")
@@ -45,7 +46,7 @@ def parse() -> argparse.Namespace:
 def test(lab: Lab, options: argparse.Namespace) -> list[str]:
     plan = Plan(options.seed, sorted(set(options.loads or LOADS)), options.minutes * 60, options.parallel, options.hold)
     print(f"seed {plan.seed}")
-    cluster = Cluster.create(lab, Path(os.environ["IMAGES"]), options.one_server)
+    cluster = Cluster.create(lab, Path(os.environ["IMAGES"]), one_server=options.one_server, slow_elections=options.slow_elections)
     cap_memory(lab)
     quiet, noisy = tenant.create(cluster, "quiet"), tenant.create(cluster, "noisy")
     workload = operations.Workload(cluster, quiet)
@@ -60,9 +61,10 @@ def test(lab: Lab, options: argparse.Namespace) -> list[str]:
     samples = {"alone": list(map(asdict, alone)), "beside": list(map(asdict, beside)), "episodes": [vars(it) for it in episodes]}
     (lab.work / "samples.json").write_text(json.dumps(samples))
     print(f"\n{load_table(episodes, plan.loads)}\n\n{ratio_table(alone, beside, episodes)}\n\n{monitor.summary()}\nseed {plan.seed}")
+    problems = [f"{problem}, beside {loads_beside(seen, episodes)}" for problem, seen in monitor.problems.items()]
     if INTERRUPTED.is_set():
-        return [*monitor.problems, "interrupted"]
-    return monitor.problems + judge_operations(beside, episodes, operations.NAMES) + judge_loads(episodes, plan.loads)
+        return [*problems, "interrupted"]
+    return problems + judge_operations(beside, episodes, operations.NAMES) + judge_loads(episodes, plan.loads)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from api import Client, Object
-from lab import Lab
+from lab import SLOW_ELECTIONS, Lab
 from trial import collection
 
 NODES = ("node-1", "node-2")
@@ -19,12 +19,12 @@ class Cluster:
     servers: list[str]
 
     @staticmethod
-    def create(lab: Lab, images: Path, one_server: bool) -> "Cluster":
+    def create(lab: Lab, images: Path, *, one_server: bool, slow_elections: bool) -> "Cluster":
         archives = lab.work / "images"
         archives.mkdir()
         for name in ("busybox.tar", "nginx.tar"):
             (archives / name).symlink_to((images / name).resolve(strict=True))
-        lab.create(len(NODES), f"--images={archives}")
+        lab.create(len(NODES), f"--images={archives}", *(SLOW_ELECTIONS if slow_elections else ()))
         cluster = Cluster(lab, list(lab.servers)[: 1 if one_server else None])
         pool = {"name": "cards", "generation": 1, "resourceSliceCount": 1}
         cards = {"driver": "card.example.com", "nodeName": NODES[0], "pool": pool, "devices": [{"name": "card-0"}]}

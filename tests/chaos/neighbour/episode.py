@@ -67,7 +67,17 @@ class Episode:
 
     def prepare(self, body: Object) -> None:
         """Creates what the load needs, and does not count it as load."""
-        self.api.write("POST", self.own(body), body)
+        path = self.own(body)
+
+        def attempt() -> tuple[int, str] | None:
+            status, text = self.api.request("POST", path, body)
+            return None if status == 429 or status > 500 else (status, text)
+
+        response = until(f"POST {path}", attempt)
+        # After 409, an earlier attempt was applied.
+        if response and response[0] >= 300 and response[0] != 409:
+            self.record(Outcome.INVALID, f"POST {path}: {response[0]} {response[1]}")
+            raise Failure(f"could not create a {body['kind']}")
 
     def pod(self, main: Object | None = None, suffix: str = "", **fields: object) -> Object:
         return objects.pod(self.name + suffix, main, nodeSelector=objects.on(self.node), **fields)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -11,7 +12,7 @@ from lab import Lab
 from sample import hierarchies, read, total
 
 from neighbour.repeat import repeating
-from neighbour.verdict import State, judge_state
+from neighbour.verdict import Sample, State, judge_state
 
 MEMORY_CAP = 2**30
 COMMANDS = {"server", "node", "dns", "ingress", "balancer"}
@@ -63,14 +64,16 @@ def daemons(cgroup: Path) -> dict[str, int]:
 class Monitor:
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
-        self.problems: list[str] = []
+        # Each with the time in which it first appeared.
+        self.problems: dict[str, Sample] = {}
+        self.observed = time.monotonic()
         self.peak_mib: dict[str, int] = {}
         self.last = self.observe()
 
     def report(self, problem: str) -> None:
         if problem not in self.problems:
             print(f"  {problem}")
-            self.problems.append(problem)
+            self.problems[problem] = Sample("observe", self.observed, time.monotonic() - self.observed)
 
     def observe(self) -> State:
         state = State()
@@ -95,9 +98,10 @@ class Monitor:
         return state
 
     def check(self) -> None:
-        state = self.observe()
+        began, state = time.monotonic(), self.observe()
         for problem in judge_state(self.last, state):
             self.report(problem)
+        self.observed = began
         self.last = State(state.processes, state.oom_kills, self.last.terms | state.terms, self.last.ready | state.ready)
 
     @contextmanager

@@ -21,7 +21,7 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True)
 class Sample:
-    """One operation of the other tenant."""
+    """One operation of the other tenant, or the time between two observations of the cluster."""
 
     operation: str
     began: float
@@ -83,6 +83,10 @@ def judge_state(before: State, now: State) -> list[str]:
     return problems
 
 
+def loads_beside(sample: Sample, episodes: list[Result]) -> str:
+    return ", ".join(sorted({episode.load for episode in episodes if episode.overlaps(sample)})) or "no load"
+
+
 def judge_operations(samples: list[Sample], episodes: list[Result], operations: list[str]) -> list[str]:
     problems = []
     for operation in operations:
@@ -90,7 +94,7 @@ def judge_operations(samples: list[Sample], episodes: list[Result], operations: 
         if not own:
             problems.append(f"{operation} never ran")
         if failed := [sample for sample in own if sample.failure]:
-            loads = ", ".join(sorted({episode.load for episode in episodes if episode.overlaps(failed[0])})) or "no load"
+            loads = loads_beside(failed[0], episodes)
             problems.append(f"{operation} failed {len(failed)} of {len(own)} times, first beside {loads}: {failed[0].failure}")
     return problems
 
