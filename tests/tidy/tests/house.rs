@@ -176,6 +176,31 @@ fn every_dependency_is_used() {
     );
 }
 
+/// The last column names Rust tests, or scripts of `tests/e2e`.
+#[test]
+fn every_share_and_budget_has_its_test() {
+    let code: String = texts(&top()).into_values().collect();
+    let folders = std::fs::read_dir(top().join("tests/e2e")).unwrap();
+    let folders: Vec<PathBuf> = folders.map(|entry| entry.unwrap().path()).collect();
+    let exists = |name: &str| {
+        let name = name.rsplit('/').next().unwrap_or(name);
+        code.contains(&format!("fn {name}("))
+            || folders.iter().any(|folder| folder.join(name).is_file())
+    };
+    let limits = read_to_string(top().join("docs/limits.md")).unwrap();
+    let rows = limits
+        .lines()
+        .filter(|line| line.starts_with("| ") && !line.ends_with("| Test |"));
+    for row in rows {
+        let cell = row.trim_end_matches('|').rsplit('|').next().unwrap();
+        let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
+        assert!(
+            !names.is_empty() && names.into_iter().all(exists),
+            "docs/limits.md names no existing test: {row}"
+        );
+    }
+}
+
 /// Two parsers would read `no` and `0644` differently, and only one of them bounds aliases.
 #[test]
 fn yaml_has_one_reader() {
