@@ -34,6 +34,15 @@ pub enum Rank {
     Revision(u64),
 }
 
+impl Rank {
+    pub(crate) fn previous(self) -> Self {
+        match self {
+            Self::Created(second) => Self::Created(second.saturating_sub(1)),
+            Self::Revision(revision) => Self::Revision(revision.saturating_sub(1)),
+        }
+    }
+}
+
 impl<'a> Claim<'a> {
     pub(crate) fn of_path(path: &'a HTTPIngressPath) -> Self {
         let text = path.path.as_deref().unwrap_or("/");

@@ -1,6 +1,7 @@
 //! Which namespace has a host or a hostless path: the one that claimed it first, unless another's wildcard or prefix reserved it.
 //!
 //! A wildcard or the prefix `/` reserves nothing where another namespace was first, or one tenant could close a shared domain.
+//! Nor does it take anything over when that namespace leaves: a claim that it could not block is ranked before it.
 
 use super::Table;
 use super::index::{Claimant, Key, Scope, Slot};
@@ -24,7 +25,43 @@ impl Table {
         let cover = covers.last().copied();
         let cover = cover.filter(|cover| is_free && is_own(cover) && self.reserves(cover));
         let earlier = self.index.contenders(slot).find(is_own);
-        earlier.or(cover).map(|claimant| claimant.rank)
+        let rank = earlier.or(cover).map(|claimant| claimant.rank);
+        rank.or_else(|| self.before_idle_covers(namespace, claim, slot, &covers))
+    }
+
+    /// For a claim that nobody contests and that is served at once: the rank just before the first wildcard or prefix of another
+    /// namespace that could come to reserve it.
+    fn before_idle_covers(
+        &self,
+        namespace: &str,
+        claim: Claim<'_>,
+        slot: Key,
+        covers: &[Claimant<'_>],
+    ) -> Option<Rank> {
+        let reserving = Vec::from_iter(covers.iter().filter(|cover| self.reserves(cover)));
+        let is_blocked = reserving
+            .last()
+            .is_some_and(|cover| !self.is_open_to(cover, namespace));
+        if is_blocked || self.index.first(slot).is_some() {
+            return None;
+        }
+        let wider: Vec<Key> = match claim {
+            Claim::Host(host) => vec![Slot::Host(&wildcard_of(host)?).into()],
+            Claim::ExactPath(path) | Claim::PathPrefix(path) => {
+                Scope::HOSTLESS.prefixes(path).collect()
+            }
+            Claim::DefaultBackend | Claim::DefaultCertificate => return None,
+        };
+        let is_idle = |other: &Claimant<'_>| {
+            let is_same = |cover: &&Claimant<'_>| {
+                cover.key == other.key && cover.namespace() == other.namespace()
+            };
+            other.namespace() != namespace && !reserving.iter().any(is_same)
+        };
+        let idle = wider
+            .into_iter()
+            .filter_map(|key| self.index.contenders(key).find(is_idle));
+        idle.map(|other| other.rank).min().map(Rank::previous)
     }
 
     pub(super) fn owner(&self, host: &str) -> Option<Claimant<'_>> {
@@ -58,7 +95,7 @@ impl Table {
     /// `covers` are the wildcard or the prefixes that also match what the slot stands for, the widest first.
     pub(super) fn winner(&self, slot: Key, covers: &[Claimant<'_>]) -> Option<Claimant<'_>> {
         self.index.contenders(slot).find(|claimant| {
-            let mut earlier = covers.iter().filter(|cover| cover.rank <= claimant.rank);
+            let mut earlier = covers.iter().filter(|cover| cover.rank < claimant.rank);
             let cover = earlier.rfind(|cover| cover.key != slot && self.reserves(cover));
             cover.is_none_or(|cover| self.admits(cover, claimant))
         })
@@ -80,10 +117,12 @@ impl Table {
 
     /// Older releases reserved nothing, and what they served stays.
     fn admits(&self, cover: &Claimant<'_>, claimant: &Claimant<'_>) -> bool {
-        let is_shared = |it: Claimant<'_>| it.rules.shared_with.contains(claimant.namespace());
-        cover.namespace() == claimant.namespace()
-            || matches!(claimant.rank, Rank::Created(_))
-            || self.sharing(cover).is_some_and(is_shared)
+        matches!(claimant.rank, Rank::Created(_)) || self.is_open_to(cover, claimant.namespace())
+    }
+
+    fn is_open_to(&self, cover: &Claimant<'_>, namespace: &str) -> bool {
+        let is_shared = |it: Claimant<'_>| it.rules.shared_with.contains(namespace);
+        cover.namespace() == namespace || self.sharing(cover).is_some_and(is_shared)
     }
 
     fn sharing(&self, owner: &Claimant<'_>) -> Option<Claimant<'_>> {

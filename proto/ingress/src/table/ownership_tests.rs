@@ -95,6 +95,9 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         ("a/1 *.t/ share=b; b/1 x.t/; a/1 *.t/", "x.t/", "a", "b/1"),
         ("a/1 *.t/; b/1 x.t/; a/1 x.t/", "x.t/", "a", "b/1"),
         ("b/1 x.t/; a/1 *.t/; c/1 y.t/", "y.t/", "c", ""),
+        ("b/1 x.t/; a/1 *.t/; c/1 y.t/; b/1", "y.t/", "c", ""),
+        ("a/1 *.t/ share=*; m/1 *.t/; c/1 y.t/; a/1", "y.t/", "c", ""),
+        ("a/1 *.t/; m/1 *.t/; c/1 y.t/", "y.t/", "a", "c/1 m/1"),
         // Rules without a host.
         ("a/1 /a; b/1 /b", "h/b", "b", ""),
         ("a/1 /a; b/1 /a/x", "h/a/x", "a", "b/1"),
@@ -104,6 +107,8 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         ("a/1 /; b/1 /b", "h/b", "a", "b/1"),
         ("a/1 / share=*; b/1 /b; c/1 /b/c", "h/b/c", "b", "c/1"),
         ("b/1 /b; a/1 /; c/1 /c", "h/c", "c", ""),
+        ("b/1 /b; a/1 /; c/1 /c; b/1", "h/c", "c", ""),
+        ("b/1 /b; a/1 /; d/1 /c/x; c/1 /c", "h/c/x", "d", ""),
         // What an older release served.
         ("a/1 *.t/ old; b/1 x.t/ old; a/1 *.t/; b/1 x.t/ y.t/", "x.t/", "b", "b/1"),
         ("a/1 / old; b/1 /b old; a/2 /b/x", "h/b/x", "b", "a/2"),
