@@ -81,7 +81,7 @@ impl<K: kube::Resource + PartialEq> Cache<K> {
     }
 }
 
-fn name_of(object: &impl kube::Resource) -> ObjectName {
+pub(crate) fn name_of(object: &impl kube::Resource) -> ObjectName {
     let meta = object.meta();
     ObjectName::new(meta.namespace().to_owned(), meta.name().to_owned())
 }

@@ -9,7 +9,11 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::watcher::{Config, Event};
 
-use crate::cache::{Cache, events};
+use crate::cache::{Cache, Change, events, name_of};
+use crate::trim::{PortBudget, Trim};
+
+/// A page is held in memory, and each object on it may have a megabyte.
+const PAGE_SIZE: u32 = 100;
 
 pub enum Update {
     Service(Box<Event<Service>>),
@@ -18,8 +22,8 @@ pub enum Update {
 
 /// Never ends.
 pub fn watch(client: &kube::Client) -> impl Stream<Item = Update> + Send + Unpin + use<> {
-    let services = events(Api::all(client.clone()).watcher(Config::default()));
-    let slices = events(Api::all(client.clone()).watcher(Config::default()));
+    let services = events(Api::all(client.clone()).watcher(Config::default().page_size(PAGE_SIZE)));
+    let slices = events(Api::all(client.clone()).watcher(Config::default().page_size(PAGE_SIZE)));
     futures::stream::select(
         services.map(|event| Update::Service(Box::new(event))),
         slices.map(|event| Update::Slice(Box::new(event))),
@@ -30,6 +34,8 @@ pub fn watch(client: &kube::Client) -> impl Stream<Item = Update> + Send + Unpin
 pub struct ServiceIndex {
     services: Cache<Service>,
     slices: Cache<EndpointSlice>,
+    service_ports: PortBudget,
+    slice_ports: PortBudget,
     /// By Service, which need not exist.
     slice_names: HashMap<ObjectName, BTreeSet<ObjectName>>,
     changed: BTreeSet<ObjectName>,
@@ -59,12 +65,12 @@ impl ServiceIndex {
     pub fn apply(&mut self, update: Update) {
         match update {
             Update::Service(event) => {
-                let changes = self.services.apply(*event);
+                let changes = apply_trimmed(&mut self.services, &mut self.service_ports, *event);
                 self.changed
                     .extend(changes.into_iter().map(|change| change.name));
             }
             Update::Slice(event) => {
-                for change in self.slices.apply(*event) {
+                for change in apply_trimmed(&mut self.slices, &mut self.slice_ports, *event) {
                     if let Some(service) = change.old.as_deref().and_then(service_of) {
                         self.unlink(service, &change.name);
                     }
@@ -91,6 +97,24 @@ impl ServiceIndex {
     }
 }
 
+fn apply_trimmed<K: Trim + PartialEq>(
+    cache: &mut Cache<K>,
+    budget: &mut PortBudget,
+    mut event: Event<K>,
+) -> Vec<Change<K>> {
+    if let Event::Apply(object) | Event::InitApply(object) = &mut event {
+        let name = name_of(object);
+        let room = budget.room(&name.namespace, cache.get(&name).map_or(0, K::ports));
+        if object.ports() > room {
+            tracing::warn!(object = %name, kept = room, "the namespace has too many Service ports");
+        }
+        object.trim(room);
+    }
+    let changes = cache.apply(event);
+    changes.iter().for_each(|change| budget.count(change));
+    changes
+}
+
 fn service_of(slice: &EndpointSlice) -> Option<ObjectName> {
     let name = slice
         .metadata
@@ -108,6 +132,38 @@ mod tests {
     fn slice(name: &str, service: &str) -> EndpointSlice {
         let labels = json!({"kubernetes.io/service-name": service});
         from_value(json!({"metadata": {"namespace": "a", "name": name, "labels": labels}, "addressType": "IPv4"})).unwrap()
+    }
+
+    #[test]
+    fn a_namespace_over_its_ports_loses_only_its_own() {
+        let service = |namespace: &str, name: &str| {
+            let metadata =
+                json!({"namespace": namespace, "name": name, "annotations": {"large": "text"}});
+            let mut service: Service =
+                from_value(json!({"metadata": metadata, "spec": {}})).unwrap();
+            service.spec.as_mut().unwrap().ports = Some(vec![Default::default(); 20_000]);
+            service
+        };
+        let mut index = ServiceIndex::default();
+        for (is_deleted, namespace, name, expected) in [
+            (false, "a", "1", 20_000),
+            (false, "a", "2", 20_000),
+            (false, "a", "3", 10_000),
+            (false, "a", "4", 8),
+            (false, "b", "1", 20_000),
+            (true, "a", "1", 0),
+            (false, "a", "4", 20_000),
+        ] {
+            let event = if is_deleted {
+                Event::Delete
+            } else {
+                Event::Apply
+            };
+            index.apply(Update::Service(Box::new(event(service(namespace, name)))));
+            let kept = index.service(&ObjectName::new(namespace, name));
+            assert_eq!(kept.map_or(0, Trim::ports), expected, "{namespace}/{name}");
+            assert!(kept.is_none_or(|service| service.metadata.annotations.is_none()));
+        }
     }
 
     #[test]

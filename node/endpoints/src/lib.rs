@@ -2,6 +2,7 @@
 
 mod cache;
 mod index;
+mod trim;
 
 pub use cache::{Cache, Change, events};
 pub use index::{ServiceIndex, Update, watch};

@@ -1,0 +1,115 @@
+//! Reduces Services and EndpointSlices to what DNS and the Ingress proxy read. Both have a memory limit, and tenants write these objects.
+
+use std::collections::HashMap;
+
+use k8s_openapi::api::core::v1::{Service, ServiceSpec};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use crate::cache::Change;
+
+/// The ports of a namespace's objects of one kind: about 20 MiB in the DNS server.
+const MAX_PORTS: usize = 50_000;
+/// What an object keeps although its namespace is over that.
+const MIN_PORTS: usize = 8;
+
+pub(crate) trait Trim: kube::Resource {
+    /// Keeps at most `ports` of its ports.
+    fn trim(&mut self, ports: usize);
+    fn ports(&self) -> usize;
+}
+
+impl Trim for Service {
+    fn trim(&mut self, ports: usize) {
+        self.metadata = only_name(&mut self.metadata);
+        self.status = None;
+        self.spec = self.spec.take().map(|spec| ServiceSpec {
+            type_: spec.type_,
+            external_name: spec.external_name,
+            cluster_ip: spec.cluster_ip,
+            cluster_ips: spec.cluster_ips,
+            ip_families: spec.ip_families,
+            ports: first(spec.ports, ports),
+            ..ServiceSpec::default()
+        });
+        for port in self
+            .spec
+            .iter_mut()
+            .flat_map(|spec| &mut spec.ports)
+            .flatten()
+        {
+            port.target_port = None;
+        }
+    }
+
+    fn ports(&self) -> usize {
+        self.spec
+            .iter()
+            .flat_map(|spec| &spec.ports)
+            .map(Vec::len)
+            .sum()
+    }
+}
+
+impl Trim for EndpointSlice {
+    fn trim(&mut self, ports: usize) {
+        let mut labels = self.metadata.labels.take();
+        labels
+            .iter_mut()
+            .for_each(|all| all.retain(|key, _| key == caravel_net::SERVICE_NAME_LABEL));
+        self.metadata = ObjectMeta {
+            labels,
+            ..only_name(&mut self.metadata)
+        };
+        self.ports = first(self.ports.take(), ports);
+        for endpoint in self.endpoints.iter_mut().flatten() {
+            (
+                endpoint.target_ref,
+                endpoint.hints,
+                endpoint.deprecated_topology,
+            ) = (None, None, None);
+            (endpoint.node_name, endpoint.zone) = (None, None);
+        }
+    }
+
+    fn ports(&self) -> usize {
+        self.ports.as_ref().map_or(0, Vec::len)
+    }
+}
+
+fn only_name(metadata: &mut ObjectMeta) -> ObjectMeta {
+    ObjectMeta {
+        name: metadata.name.take(),
+        namespace: metadata.namespace.take(),
+        ..ObjectMeta::default()
+    }
+}
+
+fn first<T>(mut all: Option<Vec<T>>, count: usize) -> Option<Vec<T>> {
+    if let Some(all) = &mut all {
+        all.truncate(count);
+        all.shrink_to_fit();
+    }
+    all
+}
+
+/// The ports that each namespace's cached objects have.
+#[derive(Default)]
+pub(crate) struct PortBudget(HashMap<String, usize>);
+
+impl PortBudget {
+    /// For an object that replaces one with `held` ports.
+    pub fn room(&self, namespace: &str, held: usize) -> usize {
+        let others = self.0.get(namespace).map_or(0, |used| used - held);
+        MAX_PORTS.saturating_sub(others).max(MIN_PORTS)
+    }
+
+    pub fn count<K: Trim>(&mut self, change: &Change<K>) {
+        let [old, new] = [&change.old, &change.new].map(|it| it.as_deref().map_or(0, K::ports));
+        let used = self.0.entry(change.name.namespace.clone()).or_default();
+        *used = *used + new - old;
+        if *used == 0 {
+            self.0.remove(&change.name.namespace);
+        }
+    }
+}
