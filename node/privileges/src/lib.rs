@@ -1,12 +1,14 @@
 //! Takes from a daemon the privileges that it does not need: its user, its capabilities and system calls (ADR 45).
 //!
-//! Capabilities and seccomp filters belong to a thread, so all of this is called before the process starts a second one.
+//! Capabilities and seccomp filters belong to a thread, so they are set before the process starts a second one.
 
 mod process;
 mod seccomp;
+mod shared_file;
 pub mod sockets;
 mod users;
 
 pub use caps::Capability;
 pub use process::{confine, restrict};
+pub use shared_file::SharedFile;
 pub use users::{Service, is_reserved};

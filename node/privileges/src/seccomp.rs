@@ -68,6 +68,17 @@ pub(crate) fn deny_administration() -> Result<(), SeccompError> {
     for call in calls(ADMINISTRATION) {
         filter.add_rule(ScmpAction::Errno(libc::EPERM), call)?;
     }
+    for call in calls(&["clone3"]) {
+        filter.add_rule(ScmpAction::Errno(libc::ENOSYS), call)?;
+    }
+    // Without `CAP_SYS_ADMIN`, any other namespace needs this one first.
+    let users = libc::CLONE_NEWUSER as u64;
+    let matches = ScmpArgCompare::new(0, ScmpCompareOp::MaskedEqual(users), users);
+    filter.add_rule_conditional(
+        ScmpAction::Errno(libc::EPERM),
+        ScmpSyscall::from_name("clone")?,
+        &[matches],
+    )?;
     filter.load()
 }
 

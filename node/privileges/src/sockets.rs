@@ -1,7 +1,7 @@
 //! Listening sockets that belong to root although their process does not.
 //!
 //! Only sockets of one owner can share a port by `SO_REUSEPORT`. Root's let a service take over from one of an earlier release, which
-//! ran as root, and keep any other user from binding beside it.
+//! ran as root.
 
 use std::io;
 use std::net::SocketAddr;

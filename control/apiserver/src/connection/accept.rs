@@ -253,7 +253,7 @@ async fn connection(
                 }
                 let class = match response.extensions().get() {
                     Some(Pace::Lasting) => Class::Watch,
-                    _ if is_node => Class::Node,
+                    _ if is_node || peer.is_node_service() => Class::Node,
                     _ => Class::Other,
                 };
                 let holder = response.extensions().get().cloned().unwrap_or_default();

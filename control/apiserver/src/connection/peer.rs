@@ -49,6 +49,18 @@ impl Peer {
             .is_some_and(|(_, user)| user.as_node().is_some())
     }
 
+    /// The same for a node's DNS server or Ingress proxy.
+    pub(crate) fn is_node_service(&self) -> bool {
+        use caravel_auth::user::{DNS_SERVER, INGRESS_PROXY};
+        let known = self.known.lock();
+        let is = |service| {
+            known
+                .as_ref()
+                .is_some_and(|(_, user)| user.as_node_service(service).is_some())
+        };
+        is(DNS_SERVER) || is(INGRESS_PROXY)
+    }
+
     pub(crate) fn remember(&self, user: &UserInfo) {
         *self.known.lock() = Some((Instant::now(), user.clone()));
     }

@@ -122,6 +122,23 @@ mod tests {
     }
 
     #[test]
+    fn a_shared_file_is_not_followed_out_of_the_directory() {
+        let run = tempfile::tempdir().unwrap();
+        let directory = directory(run.path());
+        directory.create(&["honest", "link"]).unwrap();
+        fs::create_dir(directory.path.join("out/honest")).unwrap();
+        symlink("/etc", directory.path.join("out/link")).unwrap();
+        let open = |name| caravel_privileges::SharedFile::open(&run.path().join(name));
+        assert_eq!(
+            fs::read_dir(open("honest").unwrap().path())
+                .unwrap()
+                .count(),
+            0
+        );
+        assert!(open("link").is_err());
+    }
+
+    #[test]
     fn a_copy_follows_its_source() {
         let run = tempfile::tempdir().unwrap();
         let (directory, source) = (directory(run.path()), run.path().join("source"));

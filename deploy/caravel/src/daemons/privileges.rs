@@ -10,8 +10,8 @@ use socket2::Type;
 use std::net::SocketAddr;
 
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
-/// How often the proxy may open its ports: it closes them while no Ingress exists.
-const INGRESS_OPENINGS: usize = 8;
+/// As `kubepods` weighs for each allocatable CPU.
+const SHARES_PER_CPU: u64 = 1024;
 
 /// A node's daemon, alone or in `caravel up`, keeps everything: containers can have only what it has.
 pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
@@ -39,11 +39,7 @@ pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
                 _ = std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1");
             }
             let listeners = [80, 443].map(|port| tcp(&(args.listen, port).into()));
-            confine(
-                Service::Ingress,
-                &args.confinement,
-                listeners.repeat(INGRESS_OPENINGS),
-            )
+            confine(Service::Ingress, &args.confinement, listeners.into())
         }
         _ => Ok(()),
     }
@@ -78,8 +74,8 @@ fn confine(
     let Some(cgroup) = &args.cgroup else {
         return Ok(());
     };
-    if let Err(error) = limit_memory(cgroup, args.memory_limit) {
-        tracing::warn!(?service, %error, "the memory limit is not in force");
+    if let Err(error) = enter_cgroup(cgroup, args.memory_limit) {
+        tracing::warn!(?service, %error, "the cgroup's limits are not all in force");
     }
     // The daemon's score would have the kernel kill pods first.
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "0") {
@@ -100,7 +96,7 @@ fn confine(
     caravel_privileges::confine(user, keep.as_slice()).context("drop privileges")
 }
 
-fn limit_memory(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> {
+fn enter_cgroup(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> {
     let hierarchy = Hierarchy::detect();
     hierarchy.create_leaf(cgroup)?;
     let limited = hierarchy.limit(
@@ -110,7 +106,20 @@ fn limit_memory(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> 
             ..Resources::default()
         },
     );
-    hierarchy.attach(cgroup, std::process::id()).and(limited)
+    // Together, the services weigh as much as all pods.
+    let cpu_shares = Some(caravel_threads::cores() as u64 * SHARES_PER_CPU);
+    let services = cgroup.rsplit_once('/').map_or(cgroup, |(parent, _)| parent);
+    let weighed = hierarchy.limit(
+        services,
+        &Resources {
+            cpu_shares,
+            ..Resources::default()
+        },
+    );
+    hierarchy
+        .attach(cgroup, std::process::id())
+        .and(limited)
+        .and(weighed)
 }
 
 /// A proxy needs two for each connection, and a shell's usual limit is 1,024.

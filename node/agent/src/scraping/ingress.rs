@@ -40,12 +40,13 @@ impl Proxy {
     /// Empty while no proxy runs.
     async fn traffic(&self) -> Vec<Traffic> {
         let read = async {
+            let socket = caravel_privileges::SharedFile::open(&self.0).ok()?;
             let (stream, mut json) = (
-                tokio::net::UnixStream::connect(&self.0).await.ok()?,
+                tokio::net::UnixStream::connect(socket.path()).await.ok()?,
                 Vec::new(),
             );
             stream.take(MAX_BYTES).read_to_end(&mut json).await.ok()?;
-            serde_json::from_slice(&json).ok()
+            caravel_threads::blocking_if_large(json.len(), || serde_json::from_slice(&json).ok())
         };
         (tokio::time::timeout(WITHIN, read).await.ok().flatten()).unwrap_or_default()
     }

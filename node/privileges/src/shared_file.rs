@@ -1,0 +1,29 @@
+//! Lets root use a socket or a directory that a service has created, without following a link that the service put in its place.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+pub struct SharedFile(File);
+
+impl SharedFile {
+    /// `path` is root's own link into the service's directory, or the file itself.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
+        let file = OpenOptions::new()
+            .read(true)
+            .custom_flags(libc::O_PATH | libc::O_NOFOLLOW)
+            .open(target)?;
+        if file.metadata()?.is_symlink() {
+            return Err(io::Error::from_raw_os_error(libc::ELOOP));
+        }
+        Ok(Self(file))
+    }
+
+    /// Valid while this value exists.
+    pub fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+}
