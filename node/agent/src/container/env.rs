@@ -55,6 +55,7 @@ pub(crate) fn environment(
         .unwrap_or(true);
     let of_services = service_variables(namespace, links, services);
     let mut result = Bounded::default();
+    let mut files = super::env_file::EnvFiles::new(pod, container, volumes);
 
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
@@ -91,7 +92,7 @@ pub(crate) fn environment(
         let value = match (&variable.value, &variable.value_from) {
             (_, Some(source)) => {
                 let value = match &source.file_key_ref {
-                    Some(file) => super::env_file::value(pod, volumes, file).map_err(EnvError)?,
+                    Some(file) => files.value(file).map_err(EnvError)?,
                     None => from(pod, container, namespace, source, objects, facts)?,
                 };
                 let Some(value) = value else { continue };

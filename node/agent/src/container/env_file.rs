@@ -2,43 +2,120 @@
 //!
 //! An error never quotes the file.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 
-use k8s_openapi::api::core::v1::{FileKeySelector, Pod};
+use k8s_openapi::api::core::v1::{Container, FileKeySelector, Pod};
 
-/// None if the key is optional, and missing or empty.
-pub(super) fn value(
-    pod: &Pod,
-    volumes: &BTreeMap<String, PathBuf>,
-    source: &FileKeySelector,
-) -> Result<Option<Vec<u8>>, String> {
-    let FileKeySelector {
-        key,
-        path,
-        volume_name,
-        optional,
-    } = source;
-    // Reading any other kind could block.
-    let mut all = pod.spec.iter().flat_map(|it| &it.volumes).flatten();
-    let is_empty_dir = all.any(|it| it.name == *volume_name && it.empty_dir.is_some());
-    let volume = volumes.get(volume_name).filter(|_| is_empty_dir);
-    let volume = volume.ok_or_else(|| {
-        format!("cannot find the emptyDir volume {volume_name:?} referenced by FileKeyRef")
-    })?;
-    let text = caravel_runtime::read_inside(volume, path).map_err(|error| error.to_string());
-    let found = text.and_then(|text| find(&text, key));
-    match found.map_err(|why| format!("couldn't parse env file {path:?}: {why}"))? {
-        found if !found.is_empty() => Ok(Some(found.into())),
-        _ if *optional == Some(true) => Ok(None),
-        _ => Err(format!(
-            "environment variable key {key:?} not found in file {path:?}"
-        )),
+/// Of the files of one container together. Many paths can lead to one file.
+const MAX_BYTES: usize = 16 << 20;
+
+/// The files of one container, each read once.
+pub(super) struct EnvFiles<'a> {
+    pod: &'a Pod,
+    volumes: &'a BTreeMap<String, PathBuf>,
+    /// The keys that the container names in any file. No others are kept.
+    wanted: HashSet<&'a str>,
+    /// By volume and path.
+    files: BTreeMap<(&'a str, &'a str), Parsed>,
+    bytes: usize,
+}
+
+/// The variables before the first invalid line, which is an error only for a key that was not found by then.
+struct Parsed {
+    values: HashMap<String, String>,
+    error: Option<String>,
+}
+
+impl<'a> EnvFiles<'a> {
+    pub fn new(
+        pod: &'a Pod,
+        container: &'a Container,
+        volumes: &'a BTreeMap<String, PathBuf>,
+    ) -> Self {
+        let variables = container.env.iter().flatten();
+        let sources =
+            variables.filter_map(|variable| variable.value_from.as_ref()?.file_key_ref.as_ref());
+        let wanted = sources.map(|source| source.key.as_str()).collect();
+        Self {
+            pod,
+            volumes,
+            wanted,
+            files: BTreeMap::new(),
+            bytes: 0,
+        }
+    }
+
+    /// None if the key is optional, and missing or empty. Blocks.
+    pub fn value(&mut self, source: &'a FileKeySelector) -> Result<Option<Vec<u8>>, String> {
+        let FileKeySelector {
+            key,
+            path,
+            volume_name,
+            optional,
+        } = source;
+        let unparsed = |why: String| format!("couldn't parse env file {path:?}: {why}");
+        let parsed = match self.files.entry((volume_name, path)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                // Reading any other kind could block.
+                let mut all = self.pod.spec.iter().flat_map(|it| &it.volumes).flatten();
+                let is_empty_dir = all.any(|it| it.name == *volume_name && it.empty_dir.is_some());
+                let volume = self.volumes.get(volume_name).filter(|_| is_empty_dir);
+                let volume = volume.ok_or_else(|| {
+                    format!(
+                        "cannot find the emptyDir volume {volume_name:?} referenced by FileKeyRef"
+                    )
+                })?;
+                let text = caravel_runtime::read_inside(volume, path)
+                    .map_err(|error| unparsed(error.to_string()))?;
+                self.bytes += text.len();
+                if self.bytes > MAX_BYTES {
+                    return Err(unparsed(format!(
+                        "the container's env files exceed {} MiB",
+                        MAX_BYTES >> 20
+                    )));
+                }
+                new.insert(Parsed::new(&text, &self.wanted))
+            }
+        };
+        match parsed.get(key).map_err(unparsed)? {
+            found if !found.is_empty() => Ok(Some(found.into())),
+            _ if *optional == Some(true) => Ok(None),
+            _ => Err(format!(
+                "environment variable key {key:?} not found in file {path:?}"
+            )),
+        }
     }
 }
 
-/// The first `KEY='value'`. Empty if there is none.
-fn find(text: &str, key: &str) -> Result<String, String> {
+impl Parsed {
+    fn new(text: &str, wanted: &HashSet<&str>) -> Self {
+        let mut values = HashMap::new();
+        let parsed = parse(text, |name, value| {
+            if wanted.contains(name) {
+                values.entry(name.to_owned()).or_insert(value);
+            }
+        });
+        Self {
+            values,
+            error: parsed.err(),
+        }
+    }
+
+    /// The first value of the key. Empty if there is none.
+    fn get(&self, key: &str) -> Result<&str, String> {
+        match (self.values.get(key), &self.error) {
+            (Some(value), _) => Ok(value),
+            (None, Some(error)) => Err(error.clone()),
+            (None, None) => Ok(""),
+        }
+    }
+}
+
+/// Passes on each `KEY='value'`.
+fn parse(text: &str, mut found: impl FnMut(&str, String)) -> Result<(), String> {
     let blank = [' ', '\t'];
     let mut lines = text.trim_start_matches('\u{feff}').lines().zip(1..);
     while let Some((line, number)) = lines.next() {
@@ -73,16 +150,37 @@ fn find(text: &str, key: &str) -> Result<String, String> {
                 return Err(invalid("unexpected content after closing quote"));
             }
         }
-        if name == key {
-            return Ok(value);
-        }
+        found(name, value);
     }
-    Ok(String::new())
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_is_read_once_and_all_files_have_a_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = format!("K='v'\n#{}", "x".repeat(3 << 20));
+        std::fs::write(directory.path().join("env"), &text).unwrap();
+        let volumes = BTreeMap::from([("v".to_owned(), directory.path().to_owned())]);
+        let pod = serde_json::json!({"spec": {"volumes": [{"name": "v", "emptyDir": {}}], "containers": [{"name": "c",
+            "env": [{"name": "K", "valueFrom": {"fileKeyRef": {"volumeName": "v", "path": "env", "key": "K"}}}]}]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let sources = Vec::from_iter((0..6).map(|dots| FileKeySelector {
+            key: "K".into(),
+            path: "./".repeat(dots) + "env",
+            volume_name: "v".into(),
+            optional: None,
+        }));
+        let mut files = EnvFiles::new(&pod, &pod.spec.as_ref().unwrap().containers[0], &volumes);
+        for source in sources[..5].iter().cycle().take(100) {
+            assert_eq!(files.value(source), Ok(Some(b"v".into())));
+        }
+        assert_eq!(files.bytes, 5 * text.len());
+        assert!(files.value(&sources[5]).unwrap_err().contains("16 MiB"));
+    }
 
     #[test]
     fn values_stand_in_single_quotes() {
@@ -99,10 +197,11 @@ mod tests {
             ("K='a'b", Err("after closing quote")),
             ("K='a\n", Err("unclosed")),
             ("K", Err("missing '='")),
+            ("K='a'\nB", Ok("a")),
         ] {
-            match (find(text, "K"), expected) {
+            match (Parsed::new(text, &["K"].into()).get("K"), expected) {
                 (Err(error), Err(part)) => assert!(error.contains(part), "{error}"),
-                (found, expected) => assert_eq!(found.ok().as_deref(), expected.ok(), "{text}"),
+                (found, expected) => assert_eq!(found.ok(), expected.ok(), "{text}"),
             }
         }
     }

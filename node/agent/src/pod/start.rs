@@ -158,14 +158,16 @@ async fn build(
         .await
         .map_err(|e| SpecError::config(e.to_string()))?;
     let facts = context.facts(&order.ips);
-    let services = context.services.state();
-    let env = env::environment(
-        pod,
-        container,
-        (&objects, &order.volumes),
-        &services,
-        &facts,
-    )
+    let env = caravel_threads::blocking(|| {
+        let services = context.services.state();
+        env::environment(
+            pod,
+            container,
+            (&objects, &order.volumes),
+            &services,
+            &facts,
+        )
+    })
     .map_err(|e| SpecError::config(e.0))?;
 
     let name = container.image.as_deref().unwrap_or_default();
