@@ -30,6 +30,8 @@ pub(super) fn assign(
     let mut granted = Vec::new();
     for request in requests {
         let mut held = &granted_ports(&request.service) & &request.ports;
+        // A port that was the Service's own node port may be another's by now.
+        held.retain(|port| reserved_for(config, request, *port).is_none());
         held.retain(|port| claims(request, *port).iter().all(|it| !taken.contains(it)));
         taken.extend(held.iter().flat_map(|port| claims(request, *port)));
         granted.push(held);

@@ -80,6 +80,18 @@ async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
     let at = |ip: &str| service("a", 80, json!({"loadBalancerIP": ip}));
     let local = || service("a", 80, json!({"externalTrafficPolicy": "Local"}));
     let held = |name| holding(plain(name, 80), "NodeAddresses", "192.0.2.1", "192.0.2.1");
+    let held_node_port = |node_port: u16| {
+        let ports = json!({"ports": [{"port": 30000, "nodePort": node_port}]});
+        let mut service = holding(
+            service("a", 30000, ports),
+            "NodeAddresses",
+            "192.0.2.1",
+            "192.0.2.1",
+        );
+        service["status"]["conditions"][0]["message"] =
+            json!("Addresses: 192.0.2.1. Ports: TCP/30000.");
+        service
+    };
     let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": {"namespace": "ns", "name": "a", "labels": {"kubernetes.io/service-name": "a"}},
         "endpoints": [{"addresses": ["10.42.0.2"], "nodeName": "n2"}]});
@@ -91,6 +103,8 @@ async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
         (vec![plain("a", 81)], "a: 1 PortInUse"),
         (vec![plain("a", 22)], "a: PortInUse"),
         (vec![plain("a", 30000)], "a: PortInUse"),
+        (vec![held_node_port(30000)], "a: 1 2"),
+        (vec![held_node_port(30001)], "a: PortInUse"),
         (vec![plain("a", 80), plain("b", 80)], "a: 1 2 b: PortInUse"),
         (vec![plain("a", 80), held("b")], "a: PortInUse b: 1 2"),
         (vec![plain("a", 80), ingress.clone()], "a: PortInUse"),
