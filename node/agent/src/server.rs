@@ -31,6 +31,7 @@ mod admission_tests;
 mod attributes;
 mod commands;
 mod connect;
+mod connections;
 mod forwarding;
 mod identity;
 mod introspection;
@@ -43,14 +44,13 @@ mod tls;
 mod volumes;
 
 pub(crate) use access::Access;
+use connections::{Holder, Slot};
 use identity::Caller;
 pub(crate) use introspection::Introspection;
 use query::Query;
 
 pub(crate) type Body = UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// Connections at one time; more wait to be accepted.
-const MOST_CONNECTIONS: usize = 512;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 const HEADERS: Duration = Duration::from_secs(30);
 
@@ -154,18 +154,20 @@ pub(crate) fn listener(address: SocketAddr) -> std::io::Result<tokio::net::TcpLi
 }
 
 /// One request: who, may they, then the handler by the first part of the path.
-pub(crate) async fn handle(
+async fn handle(
     state: Arc<State>,
+    slot: &Slot,
     certificate: Option<Caller>,
     request: Request<Incoming>,
 ) -> Response<Body> {
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
-    match admit(&state, certificate, &request).await {
-        Ok(()) => {}
+    let caller = match admit(&state, certificate, &request).await {
+        Ok(caller) => caller,
         Err(refusal) => return refusal,
-    }
+    };
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
+    slot.pass_to(Holder::of(&caller.name, &parts));
     let query = Query::parse(request.uri().query().unwrap_or_default());
     let read_only = matches!(method, Method::GET | Method::HEAD);
     match parts.as_slice() {
@@ -240,7 +242,7 @@ async fn admit(
     state: &State,
     certificate: Option<Caller>,
     request: &Request<Incoming>,
-) -> Result<(), Response<Body>> {
+) -> Result<Caller, Response<Body>> {
     let unauthorised = || text(StatusCode::UNAUTHORIZED, "Unauthorized");
     let broken = |error: access::AccessError| {
         tracing::warn!(%error, "a request to this node could not be judged");
@@ -257,14 +259,14 @@ async fn admit(
         (None, None) => return Err(unauthorised()),
     };
     if caller.is_api_server() {
-        return Ok(());
+        return Ok(caller);
     }
     let path = request.uri().path();
     let attributes = attributes::of(&state.node, request.method(), path, request.headers());
     for subresource in &attributes.subresources {
         let judged = state.access.authorize(&caller, &attributes, subresource);
         if judged.await.map_err(broken)? {
-            return Ok(());
+            return Ok(caller);
         }
     }
     Err(text(

@@ -1,9 +1,10 @@
 //! Keeps the answers of upstream nameservers for their TTL, at most 30 s, as CoreDNS's `cache 30` does. Pure.
 //!
-//! It has two generations. When the young one is full the old one is dropped, and a hit moves an entry to the young one: names in
-//! use survive a flood of others.
+//! An entry counts for the client whose query fetched it, and serves all. When the cache is full, the client with the most loses its
+//! oldest entries, so one pod's flood of names evicts only its own.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -15,8 +16,7 @@ use crate::message::{Question, Reply};
 const MAX_TTL: u32 = 30;
 /// For SERVFAIL, so that clients that retry do not multiply the load on a failing nameserver.
 const FAILURE_TTL: u32 = 5;
-/// Of one generation.
-const MAX_BYTES: usize = 4 << 20;
+const MAX_BYTES: usize = 8 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Entry {
@@ -29,9 +29,15 @@ pub(crate) struct Entry {
 
 #[derive(Default)]
 pub(crate) struct Cache {
-    young: HashMap<Question, Arc<Entry>>,
-    old: HashMap<Question, Arc<Entry>>,
-    young_bytes: usize,
+    entries: HashMap<Question, (u64, Arc<Entry>)>,
+    /// The entries in the order of their insertion, each with its client.
+    by_age: BTreeMap<u64, (IpAddr, Question)>,
+    by_client: BTreeSet<(IpAddr, u64)>,
+    /// The bytes of each client, and the same ordered by size.
+    held: HashMap<IpAddr, usize>,
+    by_size: BTreeSet<(usize, IpAddr)>,
+    bytes: usize,
+    inserted: u64,
 }
 
 impl Entry {
@@ -60,7 +66,7 @@ impl Entry {
             reply,
             received: now,
             ttl,
-            bytes: size_of::<Self>() + size_of::<Question>() + size + records,
+            bytes: size_of::<Self>() + 2 * size_of::<Question>() + size + records,
         }
     }
 
@@ -88,35 +94,66 @@ impl Entry {
 }
 
 impl Cache {
-    pub fn get(&mut self, question: &Question, now: Instant) -> Option<Arc<Entry>> {
-        if let Some(entry) = self.young.get(question) {
-            return (entry.remaining(now) > 0).then(|| entry.clone());
-        }
-        let entry = self
-            .old
-            .remove(question)
-            .filter(|entry| entry.remaining(now) > 0)?;
-        self.insert(question.clone(), entry.clone());
-        Some(entry)
+    pub fn get(&self, question: &Question, now: Instant) -> Option<Arc<Entry>> {
+        let (_, entry) = self.entries.get(question)?;
+        (entry.remaining(now) > 0).then(|| entry.clone())
     }
 
-    pub fn insert(&mut self, question: Question, entry: Arc<Entry>) {
-        if entry.ttl == 0 || entry.bytes > MAX_BYTES / 8 {
+    pub fn insert(&mut self, client: IpAddr, question: Question, entry: Arc<Entry>) {
+        if entry.ttl == 0 || entry.bytes > MAX_BYTES / 16 {
             return;
         }
-        if self.young_bytes + entry.bytes > MAX_BYTES {
-            self.old = std::mem::take(&mut self.young);
-            self.young_bytes = 0;
+        if let Some((replaced, _)) = self.entries.get(&question) {
+            self.remove(*replaced);
         }
-        self.young_bytes += entry.bytes;
-        if let Some(replaced) = self.young.insert(question, entry) {
-            self.young_bytes -= replaced.bytes;
+        let now = entry.received;
+        self.inserted += 1;
+        self.charge(client, entry.bytes.cast_signed());
+        self.by_client.insert((client, self.inserted));
+        self.by_age
+            .insert(self.inserted, (client, question.clone()));
+        self.entries.insert(question, (self.inserted, entry));
+        while let Some(number) = self.next_to_evict(now) {
+            self.remove(number);
+        }
+    }
+
+    /// The oldest entry if it has expired, or else, while the cache is too full, the oldest of the largest client.
+    fn next_to_evict(&self, now: Instant) -> Option<u64> {
+        let (oldest, (_, question)) = self.by_age.first_key_value()?;
+        if self.get(question, now).is_none() {
+            return Some(*oldest);
+        }
+        let (_, largest) = self.by_size.last().filter(|_| self.bytes > MAX_BYTES)?;
+        self.by_client
+            .range((*largest, 0)..)
+            .next()
+            .map(|(_, number)| *number)
+    }
+
+    fn remove(&mut self, number: u64) {
+        if let Some((client, question)) = self.by_age.remove(&number)
+            && let Some((_, entry)) = self.entries.remove(&question)
+        {
+            self.by_client.remove(&(client, number));
+            self.charge(client, -entry.bytes.cast_signed());
+        }
+    }
+
+    fn charge(&mut self, client: IpAddr, bytes: isize) {
+        self.bytes = self.bytes.saturating_add_signed(bytes);
+        let before = self.held.remove(&client).unwrap_or(0);
+        self.by_size.remove(&(before, client));
+        let after = before.saturating_add_signed(bytes);
+        if after > 0 {
+            self.held.insert(client, after);
+            self.by_size.insert((after, client));
         }
     }
 
     /// Live entries of one [`Entry::kind`].
     pub fn count(&self, kind: &str, now: Instant) -> usize {
-        let all = self.young.values().chain(self.old.values());
+        let all = self.entries.values().map(|(_, entry)| entry);
         all.filter(|entry| entry.kind() == kind && entry.remaining(now) > 0)
             .count()
     }
@@ -168,7 +205,7 @@ mod tests {
         ] {
             let mut cache = Cache::default();
             let entry = Entry::new(reply(code, answer, negative), 50, start);
-            cache.insert(question(0), Arc::new(entry));
+            cache.insert([10, 42, 0, 2].into(), question(0), Arc::new(entry));
             assert!(cache.get(&question(0), after(ttl)).is_none(), "{code}");
             if let Some(last) = ttl.checked_sub(1).map(after) {
                 let mut reply = cache.get(&question(0), last).unwrap().reply(last);
@@ -178,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_is_bounded_and_spares_names_in_use() {
+    fn a_flood_is_bounded_and_evicts_only_its_clients_names() {
         let now = Instant::now();
         let entry = Arc::new(Entry::new(
             reply(ResponseCode::NoError, Some(30), None),
@@ -187,9 +224,21 @@ mod tests {
         ));
         let mut cache = Cache::default();
         for number in 0..5000 {
-            cache.insert(question(number), entry.clone());
-            assert!(cache.get(&question(0), now).is_some());
+            let client = [10, 42, 0, if number < 100 { 2 } else { 3 }];
+            cache.insert(client.into(), question(number), entry.clone());
         }
-        assert!(cache.count("success", now) * entry.bytes <= 2 * MAX_BYTES);
+        assert!((0..100).all(|number| cache.get(&question(number), now).is_some()));
+        assert!(cache.count("success", now) * entry.bytes <= MAX_BYTES);
+        let later = Entry::new(
+            reply(ResponseCode::NoError, Some(30), None),
+            50,
+            now + Duration::from_secs(30),
+        );
+        cache.insert([10, 42, 0, 4].into(), question(0), Arc::new(later));
+        assert_eq!(
+            (cache.entries.len(), cache.held.len()),
+            (1, 1),
+            "expired entries are removed"
+        );
     }
 }

@@ -7,6 +7,7 @@
 //! A query passes `server` (sockets), `message` (parsing), `lookup` (local names), then `cache` and `forward`; `resolver` joins them.
 
 mod cache;
+mod flights;
 mod forward;
 mod hosts;
 mod lookup;

@@ -1,60 +1,31 @@
-//! A limit on concurrent work, with a share for each client, so that one pod cannot take it all.
+//! A limit on concurrent work, with a share for each client, so that neither one pod nor a few can take it all.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 
-use parking_lot::Mutex;
+use caravel_threads::shares::{self, Pool};
+
+/// Its owner ends its work when it is revoked.
+pub(crate) type Permit = shares::Permit<IpAddr>;
 
 pub(crate) struct Quota {
-    total: usize,
+    pool: Pool<IpAddr>,
     per_client: usize,
-    usage: Arc<Mutex<Usage>>,
-}
-
-#[derive(Default)]
-struct Usage {
-    total: usize,
-    by_client: HashMap<IpAddr, usize>,
-}
-
-/// Released when it is dropped.
-pub(crate) struct Permit {
-    client: IpAddr,
-    usage: Arc<Mutex<Usage>>,
 }
 
 impl Quota {
     pub fn new(total: usize, per_client: usize) -> Self {
         Self {
-            total,
+            pool: Pool::new(total),
             per_client,
-            usage: Arc::default(),
         }
     }
 
+    /// When the total is used, the client with the most loses its newest permit.
     pub fn acquire(&self, client: IpAddr) -> Option<Permit> {
-        let mut usage = self.usage.lock();
-        let own = usage.by_client.get(&client).copied().unwrap_or(0);
-        if usage.total >= self.total || own >= self.per_client {
+        if self.pool.held_by(&client) >= self.per_client {
             return None;
         }
-        usage.total += 1;
-        usage.by_client.insert(client, own + 1);
-        Some(Permit {
-            client,
-            usage: self.usage.clone(),
-        })
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        let mut usage = self.usage.lock();
-        usage.total -= 1;
-        if let Some(own @ 2..) = usage.by_client.remove(&self.client) {
-            usage.by_client.insert(self.client, own - 1);
-        }
+        self.pool.take(client, 1).ok()
     }
 }
 
@@ -63,16 +34,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_client_leaves_room_for_others() {
-        let quota = Quota::new(3, 2);
+    fn clients_that_fill_the_total_make_way_for_another() {
+        let quota = Quota::new(4, 2);
         let acquire = |host: u8| quota.acquire([10, 42, 0, host].into());
-        let held = [1, 1, 1, 2, 3].map(acquire);
+        let held = [1, 1, 1, 2, 2, 3, 3].map(acquire);
+        let is_served =
+            |permit: &Option<Permit>| permit.as_ref().is_some_and(|permit| !permit.is_revoked());
         assert_eq!(
-            held.each_ref().map(Option::is_some),
-            [true, true, false, true, false]
+            held.each_ref().map(is_served),
+            [true, true, false, true, false, true, false]
         );
-        drop(held);
-        assert!(quota.usage.lock().by_client.is_empty());
-        assert!(acquire(3).is_some());
     }
 }

@@ -1,6 +1,5 @@
 //! Takes a query to its response: from local names, from the cache, or from upstream nameservers.
 
-use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
@@ -8,9 +7,9 @@ use std::time::Instant;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::Record;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::OnceCell;
 
 use crate::cache::{Cache, Entry};
+use crate::flights::Flights;
 use crate::forward::Forwarder;
 use crate::lookup::{Lookup, View};
 use crate::message::{Question, Reply, Request, Transport};
@@ -21,8 +20,6 @@ use crate::quota::{Permit, Quota};
 const MAX_WAITING: usize = 1000;
 const MAX_WAITING_PER_CLIENT: usize = 400;
 
-type Flight = Arc<OnceCell<Option<Arc<Entry>>>>;
-
 pub(crate) struct Resolver {
     pub view: RwLock<View>,
     pub forwarder: Forwarder,
@@ -30,8 +27,7 @@ pub(crate) struct Resolver {
     /// The node's own.
     nameservers: RwLock<Vec<SocketAddr>>,
     cache: Mutex<Cache>,
-    /// Equal questions share one upstream query. That also ends a loop through a nameserver that forwards to this one.
-    flights: Mutex<HashMap<Question, Flight>>,
+    flights: Flights,
     waiting: Quota,
 }
 
@@ -46,7 +42,7 @@ pub(crate) struct Waiting {
     exchange: Exchange,
     aliases: Vec<Record>,
     question: Question,
-    _permit: Permit,
+    permit: Permit,
 }
 
 struct Exchange {
@@ -64,7 +60,7 @@ impl Resolver {
             metrics,
             nameservers: RwLock::default(),
             cache: Mutex::default(),
-            flights: Mutex::default(),
+            flights: Flights::default(),
             waiting: Quota::new(MAX_WAITING, MAX_WAITING_PER_CLIENT),
         }
     }
@@ -119,21 +115,32 @@ impl Resolver {
             exchange,
             aliases,
             question,
-            _permit: permit,
+            permit,
         }))
     }
 
     /// Ends within the forwarder's deadline.
     pub async fn finish(&self, waiting: Box<Waiting>) -> Vec<u8> {
         let question = &waiting.question;
-        let flight = self
+        let Exchange {
+            request, client, ..
+        } = &waiting.exchange;
+        let fetched = self
             .flights
-            .lock()
-            .entry(question.clone())
-            .or_default()
-            .clone();
-        let transport = waiting.exchange.request.transport;
-        let entry = flight.get_or_init(|| self.fetch(question, transport)).await;
+            .join(question, self.fetch(question, *client, request.transport));
+        // Another query that waits for the same flight takes it over.
+        let entry = tokio::select! {
+            entry = fetched => Some(entry),
+            () = waiting.permit.revoked() => None,
+        };
+        let Some(entry) = entry else {
+            self.metrics.rejects.inc();
+            return self.respond(
+                &waiting.exchange,
+                Reply::empty(ResponseCode::Refused),
+                "forward",
+            );
+        };
         let reply = match entry {
             Some(entry) => after(waiting.aliases.clone(), entry.reply(Instant::now())),
             // The aliases alone would read as "this name has no address".
@@ -142,7 +149,12 @@ impl Resolver {
         self.respond(&waiting.exchange, reply, "forward")
     }
 
-    async fn fetch(&self, question: &Question, transport: Transport) -> Option<Arc<Entry>> {
+    async fn fetch(
+        &self,
+        question: &Question,
+        client: IpAddr,
+        transport: Transport,
+    ) -> Option<Arc<Entry>> {
         let settings = self.view.read().settings.clone();
         let nameservers = match settings.nameservers(&question.text()) {
             Some(configured) => configured.to_vec(),
@@ -151,9 +163,10 @@ impl Resolver {
         let received = self.forwarder.ask(question, &nameservers, transport).await;
         let entry = received.map(|(reply, size)| Arc::new(Entry::new(reply, size, Instant::now())));
         if let Some(entry) = &entry {
-            self.cache.lock().insert(question.clone(), entry.clone());
+            self.cache
+                .lock()
+                .insert(client, question.clone(), entry.clone());
         }
-        self.flights.lock().remove(question);
         entry
     }
 

@@ -205,8 +205,10 @@ async fn accept<F: Future<Output = Option<()>> + Send + 'static>(
         if let Some(permit) = quota.acquire(client.ip()) {
             let serving = serve(stream, client.ip());
             spawn::start(&mut connections, async move {
-                serving.await;
-                drop(permit);
+                tokio::select! {
+                    _ = serving => {}
+                    () = permit.revoked() => {}
+                }
             });
         }
     }

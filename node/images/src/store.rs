@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use caravel_threads::fair::FairSemaphore;
 use rustix::fs::FlockOperation;
-use tokio::sync::Semaphore;
 
 use crate::blobs::{BlobError, Blobs};
 use crate::credentials::Credential;
@@ -64,6 +64,8 @@ pub enum StoreError {
 #[derive(Clone)]
 pub struct ImageStore {
     pub(crate) inner: Arc<Inner>,
+    /// Whose turns this handle's layers take: see [`Self::for_namespace`].
+    pub(crate) namespace: Arc<str>,
 }
 
 pub(crate) struct Inner {
@@ -74,7 +76,7 @@ pub(crate) struct Inner {
     pub(crate) flights: Flights,
     pub(crate) cache: Mutex<Cache>,
     /// A permit is held only for local work, never while a registry is awaited.
-    pub(crate) unpacks: Arc<Semaphore>,
+    pub(crate) unpacks: FairSemaphore<Arc<str>>,
 }
 
 #[derive(Default)]
@@ -92,6 +94,15 @@ impl ImageStore {
         settings: Settings,
     ) -> Result<Self, StoreError> {
         Self::open(&data_dir.join("image-store"), registries, settings)
+    }
+
+    /// The same store, for the pulls of one namespace's pods. Namespaces take turns at unpacking layers.
+    #[must_use]
+    pub fn for_namespace(&self, namespace: &str) -> Self {
+        Self {
+            inner: self.inner.clone(),
+            namespace: namespace.into(),
+        }
     }
 
     pub fn settings(&self) -> &Settings {
@@ -124,10 +135,11 @@ impl ImageStore {
             flights: Flights::default(),
             cache: Mutex::default(),
             settings,
-            unpacks: Arc::new(Semaphore::new((cores + 1).min(MAX_UNPACKS))),
+            unpacks: FairSemaphore::new((cores + 1).min(MAX_UNPACKS)),
         };
         Ok(Self {
             inner: Arc::new(inner),
+            namespace: "".into(),
         })
     }
 

@@ -68,7 +68,7 @@ impl ImageStore {
         diff: String,
         lease: &Lease,
     ) -> Result<(), StoreError> {
-        let permit = self.inner.unpacks.clone().acquire_owned().await;
+        let permit = self.inner.unpacks.acquire(&self.namespace).await;
         let caller = Arc::new(());
         let job = Job {
             store: self.clone(),

@@ -11,6 +11,7 @@
 
 use crate::connect::{self, Config, Credential};
 use crate::spawn;
+use caravel_threads::shares::Pool;
 use futures::FutureExt as _;
 use futures::future::{join_all, select_all};
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -28,6 +29,7 @@ const ASK: Duration = Duration::from_secs(1);
 const ANSWER: Duration = Duration::from_secs(2);
 /// Questions in a row that a server may leave unanswered, or answer with no.
 const MISSED: u32 = 2;
+/// Of one listener, with a share for each source address. The node's daemon has a listener apart from the pods'.
 const MAX_CONNECTIONS: usize = 4096;
 /// While no server can be reached, a client waits for so long: one that restarts is soon back.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -206,27 +208,29 @@ fn refused(error: &(dyn std::error::Error + 'static)) -> bool {
 
 /// Takes connections until `end`, `most` at once, and returns when the last of them has ended.
 async fn accept(listener: TcpListener, most: usize, places: ServerList, end: &CancellationToken) {
-    let room = Arc::new(Semaphore::new(most));
+    let pool = Pool::new(most);
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
-        let next = async {
-            let place = room.clone().acquire_owned().await;
-            (place, listener.accept().await)
-        };
-        let (place, client) = match end.run_until_cancelled(next).await {
+        let (client, source) = match end.run_until_cancelled(listener.accept()).await {
             None => break,
-            Some((place, Ok((client, _)))) => (place, client),
-            Some((_, Err(error))) => {
+            Some(Ok(accepted)) => accepted,
+            Some(Err(error)) => {
                 tracing::warn!(%error, "accepting a connection");
                 sleep(ASK).await;
                 continue;
             }
         };
+        let Ok(permit) = pool.take(source.ip(), 1) else {
+            tracing::debug!(%source, "the source has its share of connections: closing another");
+            continue;
+        };
         let places = places.subscribe();
         spawn::spawn(&mut connections, async move {
-            let _place = place;
-            serve(client, places).await;
+            tokio::select! {
+                () = serve(client, places) => {}
+                () = permit.revoked() => {}
+            }
         });
     }
     // Whoever listens beside it takes what comes from now on.
@@ -341,6 +345,28 @@ mod tests {
         let (mut there, _) = at_second.accept().await.unwrap();
         there.write_all(b"2").await.unwrap();
         assert_eq!(client.read_u8().await.unwrap(), b'2');
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_holds_all_connections_loses_one_to_another() {
+        let (place, server) = server().await;
+        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = front.local_addr().unwrap();
+        let places: ServerList = Arc::new(watch::Sender::new(vec![place]));
+        let mut running = JoinSet::new();
+        running.spawn(async move { accept(front, 2, places, &CancellationToken::new()).await });
+        let connect = async |host: u8| {
+            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+            socket.bind(([127, 0, 0, host], 0).into()).unwrap();
+            socket.connect(address).await.unwrap()
+        };
+        let _oldest = (connect(2).await, server.accept().await.unwrap());
+        let (mut newest, _there) = (connect(2).await, server.accept().await.unwrap());
+        assert!(connect(2).await.read_u8().await.is_err(), "over its share");
+        let (mut other, (mut there, _)) = (connect(3).await, server.accept().await.unwrap());
+        there.write_all(b"1").await.unwrap();
+        assert_eq!(other.read_u8().await.unwrap(), b'1');
+        assert!(newest.read_u8().await.is_err());
     }
 
     #[tokio::test]

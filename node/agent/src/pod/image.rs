@@ -2,6 +2,7 @@
 //!
 //! A private image that the pod has no credentials for counts as absent, so the pod does not even learn that it is here.
 
+use caravel_api::ObjectMetaExt;
 use caravel_images::{Credential, Image, Reference, StoreError};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
@@ -106,6 +107,7 @@ pub(crate) async fn ensure(
     let begun = Instant::now();
     let pulled = context
         .images
+        .for_namespace(pod.metadata.namespace())
         .pull(image, &credentials)
         .await
         .map_err(|error| NoImage {

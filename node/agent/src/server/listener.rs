@@ -10,13 +10,14 @@ use caravel_volumes::local_path;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+use super::connections::{Connections, Slot};
 use super::identity::Caller;
-use super::{HANDSHAKE, HEADERS, MOST_CONNECTIONS, State, handle};
+use super::{HANDSHAKE, HEADERS, State, handle};
 
 const DIAL: Duration = Duration::from_secs(10);
 
@@ -39,24 +40,18 @@ pub(super) async fn accept(
         volumes.clone(),
         caravel_threads::blocking(|| local_path::retired(volumes)),
     ));
-    let room = Arc::new(Semaphore::new(MOST_CONNECTIONS));
+    let pool = Connections::new();
     let mut connections = JoinSet::new();
     loop {
-        let accepted = async {
-            // The semaphore is never closed.
-            let permit = room.clone().acquire_owned().await.ok()?;
-            Some((permit, listener.accept().await))
-        };
         tokio::select! {
             () = shutdown.cancelled() => return,
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
-            Some((permit, result)) = accepted => match result {
-                Ok((stream, _)) => {
+            result = listener.accept() => match result {
+                Ok((stream, source)) => {
+                    let Ok(slot) = pool.admit(source.ip()) else { continue };
                     let (acceptor, state) = (acceptor.clone(), state.clone());
-                    connections.spawn(async move {
-                        serve(stream, acceptor, state).await;
-                        drop(permit);
-                    });
+                    let end = slot.end.clone();
+                    connections.spawn(end.run_until_cancelled_owned(serve(stream, acceptor, state, Arc::new(slot))));
                 }
                 Err(error) => {
                     // Out of descriptors, most likely: give it a moment rather than spin.
@@ -68,7 +63,7 @@ pub(super) async fn accept(
     }
 }
 
-async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<State>) {
+async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<State>, slot: Arc<Slot>) {
     let _ = stream.set_nodelay(true);
     let tls = match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
         Ok(Ok(tls)) => tls,
@@ -82,8 +77,8 @@ async fn serve(stream: TcpStream, acceptor: TlsAcceptor, state: Arc<State>) {
         .and_then(|chain| chain.first())
         .and_then(|leaf| Caller::of_certificate(leaf));
     let service = service_fn(move |request| {
-        let (state, caller) = (state.clone(), caller.clone());
-        async move { Ok::<_, std::convert::Infallible>(handle(state, caller, request).await) }
+        let (state, slot, caller) = (state.clone(), slot.clone(), caller.clone());
+        async move { Ok::<_, std::convert::Infallible>(handle(state, &slot, caller, request).await) }
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())

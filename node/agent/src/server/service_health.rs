@@ -8,26 +8,36 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use caravel_network::services::HealthCheck;
-use futures::StreamExt;
+use caravel_threads::shares::Pool;
 use http::StatusCode;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::json;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio_stream::wrappers::TcpListenerStream;
+use tokio_util::sync::CancellationToken;
 
 use crate::{server, spawn};
 
-/// Connections of one port, and how long each may last.
-const AT_ONCE: usize = 32;
+/// Connections of all ports together, with a share for each source address, and how long each may last.
+const MAX_CONNECTIONS: usize = 256;
 const WITHIN: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
 pub(crate) struct HealthPorts {
     open: BTreeMap<u16, (watch::Sender<HealthCheck>, AbortHandle)>,
     listeners: JoinSet<()>,
+    connections: Pool<IpAddr>,
+}
+
+impl Default for HealthPorts {
+    fn default() -> Self {
+        Self {
+            open: BTreeMap::new(),
+            listeners: JoinSet::new(),
+            connections: Pool::new(MAX_CONNECTIONS),
+        }
+    }
 }
 
 impl HealthPorts {
@@ -48,10 +58,7 @@ impl HealthPorts {
             match server::listener((on, port).into()) {
                 Ok(listener) => {
                     let (sender, check) = watch::channel(check);
-                    let accept = TcpListenerStream::new(listener)
-                        .for_each_concurrent(AT_ONCE, move |stream| {
-                            answer(stream, check.borrow().clone())
-                        });
+                    let accept = accept(listener, check, self.connections.clone());
                     self.open
                         .insert(port, (sender, spawn::step(&mut self.listeners, accept)));
                 }
@@ -61,11 +68,31 @@ impl HealthPorts {
     }
 }
 
-async fn answer(stream: std::io::Result<TcpStream>, check: HealthCheck) {
-    let Ok(stream) = stream else {
-        // Out of descriptors: do not spin.
-        return tokio::time::sleep(WITHIN).await;
-    };
+async fn accept(listener: TcpListener, check: watch::Receiver<HealthCheck>, pool: Pool<IpAddr>) {
+    let mut connections = JoinSet::new();
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            Some(_) = connections.join_next() => continue,
+        };
+        let Ok((stream, source)) = accepted else {
+            // Out of descriptors: do not spin.
+            tokio::time::sleep(WITHIN).await;
+            continue;
+        };
+        // The pods of another node share its address, so an address over its share loses its oldest connection.
+        let end = CancellationToken::new();
+        if let Ok(permit) = pool.take_replacing(source.ip(), 1, end.clone()) {
+            let answering = answer(stream, check.borrow().clone());
+            spawn::step(&mut connections, async move {
+                end.run_until_cancelled(answering).await;
+                drop(permit);
+            });
+        }
+    }
+}
+
+async fn answer(stream: TcpStream, check: HealthCheck) {
     let status = if check.ready > 0 {
         StatusCode::OK
     } else {
@@ -86,4 +113,40 @@ async fn answer(stream: std::io::Result<TcpStream>, check: HealthCheck) {
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), page);
     let _ = tokio::time::timeout(WITHIN, connection).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn silent_connections_to_a_health_check_port_make_way() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let check = HealthCheck {
+            namespace: "ns".into(),
+            name: "a".into(),
+            ready: 1,
+        };
+        let mut running = JoinSet::new();
+        spawn::step(
+            &mut running,
+            accept(listener, watch::channel(check).1, Pool::new(1)),
+        );
+        let silent = TcpStream::connect(address).await.unwrap();
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client
+            .write_all(b"GET / HTTP/1.1\r\nHost: n\r\n\r\n")
+            .await
+            .unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert!(
+            silent.into_std().unwrap().peek(&mut [0]).is_ok(),
+            "it is closed already"
+        );
+    }
 }

@@ -1,0 +1,82 @@
+//! Equal questions share one upstream query. That also ends a loop through a nameserver that forwards to this one.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+
+use crate::cache::Entry;
+use crate::message::Question;
+
+type Outcome = Option<Arc<Entry>>;
+type Flight = Arc<OnceCell<Outcome>>;
+
+/// Each with the number of queries that wait for it.
+#[derive(Default)]
+pub(crate) struct Flights(Mutex<HashMap<Question, (Flight, usize)>>);
+
+/// Removes the flight when it has ended, or when its last query is cancelled.
+struct Waiter<'a> {
+    flights: &'a Flights,
+    question: &'a Question,
+    flight: Flight,
+}
+
+impl Flights {
+    /// If the query that runs `fetch` is cancelled, the next one takes over.
+    pub async fn join(&self, question: &Question, fetch: impl Future<Output = Outcome>) -> Outcome {
+        let flight = {
+            let mut flights = self.0.lock();
+            let (flight, waiters) = flights.entry(question.clone()).or_default();
+            *waiters += 1;
+            flight.clone()
+        };
+        let waiter = Waiter {
+            flights: self,
+            question,
+            flight,
+        };
+        waiter.flight.get_or_init(|| fetch).await.clone()
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        let mut flights = self.flights.0.lock();
+        if let Some((flight, waiters)) = flights.get_mut(self.question)
+            && Arc::ptr_eq(flight, &self.flight)
+        {
+            *waiters -= 1;
+            if *waiters == 0 || flight.initialized() {
+                flights.remove(self.question);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use hickory_proto::rr::{Name, RecordType};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_cancelled_query_passes_its_flight_on_and_leaves_nothing() {
+        let flights = Flights::default();
+        let question = Question::new(Name::root(), RecordType::A);
+        let mut first = Box::pin(flights.join(&question, std::future::pending()));
+        let mut second = Box::pin(flights.join(&question, async { None }));
+        assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+        drop(first);
+        second.await;
+        assert!(
+            flights
+                .join(&question, std::future::pending())
+                .now_or_never()
+                .is_none()
+        );
+        assert!(flights.0.lock().is_empty());
+    }
+}
