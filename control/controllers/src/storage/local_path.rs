@@ -4,6 +4,7 @@
 //! pod says where: of the nodes with room, the one with the fewest such volumes is taken.
 
 mod ledger;
+mod support;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -194,30 +195,8 @@ fn given_up(claim: &PersistentVolumeClaim, told: Action, context: &ReconcileCont
 
 /// What was asked for and no directory can give.
 fn unsupported(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<String> {
-    let spec = claim_spec(claim);
-    let shared = spec
-        .access_modes
-        .iter()
-        .flatten()
-        .any(|mode| !matches!(mode.as_str(), "ReadWriteOnce" | "ReadWriteOncePod"));
-    if shared {
-        return Some(
-            "NodePath only supports ReadWriteOnce and ReadWriteOncePod (1.22+) access modes"
-                .to_owned(),
-        );
-    }
-    if spec.selector.is_some() {
-        return Some("claim.Spec.Selector is not supported".to_owned());
-    }
-    if spec.volume_mode.as_deref() == Some("Block") {
-        return Some(format!(
-            "{LOCAL_PATH} does not support block volume provisioning"
-        ));
-    }
-    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
-        return Some(format!(
-            "plugin {LOCAL_PATH:?} is not a CSI plugin. Only CSI plugin can provision a claim with a datasource"
-        ));
+    if let Some(why) = support::refusal(claim) {
+        return Some(why);
     }
     if class
         .mount_options

@@ -16,6 +16,7 @@ use imbl::OrdMap;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 
+use super::support;
 use crate::cluster::{Cluster, decoded};
 use crate::engine::action::name_of;
 use crate::query::summary::{Summaries, Summary};
@@ -120,10 +121,11 @@ impl View for Provisioned {
     }
 }
 
-/// The claims that have a node but no volume yet, by class.
+/// The claims that have a node but no volume yet, by class. Without those that never get one, of which a tenant could keep any number.
 static PENDING: Index<PersistentVolumeClaim> = Index::new(|claim| {
-    let is_pending =
-        binding::volume_of(claim).is_none() && annotation(&claim.metadata, SELECTED_NODE).is_some();
+    let is_pending = binding::volume_of(claim).is_none()
+        && annotation(&claim.metadata, SELECTED_NODE).is_some()
+        && support::refusal(claim).is_none();
     Vec::from_iter(is_pending.then(|| claim_class(claim).to_owned()))
 });
 
@@ -224,6 +226,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_claim_that_never_gets_a_volume_is_not_pending() {
+        let claim = |mode: &str| {
+            let metadata = json!({"namespace": "a", "name": mode.to_lowercase(), "annotations": {SELECTED_NODE: "n"}});
+            let spec = json!({"storageClassName": "local", "accessModes": [mode]});
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}).to_string()
+        };
+        let (store, _) =
+            crate::testing::cluster(&["ReadWriteOnce", "ReadWriteMany"].map(claim)).await;
+        assert_eq!(store.snapshot().lookup(&PENDING, None, "local").count(), 1);
+    }
 
     #[tokio::test]
     async fn directories_of_one_file_system_share_its_space() {
