@@ -20,6 +20,7 @@ mod namespace;
 mod node;
 mod pod;
 mod pod_preset;
+mod pod_ranges;
 mod pod_security;
 mod policy_params;
 mod priority;

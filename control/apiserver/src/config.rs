@@ -82,4 +82,7 @@ pub struct AdmissionSettings {
     pub legacy_token_secrets: bool,
     /// The admission plugin DenyServiceExternalIPs.
     pub deny_service_external_ips: bool,
+    /// The pods' range and this server's port, for warnings about `externalIPs`.
+    pub cluster_cidr: Option<caravel_net::Cidrs>,
+    pub api_port: Option<u16>,
 }

@@ -251,7 +251,11 @@ fn make_api(
         advertise: std::net::SocketAddr::new(config.advertise, config.listen.port()).to_string(),
         audit: config.audit_log.clone(),
         computed: gathering.apis(),
-        admission: config.admission,
+        admission: caravel_apiserver::AdmissionSettings {
+            cluster_cidr: Some(config.cluster_cidr),
+            api_port: Some(config.listen.port()),
+            ..config.admission
+        },
         authentication: config.authentication.clone(),
         ui: crate::ui::new(config, store.clone(), gathering.timelines()),
         leader: Leader {

@@ -17,6 +17,7 @@ pub mod netns;
 pub mod pods;
 pub mod policy;
 pub mod probe;
+mod ranges;
 pub mod routes;
 pub mod services;
 mod spawn;

@@ -1,16 +1,17 @@
 //! NetworkPolicy on one machine: from policies, namespaces and pods to nftables rules.
 //!
-//! `compile` filters routed packets, `bridge` keeps pods from bypassing that filter, and `Enforcer` applies the difference to
-//! the last rules as one transaction. `incremental` turns most changes into set elements, without compiling.
+//! `compile` makes one namespace's chains, `sets` keeps the pods that they match, `filter` joins both in a table for routed packets,
+//! and `bridge` keeps pods from bypassing that table. `state` decides what a change compiles, and `Enforcer` applies the difference.
 //! The tables are separate from the Services' table and exist only while a policy does.
 
 mod bridge;
 mod compile;
 mod enforcer;
-mod incremental;
+mod filter;
 mod matches;
 mod members;
-mod ranges;
+mod sets;
+mod state;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -23,9 +24,9 @@ use std::sync::Arc;
 use caravel_net::Cidrs;
 use caravel_pod::policy_feed::Peer;
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
-pub use compile::{Compiled, compile};
 pub use enforcer::Enforcer;
 
 /// The name of the tables, in the families `ip`, `ip6` and `bridge`.
@@ -47,6 +48,18 @@ fn keys_in(namespace: &str) -> Range<String> {
     format!("{namespace}/")..format!("{namespace}0")
 }
 
+/// Each key that differs, with its old and its new value.
+fn differences<'a, T: PartialEq>(
+    old: &'a OrdMap<String, T>,
+    new: &'a OrdMap<String, T>,
+) -> impl Iterator<Item = (&'a String, Option<&'a T>, Option<&'a T>)> {
+    old.diff(new).map(|item| match item {
+        DiffItem::Add(key, new) => (key, None, Some(new)),
+        DiffItem::Update { old, new } => (old.0, Some(old.1), Some(new.1)),
+        DiffItem::Remove(key, old) => (key, Some(old), None),
+    })
+}
+
 /// What the rules depend on of this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
@@ -65,6 +78,15 @@ pub struct Machine {
 impl Machine {
     fn local_pods(&self) -> impl Iterator<Item = &Peer> {
         self.pods.values().filter_map(|(_, pod)| pod.as_ref())
+    }
+
+    /// The known pods that `other` lacks, or has with other IPs, labels or ports.
+    fn pods_unlike<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Peer> {
+        let differing = self
+            .pods
+            .iter()
+            .filter(|(uid, pod)| other.pods.get(*uid) != Some(pod));
+        differing.filter_map(|(_, (_, pod))| pod.as_ref())
     }
 
     fn is_remote(&self, pod: &Peer) -> bool {

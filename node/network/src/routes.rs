@@ -42,9 +42,12 @@ pub struct RoutePlan {
     pub remotes: BTreeSet<Remote>,
     /// The ranges of nodes that have no IP family in common with this one.
     pub unreachable: Vec<IpNet>,
+    /// The ranges that another node had first.
+    pub overlapping: Vec<IpNet>,
 }
 
 /// A peer's range counts only inside the `cluster`'s and outside this node's: no node may redirect other traffic to itself.
+/// Nor does it count inside that of an earlier peer. One that encloses an earlier range takes nothing from it: the longest prefix wins.
 pub fn plan(own: &PeerNode, peers: &[PeerNode], cluster: Cidrs) -> RoutePlan {
     let (mut plan, mut routed) = (RoutePlan::default(), BTreeSet::new());
     for (peer, cidr) in (peers.iter()).flat_map(|it| it.ranges.iter().map(move |cidr| (it, cidr))) {
@@ -53,10 +56,14 @@ pub fn plan(own: &PeerNode, peers: &[PeerNode], cluster: Cidrs) -> RoutePlan {
         if !own.ranges.of(family).is_some_and(is_apart)
             || !cluster.iter().any(|all| all.contains(&cidr))
             || peer.site.addresses.iter().all(|it| cluster.contains(*it))
-            || !routed.insert(cidr)
         {
             continue;
         }
+        if std::iter::successors(Some(cidr), IpNet::supernet).any(|outer| routed.contains(&outer)) {
+            plan.overlapping.push(cidr);
+            continue;
+        }
+        routed.insert(cidr);
         let via = match own.site.path_to(&peer.site, family) {
             Some(Path::Direct(address)) => address,
             Some(Path::Tunnel(address)) => {
@@ -91,6 +98,24 @@ mod tests {
         };
         let ranges = ranges.parse().unwrap();
         PeerNode { ranges, site }
+    }
+
+    #[test]
+    fn a_range_stays_with_the_node_that_had_it_first() {
+        let own = node("10.42.1.0/24", "192.0.2.1/24");
+        for (later, is_routed) in [
+            ("10.42.2.0/24", false),
+            ("10.42.2.128/25", false),
+            ("10.42.2.0/23", true),
+        ] {
+            let peers = [
+                node("10.42.2.0/24", "192.0.2.2/24"),
+                node(later, "192.0.2.3/24"),
+            ];
+            let plan = plan(&own, &peers, "10.42.0.0/16".parse().unwrap());
+            assert_eq!(plan.routes.len(), 1 + usize::from(is_routed), "{later}");
+            assert_eq!(plan.overlapping.is_empty(), is_routed, "{later}");
+        }
     }
 
     #[test]

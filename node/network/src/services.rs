@@ -2,9 +2,12 @@
 //!
 //! `compile` says what one Service's rules should be, `table` which Services have changed, `diff` what to change, and a `Firewall`
 //! applies that as one transaction. A Service is elements of maps and usually no chain, so neither a change nor a new connection
-//! takes longer when there are more Services (ADR 24).
+//! takes longer when there are more Services (ADR 24). `reserved` says what no Service may take, `budget` and `turns` what one
+//! namespace may cost.
 
+mod affinity;
 mod base;
+mod budget;
 mod catalog;
 mod compile;
 mod conntrack;
@@ -20,21 +23,27 @@ mod machine;
 mod nft;
 mod picker;
 mod proxy;
+mod reserved;
 mod ruleset;
+mod sources;
 mod table;
 #[cfg(test)]
 mod tests;
+mod turns;
+mod usage;
 
 pub use catalog::{Catalog, HealthCheck, Inputs};
 pub use conntrack::forget_address;
 pub use diff::RuleDiff;
 pub use host_ports::HostPort;
-pub use machine::{DnsPorts, Machine};
+pub use machine::{DnsPorts, Machine, Occupied};
 pub use nft::Nft;
 pub use proxy::ServiceProxy;
 pub use ruleset::UdpRoutes;
+pub use table::Problem;
+pub use usage::Usage;
 
-/// Why the rules could not be changed; nothing was changed then.
+/// Why the rules could not be changed.
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
     /// `nft` could not be run.
@@ -43,6 +52,9 @@ pub enum FirewallError {
     /// The kernel refused the transaction.
     #[error("nft refused the change: {0}")]
     Refused(String),
+    /// `nft` was killed. The change may or may not have been applied.
+    #[error("nft did not finish within {0} s")]
+    TimedOut(u64),
 }
 
 /// Packet rules of one network namespace. All or nothing; applying the same rules twice changes nothing.

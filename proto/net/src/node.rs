@@ -19,6 +19,9 @@ pub const PORTS_IN_USE: &str = "network.caravel.io/ports-in-use";
 /// The IP family in which cluster DNS answers on the node's bridge address. Absent on nodes of release 0.3.0.
 pub const SERVES_DNS: &str = "network.caravel.io/serves-dns";
 
+/// Written by admission on a node whose pod range overlapped others when it was set: one more than the highest of theirs (ADR 42).
+pub const POD_CIDR_RANK: &str = "network.caravel.io/pod-cidr-rank";
+
 /// The ports of cluster DNS, as its clients see them.
 pub const DNS_PORT: u16 = 53;
 pub const DNS_METRICS_PORT: u16 = 9153;
@@ -81,6 +84,13 @@ pub fn pod_ranges(node: &Node) -> Option<Cidrs> {
     };
     let ranges = written.iter().filter_map(|it| it.parse::<IpNet>().ok());
     Cidrs::new(&Vec::from_iter(ranges.map(|it| it.trunc()))).ok()
+}
+
+/// Of nodes whose pod ranges overlap, the one with the lowest rank had its range first.
+pub fn pod_range_rank(node: &Node) -> u32 {
+    annotation(node, POD_CIDR_RANK)
+        .and_then(|rank| rank.parse().ok())
+        .unwrap_or(0)
 }
 
 /// The node's endpoint of `kube-dns`.

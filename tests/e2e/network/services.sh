@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Services on one address family: hairpins, closed ports, health checks, UDP flows and node ports.
+# Services on one address family: hairpins, closed ports, health checks, UDP flows, session affinity, external IPs and node ports.
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 
 k apply -f - << 'END'
@@ -51,6 +51,33 @@ eventually 60 receives web
 k set selector service log app=filler
 eventually 30 receives filler
 ok "a UDP flow moves on when its endpoint goes"
+
+node=$(k get pod filler -o jsonpath='{.status.hostIP}')
+k run second --image=busybox:1.36 --labels=app=web --overrides='{"spec":{"terminationGracePeriodSeconds":1}}' -- httpd -f -p 8080 -h /etc
+k wait pod/second --for=condition=Ready --timeout=60s
+shows 'externalIPs[0]' k create -f - << END
+apiVersion: v1
+kind: Service
+metadata: {name: sticky}
+spec:
+  type: NodePort
+  sessionAffinity: ClientIP
+  selector: {app: web}
+  externalIPs: ["$node"]
+  ports: [{name: free, port: 8099, targetPort: 8080}, {name: reserved, port: 10250, targetPort: 8080}]
+END
+read -r cluster_ip node_port <<< "$(k get service sticky -o jsonpath='{.spec.clusterIP} {.spec.ports[0].nodePort}')"
+# Prints the pods that answer eight requests to each frontend, on one line for each.
+reached() {
+  k exec filler -- sh -c "for to in $cluster_ip:8099 $node:$node_port $node:8099; do
+    for _ in 1 2 3 4 5 6 7 8; do timeout 3 wget -qO- http://\$to/hostname || echo none; done | sort -u | xargs; done"
+}
+is_sticky() { [ "$(reached | grep -c -x -E "$1")" = 3 ]; }
+eventually 30 is_sticky 'second|web.example.com'
+k label pod web app-
+eventually 30 is_sticky second
+watch_shows 30 PortInUse k get events --field-selector=involvedObject.name=sticky
+ok "a client stays with its endpoint until that is gone, and an external IP leaves the node its own port"
 
 balancer() { # NAME NODE-PORT
   k create -f - <<< "{\"apiVersion\": \"v1\", \"kind\": \"Service\", \"metadata\": {\"name\": \"$1\"}, \"spec\": {\"type\": \"LoadBalancer\",

@@ -1,10 +1,85 @@
-//! DenyServiceExternalIPs: refuses new `externalIPs` of a Service, and leaves existing ones. Off by default.
-//! Upstream: plugin/pkg/admission/network/denyserviceexternalips.
+//! A Service's `externalIPs`: warns of those that nodes do not translate (ADR 42). DenyServiceExternalIPs, which is off by default,
+//! refuses new ones and leaves existing ones. Upstream: plugin/pkg/admission/network/denyserviceexternalips.
 
 use super::{Admission, New, Old};
+use crate::write::service_range;
 use caravel_api::ApiError;
-use k8s_openapi::api::core::v1::Service;
+use caravel_net::{Port, node};
+use caravel_store::Index;
+use k8s_openapi::api::core::v1::{Node, Service};
 use std::collections::HashSet;
+use std::net::IpAddr;
+
+/// Addresses of one Service that are checked for a warning.
+const MAX_CHECKED: usize = 32;
+/// The default ports of SSH, the Ingress proxy, Raft and the kubelet API.
+const MACHINE_PORTS: [u16; 5] = [22, 80, 443, 2380, 10250];
+
+static BY_ADDRESS: Index<Node> = Index::new(|node| {
+    let addresses = ["InternalIP", "ExternalIP"].map(|kind| node::addresses(node, kind));
+    addresses
+        .iter()
+        .flatten()
+        .map(ToString::to_string)
+        .collect()
+});
+
+pub(super) fn warn(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    let service = object.as_deref().and_then(|new| new.typed::<Service>());
+    let Some(service) = service.filter(|_| write.is("", "services")) else {
+        return Ok(());
+    };
+    let written = service
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.external_ips)
+        .flatten();
+    for (index, text) in written.take(MAX_CHECKED).enumerate() {
+        if let Some(why) = text
+            .parse()
+            .ok()
+            .and_then(|ip| reservation(write, service, ip))
+        {
+            write
+                .warnings
+                .push(format!("spec.externalIPs[{index}]: {why}"));
+        }
+    }
+    Ok(())
+}
+
+fn reservation(write: &Admission<'_>, service: &Service, ip: IpAddr) -> Option<String> {
+    let (api, snapshot) = (write.api, &write.snapshot);
+    let services = service_range::all(api.services, snapshot);
+    if api
+        .admission
+        .cluster_cidr
+        .is_some_and(|pods| pods.contains(ip))
+        || services.iter().any(|range| range.network.holds(ip))
+    {
+        return Some(format!(
+            "{ip} is in the range of pods or Services, and is ignored"
+        ));
+    }
+    let api_port = api.admission.api_port.map(Port::tcp);
+    if let Some(port) = Port::of_service(service).find(|port| Some(*port) == api_port) {
+        return Some(format!(
+            "port {port} is reserved for the API server, and is not served at {ip}"
+        ));
+    }
+    let node = snapshot.lookup(&BY_ADDRESS, None, &ip.to_string()).next()?;
+    let port = Port::of_service(service).find(|port| {
+        api.node_ports.contains(&port.number) || MACHINE_PORTS.map(Port::tcp).contains(port)
+    })?;
+    let node = &node.meta.name;
+    Some(format!(
+        "{ip} belongs to node {node}, which does not serve {port} if it reserves or uses that port itself"
+    ))
+}
 
 pub(super) fn deny(
     write: &mut Admission<'_>,

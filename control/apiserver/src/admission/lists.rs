@@ -3,8 +3,8 @@
 use super::{
     Admission, New, Old, allocate, definition, disruption_budget, external_ips, ingress,
     ingress_claims, legacy_token, limit_range, mountable_secrets, namespace, node, pod, pod_preset,
-    pod_security, policy_params, priority, quota, rbac_escalation, resize, runtime_class,
-    service_account, storage,
+    pod_ranges, pod_security, policy_params, priority, quota, rbac_escalation, resize,
+    runtime_class, service_account, storage,
 };
 use Plugin::{Now, Waits};
 use caravel_api::ApiError;
@@ -59,6 +59,7 @@ const JUDGE: &[(&str, Plugin)] = &[
     ("AdmissionPolicyParams", Now(policy_params::readable)),
     ("PersistentVolumeClaimResize", Now(storage::resize)),
     ("DenyServiceExternalIPs", Now(external_ips::deny)),
+    ("ReservedExternalIPs", Now(external_ips::warn)),
 ];
 
 /// These run for each attempt to commit, and put what they count or rely on into the transaction.
@@ -69,6 +70,7 @@ const RESERVE: &[Rule] = &[
     legacy_token::make,
     allocate::admit,
     ingress_claims::record,
+    pod_ranges::record,
     disruption_budget::spend,
     quota::charge,
 ];

@@ -2,6 +2,7 @@
 
 mod conversion;
 mod ingresses;
+mod network;
 mod policies;
 mod webhook_server;
 mod webhooks;

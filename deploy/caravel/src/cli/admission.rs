@@ -56,6 +56,7 @@ impl AdmissionArgs {
             deny_service_external_ips: self
                 .enable_admission_plugins
                 .contains(&Plugin::DenyServiceExternalIps),
+            ..AdmissionSettings::default()
         }
     }
 }

@@ -40,8 +40,9 @@ pub(crate) struct Known {
 #[derive(Default)]
 pub(crate) struct InForce {
     pub revision: u64,
-    /// By UID. `None` where pods need no rules of their own, because there is no policy.
-    pub pods: Option<BTreeMap<String, IpAddr>>,
+    /// By UID, each pod's IP and the revision of its namespace's policies. `None` where pods need no rules of their own, because
+    /// there is no policy.
+    pub pods: Option<BTreeMap<String, (IpAddr, u64)>>,
     pub error: Option<String>,
 }
 

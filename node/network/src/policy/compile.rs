@@ -1,4 +1,4 @@
-//! From NetworkPolicies to the rules for this machine's pods. Pure.
+//! From one namespace's NetworkPolicies to the chains for its pods on this machine. Pure.
 //!
 //! A verdict map leads from a pod's IP to its chain, which jumps to a chain for each policy that selects the pod and then drops.
 //! The filter runs after the Services' DNAT and before masquerading. Packets that the node itself sends, such as probes, pass no
@@ -11,25 +11,29 @@ use caravel_net::Family;
 use caravel_pod::policy_feed::Peer;
 use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec};
 
-use super::matches::{BUDGET, Builder, OverBudget, RULE, hash, selector};
-use super::members::Sources;
+use super::matches::{Builder, OverBudget, hash, selector};
+use super::members::{BUDGET, RULE};
+use super::sets::Sets;
 use super::table::Table;
-use super::{Machine, Objects, bridge, keys_in};
+use super::{Machine, Objects, keys_in};
 use crate::syntax::Syntax as _;
 
-/// The rules of one machine.
+/// One namespace's part of the table of one IP family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Compiled {
-    /// Empty while the cluster has no policy.
-    pub(super) tables: Vec<Table>,
-    /// For the first tables: one for each IP family.
-    pub(super) sources: Vec<Sources>,
-    /// Policies beyond their namespace's budget, by key. They isolate their pods and allow nothing.
+pub(super) struct Compiled {
+    /// Only chains.
+    pub table: Table,
+    pub sets: BTreeSet<String>,
+    /// Without that of the sets, which changes with the cluster's pods.
+    pub cost: usize,
+    /// By UID, the pods that it was compiled for. One that no policy selects has no chain.
+    pub pods: BTreeMap<String, IpAddr>,
+    /// Policies beyond the budget, by key. They isolate their pods and allow nothing.
     pub over_budget: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Direction {
+pub(super) enum Direction {
     Ingress,
     Egress,
 }
@@ -37,13 +41,25 @@ enum Direction {
 type Rule<'a> = (&'a [NetworkPolicyPeer], &'a [NetworkPolicyPort]);
 
 impl Direction {
-    const BOTH: [Self; 2] = [Self::Ingress, Self::Egress];
+    pub const BOTH: [Self; 2] = [Self::Ingress, Self::Egress];
 
-    fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Ingress => "ingress",
             Self::Egress => "egress",
         }
+    }
+
+    pub fn pod_chain(self, ip: IpAddr) -> String {
+        format!("pod/{ip}/{}", self.name()).replace(':', ".")
+    }
+
+    /// Adds the chain of an isolated pod.
+    pub fn isolate(self, table: &mut Table, ip: IpAddr, mut jumps: Vec<String>) {
+        // A pod always reaches itself, also through a Service.
+        jumps.push(format!("{} {ip} accept", self.peer_field(Family::of(ip))));
+        jumps.push("drop".into());
+        table.chain(&self.pod_chain(ip), jumps);
     }
 
     fn peer_field(self, family: Family) -> String {
@@ -71,82 +87,70 @@ impl Direction {
     }
 }
 
-pub fn compile(objects: &Objects, machine: &Machine) -> Compiled {
-    let mut compiled = Compiled::default();
-    if objects.policies.is_empty() {
-        return compiled;
-    }
-    let mut isolated = BTreeSet::new();
-    for family in machine.ranges.families() {
-        isolated.extend(add_table(&mut compiled, objects, machine, family));
-    }
-    compiled.tables.push(bridge::table(machine, &isolated));
-    compiled
-}
-
-/// Returns the IPs that the table isolates.
-fn add_table(
-    compiled: &mut Compiled,
-    objects: &Objects,
-    machine: &Machine,
+/// Also returns the sets that were built because `existing` lacks them.
+pub(super) fn compile(
+    namespace: &str,
+    (objects, machine): (&Objects, &Machine),
     family: Family,
-) -> BTreeSet<IpAddr> {
-    let local = || machine.local_pods();
+    existing: &Sets,
+) -> (Compiled, Sets) {
     let mut builder = Builder {
         objects,
         machine,
         family,
-        table: Table::new(family.ip()),
-        sources: BTreeMap::new(),
-        payer: "",
-        budget: 0,
+        existing,
+        built: Sets::new(),
+        paid: BTreeSet::new(),
+        paid_for_sets: 0,
+        table: Table::default(),
+        added: Vec::new(),
+        budget: BUDGET,
     };
-    let mut budgets = BTreeMap::new();
+    let mut compiled = Compiled::default();
+    let mut own: Vec<(&Peer, IpAddr)> = Vec::new();
+    for (uid, (_, pod)) in &machine.pods {
+        if let Some(pod) = pod.as_ref().filter(|pod| pod.namespace == namespace)
+            && let Some(ip) = family.find(pod.ips())
+        {
+            own.push((pod, ip));
+            compiled.pods.insert(uid.clone(), ip);
+        }
+    }
     // The jumps of each isolated pod.
     let mut isolated: BTreeMap<(Direction, IpAddr), Vec<String>> = BTreeMap::new();
-    let unknown = machine.pods.values().filter(|(_, pod)| pod.is_none());
-    for ip in unknown.filter_map(|(ips, _)| family.find(ips.iter().copied())) {
-        isolated.extend(Direction::BOTH.map(|direction| ((direction, ip), Vec::new())));
-    }
-    for namespace in local().map(|pod| &pod.namespace).collect::<BTreeSet<_>>() {
-        builder.payer = namespace;
-        builder.budget = BUDGET;
-        let own: Vec<&Peer> = local().filter(|it| it.namespace == *namespace).collect();
-        for (key, policy) in objects.policies.range(keys_in(namespace)) {
-            let Some(spec) = &policy.spec else { continue };
-            let selector = selector(spec.pod_selector.as_ref());
-            let selected = own.iter().filter(|pod| selector.matches(&pod.labels));
-            let selected: Vec<IpAddr> = selected.filter_map(|pod| family.find(pod.ips())).collect();
-            for direction in Direction::BOTH.into_iter().filter(|_| !selected.is_empty()) {
-                let Some(rules) = direction.rules(spec) else {
-                    continue;
-                };
-                // A key may be longer than a chain's name.
-                let chain = format!("{}/{key:.128}/{}", direction.name(), hash(key));
-                let built = (builder.spend(selected.len() * RULE)).and_then(|()| {
-                    policy_chain(&mut builder, &chain, namespace, direction, &rules)
-                });
-                if built.is_err() {
-                    compiled.over_budget.insert(key.clone());
-                }
-                for ip in &selected {
-                    let jumps = isolated.entry((direction, *ip)).or_default();
-                    jumps.extend(built.is_ok().then(|| format!("jump {chain}")));
-                }
+    for (key, policy) in objects.policies.range(keys_in(namespace)) {
+        #[cfg(test)]
+        super::tests::POLICIES_VISITED.set(super::tests::POLICIES_VISITED.get() + 1);
+        let Some(spec) = &policy.spec else { continue };
+        let selector = selector(spec.pod_selector.as_ref());
+        let selected = own.iter().filter(|(pod, _)| selector.matches(&pod.labels));
+        let selected: Vec<IpAddr> = selected.map(|(_, ip)| *ip).collect();
+        for direction in Direction::BOTH.into_iter().filter(|_| !selected.is_empty()) {
+            let Some(rules) = direction.rules(spec) else {
+                continue;
+            };
+            // A key may be longer than a chain's name.
+            let chain = format!("{}/{key:.128}/{}", direction.name(), hash(key));
+            let built = (builder.spend(selected.len() * RULE))
+                .and_then(|()| policy_chain(&mut builder, &chain, namespace, direction, &rules));
+            // A failure uses up the budget, so no later policy takes what this one left behind.
+            if built.is_ok() {
+                compiled.table.merge(std::mem::take(&mut builder.table));
+                compiled.sets.extend(builder.added.drain(..));
+                compiled.cost = BUDGET - builder.budget - builder.paid_for_sets;
+            } else {
+                compiled.over_budget.insert(key.clone());
+            }
+            for ip in &selected {
+                let jumps = isolated.entry((direction, *ip)).or_default();
+                jumps.extend(built.is_ok().then(|| format!("jump {chain}")));
             }
         }
-        budgets.insert(namespace.clone(), builder.budget);
     }
-    compiled.sources.push(Sources {
-        family,
-        sets: builder.sources,
-        budgets,
-    });
-    let ips = isolated.keys().map(|(_, ip)| *ip).collect();
-    let mut table = builder.table;
-    dispatch(&mut table, isolated, family);
-    compiled.tables.push(table);
-    ips
+    for ((direction, ip), jumps) in isolated {
+        direction.isolate(&mut compiled.table, ip, jumps);
+    }
+    (compiled, builder.built)
 }
 
 /// Adds the chain that accepts what a policy allows in one direction.
@@ -180,40 +184,4 @@ fn policy_chain(
     }
     builder.table.chain(chain, body);
     Ok(())
-}
-
-/// Adds the base chains and the pods' chains. A packet between two local pods must pass both forward chains.
-fn dispatch(
-    table: &mut Table,
-    isolated: BTreeMap<(Direction, IpAddr), Vec<String>>,
-    family: Family,
-) {
-    let name = |(direction, ip): &(Direction, IpAddr)| {
-        format!("pod/{ip}/{}", direction.name()).replace(':', ".")
-    };
-    for direction in Direction::BOTH {
-        let pods = isolated.keys().filter(|pod| pod.0 == direction);
-        let elements = pods.map(|pod| format!("{} : goto {}", pod.1, name(pod)));
-        let map = format!("{}-pods", direction.name());
-        table.set(&map, &format!("{} : verdict", family.addr()), elements);
-    }
-    for (pod, mut rules) in isolated {
-        // A pod always reaches itself, also through a Service.
-        rules.push(format!("{} {} accept", pod.0.peer_field(family), pod.1));
-        rules.push("drop".into());
-        table.chain(&name(&pod), rules);
-    }
-    let (ip, established) = (family.ip(), "ct state established,related accept");
-    let egress = format!("{ip} saddr vmap @egress-pods");
-    // An isolated pod still has to find its gateway.
-    let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
-    let to_node = [discovery, established, &egress];
-    table.base_chain(
-        "to-node",
-        "input priority -20",
-        &to_node[usize::from(family == Family::V4)..],
-    );
-    table.base_chain("from-pod", "forward priority -20", &[established, &egress]);
-    let ingress = format!("{ip} daddr vmap @ingress-pods");
-    table.base_chain("to-pod", "forward priority -19", &[established, &ingress]);
 }

@@ -2,7 +2,7 @@
 //!
 //! Pods are always matched through named sets, so a pod that comes or goes changes set elements and no rule.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 
@@ -13,15 +13,12 @@ use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::members::{ELEMENT, Members, Selection, Source};
-use super::ranges::Ranges;
+use super::members::{ELEMENT, Members, RANGE, SET, Selection};
+use super::sets::{Sets, Source};
 use super::table::Table;
 use super::{Machine, Objects, keys_in};
+use crate::ranges::Ranges;
 use crate::syntax::Syntax as _;
-
-/// What one namespace's policies may cost a node, in comparisons of a label: 200,000 set elements or 10,000 rules.
-pub(super) const BUDGET: usize = 10_000_000;
-pub(super) const RULE: usize = 1000;
 
 const PROTOCOLS: [(&str, &str); 3] = [("TCP", "tcp"), ("UDP", "udp"), ("SCTP", "sctp")];
 
@@ -32,10 +29,16 @@ pub(super) struct Builder<'a> {
     pub objects: &'a Objects,
     pub machine: &'a Machine,
     pub family: Family,
+    /// The sets that the node has, and those that it lacks so far.
+    pub existing: &'a Sets,
+    pub built: Sets,
+    /// The sets that the namespace has paid for, and their cost.
+    pub paid: BTreeSet<String>,
+    pub paid_for_sets: usize,
+    /// The chains and the newly paid sets of the policy that is being compiled.
     pub table: Table,
-    pub sources: BTreeMap<String, Source>,
-    /// The namespace whose policies are being compiled, and what is left of its budget.
-    pub payer: &'a str,
+    pub added: Vec<String>,
+    /// What is left of the namespace's budget.
     pub budget: usize,
 }
 
@@ -59,6 +62,15 @@ impl<'a> Builder<'a> {
         left.map(drop).ok_or(OverBudget)
     }
 
+    /// Several ranges are an anonymous set.
+    fn spend_on_ranges(&mut self, ranges: &Ranges) -> Result<(), OverBudget> {
+        self.spend(if ranges.len() > 1 {
+            SET + ranges.len() * RANGE
+        } else {
+            0
+        })
+    }
+
     /// Alternatives, any of which matches one of the peers at `field` (`ip saddr`). No peers match everything.
     pub fn peers(
         &mut self,
@@ -70,8 +82,9 @@ impl<'a> Builder<'a> {
             return Ok(vec![String::new()]);
         }
         let family = self.family;
+        self.spend(peers.len() * ELEMENT)?;
         let blocks = blocks(peers, family);
-        self.spend(blocks.len() * ELEMENT)?;
+        self.spend_on_ranges(&blocks)?;
         let mut values = Vec::from_iter(blocks.expression(|ip| family.address(ip).to_string()));
         for selection in selections(namespace, peers) {
             values.push(format!("@{}", self.pod_set(selection)?));
@@ -81,40 +94,40 @@ impl<'a> Builder<'a> {
 
     fn pod_set(&mut self, selection: Selection) -> Result<String, OverBudget> {
         let name = format!("pods/{}", hash(&selection));
-        self.add_set(name, self.family.addr(), Members::Selected(selection))
+        self.add_set(name, Members::Selected(selection))
     }
 
     /// Builds the set unless another rule has, and returns its name.
-    fn add_set(&mut self, name: String, of: &str, members: Members) -> Result<String, OverBudget> {
-        if self.sources.contains_key(&name) {
+    fn add_set(&mut self, name: String, members: Members) -> Result<String, OverBudget> {
+        if self.paid.contains(&name) {
             return Ok(name);
         }
-        // Collecting the candidates is work too, which a namespace without a budget must not cause.
-        if self.budget == 0 {
-            return Err(OverBudget);
-        }
-        self.spend(self.objects.namespaces.len() * members.namespace_cost())?;
-        let candidates = self.candidates(&members);
-        self.spend(candidates.len() * members.candidate_cost())?;
-        let elements = candidates
-            .iter()
-            .filter_map(|pod| members.element(pod, self.family));
-        let mut elements: Vec<String> = elements.collect();
-        self.spend(elements.len() * ELEMENT + RULE)?;
-        elements.sort_unstable();
-        let repeated = elements
-            .chunk_by(String::eq)
-            .filter(|equal| equal.len() > 1);
-        let source = Source {
-            duplicates: repeated
-                .map(|equal| (equal[0].clone(), equal.len() - 1))
-                .collect(),
-            payer: self.payer.to_owned(),
-            members,
+        let cost = if let Some(source) = self.existing.get(&name) {
+            source.cost(self.objects)
+        } else {
+            // Selecting is work too, which a namespace must not cause beyond its budget.
+            let of_namespaces = self.objects.namespaces.len() * members.namespace_cost();
+            self.afford(of_namespaces)?;
+            let candidates = self.candidates(&members);
+            self.afford(of_namespaces + candidates.len() * members.candidate_cost())?;
+            let source = Source::new(members, &candidates, self.family);
+            self.built
+                .entry(name.clone())
+                .or_insert(source)
+                .cost(self.objects)
         };
-        self.sources.insert(name.clone(), source);
-        self.table.set(&name, of, elements.into_iter());
+        self.spend(cost)?;
+        self.paid_for_sets += cost;
+        self.paid.insert(name.clone());
+        self.added.push(name.clone());
         Ok(name)
+    }
+
+    /// Fails as `spend` would, and otherwise spends nothing.
+    fn afford(&mut self, cost: usize) -> Result<(), OverBudget> {
+        self.spend(cost)?;
+        self.budget += cost;
+        Ok(())
     }
 
     /// The pods of the namespaces that the set covers. No others are visited.
@@ -160,7 +173,9 @@ impl<'a> Builder<'a> {
         self.spend(ports.len() * ELEMENT)?;
         let mut matches = Vec::new();
         for (protocol, keyword) in PROTOCOLS {
-            let numbers = numbers(ports, protocol).expression(|port| port.to_string());
+            let numbers = numbers(ports, protocol);
+            self.spend_on_ranges(&numbers)?;
+            let numbers = numbers.expression(|port| port.to_string());
             matches.extend(numbers.map(|numbers| format!("{keyword} dport {numbers} ")));
             for name in names(ports, protocol) {
                 let set = self.port_set(protocol, name)?;
@@ -176,12 +191,11 @@ impl<'a> Builder<'a> {
     /// A name means another number in each destination pod.
     fn port_set(&mut self, protocol: &str, port: &str) -> Result<String, OverBudget> {
         let name = format!("port/{}", hash(&(protocol, port)));
-        let of = format!("{} . inet_service", self.family.addr());
         let members = Members::Port {
             protocol: protocol.to_owned(),
             name: port.to_owned(),
         };
-        self.add_set(name, &of, members)
+        self.add_set(name, members)
     }
 
     /// Matches for the node's DNS server and API load balancer, where an egress rule allows what they stand in for.

@@ -1,6 +1,4 @@
-//! Which pods a named nftables set contains, and what each pod costs of a namespace's budget. Pure.
-
-use std::collections::BTreeMap;
+//! Which pods a named nftables set contains, and what each part of the rules costs of a namespace's budget. Pure.
 
 use caravel_api::selector::Selector;
 use caravel_net::Family;
@@ -8,8 +6,14 @@ use caravel_pod::policy_feed::Peer;
 
 use super::Objects;
 
-/// The cost of a set element, in comparisons of a label.
+/// What one namespace's policies may cost a node in each IP family, in comparisons of a label. `docs/limits.md` has the measurements.
+pub(super) const BUDGET: usize = 10_000_000;
 pub(super) const ELEMENT: usize = 50;
+pub(super) const RULE: usize = 1000;
+/// The kernel searches a list of all sets for each one that is added.
+pub(super) const SET: usize = 5000;
+/// An element of a set that is written in a rule. nft reads these back before every later transaction.
+pub(super) const RANGE: usize = 250;
 
 /// The pods that a peer selects. `namespaces` is `Err` with a name for the policy's own namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -84,22 +88,4 @@ impl Members {
 
 fn size(selector: &Selector) -> usize {
     selector.requirements.len().max(1)
-}
-
-/// How one family's sets were built, so that a pod can be added or removed without compiling again.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Sources {
-    pub family: Family,
-    pub sets: BTreeMap<String, Source>,
-    /// What is left of each namespace's budget.
-    pub budgets: BTreeMap<String, usize>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Source {
-    pub members: Members,
-    /// The namespace whose budget the set is charged to: the first that needed it.
-    pub payer: String,
-    /// For an element that several pods yield, as when an IP is reused: how many beyond the first.
-    pub duplicates: BTreeMap<String, usize>,
 }

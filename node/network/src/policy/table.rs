@@ -25,7 +25,19 @@ pub(super) struct Chain {
     pub rules: Vec<String>,
 }
 
+/// The parts of a table that one transaction touches, as they are and as they are to be.
+pub(super) struct Change {
+    pub old: Table,
+    pub new: Table,
+}
+
 impl Table {
+    /// Adds a part that has no name in common with this one.
+    pub fn merge(&mut self, other: Self) {
+        self.sets.extend(other.sets);
+        self.chains.extend(other.chains);
+    }
+
     pub fn new(family: &'static str) -> Self {
         Self {
             family,

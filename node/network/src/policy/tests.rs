@@ -6,10 +6,37 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 
+use super::state::State;
 use super::*;
+use crate::services::{Firewall as _, Nft, RuleDiff};
+use crate::syntax::Syntax as _;
 
 thread_local! {
     pub(super) static PODS_VISITED: Cell<usize> = const { Cell::new(0) };
+    pub(super) static POLICIES_VISITED: Cell<usize> = const { Cell::new(0) };
+}
+
+fn compile(objects: &Objects, machine: &Machine) -> State {
+    State::new(objects, machine).0
+}
+
+/// The whole table of the first family.
+fn whole(state: &State) -> table::Table {
+    let filter = &state.filters[0];
+    let mut table = filter.frame.clone();
+    for compiled in filter.namespaces.values() {
+        table.merge(compiled.table.clone());
+    }
+    for (name, source) in &filter.sets {
+        table.set(name, "", source.elements());
+    }
+    table
+}
+
+fn add_local(machine: &mut Machine, uid: &str, pod: Peer) {
+    machine
+        .pods
+        .insert(uid.into(), (pod.ips().collect(), Some(pod)));
 }
 
 fn pod(namespace: &str, app: &str, ip: &str) -> Peer {
@@ -46,7 +73,7 @@ fn cluster(spec: Value) -> (Objects, Machine) {
 }
 
 /// A pod's rules with jumps followed and sets written out, without the two that end every pod's chain.
-fn allowed(compiled: &Compiled, pod: &str) -> Option<Vec<String>> {
+fn allowed(compiled: &State, pod: &str) -> Option<Vec<String>> {
     fn expand(table: &table::Table, rule: &str) -> Vec<String> {
         let word = |word: &str| match word.strip_prefix('@') {
             Some(set) => format!(
@@ -61,7 +88,7 @@ fn allowed(compiled: &Compiled, pod: &str) -> Option<Vec<String>> {
         let rules = table.chains[chain].rules.iter();
         (rules.flat_map(|rule| expand(table, &format!("{before}{rule}")))).collect()
     }
-    let table = &compiled.tables[0];
+    let table = &whole(compiled);
     let rules = &table.chains.get(&format!("pod/{pod}"))?.rules;
     assert_eq!(rules.last().unwrap(), "drop");
     let jumps = rules[..rules.len() - 2].iter();
@@ -102,7 +129,10 @@ fn rules_allow_their_peers_and_ports() {
         let compiled = compile(&objects, &machine);
         let found = allowed(&compiled, &format!("10.42.0.2/{direction}"));
         assert_eq!(found.unwrap(), *expected, "{rules}");
-        let pods = (compiled.tables[0].chains.keys()).filter(|it| it.starts_with("pod/"));
+        let pods = whole(&compiled)
+            .chains
+            .into_keys()
+            .filter(|it| it.starts_with("pod/"));
         assert_eq!(pods.count(), 1, "only one pod in one direction is isolated");
     }
 }
@@ -112,35 +142,42 @@ fn a_changed_peer_is_one_element() {
     let rule = json!({"from": [{"namespaceSelector": {}}]});
     let (mut objects, machine) =
         cluster(json!({"policyTypes": ["Ingress"], "ingress": [rule, rule]}));
-    let before = compile(&objects, &machine);
+    let mut state = compile(&objects, &machine);
     objects.pods.remove("b/web");
-    let after = compile(&objects, &machine);
-    let script = after.tables[0].script(Some(&before.tables[0]));
+    let script = state.advance(&objects, &machine);
     assert!(script.starts_with("delete element") && script.ends_with(" { 10.42.1.3 }\n"));
     assert_eq!(script.lines().count(), 1);
-    assert_eq!(after.tables[1], before.tables[1]);
 }
 
 #[test]
-fn an_unknown_pod_is_isolated_and_no_policy_means_no_table() {
-    let (mut objects, mut machine) = cluster(json!({"policyTypes": ["Ingress"]}));
+fn an_unknown_pod_is_isolated() {
+    let (objects, mut machine) = cluster(json!({"policyTypes": ["Ingress"]}));
     (machine.pods).insert("c".into(), (vec!["10.42.0.9".parse().unwrap()], None));
     let compiled = compile(&objects, &machine);
     assert_eq!(allowed(&compiled, "10.42.0.9/egress"), Some(Vec::new()));
-    objects.policies.clear();
-    assert_eq!(compile(&objects, &machine), Compiled::default());
 }
 
 #[test]
 fn a_policy_over_the_budget_allows_nothing_and_harms_no_other_namespace() {
-    let spec = |rules| json!({"policyTypes": ["Ingress"], "ingress": vec![json!({}); rules]});
-    let (mut objects, machine) = cluster(spec(20_000));
-    let small = cluster(spec(1)).0.policies["a/p"].clone();
-    objects.policies.insert("b/p".into(), small);
-    let compiled = compile(&objects, &machine);
-    assert_eq!(Vec::from_iter(&compiled.over_budget), ["a/p"]);
-    assert_eq!(allowed(&compiled, "10.42.0.2/ingress"), Some(Vec::new()));
-    assert_eq!(allowed(&compiled, "10.42.0.3/ingress").unwrap(), ["accept"]);
+    let spec =
+        |rule: &Value, count| json!({"policyTypes": ["Ingress"], "ingress": vec![rule; count]});
+    let small = cluster(spec(&json!({}), 1)).0.policies["a/p"].clone();
+    let with_set = json!({"ports": [{"port": 1}, {"port": 3}]});
+    let blocks = (0..100).map(|number| json!({"ipBlock": {"cidr": format!("10.{number}.0.0/24")}}));
+    let with_ranges = json!({"from": Vec::from_iter(blocks)});
+    for (rule, count) in [(json!({}), 5001), (with_set, 1400), (with_ranges, 300)] {
+        let (mut objects, machine) = cluster(spec(&rule, count));
+        objects.policies.insert("b/p".into(), small.clone());
+        let compiled = compile(&objects, &machine);
+        assert_eq!(Vec::from_iter(compiled.over_budget()), ["a/p"]);
+        assert_eq!(allowed(&compiled, "10.42.0.2/ingress"), Some(Vec::new()));
+        assert_eq!(allowed(&compiled, "10.42.0.3/ingress").unwrap(), ["accept"]);
+        assert_eq!(
+            compiled.filters[0].namespaces["a"].table.chains.len(),
+            1,
+            "only the pod's"
+        );
+    }
 }
 
 #[test]
@@ -159,47 +196,27 @@ fn each_family_has_its_own_peers_and_blocks() {
     ];
     assert_eq!(allowed(&compiled, "fd42..2/ingress").unwrap(), expected);
     assert_eq!(
-        Vec::from_iter(compiled.tables.iter().map(|it| it.family)),
-        ["ip6", "ip", "bridge"]
+        Vec::from_iter(compiled.filters.iter().map(|filter| filter.family.ip())),
+        ["ip6", "ip"]
     );
 }
 
-/// Checks an incremental update against a compilation, and returns whether one was possible.
-fn updates(compiled: &mut Compiled, old: &Objects, new: &Objects, machine: &Machine) -> bool {
-    let before = compiled.clone();
-    let expected = compile(new, machine);
-    let script = incremental::update(compiled, old, new, machine);
-    if let Some(script) = &script {
-        assert_eq!(*compiled, expected);
-        let tables = expected.tables.iter().zip(&before.tables);
-        assert_eq!(
-            *script,
-            String::from_iter(tables.map(|(new, old)| new.script(Some(old))))
-        );
-    } else {
-        assert_eq!(*compiled, before);
-    }
-    *compiled = expected;
-    script.is_some()
-}
-
-#[test]
-fn changes_lead_to_the_rules_that_a_compilation_gives() {
+/// Changes policies, namespaces and pods at random. `apply` gets each script, also while namespaces are stale.
+fn changes(steps: usize, mut apply: impl FnMut(String)) {
     let mut random = StdRng::seed_from_u64(1);
     let mut draw = |below: usize| random.random_range(0..below);
     let (mut objects, mut machine) = cluster(json!({}));
     machine.ranges = "10.42.0.0/24,fd42::/64".parse().unwrap();
-    let mut compiled = compile(&objects, &machine);
-    let mut incremental = 0;
-    for _ in 0..1000 {
-        let old = objects.clone();
-        for _ in 0..=draw(3) {
-            let namespace = ["a", "b", "c", "d", "a-b", "kube-system"][draw(6)];
+    let (mut state, script) = State::new(&objects, &machine);
+    apply(script);
+    for step in 0..steps {
+        for _ in 0..=draw(8) {
+            let namespace = ["a", "b", "c", "a-b", "kube-system"][draw(5)];
             let key = format!("{namespace}/{}", draw(3));
             let app = ["web", "db"][draw(2)];
-            match draw(12) {
+            match draw(13) {
                 0 => drop(objects.policies.remove(&key)),
-                1 => {
+                1 | 2 => {
                     let pods = json!({"matchLabels": {"app": app}});
                     let namespaces = json!({"matchLabels": {"name": app}});
                     let peers = [
@@ -208,18 +225,31 @@ fn changes_lead_to_the_rules_that_a_compilation_gives() {
                         json!({"namespaceSelector": {}, "podSelector": pods}),
                     ];
                     let ports = [json!([]), json!([{"port": "http"}])];
-                    let spec = json!({"policyTypes": ["Egress"], "egress": [{"to": [peers[draw(3)]], "ports": ports[draw(2)]}]});
+                    let egress = json!([{"to": [peers[draw(3)]], "ports": ports[draw(2)]}]);
+                    let spec = json!({"podSelector": ([&pods, &json!({})][draw(2)]), "policyTypes": ["Egress"], "egress": egress});
                     objects.policies.insert(
                         key,
                         Arc::new(serde_json::from_value(json!({"spec": spec})).unwrap()),
                     );
                 }
-                2 => drop(objects.namespaces.remove(namespace)),
-                3 => drop(objects.namespaces.insert(
+                3 => drop(objects.namespaces.remove(namespace)),
+                4 => drop(objects.namespaces.insert(
                     namespace.into(),
                     Arc::new([("name".into(), app.into())].into()),
                 )),
-                4..8 => drop(objects.pods.remove(&key)),
+                5 | 6 => drop(objects.pods.remove(&key)),
+                7..10 => {
+                    // The IP passes to another pod, or its pod is relabelled or becomes unknown.
+                    let host = 2 + draw(5);
+                    let mut pod = pod(namespace, app, &format!("10.42.0.{host}"));
+                    pod.second_ip = format!("fd42::{host}").parse().ok();
+                    machine.pods.retain(|_, (ips, _)| ips[0] != pod.ip);
+                    let known = (draw(6) > 0).then(|| pod.clone());
+                    machine.pods.extend(
+                        (draw(4) > 0)
+                            .then(|| (format!("{host}{namespace}"), (pod.ips().collect(), known))),
+                    );
+                }
                 _ => {
                     // Some IPs are used twice, and some are in this node's range.
                     let mut pod = pod(namespace, app, &format!("10.42.{}.{}", draw(3), draw(4)));
@@ -229,25 +259,65 @@ fn changes_lead_to_the_rules_that_a_compilation_gives() {
                 }
             }
         }
-        incremental += usize::from(updates(&mut compiled, &old, &objects, &machine));
+        apply(state.advance(&objects, &machine));
+        if draw(3) == 0 || step + 1 == steps {
+            while !state.stale.is_empty() {
+                apply(state.advance(&objects, &machine));
+            }
+            let expected = compile(&objects, &machine);
+            assert_eq!(
+                (&state.filters, &state.bridge),
+                (&expected.filters, &expected.bridge),
+                "step {step}"
+            );
+        }
     }
-    assert!(
-        incremental > 500,
-        "only {incremental} changes were incremental"
-    );
+    apply(State::new(&objects, &machine).1);
+}
+
+#[test]
+fn changes_lead_to_the_rules_that_a_compilation_gives() {
+    changes(1000, drop);
+}
+
+#[test]
+fn the_kernel_has_the_same_rules_after_changes_as_after_a_fresh_start() {
+    if caravel_support::skip::without_root() {
+        return;
+    }
+    let in_namespace = std::thread::spawn(|| {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+        let words = || {
+            let listed = std::process::Command::new("nft")
+                .args(["list", "ruleset"])
+                .output();
+            let text = String::from_utf8(listed.unwrap().stdout)
+                .unwrap()
+                .replace(',', " ");
+            let mut words = Vec::from_iter(text.split_whitespace().map(str::to_owned));
+            words.sort();
+            words
+        };
+        let mut before_last_replacement = Vec::new();
+        changes(40, |script| {
+            if script.contains("delete table") {
+                before_last_replacement = words();
+            }
+            Nft.apply(&RuleDiff { script }).unwrap();
+        });
+        assert_eq!(before_last_replacement, words());
+    });
+    in_namespace.join().unwrap();
 }
 
 #[test]
 fn pods_can_take_a_namespace_over_its_budget_and_back() {
-    let mut rules = vec![json!({}); 4997];
+    let mut rules = vec![json!({}); 4994];
     rules.push(json!({"from": [{"podSelector": {}}]}));
     let (mut objects, machine) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
-    let mut compiled = compile(&objects, &machine);
-    for (count, is_incremental, is_over) in
-        [(20, true, false), (60, false, true), (20, false, false)]
-    {
-        let old = objects.clone();
-        for number in 0..60 {
+    let mut state = compile(&objects, &machine);
+    for (count, is_over) in [(20, false), (100, true), (20, false)] {
+        for number in 0..100 {
             let key = format!("a/{number}");
             objects.pods.remove(&key);
             if number < count {
@@ -256,12 +326,10 @@ fn pods_can_take_a_namespace_over_its_budget_and_back() {
                     .insert(key, Arc::new(pod("a", "web", &format!("10.42.2.{number}"))));
             }
         }
-        assert_eq!(
-            updates(&mut compiled, &old, &objects, &machine),
-            is_incremental,
-            "{count} pods"
-        );
-        assert_eq!(!compiled.over_budget.is_empty(), is_over, "{count} pods");
+        state.retry_over_budget();
+        state.advance(&objects, &machine);
+        assert_eq!(state.filters, compile(&objects, &machine).filters);
+        assert_eq!(!state.over_budget().is_empty(), is_over, "{count} pods");
     }
 }
 
@@ -276,15 +344,45 @@ fn no_change_visits_the_pods_of_unrelated_namespaces() {
             .pods
             .extend((0..count).map(|number| (format!("b/{number}"), unrelated.clone())));
         PODS_VISITED.take();
-        let mut compiled = compile(&objects, &machine);
+        let mut state = compile(&objects, &machine);
         let to_compile = PODS_VISITED.take();
-        let mut new = objects.clone();
-        new.pods
+        objects
+            .pods
             .insert("a/new".into(), Arc::new(pod("a", "web", "10.42.2.2")));
-        new.pods.remove("b/1");
-        let script = incremental::update(&mut compiled, &objects, &new, &machine).unwrap();
+        objects.pods.remove("b/1");
+        let script = state.advance(&objects, &machine);
         assert!(script.starts_with("add element") && script.ends_with(" { 10.42.2.2 }\n"));
         (to_compile, PODS_VISITED.take())
     });
     assert_eq!(visited, [(2, 2); 2]);
+}
+
+#[test]
+fn a_new_pod_compiles_only_its_namespace_and_goes_before_changed_policies() {
+    for own_policies in [0, 1] {
+        let (mut objects, mut machine) =
+            cluster(json!({"policyTypes": ["Ingress"], "ingress": [{}]}));
+        let policy = objects.policies["a/p"].clone();
+        objects
+            .policies
+            .extend((0..own_policies).map(|_| ("b/p".to_owned(), policy.clone())));
+        let mut state = compile(&objects, &machine);
+        objects
+            .policies
+            .extend((0..100).map(|number| (format!("a/{number}"), policy.clone())));
+        add_local(&mut machine, "new", pod("b", "web", "10.42.0.4"));
+        POLICIES_VISITED.take();
+        state.advance(&objects, &machine);
+        assert_eq!(POLICIES_VISITED.take(), own_policies);
+        assert_eq!(state.stale, ["a"]);
+
+        // The policies get the next turn, and a pod is isolated until its namespace has had one.
+        add_local(&mut machine, "next", pod("b", "web", "10.42.0.5"));
+        state.advance(&objects, &machine);
+        assert_eq!(POLICIES_VISITED.take(), 101);
+        assert_eq!(
+            allowed(&state, "10.42.0.5/ingress"),
+            (own_policies > 0).then(Vec::new)
+        );
+    }
 }

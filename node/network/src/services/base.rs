@@ -29,6 +29,7 @@ pub(super) fn base(machine: &Machine, family: Family) -> String {
     let unallocated: String = ranges.map(drop).collect();
     let dns_rules = super::dns::rules(machine, family);
     let loopback_rules = super::loopback::rules(machine, family);
+    let affinity_maps = super::affinity::frame(family);
     let mut base = format!(
         "\
 add map {t} services {{ type inet_proto . {addr} . inet_service : verdict; }}
@@ -37,7 +38,7 @@ add map {t} anyhostports {{ type inet_proto . inet_service : verdict; }}
 add map {t} nodeports {{ type inet_proto . inet_service : verdict; }}
 add map {t} refused {{ type inet_proto . {addr} . inet_service : verdict; }}
 add map {t} refusedports {{ type inet_proto . inet_service : verdict; }}
-add set {t} clusterips {{ type {addr}; }}
+{affinity_maps}add set {t} clusterips {{ type {addr}; }}
 add set {t} virtualips {{ type {addr}; }}
 add set {t} hairpins {{ type {addr} . {addr}; }}
 add chain {t} to-masquerade

@@ -10,8 +10,14 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use super::usage::{Usage, external_ips};
+
 /// `namespace/name`.
 pub(super) type Key = String;
+
+pub(super) fn namespace(key: &str) -> &str {
+    key.split('/').next().unwrap_or_default()
+}
 
 #[derive(Clone, Debug, Default)]
 pub struct Inputs {
@@ -33,6 +39,10 @@ pub struct Catalog {
     pub(super) all: BTreeMap<Key, Inputs>,
     /// For each key that has changed since the last sync, what it was then.
     pub(super) before: BTreeMap<Key, Inputs>,
+    /// The keys of `before`, in the order of their first change.
+    pub(super) queue: Vec<Key>,
+    /// Also counts the changes that wait for their turn.
+    pub usage: Usage,
     balancers: BTreeSet<Key>,
     services: ObjectCache<Service>,
     slices: ObjectCache<EndpointSlice>,
@@ -92,6 +102,11 @@ impl Catalog {
         let Some(old) = self.services.set(name, new.as_ref()) else {
             return;
         };
+        for (service, step) in [(&old, -1), (&new, 1)] {
+            if let Some(service) = service.as_deref().filter(|it| of_service(it).is_some()) {
+                self.usage.count(service, step);
+            }
+        }
         self.change(old.as_deref().and_then(of_service), |inputs| {
             inputs.service = None
         });
@@ -126,9 +141,10 @@ impl Catalog {
     fn change(&mut self, key: Option<Key>, change: impl FnOnce(&mut Inputs)) {
         let Some(key) = key else { return };
         let mut inputs = self.all.remove(&key).unwrap_or_default();
-        self.before
-            .entry(key.clone())
-            .or_insert_with(|| inputs.clone());
+        if !self.before.contains_key(&key) {
+            self.before.insert(key.clone(), inputs.clone());
+            self.queue.push(key.clone());
+        }
         change(&mut inputs);
         match inputs.service.as_deref().is_some_and(balancer::is_balanced) {
             true => self.balancers.insert(key.clone()),
@@ -136,6 +152,25 @@ impl Catalog {
         };
         if inputs.service.is_some() || !inputs.slices.is_empty() {
             self.all.insert(key, inputs);
+        }
+    }
+
+    /// Undoes the changes of these Services, and returns them for [`Self::synced`].
+    pub(super) fn postpone(&mut self, keys: Vec<Key>) -> Vec<(Key, Inputs)> {
+        let undo = |key: Key| {
+            let old = self.before.remove(&key)?;
+            let new = self.all.insert(key.clone(), old).unwrap_or_default();
+            Some((key, new))
+        };
+        keys.into_iter().filter_map(undo).collect()
+    }
+
+    /// Forgets all changes but the postponed ones.
+    pub(super) fn synced(&mut self, postponed: Vec<(Key, Inputs)>) {
+        self.before.clear();
+        self.queue.clear();
+        for (key, new) in postponed {
+            self.change(Some(key), |inputs| *inputs = new);
         }
     }
 
@@ -163,12 +198,20 @@ impl Catalog {
 }
 
 impl Inputs {
+    /// Whether the Service may have addresses beside its cluster IPs.
+    pub(super) fn is_exposed(&self) -> bool {
+        let service = self.service.as_deref();
+        service.is_some_and(|service| {
+            balancer::is_balanced(service) || !external_ips(service).is_empty()
+        })
+    }
+
     pub(super) fn slices(&self, family: Family) -> impl Iterator<Item = &EndpointSlice> {
         let all = self.slices.iter().map(AsRef::as_ref);
         all.filter(move |it| it.address_type == family.name())
     }
 
-    fn endpoints(&self, family: Family) -> impl Iterator<Item = &Endpoint> {
+    pub(super) fn endpoints(&self, family: Family) -> impl Iterator<Item = &Endpoint> {
         self.slices(family)
             .flat_map(|it| it.endpoints.iter().flatten())
     }

@@ -1,33 +1,29 @@
 //! From one Service and its EndpointSlices to the rules that it needs in the table of one IP family. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use caravel_api::storage::annotation;
-use caravel_net::balancer::{self, Mode};
+use caravel_net::balancer::Mode;
 use caravel_net::{Family, Port};
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Service, ServiceSpec};
+use k8s_openapi::api::core::v1::ServiceSpec;
 
-use super::catalog::Inputs;
-use super::endpoints::{Endpoint, choose, serving};
-use super::frontends::{self, Role};
+use super::catalog::{Inputs, namespace};
+use super::endpoints::{Endpoint, by_port, choose, serving};
 use super::machine::Machine;
-use super::picker::{Picker, sticky};
-use super::ruleset::{RuleSet, Shared};
+use super::picker::Picker;
+use super::ruleset::{Role, RuleSet, Shared, Sticky};
+use super::{affinity, budget, frontends, sources};
 use crate::syntax::Syntax as _;
 
-/// Endpoints of one service port beyond which the rest is left out: a bound on what one object can cost.
-const MAX_ENDPOINTS: usize = 1000;
-/// Of all addresses and ports of one Service together, for the same reason.
-const MAX_ELEMENTS: usize = 100_000;
-const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const REFUSE: &str = "goto no-endpoint";
 
 /// One port of a Service, while its rules are made.
 struct Builder<'a> {
     rules: &'a mut RuleSet,
+    /// The chains that the Service has so far, by their rules: ports that need the same share one.
+    chains: &'a mut BTreeMap<Vec<String>, String>,
     spec: &'a ServiceSpec,
     pods: IpNet,
     id: String,
@@ -38,7 +34,7 @@ struct Builder<'a> {
     most: usize,
 }
 
-/// `owns` says whether an address and port are this Service's, where several name them.
+/// `owns` says whether an address and port are this Service's: they may be reserved, or another's.
 pub(super) fn compile(
     key: &str,
     inputs: &Inputs,
@@ -57,16 +53,18 @@ pub(super) fn compile(
     };
     for (&ip, &role) in &addresses {
         if role == Role::Cluster {
-            rules.element("clusterips", ip.to_string(), "");
+            rules.shared.insert(Shared::ClusterIp(ip));
         }
         if role == Role::Cluster || role == Role::Balancer && Mode::of(service) == Some(Mode::Pool)
         {
             rules.shared.insert(Shared::Virtual(ip));
         }
     }
-    let sources = add_sources(&mut rules, key, service, family);
+    let sources = sources::add(&mut rules, key, service, family);
     let ports = spec.ports.as_deref().unwrap_or_default();
-    let most = MAX_ELEMENTS / (ports.len() * (addresses.len() + 1)).max(1);
+    let most = budget::endpoints_of_port(ports.len(), addresses.len());
+    let slices = by_port(inputs.slices(family));
+    let mut chains = BTreeMap::new();
     for written in ports {
         let Some(port) = Port::new(written.protocol.as_deref(), written.port) else {
             continue;
@@ -76,12 +74,10 @@ pub(super) fn compile(
             ("default/kubernetes", "https") if family.has(machine.api.ip()) => {
                 vec![Endpoint::on_this_node(machine.api)]
             }
-            _ => serving(
-                inputs.slices(family),
-                (name, port.protocol),
-                machine,
-                family,
-            ),
+            _ => {
+                let listed = slices.get(&(name, port.protocol));
+                serving(listed.map_or(&[], Vec::as_slice), machine, family)
+            }
         };
         let near = endpoints.iter().filter(|it| it.local || it.unplaced);
         let near = near
@@ -91,6 +87,7 @@ pub(super) fn compile(
         let protocol = port.protocol.to_lowercase();
         let mut builder = Builder {
             rules: &mut rules,
+            chains: &mut chains,
             spec,
             pods,
             id: format!("{key}/{protocol}/{}", port.number),
@@ -98,49 +95,24 @@ pub(super) fn compile(
                 .then(|| Arc::new(endpoints.iter().map(|it| it.address).collect())),
             protocol,
             endpoints,
-            most: most.clamp(1, MAX_ENDPOINTS),
+            most,
         };
         for (&ip, &role) in addresses.iter().filter(|it| owns(*it.0, port)) {
             let to = SocketAddr::new(ip, port.number);
             match role {
                 Role::Cluster => builder.internal(to),
-                Role::External => builder.external(to, None),
+                Role::External | Role::NodePort => builder.external(to, None),
                 Role::Balancer | Role::Further => builder.external(to, sources.as_deref()),
             }
         }
-        let node_port = written.node_port.and_then(|it| u16::try_from(it).ok());
-        if let Some(number) = node_port.filter(|it| *it > 0) {
-            builder.external(SocketAddr::new(family.unspecified(), number), None);
+        let node_port = written
+            .node_port
+            .and_then(|number| Port::new(Some(port.protocol), number));
+        if let Some(port) = node_port.filter(|port| owns(family.unspecified(), *port)) {
+            builder.external(SocketAddr::new(family.unspecified(), port.number), None);
         }
     }
     rules
-}
-
-/// Adds the chain that drops all sources but those that the Service names, if it names any, and returns its name.
-fn add_sources(
-    rules: &mut RuleSet,
-    key: &str,
-    service: &Service,
-    family: Family,
-) -> Option<String> {
-    let spec = service.spec.iter();
-    let field = spec.flat_map(|it| it.load_balancer_source_ranges.iter().flatten());
-    let mut ranges: Vec<&str> = field.map(String::as_str).collect();
-    if ranges.is_empty() && balancer::is_balanced(service) {
-        let annotated = annotation(&service.metadata, SOURCE_RANGES).unwrap_or_default();
-        ranges.extend(annotated.split(',').filter(|it| !it.trim().is_empty()));
-    }
-    ranges.first()?;
-    let ranges = ranges
-        .iter()
-        .filter_map(|it| it.trim().parse::<IpNet>().ok());
-    let allow = |range: IpNet| format!("{} saddr {} return", family.ip(), range.trunc());
-    let body = ranges.filter(|it| family.has(it.addr())).map(allow);
-    let name = format!("sources/{key}");
-    rules
-        .chains
-        .insert(name.clone(), body.chain(["drop".to_owned()]).collect());
-    Some(name)
 }
 
 impl Builder<'_> {
@@ -161,28 +133,37 @@ impl Builder<'_> {
             self.spec.traffic_distribution.as_deref(),
         );
         chosen.truncate(self.most);
+        let is_sticky = self.spec.session_affinity.as_deref() == Some("ClientIP");
+        if is_sticky {
+            affinity::keep_distinct(&mut chosen);
+        }
         let count = Some(chosen.len()).filter(|it| *it > 0)?;
-        if self.spec.session_affinity.as_deref() != Some("ClientIP") {
-            return Some(
-                Picker {
-                    by_port,
-                    local,
-                    count,
-                }
-                .add(self.rules, key, &chosen),
-            );
+        let picker = Picker {
+            by_port,
+            local,
+            count,
+        };
+        if !is_sticky {
+            return Some(picker.add(self.rules, key, &chosen));
         }
         let config = self.spec.session_affinity_config.as_ref();
         let seconds = config.and_then(|it| it.client_ip.as_ref()?.timeout_seconds);
-        let name = format!("sticky{}/{}", if local { "-local" } else { "" }, self.id);
-        let seconds = seconds.unwrap_or(10800);
-        Some(sticky(
-            self.rules,
-            (name, &self.id),
-            &self.protocol,
-            &chosen,
-            seconds,
-        ))
+        let sticky = Sticky {
+            namespace: namespace(&self.id).to_owned(),
+            seconds: seconds.unwrap_or(10800),
+            picker,
+        };
+        Some(sticky.add(self.rules, key, &chosen))
+    }
+
+    /// Returns the name of a chain with these rules. A new one is named after this port.
+    fn chain(&mut self, kind: &str, body: Vec<String>) -> String {
+        let named = self.chains.entry(body).or_insert_with_key(|body| {
+            let name = format!("{kind}/{}", self.id);
+            self.rules.chains.insert(name.clone(), body.clone());
+            name
+        });
+        named.clone()
     }
 
     fn internal(&mut self, to: SocketAddr) {
@@ -220,12 +201,12 @@ impl Builder<'_> {
             self.rules.element(refused, key.clone(), REFUSE);
         }
         body.extend(outside);
-        let mut chain = format!("{kind}/{}", self.id);
-        self.rules.chains.insert(chain.clone(), body);
+        let mut chain = self.chain(kind, body);
         if let Some(sources) = sources {
-            let body = vec![format!("jump {sources}"), format!("goto {chain}")];
-            chain = format!("fw/{}", self.id);
-            self.rules.chains.insert(chain.clone(), body);
+            chain = self.chain(
+                "fw",
+                vec![format!("jump {sources}"), format!("goto {chain}")],
+            );
         }
         self.rules.element(map, key, format!("goto {chain}"));
     }

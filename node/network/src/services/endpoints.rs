@@ -1,5 +1,6 @@
 //! Which endpoints of a service port take traffic. Pure.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use caravel_net::Family;
@@ -41,22 +42,32 @@ pub(super) fn is_draining(endpoint: &v1::Endpoint) -> bool {
     conditions.is_some_and(|it| it.serving == Some(true) && it.terminating == Some(true))
 }
 
-/// The endpoints of the named port that are ready, or still serve while they end.
-pub(crate) fn serving<'a>(
-    slices: impl Iterator<Item = &'a EndpointSlice>,
-    (port, protocol): (&str, &str),
+/// By a port's name and protocol, the slices that have it, each with its number there.
+pub(super) type SlicesByPort<'a> = HashMap<(&'a str, &'a str), Vec<(&'a EndpointSlice, u16)>>;
+
+pub(super) fn by_port<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> SlicesByPort<'a> {
+    let mut all = SlicesByPort::new();
+    for slice in slices {
+        for port in slice.ports.iter().flatten() {
+            let name = port.name.as_deref().unwrap_or("");
+            let protocol = port.protocol.as_deref().unwrap_or("TCP");
+            let number = port.port.and_then(|number| u16::try_from(number).ok());
+            all.entry((name, protocol))
+                .or_default()
+                .extend(number.map(|number| (slice, number)));
+        }
+    }
+    all
+}
+
+/// The endpoints of one port that are ready, or still serve while they end.
+pub(crate) fn serving(
+    slices: &[(&EndpointSlice, u16)],
     machine: &Machine,
     family: Family,
 ) -> Vec<Endpoint> {
     let mut chosen = Vec::new();
-    for slice in slices {
-        let wanted = slice.ports.iter().flatten().find(|p| {
-            p.name.as_deref().unwrap_or("") == port
-                && p.protocol.as_deref().unwrap_or("TCP") == protocol
-        });
-        let Some(number) = wanted.and_then(|it| u16::try_from(it.port?).ok()) else {
-            continue;
-        };
+    for &(slice, number) in slices {
         let all = slice.endpoints.iter().flatten();
         for endpoint in all.filter(|it| is_ready(it) || is_draining(it)) {
             // One address of another family would have nft refuse the rules of all Services.

@@ -8,19 +8,11 @@ use caravel_net::{Family, Port};
 use k8s_openapi::api::core::v1::Service;
 
 use super::machine::Machine;
+use super::reserved;
+use super::ruleset::Role;
 
 /// Of one Service, counting each port of each address. Its cluster IP and its load balancer come first.
 const MAX_DESTINATIONS: usize = 20_000;
-
-/// In the order in which they win an address and port that several Services name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
-    Cluster,
-    Balancer,
-    External,
-    /// A load balancer on an address of the machine that the Node does not list.
-    Further,
-}
 
 /// Empty for a Service without a cluster IP of the family, and for DNS, which the machine answers on that very address.
 pub(super) fn addresses(
@@ -53,17 +45,32 @@ pub(super) fn addresses(
     let external = spec.iter().flat_map(|it| it.external_ips.iter().flatten());
     let others = (balanced.into_iter().map(|ip| (ip, Role::Balancer)))
         .chain(external.filter_map(|it| Some((it.parse().ok()?, Role::External))))
-        .filter(|(ip, _)| !ip.is_unspecified() && !ip.is_loopback())
-        // A Service that took over the probe's addresses could make the node NotReady.
-        .filter(|(ip, _)| !machine.pod_ranges.is_some_and(|own| own.contains(*ip)));
+        .filter(|(ip, _)| !ip.is_unspecified() && !ip.is_loopback());
     let mut others: Vec<_> = others.collect();
     further.retain(|ip| others.iter().all(|(other, _)| other != ip));
     others.extend(further.into_iter().map(|ip| (ip, Role::Further)));
     let others = (others.into_iter())
-        .filter(|(ip, _)| family.has(*ip) && *ip != machine.dns_ip)
+        .filter(|(ip, role)| family.has(*ip) && !reserved::is_address(*ip, *role, machine))
         .take(MAX_DESTINATIONS / Port::of_service(service).count().max(1));
     // The last role of an address counts. An external IP is not subject to source ranges.
     others.chain([(cluster_ip, Role::Cluster)]).collect()
+}
+
+/// Each address and port that the Service names, reserved ports included. A node port has the unspecified address.
+pub(super) fn destinations(
+    service: &Service,
+    machine: &Machine,
+    family: Family,
+) -> Vec<((IpAddr, Port), Role)> {
+    let mut all = Vec::new();
+    for (ip, role) in addresses(service, machine, family) {
+        all.extend(Port::of_service(service).map(|port| ((ip, port), role)));
+        if role == Role::Cluster {
+            let node_ports = reserved::node_ports(service);
+            all.extend(node_ports.map(|port| ((family.unspecified(), port), Role::NodePort)));
+        }
+    }
+    all
 }
 
 /// Those of the machine's other private addresses on which all ports of a load balancer are free. One that asks for an address gets no others.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use caravel_net::{Cidrs, Family, Port};
 use ipnet::IpNet;
@@ -18,6 +19,11 @@ pub struct Machine {
     pub ports_in_use: BTreeSet<Port>,
     /// The machine's further addresses and 127.0.0.1, where it serves them too, each with the ports that are in use there.
     pub other_addresses: BTreeMap<IpAddr, BTreeSet<Port>>,
+    /// No Service gets these ports on any machine of the cluster, even while they are closed.
+    pub reserved_ports: BTreeSet<Port>,
+    /// The ports of the API servers, which may also be reached at addresses that this node does not know.
+    pub api_ports: BTreeSet<Port>,
+    pub occupied: Occupied,
     /// Its own pod ranges, once it has any.
     pub pod_ranges: Option<Cidrs>,
     /// The ranges that cluster IPs are taken from.
@@ -32,6 +38,16 @@ pub struct Machine {
     pub api: SocketAddr,
 }
 
+/// What others have of the addresses and ports that external IPs and load balancers may name. It concerns no other Service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Occupied {
+    /// The addresses of all Nodes and API servers.
+    pub machines: Arc<BTreeSet<IpAddr>>,
+    /// On this machine's addresses, by a program, the Ingress proxy or a host port.
+    pub ports: BTreeSet<(IpAddr, Port)>,
+    pub node_ports: BTreeSet<Port>,
+}
+
 /// Where the node's DNS server listens, on the DNS address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DnsPorts {
@@ -40,6 +56,17 @@ pub struct DnsPorts {
 }
 
 impl Machine {
+    pub fn own_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses
+            .iter()
+            .chain(self.other_addresses.keys())
+            .copied()
+    }
+
+    pub(super) fn has_address(&self, ip: IpAddr) -> bool {
+        self.addresses.contains(&ip) || self.other_addresses.contains_key(&ip)
+    }
+
     /// The address of the pods' bridge.
     pub(super) fn gateway(&self, family: Family) -> Option<IpAddr> {
         self.pod_ranges?.of(family).map(crate::ipam::gateway)

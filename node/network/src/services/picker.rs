@@ -1,7 +1,7 @@
 //! How a connection gets its endpoint. Pure.
 //!
 //! All destinations with the same number of endpoints share one chain. It draws an index, and looks the destination and that index
-//! up in a map of its own. Session affinity needs a chain and a set for each endpoint instead.
+//! up in a map of its own.
 
 use std::net::SocketAddr;
 
@@ -13,16 +13,21 @@ use super::ruleset::{RuleSet, Shared};
 use crate::syntax::Syntax as _;
 
 impl Picker {
-    /// Of the chain and of its map.
-    pub fn name(self) -> String {
+    /// The part of a name that tells which list of which destinations it is for.
+    pub fn kind(self) -> String {
         let port = if self.by_port { "-port" } else { "" };
         let local = if self.local { "-local" } else { "" };
-        format!("pick{port}{local}/{}", self.count)
+        format!("{port}{local}")
+    }
+
+    /// Of a chain and of its map.
+    pub fn named(self, purpose: &str) -> String {
+        format!("{purpose}{}/{}", self.kind(), self.count)
     }
 
     /// nft 1.0.6 refuses a rule on such a map once it has read the map back, so both are always added together.
     pub fn declare(self, rules: &mut RuleSet, family: Family) {
-        let (name, ip) = (self.name(), family.ip());
+        let (name, ip) = (self.named("pick"), family.ip());
         let address = if self.by_port {
             String::new()
         } else {
@@ -42,7 +47,7 @@ impl Picker {
 
     /// Adds the endpoints of the destination `key`, and returns the verdict that picks among them.
     pub fn add(self, rules: &mut RuleSet, key: &str, endpoints: &[&Endpoint]) -> String {
-        let name = self.name();
+        let name = self.named("pick");
         rules.shared.insert(Shared::Picker(self));
         let elements = rules.elements.entry(name.clone()).or_default();
         for (index, Endpoint { address, .. }) in endpoints.iter().enumerate() {
@@ -51,39 +56,6 @@ impl Picker {
         }
         format!("goto {name}")
     }
-}
-
-/// Adds the chain `name`, which sends a client to the endpoint that it had within `seconds`, or else to any. Returns its verdict.
-pub(super) fn sticky(
-    rules: &mut RuleSet,
-    (name, id): (String, &str),
-    protocol: &str,
-    endpoints: &[&Endpoint],
-    seconds: i32,
-) -> String {
-    let (mut body, mut choices) = (Vec::new(), Vec::new());
-    for (index, Endpoint { address, .. }) in endpoints.iter().enumerate() {
-        let (family, endpoint) = (Family::of(address.ip()), label(*address));
-        // The time-out of a set cannot be changed: another one is another set.
-        let (chain, set) = (
-            format!("ep/{id}/{endpoint}"),
-            format!("aff/{id}/{endpoint}/{seconds}"),
-        );
-        let (ip, addr) = (family.ip(), family.addr());
-        let declaration = format!("type {addr}; flags dynamic,timeout; timeout {seconds}s;");
-        body.push(format!("{ip} saddr @{set} goto {chain}"));
-        choices.push(format!("{index} : goto {chain}"));
-        let remember = format!("update @{set} {{ {ip} saddr }}");
-        rules
-            .chains
-            .insert(chain, vec![remember, translate(protocol, *address)]);
-        rules.sets.insert(set, declaration);
-    }
-    let (count, choices) = (choices.len(), choices.join(", "));
-    body.push(format!("numgen random mod {count} vmap {{ {choices} }}"));
-    let verdict = format!("goto {name}");
-    rules.chains.insert(name, body);
-    verdict
 }
 
 pub(super) fn translate(protocol: &str, to: SocketAddr) -> String {

@@ -2,7 +2,8 @@
 
 use super::base::base;
 use super::diff::{RuleDiff, diff};
-use super::table::Table;
+use super::table::{Problem, Table};
+use super::turns::Turns;
 use super::{Catalog, Firewall, FirewallError, HostPort, Machine, UdpRoutes};
 use crate::syntax::{Syntax as _, removal};
 
@@ -11,6 +12,8 @@ pub struct ServiceProxy<F> {
     pub(super) firewall: F,
     /// What the kernel has; empty while that is unknown.
     tables: Vec<Table>,
+    turns: Turns,
+    problems: Vec<Problem>,
 }
 
 impl<F: Firewall> ServiceProxy<F> {
@@ -20,17 +23,28 @@ impl<F: Firewall> ServiceProxy<F> {
             catalog: Catalog::default(),
             firewall,
             tables: Vec::new(),
+            turns: Turns::default(),
+            problems: Vec::new(),
         }
     }
 
     /// Applies what has changed as one transaction, and tells whether anything had. After a refused change the next call starts over
-    /// with the whole tables.
+    /// with the whole tables. Costly changes take several calls: see [`Self::has_backlog`].
     pub fn sync(
         &mut self,
         machine: &Machine,
         host_ports: &[HostPort],
     ) -> Result<bool, FirewallError> {
         let mut known = std::mem::take(&mut self.tables);
+        // A table that is replaced must be complete, or Services would lose their traffic meanwhile.
+        let is_kept = !known.is_empty() && known.iter().all(|table| table.fits(machine));
+        let waiting = if is_kept {
+            self.turns.postponed(&self.catalog, machine)
+        } else {
+            Vec::new()
+        };
+        let postponed = self.catalog.postpone(waiting);
+        let mut problems = Vec::new();
         let (mut script, mut tables, mut udp) = (String::new(), Vec::new(), UdpRoutes::new());
         for family in machine.cluster_cidr.families() {
             let name = format!("{} caravel", family.ip());
@@ -53,9 +67,10 @@ impl<F: Firewall> ServiceProxy<F> {
             udp.extend(
                 (new.udp.into_iter()).filter(|(to, endpoints)| old.udp.get(to) != Some(endpoints)),
             );
+            problems.append(&mut table.problems);
             tables.push(table);
         }
-        self.catalog.before.clear();
+        self.catalog.synced(postponed);
         let change = RuleDiff { script };
         if !change.is_empty() {
             self.firewall.apply(&change)?;
@@ -66,7 +81,18 @@ impl<F: Firewall> ServiceProxy<F> {
             tracing::warn!(%error, "UDP flows to former endpoints not removed");
         }
         self.tables = tables;
+        self.problems = problems;
         Ok(!change.is_empty())
+    }
+
+    /// Whether changes wait for the next `sync`.
+    pub fn has_backlog(&self) -> bool {
+        !self.catalog.queue.is_empty()
+    }
+
+    /// What the last `sync` has newly left out.
+    pub fn take_problems(&mut self) -> Vec<Problem> {
+        std::mem::take(&mut self.problems)
     }
 
     /// Returns whether our tables are still there; if not, the next `sync` makes them anew.

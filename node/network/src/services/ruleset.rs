@@ -7,6 +7,17 @@ use std::sync::Arc;
 /// The endpoints of each UDP destination. A node port has the unspecified address.
 pub type UdpRoutes = BTreeMap<SocketAddr, Arc<BTreeSet<SocketAddr>>>;
 
+/// Why a Service has an address and port, in the order in which several Services win them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    Cluster,
+    NodePort,
+    Balancer,
+    External,
+    /// A load balancer on an address of the machine that the Node does not list.
+    Further,
+}
+
 /// The shared chain and map for destinations with `count` endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Picker {
@@ -17,10 +28,25 @@ pub(super) struct Picker {
     pub count: usize,
 }
 
+/// The chain for a namespace's destinations that have session affinity, the same time-out and the same number of endpoints.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Sticky {
+    pub namespace: String,
+    pub seconds: i32,
+    pub picker: Picker,
+}
+
 /// What many Services may need, and the table has once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Shared {
     Picker(Picker),
+    Sticky(Sticky),
+    /// The chain and map from which a new client of a `Sticky` draws its endpoint.
+    Draw(Picker),
+    /// The map in which a namespace's Services remember their clients.
+    Affinity(String),
+    /// A deleted Service and a new one may have the same cluster IP for a moment.
+    ClusterIp(IpAddr),
     /// A pod of this node that is an endpoint: its connection to itself is masqueraded.
     Hairpin(IpAddr),
     /// A cluster IP or an address from a pool: what no Service takes of it is refused.

@@ -4,19 +4,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use caravel_net::{Family, Port};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 
+use super::budget::Ledger;
 use super::catalog::{Catalog, Inputs, Key};
 use super::compile::compile;
-use super::frontends::{self, Role};
 use super::host_ports::{self, HostPort};
 use super::machine::Machine;
-use super::ruleset::{RuleSet, Shared};
+use super::ruleset::{Role, RuleSet, Shared};
+use super::{affinity, frontends, reserved};
 
 /// An address and port of one Service, ordered so that the first for each address and port owns it.
 type Claim = (IpAddr, Port, Role, Option<Timestamp>, Key);
+
+/// Why a Service lacks rules on this node, as an event says it.
+pub struct Problem {
+    pub service: Arc<Service>,
+    pub reason: &'static str,
+    pub message: String,
+}
 
 pub(super) struct Table {
     pub family: Family,
@@ -24,7 +34,10 @@ pub(super) struct Table {
     host_ports: Vec<HostPort>,
     claims: BTreeSet<Claim>,
     users: BTreeMap<Shared, usize>,
+    ledger: Ledger,
     is_empty: bool,
+    /// Those that are new, until the caller takes them.
+    pub problems: Vec<Problem>,
 }
 
 impl Table {
@@ -36,7 +49,9 @@ impl Table {
             host_ports: Vec::new(),
             claims: BTreeSet::new(),
             users: BTreeMap::new(),
+            ledger: Ledger::default(),
             is_empty: true,
+            problems: Vec::new(),
         }
     }
 
@@ -52,23 +67,69 @@ impl Table {
         host_ports: &[HostPort],
     ) -> (RuleSet, RuleSet) {
         let (none, was_empty) = (Inputs::default(), std::mem::take(&mut self.is_empty));
-        let now = |key: &Key| catalog.all.get(key).unwrap_or(&none);
-        let then = |key: &Key| match was_empty {
-            true => &none,
-            false => catalog.before.get(key).unwrap_or_else(|| now(key)),
-        };
         let mut keys: BTreeSet<Key> = catalog.before.keys().cloned().collect();
         if was_empty || self.machine != *machine {
-            keys.extend(catalog.all.keys().cloned());
+            let occupied = self.machine.occupied.clone();
+            let concerns_all = was_empty
+                || self.machine
+                    != Machine {
+                        occupied,
+                        ..machine.clone()
+                    };
+            let concerned = catalog
+                .all
+                .iter()
+                .filter(|(_, inputs)| concerns_all || inputs.is_exposed());
+            keys.extend(concerned.map(|(key, _)| key.clone()));
         }
-        let gone = Vec::from_iter(
-            keys.iter()
-                .flat_map(|key| self.claims_of(key, then(key), &self.machine)),
+        let written = |key: &Key| catalog.all.get(key).unwrap_or(&none);
+        let mut ledger = std::mem::take(&mut self.ledger);
+        let flipped = ledger.update(
+            keys.iter().map(|key| (key, written(key))),
+            machine,
+            self.family,
         );
-        let come = Vec::from_iter(
-            keys.iter()
-                .flat_map(|key| self.claims_of(key, now(key), machine)),
-        );
+        keys.extend(flipped.iter().cloned());
+        let now = |key: &Key| {
+            if ledger.is_refused(key) {
+                &none
+            } else {
+                written(key)
+            }
+        };
+        let then = |key: &Key| {
+            let was_refused = ledger.is_refused(key) != flipped.contains(key);
+            if was_empty || was_refused {
+                &none
+            } else {
+                catalog.before.get(key).unwrap_or_else(|| written(key))
+            }
+        };
+        let (mut gone, mut come) = (Vec::new(), Vec::new());
+        for key in &keys {
+            let (old_claims, old_conflict) = self.claims_of(key, then(key), &self.machine);
+            let (claims, conflict) = self.claims_of(key, now(key), machine);
+            gone.extend(old_claims);
+            come.extend(claims);
+            let problem = if ledger.is_refused(key) && flipped.contains(key) {
+                let message = format!(
+                    "The Services of this namespace are too large for node {}: this one gets no traffic there",
+                    machine.node
+                );
+                Some(("ServiceTooLarge", message))
+            } else {
+                let new = conflict.filter(|conflict| Some(conflict) != old_conflict.as_ref());
+                new.map(|message| ("PortInUse", message))
+            };
+            if let (Some((reason, message)), Some(service)) = (problem, &written(key).service) {
+                let service = service.clone();
+                self.problems.push(Problem {
+                    service,
+                    reason,
+                    message,
+                });
+            }
+        }
         // Another Service may lose or gain an address and port.
         let contested: BTreeSet<_> = gone.iter().chain(&come).map(|it| (it.0, it.1)).collect();
         keys.extend(
@@ -85,9 +146,10 @@ impl Table {
         self.claims.extend(come);
         (self.machine, self.host_ports) = (machine.clone(), host_ports.to_vec());
         let (mut new, acquired) = self.rules(keys.iter().map(|key| (key, now(key))));
+        self.ledger = ledger;
 
         for shared in acquired {
-            let users = self.users.entry(shared).or_default();
+            let users = self.users.entry(shared.clone()).or_default();
             *users += 1;
             if *users == 1 {
                 declare(&mut new, shared, self.family);
@@ -102,16 +164,33 @@ impl Table {
         (old, new)
     }
 
-    fn claims_of(&self, key: &Key, inputs: &Inputs, machine: &Machine) -> Vec<Claim> {
+    /// Every frontend passes here. Also describes the first port of this machine that the Service names and may not have.
+    fn claims_of(
+        &self,
+        key: &Key,
+        inputs: &Inputs,
+        machine: &Machine,
+    ) -> (Vec<Claim>, Option<String>) {
+        let (mut claims, mut conflict) = (Vec::new(), None);
         let Some(service) = &inputs.service else {
-            return Vec::new();
+            return (claims, conflict);
         };
         let created = service.metadata.creation_timestamp.as_ref().map(|it| it.0);
-        let addresses = frontends::addresses(service, machine, self.family);
-        let claims = |(ip, role)| {
-            Port::of_service(service).map(move |port| (ip, port, role, created, key.clone()))
-        };
-        addresses.into_iter().flat_map(claims).collect()
+        for ((ip, port), role) in frontends::destinations(service, machine, self.family) {
+            match reserved::user_of((ip, port), role, service, machine) {
+                None => claims.push((ip, port, role, created, key.clone())),
+                Some(user)
+                    if conflict.is_none() && (ip.is_unspecified() || machine.has_address(ip)) =>
+                {
+                    let node = &machine.node;
+                    conflict = Some(format!(
+                        "port {port} of node {node} is used by {user}, and is not served there"
+                    ));
+                }
+                Some(_) => {}
+            }
+        }
+        (claims, conflict)
     }
 
     fn rivals(&self, ip: IpAddr, port: Port) -> impl Iterator<Item = &Key> {
@@ -135,7 +214,7 @@ impl Table {
         });
         let (mut all, mut shared) = (RuleSet::default(), Vec::new());
         for part in parts.chain([host_ports::compile(&self.host_ports, machine, family)]) {
-            shared.extend(&part.shared);
+            shared.extend(part.shared.iter().cloned());
             all.merge(part);
         }
         (all, shared)
@@ -145,6 +224,10 @@ impl Table {
 fn declare(rules: &mut RuleSet, shared: Shared, family: Family) {
     match shared {
         Shared::Picker(picker) => picker.declare(rules, family),
+        Shared::Sticky(sticky) => sticky.declare(rules, family),
+        Shared::Draw(picker) => affinity::declare_draw(rules, picker, family),
+        Shared::Affinity(namespace) => affinity::declare_clients(rules, &namespace, family),
+        Shared::ClusterIp(ip) => rules.element("clusterips", ip.to_string(), ""),
         Shared::Hairpin(ip) => rules.element("hairpins", format!("{ip} . {ip}"), ""),
         Shared::Virtual(ip) => rules.element("virtualips", ip.to_string(), ""),
     }

@@ -7,7 +7,9 @@ use caravel_net::Port;
 use serde_json::{Value, json};
 
 use super::fake::FakeFirewall;
-use super::{DnsPorts, Firewall, HostPort, Machine, Nft, ServiceProxy};
+use super::{DnsPorts, Firewall, HostPort, Machine, Nft, Occupied, ServiceProxy};
+
+mod limits;
 
 fn machine() -> Machine {
     Machine {
@@ -15,6 +17,17 @@ fn machine() -> Machine {
         zone: None,
         addresses: vec!["192.0.2.1".parse().unwrap()],
         ports_in_use: [Port::tcp(81)].into(),
+        reserved_ports: [Port::tcp(10250)].into(),
+        api_ports: [Port::tcp(6443)].into(),
+        occupied: Occupied {
+            machines: Arc::new(
+                ["192.0.2.1", "192.0.2.2"]
+                    .map(|ip| ip.parse().unwrap())
+                    .into(),
+            ),
+            ports: [("192.0.2.1".parse().unwrap(), Port::tcp(443))].into(),
+            node_ports: [Port::tcp(31000)].into(),
+        },
         other_addresses: [
             ("198.51.100.1", 80),
             ("198.51.100.2", 22),
@@ -107,8 +120,12 @@ fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
                     .map(|(key, value)| format!("{map}: {key} {value}").trim_end().to_owned()),
             );
         }
-        let is_own =
-            |name: &String| !frame[family].chains.contains_key(name) && !name.starts_with("pick");
+        let is_own = |name: &String| {
+            !frame[family].chains.contains_key(name)
+                && !["pick", "draw", "sticky"]
+                    .iter()
+                    .any(|shared| name.starts_with(shared))
+        };
         for (chain, rules) in table.chains.iter().filter(|it| is_own(it.0)) {
             lines.push(format!("{chain}: {}", rules.join("; ")));
         }
@@ -173,9 +190,26 @@ pick/2: tcp . fd43::5 . 80 . 1 fd42::3 . 8080
 services: tcp . fd43::5 . 80 goto pick/2"),
         ("session affinity remembers the client",
             vec![service("a", json!({"clusterIP": "fd43::5", "sessionAffinity": "ClientIP"})), slice("a", &["fd42::2"])], "\
-services: tcp . fd43::5 . 80 goto sticky/ns/a/tcp/80
-ep/ns/a/tcp/80/fd42..2/8080: update @aff/ns/a/tcp/80/fd42..2/8080/10800 { ip6 saddr }; meta l4proto tcp dnat to [fd42::2]:8080
-sticky/ns/a/tcp/80: ip6 saddr @aff/ns/a/tcp/80/fd42..2/8080/10800 goto ep/ns/a/tcp/80/fd42..2/8080; numgen random mod 1 vmap { 0 : goto ep/ns/a/tcp/80/fd42..2/8080 }"),
+draw/1: tcp . fd43::5 . 80 . 0 fd42::2
+services: tcp . fd43::5 . 80 goto sticky/1/ns/10800s
+sticky: tcp . fd43::5 . 80 . fd42::2 fd42::2 . 8080"),
+        ("also at a node port with the policy Local",
+            vec![service("a", json!({"ports": node_port, "sessionAffinity": "ClientIP", "externalTrafficPolicy": "Local"})), slice("a", &["10.42.1.2"])], "\
+draw-port-local/1: tcp . 30080 . 0 10.42.1.2
+draw-port/1: tcp . 30080 . 0 10.42.1.2
+draw/1: tcp . 10.43.0.5 . 80 . 0 10.42.1.2
+hairpins: 10.42.1.2 . 10.42.1.2
+nodeports: tcp . 30080 goto port/ns/a/tcp/80
+services: tcp . 10.43.0.5 . 80 goto sticky/1/ns/10800s
+sticky: tcp . 10.43.0.5 . 80 . 10.42.1.2 10.42.1.2 . 8080
+sticky-port: tcp . 30080 . 10.42.1.2 10.42.1.2 . 8080
+sticky-port-local: tcp . 30080 . 10.42.1.2 10.42.1.2 . 8080
+port/ns/a/tcp/80: ip saddr 10.42.0.0/16 goto sticky-port/1/ns/10800s; fib saddr type local jump to-masquerade; \
+fib saddr type local goto sticky-port/1/ns/10800s; goto sticky-port-local/1/ns/10800s"),
+        ("many source ranges are one rule",
+            vec![balancer("PoolAddress", &[], json!({"loadBalancerSourceRanges": ([["10.0.0.0/8", "10.1.0.0/16", "192.0.2.7/32"]; 3].concat())}))], "\
+refused: tcp . 10.43.0.5 . 80 goto no-endpoint
+sources/ns/a: ip saddr { 10.0.0.0-10.255.255.255, 192.0.2.7 } return; drop"),
         ("source ranges guard a pool's address",
             vec![balancer("PoolAddress", &["192.0.2.9"], json!({"loadBalancerSourceRanges": [" 198.51.100.7/24", "fd00::/8"]})), far()], "\
 pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080
@@ -274,14 +308,19 @@ fn changes_lead_to_the_same_tables_as_a_fresh_start() {
     for step in 0..1000 {
         let n = draw(4);
         let name = format!("s{n}");
-        match draw(6) {
+        match draw(7) {
+            6 => {
+                machine.occupied.ports =
+                    [([192, 0, 2, 1].into(), Port::tcp(80 + draw(2) as u16))].into();
+                machine.occupied.machines = Arc::new([[192, 0, 2, draw(4) as u8].into()].into());
+            }
             0 => services[n] = None,
             1 => machine.ports_in_use = [Port::tcp(80 + draw(2) as u16)].into(),
             2 | 3 => {
                 let (policy, affinity) =
                     (["Local", "Cluster"][draw(2)], ["None", "ClientIP"][draw(2)]);
-                let spec = json!({"clusterIP": format!("10.43.1.{n}"), "externalIPs": [format!("10.43.1.{}", draw(6))],
-                    "externalTrafficPolicy": policy, "sessionAffinity": affinity, "ports": [{"port": 80, "nodePort": 30000 + n}]});
+                let spec = json!({"clusterIP": format!("10.43.1.{}", draw(6)), "externalIPs": [format!("192.0.2.{}", draw(4))],
+                    "externalTrafficPolicy": policy, "sessionAffinity": affinity, "ports": [{"port": 80, "nodePort": 30000 + draw(4)}]});
                 let mut object = balancer(
                     ["PoolAddress", "NodeAddresses"][draw(2)],
                     &["192.0.2.1"],

@@ -1,4 +1,4 @@
-//! Which of the ports that load balancers and Ingresses want on the node's addresses the machine uses itself.
+//! Which of the ports that load balancers, external IPs and Ingresses want on the node's addresses the machine uses itself.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,53 +6,60 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use caravel_ingress_rules::traffic::LISTENERS;
-use caravel_net::balancer::{self, Mode};
 use caravel_net::{Port, node};
 use caravel_network::listeners::{self, Listeners};
-use caravel_network::services::{Catalog, HostPort, Machine};
+use caravel_network::services::{HostPort, Machine, Usage};
 
 /// A program that starts later has its port within this time.
 pub(super) const PERIOD: Duration = Duration::from_secs(2);
 
+const INGRESS_PORTS: [Port; 2] = [Port::tcp(80), Port::tcp(443)];
+
 #[derive(Default)]
 pub(super) struct BusyPorts {
-    wanted: BTreeSet<Port>,
+    is_watching: bool,
+    /// Without the Ingress proxy's sockets: the leader decides between it and a load balancer.
     listening: Listeners,
+    /// With them, while an external IP is an address of this machine.
+    all_listening: Option<Listeners>,
     read_at: Option<Instant>,
 }
 
 impl BusyPorts {
     pub fn is_watching(&self) -> bool {
-        !self.wanted.is_empty()
+        self.is_watching
     }
 
-    /// Fills in the machine's ports in use. Blocks. The Ingress proxy's own sockets do not count: the leader decides between it and a Service.
+    /// Fills in the machine's ports in use. Blocks.
     pub fn find(
         &mut self,
-        catalog: &Catalog,
+        usage: &Usage,
         machine: &mut Machine,
         host_ports: &[HostPort],
         run_dir: &Path,
     ) {
-        let services = catalog.balancers().map(|it| it.0);
-        let on_nodes = services
-            .filter(|it| balancer::condition(it).is_some() && Mode::of(it) != Some(Mode::Pool));
-        let mut wanted: BTreeSet<Port> = on_nodes.flat_map(Port::of_service).collect();
         let proxy = std::fs::read_dir(run_dir.join(LISTENERS));
-        wanted.extend(proxy.iter().flat_map(|_| [Port::tcp(80), Port::tcp(443)]));
-        let is_stale =
-            wanted != self.wanted || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
-        if is_stale && !wanted.is_empty() {
+        let has_proxy = proxy.is_ok();
+        let external = Vec::from_iter(
+            machine
+                .own_addresses()
+                .filter(|ip| usage.external_ips.contains_key(ip)),
+        );
+        let has_external = !external.is_empty();
+        self.is_watching = has_proxy || has_external || !usage.balanced_ports.is_empty();
+        let is_stale = has_external != self.all_listening.is_some()
+            || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
+        if is_stale && self.is_watching {
             let files = proxy.into_iter().flatten().flatten();
             let inodes = files
                 .filter_map(|it| it.file_name().to_str()?.parse().ok())
                 .collect();
             self.listening = listeners::read(&inodes);
+            self.all_listening = has_external.then(|| listeners::read(&BTreeSet::new()));
             self.read_at = Some(Instant::now());
         }
-        self.wanted = wanted;
-        let in_use = |addresses: &[IpAddr]| {
-            let mut ports = self.listening.ports(addresses);
+        let open = |listening: &Listeners, addresses: &[IpAddr]| {
+            let mut ports = listening.ports(addresses);
             let is_there = |port: &&HostPort| port.host_ip.is_none_or(|ip| addresses.contains(&ip));
             ports.extend(
                 host_ports
@@ -60,13 +67,30 @@ impl BusyPorts {
                     .filter(is_there)
                     .map(|host_port| host_port.port),
             );
-            ports.retain(|port| self.wanted.contains(port));
+            ports
+        };
+        // Only wanted ports are listed, since each change of the machine compiles Services again.
+        let is_balanced = |port: &Port| usage.balanced_ports.contains_key(port);
+        let is_external = |port: &Port| has_external && usage.external_ports.contains_key(port);
+        let in_use = |addresses: &[IpAddr]| {
+            let mut ports = open(&self.listening, addresses);
+            ports.retain(|port| is_balanced(port) || has_proxy && INGRESS_PORTS.contains(port));
             ports
         };
         machine.ports_in_use = in_use(&machine.addresses);
         for (address, ports) in &mut machine.other_addresses {
             *ports = in_use(&[*address]);
         }
+        if let Some(listening) = &self.all_listening {
+            for ip in external {
+                let ports = open(listening, &[ip]).into_iter().filter(is_external);
+                machine.occupied.ports.extend(ports.map(|port| (ip, port)));
+            }
+        }
+        let node_ports = usage.node_ports.keys().copied();
+        machine.occupied.node_ports = node_ports
+            .filter(|port| is_balanced(port) || is_external(port))
+            .collect();
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_net::Cidrs;
-use caravel_net::node::{Site, pod_ranges};
+use caravel_net::node::{Site, pod_range_rank, pod_ranges};
 use caravel_network::routes::{self, PeerNode};
 use caravel_network::{Monitor, NetworkConfig, NetworkError, PodNetwork, tunnel};
 use k8s_openapi::api::core::v1::Node;
@@ -164,9 +164,11 @@ impl Reconciler {
             .set_peers(&plan, end.filter(|_| unguarded.is_none()))
             .await?;
         let apart = |range| format!("the node of {range} and this one have no IP family in common");
+        let taken = |range| format!("the pod range {range} is a part of another node's");
         let refused: Vec<String> = (refused.iter().map(ToString::to_string))
             .chain(unguarded.map(|it| it.to_string()))
             .chain(plan.unreachable.iter().map(apart))
+            .chain(plan.overlapping.iter().map(taken))
             .collect();
         let remedy =
             "pods on the two nodes cannot reach each other; see `caravel doctor --network`";
@@ -211,8 +213,14 @@ fn peers(nodes: &[Arc<Node>], own: &str) -> Vec<PeerNode> {
         .iter()
         .filter(|it| it.metadata.name.as_deref() != Some(own))
         .collect();
-    // Of two nodes that name one range, the older has it.
-    others.sort_by_key(|it| (&it.metadata.creation_timestamp, &it.metadata.name));
+    // Whoever had a range first comes first. Overlaps from before ranks were recorded go by age.
+    others.sort_by_key(|it| {
+        (
+            pod_range_rank(it),
+            &it.metadata.creation_timestamp,
+            &it.metadata.name,
+        )
+    });
     let peer = |node: &Arc<Node>| {
         pod_ranges(node).map(|ranges| PeerNode {
             ranges,
@@ -220,4 +228,22 @@ fn peers(nodes: &[Arc<Node>], own: &str) -> Vec<PeerNode> {
         })
     };
     others.into_iter().filter_map(peer).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recorded_rank_counts_before_a_nodes_age() {
+        let stored = include_str!("../../../../../tests/upgrade/pod-cidr-rank/nodes.json");
+        let nodes: Vec<Node> = serde_json::from_str(stored).unwrap();
+        let nodes = Vec::from_iter(nodes.into_iter().map(Arc::new));
+        let ranges = Vec::from_iter(
+            peers(&nodes, "own")
+                .iter()
+                .map(|peer| peer.ranges.to_string()),
+        );
+        assert_eq!(ranges, ["10.42.1.0/24", "10.42.1.0/26", "10.42.1.128/25"]);
+    }
 }

@@ -44,8 +44,11 @@ pub(crate) async fn cover(
         true => 1,
         false => number(pod.metadata.resource_version.as_deref()),
     };
-    let covers = |it: &InForce| {
-        it.revision >= revision && (it.pods.as_ref()).is_none_or(|all| all.get(uid) == Some(&ip))
+    let covers = |in_force: &InForce| match &in_force.pods {
+        None => in_force.revision >= revision,
+        Some(pods) => pods
+            .get(uid)
+            .is_some_and(|covered| covered.0 == ip && covered.1 >= revision),
     };
     context.policy_feed.changed.notify_one();
     let mut in_force = context.policies.subscribe();
@@ -83,17 +86,13 @@ pub(crate) async fn keep(context: Arc<NodeContext>, slices: Store<EndpointSlice>
         let mut error = None;
         let needs_rules = objects.as_ref().is_some_and(|it| !it.policies.is_empty());
         if let Some(machine) = machine(&context, &slices, needs_rules).await {
-            let ips = machine
-                .pods
-                .iter()
-                .filter_map(|(uid, it)| Some((uid.clone(), *it.0.first()?)));
-            let pods = needs_rules.then(|| ips.collect());
             let is_applied = |objects: &Arc<Objects>| {
                 (last.as_ref()).is_some_and(|it| Arc::ptr_eq(&it.0, objects) && it.1 == machine)
             };
             if let Some(objects) = objects.filter(|it| !is_applied(it)) {
                 let inputs = (objects.clone(), machine.clone());
                 let result;
+                let machine = machine.clone();
                 (enforcer, result) = blocking(move || {
                     let result = enforcer.sync(&objects, &machine);
                     (enforcer, result)
@@ -103,14 +102,13 @@ pub(crate) async fn keep(context: Arc<NodeContext>, slices: Store<EndpointSlice>
                     // These are the node's own changes.
                     events.drain();
                 }
-                report(
-                    &context,
-                    &inputs.0,
-                    enforcer.over_budget().difference(&reported),
-                );
-                reported.clone_from(enforcer.over_budget());
                 error = result.err().map(|error| error.to_string());
-                last = error.is_none().then_some(inputs);
+                if error.is_none() {
+                    let over_budget = enforcer.over_budget();
+                    report(&context, &inputs.0, over_budget.difference(&reported));
+                    reported = over_budget;
+                }
+                last = (error.is_none() && enforcer.stale().is_empty()).then_some(inputs);
             }
             let remedy = "run `caravel check` on the node, which retries by itself";
             let failure = error.iter().map(|cause| {
@@ -120,9 +118,16 @@ pub(crate) async fn keep(context: Arc<NodeContext>, slices: Store<EndpointSlice>
                 )
             });
             warnings.set(&context, "NetworkPolicyFailed", failure.collect());
+            let stale = enforcer.stale();
+            if !stale.is_empty() {
+                context.policy_feed.changed.notify_one();
+            }
             context.policies.send_modify(|in_force| {
                 if error.is_none() {
-                    (in_force.revision, in_force.pods) = (revision, pods);
+                    let before = in_force.pods.take().unwrap_or_default();
+                    in_force.pods =
+                        needs_rules.then(|| covered(&machine, &stale, revision, &before));
+                    in_force.revision = revision;
                 }
                 in_force.error.clone_from(&error);
             });
@@ -148,6 +153,27 @@ pub(crate) async fn keep(context: Arc<NodeContext>, slices: Store<EndpointSlice>
             }
         }
     }
+}
+
+/// The pods of a stale namespace are covered as far as they were before.
+fn covered(
+    machine: &Machine,
+    stale: &BTreeSet<&str>,
+    revision: u64,
+    before: &BTreeMap<String, (IpAddr, u64)>,
+) -> BTreeMap<String, (IpAddr, u64)> {
+    let pods = machine.pods.iter().filter_map(|(uid, (ips, pod))| {
+        let is_stale = pod
+            .as_ref()
+            .is_some_and(|pod| stale.contains(pod.namespace.as_str()));
+        let covered = if is_stale {
+            *before.get(uid)?
+        } else {
+            (*ips.first()?, revision)
+        };
+        Some((uid.clone(), covered))
+    });
+    pods.collect()
 }
 
 /// `None` until the node's pods are known.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use caravel_net::{Cidrs, Port, node};
 use caravel_network::announce::Announcements;
-use caravel_network::services::{Catalog, HostPort, Machine, Nft};
+use caravel_network::services::{Catalog, HostPort, Machine, Nft, Occupied};
 use caravel_network::{Monitor, ServiceProxy};
 use caravel_threads::blocking;
 use futures::FutureExt;
@@ -33,6 +33,8 @@ const REST: Duration = Duration::from_millis(5);
 const SETTLE: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
 const PERIOD: Duration = Duration::from_secs(60);
+/// SSH, and Raft's default port. Another one is protected while its server listens.
+const RESERVED_PORTS: [Port; 2] = [Port::tcp(22), Port::tcp(2380)];
 
 /// Stores filled by watches, and what tells of changes.
 pub(crate) struct Cluster {
@@ -81,6 +83,38 @@ impl Cluster {
     }
 }
 
+/// The addresses of all Nodes and API servers.
+#[derive(Default)]
+struct Machines {
+    servers: Vec<SocketAddr>,
+    addresses: Arc<BTreeSet<IpAddr>>,
+}
+
+impl Machines {
+    fn update(&mut self, cluster: &Cluster, nodes_changed: bool, machine: &mut Machine) {
+        let servers = super::api_endpoints(&cluster.slices);
+        // A restarting server leaves the list for a moment, and its port stays reserved meanwhile.
+        let servers_changed = !servers.is_empty() && servers != self.servers;
+        if servers_changed {
+            self.servers = servers;
+        }
+        if nodes_changed || servers_changed {
+            let mut all: BTreeSet<IpAddr> = self.servers.iter().map(SocketAddr::ip).collect();
+            for node in cluster.nodes.state() {
+                all.extend(node::addresses(&node, "InternalIP"));
+                all.extend(node::addresses(&node, "ExternalIP"));
+            }
+            self.addresses = Arc::new(all);
+        }
+        machine.occupied.machines = self.addresses.clone();
+        machine.api_ports = self
+            .servers
+            .iter()
+            .map(|server| Port::tcp(server.port()))
+            .collect();
+    }
+}
+
 /// Until the daemon stops.
 pub(crate) async fn keep(context: Arc<NodeContext>, cluster: Cluster) {
     let events = Events::new(Monitor::rules());
@@ -90,6 +124,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, cluster: Cluster) {
     let mut timer = tokio::time::interval(PERIOD);
     let mut failures = 0u32;
     let mut is_announced = false;
+    let mut machines = Machines::default();
     let mut dns_ports = context.config.residents.dns_ports.subscribe();
     loop {
         if let Some(mut machine) = machine(&context, &cluster) {
@@ -102,8 +137,9 @@ pub(crate) async fn keep(context: Arc<NodeContext>, cluster: Cluster) {
                 cluster.update(&mut proxy.catalog);
                 let nodes_changed = !cluster.changes.nodes.take().is_empty();
                 is_announced &= !nodes_changed && !proxy.catalog.has_changed_balancers();
+                machines.update(&cluster, nodes_changed, &mut machine);
                 busy.find(
-                    &proxy.catalog,
+                    &proxy.catalog.usage,
                     &mut machine,
                     &host_ports,
                     &context.config.run_dir,
@@ -113,6 +149,13 @@ pub(crate) async fn keep(context: Arc<NodeContext>, cluster: Cluster) {
                     result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
                 (result, has_table)
             });
+            for problem in proxy.take_problems() {
+                let about = kube::Resource::object_ref(&*problem.service, &());
+                context.events.warn(about, problem.reason, problem.message);
+            }
+            if proxy.has_backlog() {
+                cluster.changed.notify_one();
+            }
             let checks = proxy.catalog.health_checks(&machine.node);
             ports.serve(checks, context.config.listen.ip());
             context.annotate(
@@ -183,6 +226,15 @@ fn machine(context: &NodeContext, cluster: &Cluster) -> Option<Machine> {
     (known && has_slices).then(|| Machine {
         addresses: context.config.node_ips().chain(external).collect(),
         ports_in_use: BTreeSet::new(),
+        reserved_ports: RESERVED_PORTS
+            .into_iter()
+            .chain([
+                Port::tcp(context.config.listen.port()),
+                Port::udp(context.config.vxlan_port),
+            ])
+            .collect(),
+        api_ports: BTreeSet::new(),
+        occupied: Occupied::default(),
         other_addresses: (context.network_facts.other_addresses.borrow().iter())
             .map(|address| (*address, BTreeSet::new()))
             .collect(),

@@ -1,0 +1,78 @@
+//! What admission refuses, records and warns of in pod ranges and external IPs.
+
+use super::*;
+use caravel_net::node::POD_CIDR_RANK;
+
+const NODES: &str = "/api/v1/nodes";
+
+#[tokio::test]
+async fn a_pod_range_is_not_the_nodes_choice_and_an_overlap_is_recorded() {
+    let api = api().await;
+    let node = |name: &str, range: &str| json!({"metadata": {"name": name, "annotations": {POD_CIDR_RANK: "7"}}, "spec": {"podCIDR": range}});
+    for (range, expected) in [("10.42.9.0/24", 403), ("", 201)] {
+        let (code, _) = post_as(&api, UserInfo::node("self"), NODES, node("self", range)).await;
+        assert_eq!(code, expected, "{range}");
+    }
+    for (name, range, rank) in [
+        ("first", "10.42.1.0/24", None),
+        ("beside", "10.42.2.0/24", None),
+        ("inside", "10.42.1.128/25", Some("1")),
+        ("around", "10.42.0.0/23", Some("2")),
+    ] {
+        let (code, warnings) = post_as(&api, admin(), NODES, node(name, range)).await;
+        assert_eq!(
+            (code, warnings.contains("overlaps")),
+            (201, rank.is_some()),
+            "{name}"
+        );
+        let patch = json!({"metadata": {"annotations": {POD_CIDR_RANK: "0"}}}).to_string();
+        let (_, stored) = ask(
+            &api,
+            "PATCH",
+            &format!("merge:{NODES}/{name}/status"),
+            &patch,
+        )
+        .await;
+        assert_eq!(
+            stored["metadata"]["annotations"][POD_CIDR_RANK].as_str(),
+            rank,
+            "{name}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_reserved_external_ip_is_accepted_with_a_warning() {
+    let api = api().await;
+    let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]});
+    create(
+        &api,
+        NODES,
+        json!({"metadata": {"name": "n"}, "status": status}),
+    )
+    .await;
+    for (ip, port, expected) in [
+        ("10.43.0.77", 8080, Some("range of pods or Services")),
+        ("192.0.2.1", 10250, Some("belongs to node n")),
+        ("192.0.2.1", 8080, None),
+        ("192.0.2.2", 10250, None),
+    ] {
+        let service = json!({"metadata": {"generateName": "s"}, "spec": {"externalIPs": [ip], "ports": [{"port": port}]}});
+        let (code, warnings) = post_as(
+            &api,
+            admin(),
+            "/api/v1/namespaces/default/services",
+            service,
+        )
+        .await;
+        assert_eq!(
+            (code, warnings.contains("externalIPs[0]")),
+            (201, expected.is_some()),
+            "{ip}:{port}"
+        );
+        assert!(
+            warnings.contains(expected.unwrap_or_default()),
+            "{warnings}"
+        );
+    }
+}

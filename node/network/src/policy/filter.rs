@@ -1,0 +1,141 @@
+//! The table of one IP family: the namespaces' chains, the sets that they share, and the frame that leads to them. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use caravel_net::Family;
+
+use super::compile::{Compiled, Direction, compile};
+use super::members::BUDGET;
+use super::sets::Sets;
+use super::table::{Change, Table};
+use super::{Machine, Objects};
+use crate::syntax::Syntax as _;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Filter {
+    pub family: Family,
+    pub sets: Sets,
+    /// Those with pods on this node.
+    pub namespaces: BTreeMap<String, Compiled>,
+    pub frame: Table,
+}
+
+impl Filter {
+    pub fn new(family: Family) -> Self {
+        Self {
+            family,
+            sets: Sets::new(),
+            namespaces: BTreeMap::new(),
+            frame: Table::default(),
+        }
+    }
+
+    /// The namespaces whose sets have grown beyond their budget.
+    pub fn outgrown(&self, objects: &Objects) -> impl Iterator<Item = &String> {
+        let outgrown = self.namespaces.iter().filter(|(_, compiled)| {
+            let sets = compiled.sets.iter().filter_map(|name| self.sets.get(name));
+            compiled.cost + sets.map(|source| source.cost(objects)).sum::<usize>() > BUDGET
+        });
+        outgrown.map(|(name, _)| name)
+    }
+
+    /// Removes the chains of pods that are gone without waiting for their namespace's turn, since another pod may get the IP.
+    pub fn forget_pods(&mut self, machine: &Machine, change: &mut Change) {
+        for compiled in self.namespaces.values_mut() {
+            let is_gone = |uid: &String, ip: &mut IpAddr| {
+                let pod = machine.pods.get(uid).and_then(|(_, pod)| pod.as_ref());
+                pod.is_none_or(|pod| pod.ips().all(|own| own != *ip))
+            };
+            for (_, ip) in compiled.pods.extract_if(.., is_gone) {
+                for direction in Direction::BOTH {
+                    let chain = compiled.table.chains.remove_entry(&direction.pod_chain(ip));
+                    change.old.chains.extend(chain);
+                }
+            }
+        }
+    }
+
+    pub fn compile(&mut self, namespace: &str, inputs: (&Objects, &Machine), change: &mut Change) {
+        let (compiled, built) = compile(namespace, inputs, self.family, &self.sets);
+        for (name, source) in built
+            .into_iter()
+            .filter(|(name, _)| compiled.sets.contains(name))
+        {
+            change
+                .new
+                .set(&name, &source.element_type(self.family), source.elements());
+            self.sets.insert(name, source);
+        }
+        let old = self.namespaces.remove(namespace).unwrap_or_default();
+        for (names, step) in [(&compiled.sets, 1), (&old.sets, -1)] {
+            for name in names {
+                if let Some(source) = self.sets.get_mut(name) {
+                    source.users = source.users.saturating_add_signed(step);
+                }
+            }
+        }
+        change.old.merge(old.table);
+        change.new.merge(compiled.table.clone());
+        if !compiled.pods.is_empty() {
+            self.namespaces.insert(namespace.to_owned(), compiled);
+        }
+    }
+
+    /// Ends a change: removes unused sets and makes the frame. Returns the IPs that the table isolates.
+    pub fn finish(&mut self, machine: &Machine, change: &mut Change) -> BTreeSet<IpAddr> {
+        for (name, _) in self.sets.extract_if(.., |_, source| source.users == 0) {
+            change.new.sets.remove(&name);
+            change.old.set(&name, "", std::iter::empty());
+        }
+        let mut frame = Table::default();
+        let mut isolated = BTreeSet::new();
+        for (uid, (ips, pod)) in &machine.pods {
+            let Some(ip) = self.family.find(ips.iter().copied()) else {
+                continue;
+            };
+            let compiled = pod
+                .as_ref()
+                .and_then(|pod| self.namespaces.get(&pod.namespace));
+            let compiled = compiled.filter(|compiled| compiled.pods.contains_key(uid));
+            for direction in Direction::BOTH {
+                // A pod is isolated until it is known and its namespace has had its turn.
+                if compiled.is_none() {
+                    direction.isolate(&mut frame, ip, Vec::new());
+                }
+                if compiled.is_none_or(|compiled| {
+                    compiled.table.chains.contains_key(&direction.pod_chain(ip))
+                }) {
+                    isolated.insert((direction, ip));
+                }
+            }
+        }
+        dispatch(&mut frame, &isolated, self.family);
+        change.new.merge(frame.clone());
+        change.old.merge(std::mem::replace(&mut self.frame, frame));
+        isolated.into_iter().map(|(_, ip)| ip).collect()
+    }
+}
+
+/// Adds the base chains and the maps that lead to the pods' chains. A packet between two local pods must pass both forward chains.
+fn dispatch(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, family: Family) {
+    for direction in Direction::BOTH {
+        let pods = isolated.iter().filter(|pod| pod.0 == direction);
+        let elements = pods.map(|(_, ip)| format!("{ip} : goto {}", direction.pod_chain(*ip)));
+        let map = format!("{}-pods", direction.name());
+        table.set(&map, &format!("{} : verdict", family.addr()), elements);
+    }
+    let (ip, established) = (family.ip(), "ct state established,related accept");
+    let egress = format!("{ip} saddr vmap @egress-pods");
+    // An isolated pod still has to find its gateway.
+    let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
+    let to_node = [discovery, established, &egress];
+    table.base_chain(
+        "to-node",
+        "input priority -20",
+        &to_node[usize::from(family == Family::V4)..],
+    );
+    table.base_chain("from-pod", "forward priority -20", &[established, &egress]);
+    let ingress = format!("{ip} daddr vmap @ingress-pods");
+    table.base_chain("to-pod", "forward priority -19", &[established, &ingress]);
+}

@@ -1,0 +1,174 @@
+//! The policy tables as the kernel has them, and the next transaction towards the cluster's present. Pure.
+//!
+//! Set elements and deleted pods go into every transaction. A namespace whose policies or pods have changed is stale until its turn,
+//! and a transaction compiles the policies of one namespace at most. Namespaces with new pods get every other turn.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use super::filter::Filter;
+use super::table::{Change, Table};
+use super::{Machine, Objects, bridge, differences, keys_in, sets};
+use crate::syntax::Syntax as _;
+
+pub(super) struct State {
+    objects: Objects,
+    pub machine: Machine,
+    pub filters: Vec<Filter>,
+    pub bridge: Table,
+    /// In the order in which they became so.
+    pub stale: VecDeque<String>,
+    /// The last transaction left the turns to a pod that needs no policies.
+    has_paused: bool,
+    /// The last turn went to a new pod while other namespaces waited.
+    has_preferred: bool,
+}
+
+impl State {
+    /// With the script that replaces whatever the kernel has.
+    pub fn new(objects: &Objects, machine: &Machine) -> (Self, String) {
+        let mut state = Self {
+            objects: objects.clone(),
+            machine: machine.clone(),
+            filters: machine.ranges.families().map(Filter::new).collect(),
+            bridge: Table::default(),
+            stale: VecDeque::new(),
+            has_paused: false,
+            has_preferred: false,
+        };
+        let all = BTreeSet::from_iter(machine.local_pods().map(|pod| pod.namespace.clone()));
+        let changes = state.compile(&Vec::from_iter(all), state.no_changes());
+        (
+            state,
+            changes
+                .iter()
+                .map(|change| change.new.script(None))
+                .collect(),
+        )
+    }
+
+    /// Returns the script of one transaction. `machine` has the same ranges as before.
+    pub fn advance(&mut self, objects: &Objects, machine: &Machine) -> String {
+        let old_objects = std::mem::replace(&mut self.objects, objects.clone());
+        let old_machine = std::mem::replace(&mut self.machine, machine.clone());
+        let moves = sets::moves((&old_objects, &old_machine), (objects, machine));
+        let mut changes = self.no_changes();
+        let mut stale = BTreeSet::new();
+        for (filter, change) in self.filters.iter_mut().zip(&mut changes) {
+            sets::update(&mut filter.sets, &moves, filter.family, change);
+            filter.forget_pods(machine, change);
+            stale.extend(filter.outgrown(objects).cloned());
+        }
+        let local = BTreeSet::from_iter(machine.local_pods().map(|pod| pod.namespace.as_str()));
+        // The rules for the node's DNS server and API load balancer depend on these.
+        let concerns_all = old_objects.namespaces.get("kube-system")
+            != objects.namespaces.get("kube-system")
+            || (old_machine.dns, old_machine.api, &old_machine.api_aliases)
+                != (machine.dns, machine.api, &machine.api_aliases);
+        let policies = differences(&old_objects.policies, &objects.policies);
+        let edited = policies.filter_map(|(key, _, _)| key.split('/').next());
+        let pods = machine
+            .pods_unlike(&old_machine)
+            .chain(old_machine.pods_unlike(machine));
+        stale.extend(
+            edited
+                .filter(|name| local.contains(name))
+                .map(str::to_owned),
+        );
+        stale.extend(pods.map(|pod| pod.namespace.clone()));
+        stale.extend(
+            local
+                .iter()
+                .filter(|_| concerns_all)
+                .map(|name| (*name).to_owned()),
+        );
+        self.mark_stale(stale);
+        let turn = self.next_turn();
+        let changes = self.compile(&turn, changes);
+        changes
+            .iter()
+            .map(|change| change.new.script(Some(&change.old)))
+            .collect()
+    }
+
+    /// The policies beyond their namespace's budget, by key.
+    pub fn over_budget(&self) -> BTreeSet<String> {
+        let namespaces = self
+            .filters
+            .iter()
+            .flat_map(|filter| filter.namespaces.values());
+        namespaces
+            .flat_map(|compiled| compiled.over_budget.iter().cloned())
+            .collect()
+    }
+
+    /// A namespace over its budget has only part of its sets, so it is not known which change of the cluster brings it back within.
+    pub fn retry_over_budget(&mut self) {
+        let keys = self.over_budget();
+        self.mark_stale(
+            keys.iter()
+                .filter_map(|key| key.split('/').next())
+                .map(str::to_owned)
+                .collect(),
+        );
+    }
+
+    fn mark_stale(&mut self, mut namespaces: BTreeSet<String>) {
+        namespaces.retain(|name| !self.stale.contains(name));
+        self.stale.extend(namespaces);
+    }
+
+    /// Takes the stale namespaces that have no policy, and at most one other.
+    fn next_turn(&mut self) -> Vec<String> {
+        let mut starting = BTreeSet::new();
+        for (uid, (_, pod)) in &self.machine.pods {
+            let Some(pod) = pod else { continue };
+            let mut compiled = self
+                .filters
+                .iter()
+                .filter_map(|filter| filter.namespaces.get(&pod.namespace));
+            if compiled.all(|compiled| !compiled.pods.contains_key(uid)) {
+                starting.insert(&pod.namespace);
+            }
+        }
+        let has_policy =
+            |name: &String| self.objects.policies.range(keys_in(name)).next().is_some();
+        let (mut waiting, mut turn): (Vec<_>, Vec<_>) = self.stale.drain(..).partition(has_policy);
+        self.has_paused = !self.has_paused
+            && !waiting.is_empty()
+            && turn.iter().any(|name| starting.contains(name));
+        if !self.has_paused && !waiting.is_empty() {
+            let preferred = waiting.iter().position(|name| starting.contains(name));
+            let index = preferred.filter(|_| !self.has_preferred).unwrap_or(0);
+            self.has_preferred = index > 0;
+            turn.push(waiting.remove(index));
+        }
+        self.stale = waiting.into();
+        turn
+    }
+
+    fn no_changes(&self) -> Vec<Change> {
+        let table = |filter: &Filter| Table::new(filter.family.ip());
+        self.filters
+            .iter()
+            .map(|filter| Change {
+                old: table(filter),
+                new: table(filter),
+            })
+            .collect()
+    }
+
+    /// Completes the change of each filter, and adds that of the bridge.
+    fn compile(&mut self, namespaces: &[String], mut changes: Vec<Change>) -> Vec<Change> {
+        let mut isolated = BTreeSet::new();
+        for (filter, change) in self.filters.iter_mut().zip(&mut changes) {
+            for namespace in namespaces {
+                filter.compile(namespace, (&self.objects, &self.machine), change);
+            }
+            isolated.extend(filter.finish(&self.machine, change));
+        }
+        let new = bridge::table(&self.machine, &isolated);
+        let old = std::mem::replace(&mut self.bridge, new.clone());
+        changes.push(Change { old, new });
+        changes
+    }
+}

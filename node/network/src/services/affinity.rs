@@ -1,0 +1,147 @@
+//! Session affinity without a chain or a set for any endpoint or port (ADR 43). Pure.
+//!
+//! A namespace's map leads from a client and a destination to an endpoint's IP, and `sticky` from the destination and that IP to the
+//! endpoint, while it is one. nft cannot use the result of one lookup in the key of another, so the packet's destination address
+//! carries the IP between them. Conntrack still knows the original, and the translation overwrites the field.
+
+use std::collections::BTreeSet;
+
+use caravel_net::Family;
+
+use super::endpoints::Endpoint;
+use super::ruleset::{Picker, RuleSet, Shared, Sticky};
+use crate::syntax::Syntax as _;
+
+/// Pairs of a client and a destination that a node remembers for one namespace. Further clients are served without affinity.
+const MAX_CLIENTS: usize = 1 << 18;
+
+/// The maps of the table's frame in which the endpoints are listed.
+pub(super) fn frame(family: Family) -> String {
+    let (ip, addr) = (family.ip(), family.addr());
+    let mut maps = String::new();
+    for (port, address) in [("", format!("{addr} . ")), ("-port", String::new())] {
+        for local in ["", "-local"] {
+            maps += &format!(
+                "add map {ip} caravel sticky{port}{local} {{ type inet_proto . {address}inet_service . {addr} : {addr} . inet_service; }}\n"
+            );
+        }
+    }
+    maps
+}
+
+/// The client's destination, as the key of `services` or `nodeports` has it.
+fn destination(picker: Picker, family: Family) -> String {
+    if picker.by_port {
+        "meta l4proto . th dport".to_owned()
+    } else {
+        format!(
+            "meta l4proto . ct original {} daddr . th dport",
+            family.ip()
+        )
+    }
+}
+
+/// The key of a client and its destination. nft 1.0.6 cannot update a map whose key has more than 16 bytes, so IPv6 uses a 64-bit hash.
+fn client(family: Family) -> String {
+    let ip = family.ip();
+    let fields = format!("{ip} saddr . meta l4proto . ct original {ip} daddr . th dport");
+    match family {
+        Family::V4 => fields,
+        Family::V6 => [1, 2]
+            .map(|seed| format!("jhash {fields} mod {} seed {seed}", u32::MAX))
+            .join(" . "),
+    }
+}
+
+pub(super) fn declare_clients(rules: &mut RuleSet, namespace: &str, family: Family) {
+    let types = match family {
+        Family::V4 => "type ipv4_addr . inet_proto . ipv4_addr . inet_service : ipv4_addr",
+        // Two 32-bit integers, for which nft has no type name.
+        Family::V6 => "typeof numgen random mod 2 . numgen random mod 2 : ip6 daddr",
+    };
+    let declaration = format!("{types}; flags dynamic,timeout; size {MAX_CLIENTS};");
+    rules
+        .sets
+        .insert(format!("affinity/{namespace}"), declaration);
+}
+
+pub(super) fn declare_draw(rules: &mut RuleSet, picker: Picker, family: Family) {
+    let (name, ip) = (picker.named("draw"), family.ip());
+    let key = format!(
+        "{} . numgen random mod {}",
+        destination(picker, family),
+        picker.count
+    );
+    rules
+        .sets
+        .insert(name.clone(), format!("typeof {key} : {ip} daddr;"));
+    let rule = format!("{ip} daddr set {key} map @{name}");
+    rules.chains.insert(name, vec![rule]);
+}
+
+impl Sticky {
+    fn name(&self) -> String {
+        format!(
+            "{}/{}/{}s",
+            self.picker.named("sticky"),
+            self.namespace,
+            self.seconds
+        )
+    }
+
+    pub fn declare(&self, rules: &mut RuleSet, family: Family) {
+        let Self {
+            namespace,
+            seconds,
+            picker,
+        } = self;
+        let (ip, clients) = (family.ip(), format!("@affinity/{namespace}"));
+        let client = client(family);
+        let remember = format!("update {clients} {{ {client} timeout {seconds}s : {ip} daddr }}");
+        let translate = format!(
+            "dnat {ip} to {} . {ip} daddr map @sticky{}",
+            destination(*picker, family),
+            picker.kind()
+        );
+        let body = vec![
+            // A lookup that fails ends its rule: the client is new, or its endpoint is gone.
+            format!("{ip} daddr set {client} map {clients} {remember} {translate}"),
+            format!("delete {clients} {{ {client} : {ip} daddr }}"),
+            format!("jump {}", picker.named("draw")),
+            remember,
+            translate,
+            "drop".to_owned(),
+        ];
+        rules.chains.insert(self.name(), body);
+    }
+
+    /// Adds the endpoints of the destination `key`, and returns the verdict that picks among them.
+    pub fn add(self, rules: &mut RuleSet, key: &str, endpoints: &[&Endpoint]) -> String {
+        let (draw, listed) = (
+            self.picker.named("draw"),
+            format!("sticky{}", self.picker.kind()),
+        );
+        for (index, Endpoint { address, .. }) in endpoints.iter().enumerate() {
+            let ip = address.ip();
+            rules.element(&draw, format!("{key} . {index}"), ip.to_string());
+            rules.element(
+                &listed,
+                format!("{key} . {ip}"),
+                format!("{ip} . {}", address.port()),
+            );
+        }
+        let verdict = format!("goto {}", self.name());
+        rules.shared.extend([
+            Shared::Draw(self.picker),
+            Shared::Affinity(self.namespace.clone()),
+            Shared::Sticky(self),
+        ]);
+        verdict
+    }
+}
+
+/// A client is remembered with an IP, so of several endpoints with one IP only the first can be used.
+pub(super) fn keep_distinct(endpoints: &mut Vec<&Endpoint>) {
+    let mut seen = BTreeSet::new();
+    endpoints.retain(|endpoint| seen.insert(endpoint.address.ip()));
+}

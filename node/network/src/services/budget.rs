@@ -1,0 +1,155 @@
+//! What a Service's rules cost a node, and which Services of a namespace fit into its budget. Pure.
+//!
+//! The unit is one map element, about 12 microseconds of nft's time. `docs/limits.md` has the measurements. A cost is estimated from
+//! the objects, since compiling them is a part of it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use caravel_net::{Family, Port, balancer};
+use k8s_openapi::jiff::Timestamp;
+
+use super::catalog::{Inputs, Key, namespace};
+use super::machine::Machine;
+use super::{frontends, reserved, sources};
+
+/// Of one namespace, in each IP family.
+pub(super) const BUDGET: usize = 250_000;
+const RULE: usize = 3;
+const CHAIN: usize = 3;
+/// The kernel searches a list of all sets for each one that is added.
+const SET: usize = 40;
+/// nft reads the ranges in all sets back before every later transaction.
+const RANGE: usize = 8;
+/// Endpoints that are read or compared in the time of one element.
+const ENDPOINTS_PER_UNIT: usize = 8;
+
+/// Of one port, and of all addresses and ports of one Service together. Further ones are left out.
+const MAX_ENDPOINTS: usize = 1000;
+const MAX_ELEMENTS: usize = 100_000;
+
+pub(super) fn endpoints_of_port(ports: usize, addresses: usize) -> usize {
+    (MAX_ELEMENTS / (ports * (addresses + 1)).max(1)).clamp(1, MAX_ENDPOINTS)
+}
+
+/// 0 for a Service without rules.
+pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize {
+    let Some(service) = inputs.service.as_deref() else {
+        return 0;
+    };
+    let addresses = frontends::addresses(service, machine, family).len();
+    let Some(spec) = service.spec.as_ref().filter(|_| addresses > 0) else {
+        return 0;
+    };
+    let ports = Port::of_service(service).count();
+    let external = ports * (addresses - 1) + reserved::node_ports(service).count();
+    let lists = ports + external * (1 + usize::from(balancer::is_local(service)));
+    let endpoints = inputs.endpoints(family).count();
+    let is_sticky = spec.session_affinity.as_deref() == Some("ClientIP");
+    let listed = endpoints.min(endpoints_of_port(ports, addresses)) * (1 + usize::from(is_sticky));
+    let elements = 2 + ports + external + lists * listed + lists * endpoints / ENDPOINTS_PER_UNIT;
+
+    // Ports share their chains if they have the same number of endpoints.
+    let mut slices = inputs.slices(family);
+    let is_uniform = slices.all(|slice| {
+        slice
+            .ports
+            .as_ref()
+            .is_none_or(|own| own.is_empty() || own.len() >= ports)
+    });
+    let variants = if is_uniform {
+        1
+    } else {
+        ports.min(endpoints + 1).max(1)
+    };
+    let outer_chains = if external > 0 {
+        3 * (CHAIN + 3 * RULE)
+    } else {
+        0
+    };
+    let sticky_chains =
+        usize::from(is_sticky) * if external > 0 { 4 } else { 1 } * (CHAIN + 6 * RULE);
+    let chains = variants * (outer_chains + sticky_chains) + (variants - 1) * SET;
+
+    let ranges = match sources::written(service).len() {
+        0 => 0,
+        few @ ..=sources::MAX_RULES => CHAIN + (few + 1) * RULE,
+        many => CHAIN + SET + many * RANGE,
+    };
+    elements + chains + ranges
+}
+
+#[derive(Default)]
+pub(super) struct Ledger(BTreeMap<String, Account>);
+
+#[derive(Default)]
+struct Account {
+    costs: BTreeMap<Key, (Option<Timestamp>, usize)>,
+    total: usize,
+    /// The Services that get no rules.
+    refused: BTreeSet<Key>,
+}
+
+impl Ledger {
+    pub fn is_refused(&self, key: &Key) -> bool {
+        let account = self.0.get(namespace(key));
+        account.is_some_and(|account| account.refused.contains(key))
+    }
+
+    /// Records the present costs of Services. Returns those, of any, for which [`Self::is_refused`] has changed.
+    pub fn update<'a>(
+        &mut self,
+        changed: impl Iterator<Item = (&'a Key, &'a Inputs)>,
+        machine: &Machine,
+        family: Family,
+    ) -> BTreeSet<Key> {
+        let mut namespaces = BTreeSet::new();
+        for (key, inputs) in changed {
+            let account = self.0.entry(namespace(key).to_owned()).or_default();
+            account.total -= account.costs.remove(key).map_or(0, |(_, cost)| cost);
+            if let Some(service) = &inputs.service {
+                let created = service
+                    .metadata
+                    .creation_timestamp
+                    .as_ref()
+                    .map(|time| time.0);
+                let cost = cost(inputs, machine, family);
+                account.total += cost;
+                account.costs.insert(key.clone(), (created, cost));
+            }
+            namespaces.insert(namespace(key));
+        }
+        let mut flipped = BTreeSet::new();
+        for name in namespaces {
+            let Some(mut account) = self.0.remove(name) else {
+                continue;
+            };
+            let refused = account.beyond_budget();
+            flipped.extend(refused.symmetric_difference(&account.refused).cloned());
+            account.refused = refused;
+            if !account.costs.is_empty() {
+                self.0.insert(name.to_owned(), account);
+            }
+        }
+        flipped
+    }
+}
+
+impl Account {
+    /// The oldest Services are served first.
+    fn beyond_budget(&self) -> BTreeSet<Key> {
+        let mut refused = BTreeSet::new();
+        if self.total <= BUDGET {
+            return refused;
+        }
+        let mut by_age = Vec::from_iter(&self.costs);
+        by_age.sort_by_key(|(_, (created, _))| *created);
+        let mut left = BUDGET;
+        for (key, (_, cost)) in by_age {
+            match left.checked_sub(*cost) {
+                Some(rest) => left = rest,
+                None => drop(refused.insert(key.clone())),
+            }
+        }
+        refused
+    }
+}

@@ -1,0 +1,53 @@
+//! The addresses and ports that no Service may take, whatever field names them (ADR 42). Pure.
+
+use std::net::IpAddr;
+
+use caravel_net::Port;
+use k8s_openapi::api::core::v1::Service;
+
+use super::machine::Machine;
+use super::ruleset::Role;
+
+/// Whether this node translates nothing at an address, which is not a cluster IP.
+pub(super) fn is_address(ip: IpAddr, role: Role, machine: &Machine) -> bool {
+    // Only a machine itself knows which of its ports are free, so the others pass its address untranslated.
+    let is_other_machine = machine.occupied.machines.contains(&ip) && !machine.has_address(ip);
+    machine.cluster_cidr.contains(ip)
+        || machine.pod_ranges.is_some_and(|own| own.contains(ip))
+        || machine.ranges.iter().any(|range| range.contains(&ip))
+        || ip == machine.dns_ip
+        || role == Role::External && is_other_machine
+}
+
+/// What has the port instead of `service`. The unspecified address stands for a node port.
+pub(super) fn user_of(
+    (ip, port): (IpAddr, Port),
+    role: Role,
+    service: &Service,
+    machine: &Machine,
+) -> Option<&'static str> {
+    if role == Role::Cluster {
+        return None;
+    }
+    let is_own = machine.has_address(ip);
+    let is_machine = is_own || role == Role::NodePort || machine.occupied.machines.contains(&ip);
+    let is_others_node_port = || {
+        machine.occupied.node_ports.contains(&port) && node_ports(service).all(|own| own != port)
+    };
+    if (is_machine || role == Role::External) && machine.api_ports.contains(&port) {
+        Some("the API server")
+    } else if is_machine && machine.reserved_ports.contains(&port) {
+        Some("the machine itself")
+    } else if is_own && is_others_node_port() {
+        Some("another Service's node port")
+    } else if role == Role::External && machine.occupied.ports.contains(&(ip, port)) {
+        Some("a program, the Ingress proxy or a host port")
+    } else {
+        None
+    }
+}
+
+pub(super) fn node_ports(service: &Service) -> impl Iterator<Item = Port> {
+    let ports = service.spec.iter().flat_map(|spec| &spec.ports).flatten();
+    ports.filter_map(|port| Port::new(port.protocol.as_deref(), port.node_port?))
+}

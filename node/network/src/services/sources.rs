@@ -1,0 +1,58 @@
+//! The chain that enforces `loadBalancerSourceRanges`. Pure.
+
+use caravel_api::storage::annotation;
+use caravel_net::{Family, balancer, number};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Service;
+
+use super::ruleset::RuleSet;
+use crate::ranges::Ranges;
+use crate::syntax::Syntax as _;
+
+const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+/// More ranges than this are one set. A set costs more than a few rules, but the kernel validates each rule once for each port.
+pub(super) const MAX_RULES: usize = 8;
+
+pub(super) fn written(service: &Service) -> Vec<&str> {
+    let spec = service.spec.iter();
+    let field = spec.flat_map(|it| it.load_balancer_source_ranges.iter().flatten());
+    let mut ranges: Vec<&str> = field.map(String::as_str).collect();
+    if ranges.is_empty() && balancer::is_balanced(service) {
+        let annotated = annotation(&service.metadata, ANNOTATION).unwrap_or_default();
+        ranges.extend(annotated.split(',').filter(|it| !it.trim().is_empty()));
+    }
+    ranges
+}
+
+/// Adds the chain that drops all sources but those that the Service names, if it names any, and returns its name.
+pub(super) fn add(
+    rules: &mut RuleSet,
+    key: &str,
+    service: &Service,
+    family: Family,
+) -> Option<String> {
+    let written = written(service);
+    written.first()?;
+    let parsed = written
+        .iter()
+        .filter_map(|text| text.trim().parse::<IpNet>().ok());
+    let ranges = Vec::from_iter(parsed.filter(|range| family.has(range.addr())));
+    let allowed: Vec<String> = if ranges.len() <= MAX_RULES {
+        ranges
+            .iter()
+            .map(|range| range.trunc().to_string())
+            .collect()
+    } else {
+        let bounds = |range: &IpNet| (number(range.network()), number(range.broadcast()));
+        let merged: Ranges = ranges.iter().map(bounds).collect();
+        Vec::from_iter(merged.expression(|ip| family.address(ip).to_string()))
+    };
+    let body = allowed
+        .iter()
+        .map(|sources| format!("{} saddr {sources} return", family.ip()));
+    let name = format!("sources/{key}");
+    rules
+        .chains
+        .insert(name.clone(), body.chain(["drop".to_owned()]).collect());
+    Some(name)
+}

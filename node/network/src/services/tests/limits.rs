@@ -1,0 +1,203 @@
+//! What a Service may not take, and what one namespace may cost the others.
+
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::process::Command;
+use std::time::Duration;
+
+use super::*;
+
+fn proxy(objects: &[Value]) -> ServiceProxy<FakeFirewall> {
+    let mut proxy = ServiceProxy::new(FakeFirewall::default());
+    sync(&mut proxy, objects, &[]);
+    proxy
+}
+
+fn set(proxy: &mut ServiceProxy<impl Firewall>, key: &str, object: Option<Value>) {
+    let (namespace, name) = key.split_once('/').unwrap();
+    let object = object.map(|mut object| {
+        object["metadata"]["namespace"] = json!(namespace);
+        object["metadata"]["name"] = json!(name);
+        Arc::new(serde_json::from_value(object).unwrap())
+    });
+    proxy
+        .catalog
+        .set_service(ObjectName::new(namespace, name), object);
+}
+
+/// The last byte of each cluster IP that has rules.
+fn served(proxy: &ServiceProxy<FakeFirewall>) -> String {
+    let ips = proxy.firewall.tables["ip"].maps["clusterips"].keys();
+    Vec::from_iter(ips.map(|ip| ip.replace("10.43.0.", ""))).join(" ")
+}
+
+/// Costs about eight units for each range, and is cheap to compile.
+fn costly(host: u8, ranges: usize) -> Value {
+    let mut service = service(
+        "a",
+        json!({"clusterIP": format!("10.43.0.{host}"), "loadBalancerSourceRanges": vec!["10.0.0.0/8"; ranges]}),
+    );
+    service["metadata"]["creationTimestamp"] = json!(format!("2026-01-01T00:00:{:02}Z", 59 - host));
+    service
+}
+
+#[test]
+fn no_frontend_takes_a_reserved_port_or_a_pods_address() {
+    #[rustfmt::skip] // a table
+    let cases = [
+        // The address and port; whether an external IP gets them, and a load balancer's status; whether this node reports it.
+        ("203.0.113.1", 10250, true, true, false),
+        ("192.0.2.1", 8080, true, true, false),
+        ("192.0.2.1", 10250, false, false, true),
+        ("198.51.100.1", 10250, false, false, true),
+        ("192.0.2.1", 6443, false, false, true),
+        ("192.0.2.1", 443, false, true, true),
+        ("192.0.2.1", 31000, false, false, true),
+        ("192.0.2.2", 8080, false, true, false),
+        ("192.0.2.2", 10250, false, false, false),
+        ("203.0.113.1", 6443, false, true, false),
+        ("10.42.2.2", 8080, false, false, false),
+        ("10.43.0.77", 8080, false, false, false),
+    ];
+    for (ip, port, as_external, as_balancer, is_reported) in cases {
+        let ports = json!([{"port": port}]);
+        let is_served = |service: &Value| {
+            text(std::slice::from_ref(service), &[]).contains(&format!("{ip} . {port}"))
+        };
+        let external = service("a", json!({"ports": ports, "externalIPs": [ip]}));
+        assert_eq!(is_served(&external), as_external, "{ip}:{port}");
+        assert_eq!(
+            is_served(&balancer("Other", &[ip], json!({"ports": ports}))),
+            as_balancer,
+            "{ip}:{port}"
+        );
+        assert_eq!(
+            proxy(&[external]).take_problems().len(),
+            usize::from(is_reported),
+            "{ip}:{port}"
+        );
+    }
+    let node_port = service("a", json!({"ports": [{"port": 80, "nodePort": 10250}]}));
+    assert!(!text(&[node_port], &[]).contains("10250"));
+}
+
+#[test]
+fn chains_and_sets_do_not_grow_with_ports() {
+    let sizes = [1, 200].map(|count| {
+        let ports = Vec::from_iter((1..=count).map(|n| json!({"name": format!("p{n}"), "port": 1000 + n, "nodePort": 30000 + n})));
+        let spec = json!({"ports": ports, "sessionAffinity": "ClientIP", "loadBalancerSourceRanges": ["10.0.0.0/8"]});
+        let mut slice = slice("a", &["10.42.2.2", "10.42.2.3"]);
+        slice["ports"] = json!(ports);
+        let proxy = proxy(&[balancer("PoolAddress", &["192.0.2.9"], spec), slice]);
+        let table = &proxy.firewall.tables["ip"];
+        assert_eq!(table.maps["services"].len(), 2 * count);
+        (table.chains.len(), table.maps.len())
+    });
+    assert_eq!(sizes[0], sizes[1]);
+}
+
+#[test]
+fn a_namespace_over_its_budget_loses_only_its_newest_services() {
+    let mut proxy = ServiceProxy::new(FakeFirewall::default());
+    for (key, host, ranges) in [
+        ("a/old", 4, 20_000),
+        ("a/new", 3, 20_000),
+        ("a/small", 2, 0),
+        ("b/own", 1, 20_000),
+    ] {
+        set(&mut proxy, key, Some(costly(host, ranges)));
+    }
+    proxy.sync(&machine(), &[]).unwrap();
+    assert_eq!(served(&proxy), "1 2 4");
+    let problems = proxy.take_problems();
+    let problems = Vec::from_iter(
+        problems
+            .iter()
+            .map(|it| (it.service.metadata.name.as_deref(), it.reason)),
+    );
+    assert_eq!(problems, [(Some("new"), "ServiceTooLarge")]);
+    for (old, expected) in [(None, "1 2 3"), (Some(costly(4, 20_000)), "1 2 4")] {
+        set(&mut proxy, "a/old", old);
+        proxy.sync(&machine(), &[]).unwrap();
+        assert_eq!(served(&proxy), expected);
+    }
+}
+
+#[test]
+fn a_small_change_waits_for_no_backlog_of_services() {
+    let mut proxy = proxy(&[]);
+    for (key, host) in [("a/z", 1), ("a/y", 2), ("b/x", 3)] {
+        set(&mut proxy, key, Some(costly(host, 2000)));
+    }
+    for (small, expected) in [
+        (None, "1"),
+        (Some(9), "1 9"),
+        (None, "1 3 9"),
+        (None, "1 2 3 9"),
+    ] {
+        assert!(proxy.has_backlog());
+        set(
+            &mut proxy,
+            &format!("c/{small:?}"),
+            small.map(|host| costly(host, 0)),
+        );
+        proxy.sync(&machine(), &[]).unwrap();
+        assert_eq!(served(&proxy), expected);
+    }
+    assert!(!proxy.has_backlog());
+}
+
+#[test]
+fn the_kernel_keeps_a_client_with_its_endpoint_until_that_is_gone() {
+    if caravel_support::skip::without_root() {
+        return;
+    }
+    let in_namespace = std::thread::spawn(|| {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+        let ip = |line: &str| {
+            assert!(
+                Command::new("ip")
+                    .args(line.split(' '))
+                    .status()
+                    .unwrap()
+                    .success(),
+                "{line}"
+            )
+        };
+        ip("link set lo up");
+        let listener = TcpListener::bind("[::]:8080").unwrap();
+        let mut proxy = ServiceProxy::new(Nft);
+        for (cluster_ip, pods) in [
+            ("10.43.0.5", ["10.42.2.2", "10.42.2.3", "10.42.2.4"]),
+            ("fd43::5", ["fd42::2", "fd42::3", "fd42::4"]),
+        ] {
+            for pod in pods {
+                ip(&format!("route add local {pod} dev lo"));
+            }
+            ip(&format!("address add {cluster_ip} dev lo"));
+            let sticky = service(
+                "a",
+                json!({"clusterIP": cluster_ip, "sessionAffinity": "ClientIP"}),
+            );
+            let to = (cluster_ip.parse::<IpAddr>().unwrap(), 80).into();
+            let mut pods = pods.to_vec();
+            while !pods.is_empty() {
+                sync(&mut proxy, &[sticky.clone(), slice("a", &pods)], &[]);
+                let reached = [(); 10].map(|()| {
+                    let _client = TcpStream::connect_timeout(&to, Duration::from_secs(30)).unwrap();
+                    listener
+                        .accept()
+                        .unwrap()
+                        .0
+                        .local_addr()
+                        .unwrap()
+                        .ip()
+                        .to_canonical()
+                        .to_string()
+                });
+                assert!(reached.iter().all(|pod| *pod == reached[0]), "{reached:?}");
+                pods.remove(pods.iter().position(|pod| *pod == reached[0]).unwrap());
+            }
+        }
+    });
+    in_namespace.join().unwrap();
+}

@@ -1,0 +1,53 @@
+//! The ports and external IPs that Services name on machines, counted as Services change so that reading them scans no Service.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use caravel_net::Port;
+use caravel_net::balancer::{self, Mode};
+use k8s_openapi::api::core::v1::Service;
+
+use super::reserved;
+
+/// Each key with the number of its uses.
+#[derive(Default)]
+pub struct Usage {
+    /// Of load balancers on the nodes' addresses.
+    pub balanced_ports: BTreeMap<Port, usize>,
+    pub external_ips: BTreeMap<IpAddr, usize>,
+    /// Of Services with external IPs.
+    pub external_ports: BTreeMap<Port, usize>,
+    pub node_ports: BTreeMap<Port, usize>,
+}
+
+impl Usage {
+    /// `step` is 1 for a Service that is added, and -1 for one that is removed.
+    pub(super) fn count(&mut self, service: &Service, step: isize) {
+        let is_on_nodes = balancer::is_balanced(service)
+            && balancer::condition(service).is_some()
+            && Mode::of(service) != Some(Mode::Pool);
+        if is_on_nodes {
+            count(&mut self.balanced_ports, Port::of_service(service), step);
+        }
+        let external = external_ips(service);
+        if !external.is_empty() {
+            let ips = external.iter().filter_map(|ip| ip.parse().ok());
+            count(&mut self.external_ips, ips, step);
+            count(&mut self.external_ports, Port::of_service(service), step);
+        }
+        count(&mut self.node_ports, reserved::node_ports(service), step);
+    }
+}
+
+pub(super) fn external_ips(service: &Service) -> &[String] {
+    let spec = service.spec.as_ref();
+    spec.and_then(|spec| spec.external_ips.as_deref())
+        .unwrap_or_default()
+}
+
+fn count<K: Ord>(counts: &mut BTreeMap<K, usize>, keys: impl Iterator<Item = K>, step: isize) {
+    for key in keys {
+        let uses = counts.remove(&key).unwrap_or(0).saturating_add_signed(step);
+        counts.extend((uses > 0).then_some((key, uses)));
+    }
+}
