@@ -5,6 +5,7 @@ pub mod cluster_dns;
 pub mod endpoints;
 pub mod ingress;
 pub mod ingress_problems;
+mod ingress_routes;
 pub mod kubernetes;
 pub mod load_balancer;
 pub mod mirroring;

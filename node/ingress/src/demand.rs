@@ -12,7 +12,7 @@ use kube::runtime::watcher::{self, Event};
 /// Yields the answer after each change. It keeps only UIDs, since the daemon runs it also where nothing is served.
 pub fn demand(client: &kube::Client) -> impl Stream<Item = bool> + use<> {
     let classes = Api::all(client.clone()).watcher(watcher::Config::default());
-    let paged = watcher::Config::default().page_size(crate::source::PAGE_SIZE);
+    let paged = watcher::Config::default().page_size(crate::changes::PAGE_SIZE);
     let ingresses = Api::all(client.clone()).watcher(paged);
     let classes = any(classes, is_built_in).map(|found| (0, found));
     let ingresses = any(ingresses, is_ours).map(|found| (1, found));

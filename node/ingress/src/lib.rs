@@ -5,6 +5,7 @@
 
 mod body;
 mod certificates;
+mod changes;
 mod connection;
 mod demand;
 mod headers;
@@ -42,10 +43,13 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         state.map(|it| it.routes.traffic()).unwrap_or_default()
     };
     let feed = certificates::follow(config.client.clone(), certificates.clone());
-    let source = source::follow(config.client.clone(), current, certificates);
+    let changes = Arc::<changes::Changes>::default();
+    let ingresses = changes.clone().follow(config.client.clone());
+    let source = source::follow(config.client.clone(), changes, current, certificates);
     tokio::select! {
         () = traffic::serve(&config.run_dir, read) => {}
         () = spawn::source(Box::pin(feed)) => {}
+        () = spawn::source(Box::pin(ingresses)) => {}
         () = spawn::source(Box::pin(source)) => {}
         () = Box::pin(server.serve(&config, shutdown)) => {}
     }

@@ -73,3 +73,6 @@ impl Routes {
         traffic
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,68 +1,49 @@
 //! Follows Ingresses, their class, Services and EndpointSlices, and publishes the `State` that they make.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::{ObjectMetaExt as _, ObjectName};
 use caravel_client::Api;
 use caravel_endpoints::{Cache, ServiceIndex, events};
-use caravel_ingress_rules::{Rules, is_built_in};
+use caravel_ingress_rules::is_built_in;
 use caravel_threads::blocking;
 use futures::StreamExt as _;
-use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use kube::runtime::watcher::{Config, Event};
+use k8s_openapi::api::networking::v1::IngressClass;
+use kube::runtime::watcher::Config;
 use tokio::time::{Instant, sleep_until};
 
 use crate::certificates::Loaded;
+use crate::changes::Changes;
 use crate::routes::Routes;
 use crate::state::{Current, State};
 use crate::upstreams::Upstreams;
 
 /// Changes within this time make one state.
 const GATHER: Duration = Duration::from_millis(20);
-/// A page is held in memory, and each Ingress on it may have megabytes.
-pub(crate) const PAGE_SIZE: u32 = 25;
 
 /// Only the compiled rules are kept, not the objects.
 #[derive(Default)]
 struct Ingresses {
     routes: Routes,
     upstreams: Upstreams,
-    /// Those that the running list has not named yet.
-    unlisted: HashSet<Arc<ObjectName>>,
-    is_listed: bool,
 }
 
 impl Ingresses {
-    fn apply(&mut self, event: Event<Ingress>, services: &ServiceIndex) {
-        let name = |it: &Ingress| ObjectName::new(it.metadata.namespace(), it.metadata.name());
-        let mut set = |name: &ObjectName, rules| {
-            self.routes.set(name, rules, &mut self.upstreams, services);
-        };
-        match event {
-            Event::Apply(ingress) | Event::InitApply(ingress) => {
-                self.unlisted.remove(&name(&ingress));
-                set(&name(&ingress), Rules::of(&ingress));
-            }
-            Event::Delete(ingress) => set(&name(&ingress), None),
-            Event::Init => {
-                let all = self.routes.table.ingresses();
-                self.unlisted = all.map(|rules| rules.name.clone()).collect();
-            }
-            Event::InitDone => {
-                self.unlisted.drain().for_each(|name| set(&name, None));
-                self.is_listed = true;
-            }
+    fn apply(&mut self, changes: &Changes, services: &ServiceIndex) {
+        for (name, rules) in changes.take() {
+            self.routes.set(&name, rules, &mut self.upstreams, services);
         }
     }
 }
 
 /// Never returns.
-pub(crate) async fn follow(client: kube::Client, current: Current, certificates: Loaded) {
+pub(crate) async fn follow(
+    client: kube::Client,
+    changes: Arc<Changes>,
+    current: Current,
+    certificates: Loaded,
+) {
     let mut class_events = events(Api::all(client.clone()).watcher(Config::default()));
-    let paged = Config::default().page_size(PAGE_SIZE);
-    let mut ingress_events = events(Api::all(client.clone()).watcher(paged));
     let mut service_updates = caravel_endpoints::watch(&client);
     let mut certificates = certificates.subscribe();
     let mut classes = Cache::<IngressClass>::default();
@@ -70,14 +51,15 @@ pub(crate) async fn follow(client: kube::Client, current: Current, certificates:
     let mut services = ServiceIndex::default();
     let mut due = None;
     loop {
-        let is_listed = classes.is_listed() && ingresses.is_listed && services.is_listed();
+        let is_listed = classes.is_listed() && changes.is_listed() && services.is_listed();
         tokio::select! {
             Some(event) = class_events.next() => drop(classes.apply(event)),
-            Some(event) = ingress_events.next() => blocking(|| ingresses.apply(event, &services)),
+            () = changes.arrived.notified() => {}
             Some(update) = service_updates.next() => services.apply(update),
             _ = certificates.changed() => {}
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() && is_listed => {
                 due = None;
+                blocking(|| ingresses.apply(&changes, &services));
                 let routes = ingresses.routes.clone();
                 let has_ingresses = routes.table.ingresses().next().is_some();
                 let is_needed = has_ingresses && classes.iter().any(is_built_in);
@@ -99,6 +81,7 @@ pub(crate) async fn follow(client: kube::Client, current: Current, certificates:
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kube::runtime::watcher::Event;
     use serde_json::{from_value, json};
 
     #[test]
@@ -109,14 +92,17 @@ mod tests {
             from_value(json!({"metadata": {"namespace": "a", "name": name}, "spec": spec})).unwrap()
         };
         let (mut ingresses, services) = (Ingresses::default(), ServiceIndex::default());
-        ingresses.apply(Event::Apply(ingress("kept", "a")), &services);
-        ingresses.apply(Event::Apply(ingress("deleted", "b")), &services);
+        let changes = Changes::default();
+        changes.add(Event::Apply(ingress("kept", "a")));
+        changes.add(Event::Apply(ingress("deleted", "b")));
+        ingresses.apply(&changes, &services);
         let (_, target) = ingresses.routes.route("a", "/").unwrap();
         target.counter.count(http::StatusCode::OK, Duration::ZERO);
         let changed = Event::InitApply(ingress("kept", "c"));
         for event in [Event::Init, changed, Event::InitDone] {
             assert!(ingresses.routes.route("b", "/").is_some());
-            ingresses.apply(event, &services);
+            changes.add(event);
+            ingresses.apply(&changes, &services);
         }
         let is_routed = ["a", "b", "c"].map(|host| ingresses.routes.route(host, "/").is_some());
         assert_eq!(is_routed, [false, false, true]);

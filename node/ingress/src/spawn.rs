@@ -1,5 +1,5 @@
 //! Background tasks: one for each connection to a client or a backend. Each ends with its connection.
-//! And two that follow the cluster: its routes and its certificates.
+//! And three that follow the cluster: its Ingresses, its routes and its certificates.
 
 pub(crate) fn connection(work: impl Future<Output = ()> + Send + 'static) {
     drop(tokio::spawn(work));

@@ -6,7 +6,7 @@ use std::iter::repeat_n;
 use caravel_api::storage::annotation;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress};
 
-use crate::class::is_ours;
+use crate::served;
 use crate::tls::certificates;
 
 /// The ranks of the sorted claims, run-length encoded: `r812x2,t1767225600x1,newx1`.
@@ -56,10 +56,9 @@ impl<'a> Claim<'a> {
 
 fn claims(ingress: &Ingress) -> BTreeSet<Claim<'_>> {
     let mut claims = BTreeSet::new();
-    let Some(spec) = ingress.spec.as_ref().filter(|_| is_ours(ingress)) else {
+    let Some((spec, rules)) = served::part(ingress) else {
         return claims;
     };
-    let rules = spec.rules.as_deref().unwrap_or_default();
     let mut has_hostless = rules.is_empty();
     for rule in rules {
         match rule.host.as_deref().unwrap_or_default() {

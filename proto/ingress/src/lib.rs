@@ -2,6 +2,7 @@
 //!
 //! Pure. The nodes' proxies route by it and the leader reports its problems, so both agree on who owns a host.
 
+pub mod budget;
 pub mod certificate;
 pub mod claims;
 mod class;
@@ -9,6 +10,7 @@ pub mod feed;
 mod options;
 mod rules;
 mod secrets;
+pub mod served;
 mod table;
 mod tls;
 pub mod traffic;

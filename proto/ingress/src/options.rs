@@ -6,7 +6,7 @@ use std::time::Duration;
 use caravel_api::field::abbreviated;
 use caravel_api::{Quantity, names};
 
-const PREFIX: &str = "ingress.caravel.io/";
+pub(crate) const PREFIX: &str = "ingress.caravel.io/";
 const MAX_TIMEOUT_SECONDS: u64 = 86_400;
 const MAX_SHARED_WITH: usize = 64;
 

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use caravel_api::{ObjectMetaExt as _, ObjectName};
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressRule};
 
+use crate::budget;
 use crate::claims::{self, Claim, Rank};
 use crate::class::is_ours;
 use crate::options::{Options, SharedWith};
+use crate::served;
 use crate::tls::certificates;
 
 /// The host of the rules that have none.
@@ -49,6 +51,8 @@ pub struct Rules {
     pub backends: Vec<Backend>,
     /// The Secrets that it gives for its hosts, each once.
     pub secrets: Vec<ObjectName>,
+    /// Its part of the namespace's budget.
+    pub cost: usize,
     pub(crate) created: Rank,
     pub(crate) shared_with: SharedWith,
     pub(crate) items: Vec<Item>,
@@ -87,14 +91,18 @@ struct Compiler<'a> {
 impl Rules {
     /// `None` for an Ingress of another class.
     pub fn of(ingress: &Ingress) -> Option<Self> {
-        let spec = ingress.spec.as_ref().filter(|_| is_ours(ingress))?;
+        if !is_ours(ingress) {
+            return None;
+        }
         let meta = &ingress.metadata;
-        let (options, shared_with, ignored) = Options::parse(meta.annotations.as_ref());
+        let part = served::part(ingress);
+        let (options, shared_with, ignored) = Options::parse(part.and(meta.annotations.as_ref()));
         let mut compiler = Compiler {
             rules: Self {
                 name: ObjectName::new(meta.namespace(), meta.name()).into(),
                 backends: Vec::new(),
                 secrets: Vec::new(),
+                cost: budget::cost(ingress),
                 created: claims::created(ingress),
                 shared_with,
                 items: Vec::new(),
@@ -106,12 +114,18 @@ impl Rules {
             secrets: HashMap::new(),
             hosts: BTreeMap::new(),
         };
+        if let Some(message) = served::problem(ingress) {
+            compiler.report("BudgetExceeded", message);
+        }
+        let Some((spec, rules)) = part else {
+            return Some(compiler.rules);
+        };
         for message in ignored {
             compiler.report("InvalidAnnotation", message);
         }
         let default = spec.default_backend.as_ref();
         let default = default.and_then(|backend| compiler.backend(backend));
-        match spec.rules.as_deref().unwrap_or_default() {
+        match rules {
             [] => _ = compiler.host(ANY, true),
             rules => rules.iter().for_each(|rule| compiler.rule(rule)),
         }

@@ -19,6 +19,8 @@ use index::{Claimant, Index, Scope, Slot};
 pub struct Table {
     ingresses: OrdMap<Arc<ObjectName>, Arc<Rules>>,
     index: Index,
+    /// Of each namespace's Ingresses, summed.
+    costs: OrdMap<String, usize>,
 }
 
 impl Table {
@@ -36,6 +38,12 @@ impl Table {
         if self.get(name).map(Arc::as_ref) == rules.as_ref() {
             return false;
         }
+        let cost = self.cost_of_others(name) + rules.as_ref().map_or(0, |rules| rules.cost);
+        if cost == 0 {
+            self.costs.remove(&name.namespace);
+        } else {
+            self.costs.insert(name.namespace.clone(), cost);
+        }
         if let Some(old) = self.ingresses.remove(name) {
             self.index.remove(&old);
         }
@@ -48,6 +56,16 @@ impl Table {
 
     pub fn get(&self, name: &ObjectName) -> Option<&Arc<Rules>> {
         self.ingresses.get(name)
+    }
+
+    /// How much of its budget a namespace uses.
+    pub(crate) fn cost(&self, namespace: &str) -> usize {
+        self.costs.get(namespace).copied().unwrap_or_default()
+    }
+
+    /// How much of the budget the other Ingresses of its namespace use.
+    pub fn cost_of_others(&self, name: &ObjectName) -> usize {
+        self.cost(&name.namespace) - self.get(name).map_or(0, |rules| rules.cost)
     }
 
     /// By namespace and name.

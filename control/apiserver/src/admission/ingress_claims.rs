@@ -1,8 +1,10 @@
-//! Records since when an Ingress claims each of its hosts (ADR 44), and warns of those that another namespace had first.
+//! Records which rules of an Ingress are within its namespace's budget (ADR 46), and since when it claims each of their hosts (ADR 44).
+//!
+//! It refuses nothing, and warns of what is not served.
 
 use super::{Admission, New, Old};
-use caravel_api::ApiError;
-use caravel_ingress_rules::{Rules, Table, claims};
+use caravel_api::{ApiError, ObjectMetaExt as _, ObjectName};
+use caravel_ingress_rules::{Rules, Table, budget, claims, is_ours, served};
 use caravel_store::{Entry, View};
 use caravel_threads::blocking;
 use k8s_openapi::api::networking::v1::Ingress;
@@ -38,20 +40,41 @@ pub(super) fn record(
     let Some(ingress) = object.and_then(|object| object.typed_mut::<Ingress>()) else {
         return Ok(());
     };
-    let read = || blocking(|| write.snapshot.view::<Routes>());
-    let mut routes = None;
-    claims::record(ingress, old.and_then(|old| old.typed()), |claim| {
-        let table = &routes.get_or_insert_with(read).0;
-        table.inherited(&write.target.namespace, claim)
-    });
-    if let Some(routes) = routes {
-        for warning in blocking(|| conflicts(routes.0.clone(), ingress.clone())) {
-            if !write.warnings.contains(&warning) {
-                write.warnings.push(warning);
-            }
+    let old = old.and_then(|old| old.typed());
+    if !is_ours(ingress) {
+        served::record(ingress, None);
+        claims::record(ingress, old, |_| None);
+        return Ok(());
+    }
+    let name = ObjectName::new(&write.target.namespace, ingress.metadata.name());
+    let warnings = blocking(|| admit(&write.snapshot.view::<Routes>().0, &name, ingress, old));
+    for warning in warnings {
+        if !write.warnings.contains(&warning) {
+            write.warnings.push(warning);
         }
     }
     Ok(())
+}
+
+/// Returns the warnings.
+fn admit(
+    table: &Table,
+    name: &ObjectName,
+    new: &mut Ingress,
+    old: Option<&Ingress>,
+) -> Vec<String> {
+    let limit = budget::limit(new, old, table.cost_of_others(name));
+    served::record(new, limit);
+    let mut has_new_claims = false;
+    claims::record(new, old, |claim| {
+        has_new_claims = true;
+        table.inherited(&name.namespace, claim)
+    });
+    let mut warnings = Vec::from_iter(served::problem(new));
+    if has_new_claims {
+        warnings.extend(conflicts(table.clone(), new.clone()));
+    }
+    warnings
 }
 
 fn conflicts(mut table: Table, mut ingress: Ingress) -> Vec<String> {

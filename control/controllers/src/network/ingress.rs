@@ -1,6 +1,6 @@
 //! The leader's part of the built-in Ingress controller: its IngressClass, and the addresses in the status of its Ingresses.
 //!
-//! A key is the class or one Ingress.
+//! A key is the class or one Ingress. Each write of the status also makes admission renew its records (ADR 44 and 46).
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use caravel_api::storage::annotation;
-use caravel_ingress_rules::{CLASS, claims, is_built_in, is_ours};
+use caravel_ingress_rules::{CLASS, budget, claims, is_built_in, is_ours, served};
 use caravel_net::{Family, Port, node};
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, Node};
@@ -17,10 +17,11 @@ use k8s_openapi::api::networking::v1::{
     Ingress, IngressClass, IngressClassSpec, IngressLoadBalancerIngress, IngressLoadBalancerStatus,
 };
 
+use super::ingress_routes::Routes;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
-use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::query::summary::{Summaries, Summary};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::query::summary::{Summaries, Summary, versions};
 
 pub const CONTROLLER: Controller = Controller {
     name: "ingress",
@@ -30,7 +31,7 @@ pub const CONTROLLER: Controller = Controller {
         // There is always this namespace, so the first reconcile comes at the start.
         on::<Namespace>(|changed| Vec::from_iter((changed.meta().name == "default").then(key))),
         on::<IngressClass>(of_class),
-        on::<Ingress>(itself),
+        on::<Ingress>(of_ingress),
         on::<Node>(of_node),
     ],
     reconcile,
@@ -74,6 +75,25 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut keys = vec![key()];
     if changed.meta().name == CLASS {
         keys.extend(outdated(changed.cluster));
+    }
+    keys
+}
+
+/// Budget that becomes free goes to the namespace's Ingresses that lack it.
+fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
+    static LIMITED: Index<Ingress> =
+        Index::new(|ingress| Vec::from_iter(served::limit(ingress).map(|_| String::new())));
+    let mut keys = vec![changed.name()];
+    let namespace = &changed.meta().namespace;
+    let mut limited = changed
+        .cluster
+        .lookup(&LIMITED, Some(namespace), "")
+        .peekable();
+    if limited.peek().is_some() {
+        let [before, after] = versions::<Ingress>(changed).map(|it| it.map(|it| budget::cost(&it)));
+        if after < before {
+            keys.extend(limited.map(|entry| entry.key.object()));
+        }
     }
     keys
 }
@@ -133,8 +153,16 @@ fn reconcile(
     if !is_enabled || !has_class(cluster) {
         return Ok(Plan::nothing());
     }
-    let ingress = cluster.get::<Ingress>(key)?;
-    let update = ingress.and_then(|ingress| with_addresses(&ingress, &addresses(cluster)));
+    let Some(ingress) = cluster.get::<Ingress>(key)?.filter(|it| is_ours(it)) else {
+        return Ok(Plan::nothing());
+    };
+    let addresses = addresses(cluster);
+    // Budget has become free, or concurrent writes were given the same.
+    let others = cluster.view::<Routes>().0.cost_of_others(key);
+    let is_outdated = budget::limit(&ingress, Some(&ingress), others) != served::limit(&ingress)
+        || claims::has_new(&ingress)
+        || reported(&ingress) != addresses;
+    let update = is_outdated.then(|| with_addresses(&ingress, &addresses));
     Ok(Plan::of(Vec::from_iter(update)))
 }
 
@@ -149,8 +177,9 @@ fn reconcile_class(cluster: &Cluster, is_enabled: bool) -> Result<Plan, Undecoda
     };
     if !is_enabled {
         let ingresses = built_in(cluster).filter_map(|entry| entry.decode::<Ingress>().ok());
+        let outdated = ingresses.filter(|it| !reported(it).is_empty() || claims::has_new(it));
         plan.actions
-            .extend(ingresses.filter_map(|ingress| with_addresses(&ingress, &[])));
+            .extend(outdated.map(|ingress| with_addresses(&ingress, &[])));
         plan.push(Action::delete(&*class));
         return Ok(plan);
     }
@@ -198,16 +227,12 @@ fn reported(ingress: &Ingress) -> &[IngressLoadBalancerIngress] {
     addresses.unwrap_or_default()
 }
 
-fn with_addresses(ingress: &Ingress, addresses: &[IngressLoadBalancerIngress]) -> Option<Action> {
-    // Any write makes admission fix the rank of new claims (ADR 44).
-    let is_outdated = reported(ingress) != addresses || claims::has_new(ingress);
-    (is_ours(ingress) && is_outdated).then(|| {
-        let mut ingress = ingress.clone();
-        ingress.status.get_or_insert_default().load_balancer = Some(IngressLoadBalancerStatus {
-            ingress: (!addresses.is_empty()).then(|| addresses.to_vec()),
-        });
-        Action::update_status(&ingress)
-    })
+fn with_addresses(ingress: &Ingress, addresses: &[IngressLoadBalancerIngress]) -> Action {
+    let mut ingress = ingress.clone();
+    ingress.status.get_or_insert_default().load_balancer = Some(IngressLoadBalancerStatus {
+        ingress: (!addresses.is_empty()).then(|| addresses.to_vec()),
+    });
+    Action::update_status(&ingress)
 }
 
 #[cfg(test)]
@@ -268,6 +293,44 @@ mod tests {
             let plans = ["caravel", "a/caravel", "a/nginx"]
                 .map(|key| decide(&super::CONTROLLER, &snapshot, key, &settings).to_string());
             assert_eq!(plans.concat(), expected, "{objects:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_ingress_is_written_again_when_its_part_of_the_budget_is_wrong() {
+        let class = "{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: caravel}, spec: {controller: caravel.io/ingress}}";
+        let ingress = |name: &str, annotation: &str, path: &str| {
+            let rule = format!(
+                "{{host: {name}, http: {{paths: [{{path: '{path}', pathType: Exact, backend: {{}}}}]}}}}"
+            );
+            format!(
+                "{{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {{name: {name}, namespace: a, annotations: {{{annotation}}}}}, spec: {{ingressClassName: caravel, rules: [{rule}]}}}}"
+            )
+        };
+        let settings = Settings {
+            ingress: true,
+            ..Settings::default()
+        };
+        let (admitted, limited) = (
+            "caravel.io/ingress-claims: r1x1",
+            "caravel.io/ingress-served-rules: '0'",
+        );
+        let whole_budget = "/".repeat(super::budget::BUDGET / 32);
+        for (other, annotation, expected) in [
+            ("/", admitted, ""),
+            ("/", limited, "status ingress a/own\n"),
+            (whole_budget.as_str(), admitted, "status ingress a/own\n"),
+            (whole_budget.as_str(), limited, ""),
+            (whole_budget.as_str(), "", ""),
+        ] {
+            let objects = [
+                class.to_owned(),
+                ingress("other", "", other),
+                ingress("own", annotation, "/"),
+            ];
+            let snapshot = cluster(&objects).await.0.snapshot();
+            let plan = decide(&super::CONTROLLER, &snapshot, "a/own", &settings);
+            assert_eq!(plan.to_string(), expected, "{annotation}");
         }
     }
 }

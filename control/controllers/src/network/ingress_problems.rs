@@ -2,7 +2,6 @@
 //!
 //! A key is one Ingress, or [`SECRET_LIMITS`].
 
-mod routes;
 mod secret_limits;
 #[cfg(test)]
 mod tests;
@@ -21,12 +20,12 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 
 use super::ingress::{PORTS, built_in};
+use super::ingress_routes::Routes;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::events::EventRecord;
 use crate::query::summary::{differs, versions};
-use routes::Routes;
 use secret_limits::NamedSecrets;
 
 pub const CONTROLLER: Controller = Controller {

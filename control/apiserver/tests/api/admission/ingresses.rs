@@ -2,6 +2,7 @@
 
 use super::*;
 use caravel_ingress_rules::claims::ANNOTATION;
+use caravel_ingress_rules::served;
 
 const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
 
@@ -36,4 +37,42 @@ async fn a_claim_keeps_the_revision_that_made_it_whatever_the_writer_says() {
     let (code, warnings) = post_as(&api, admin(), &path, ingress("a", ["b.test"])).await;
     assert_eq!(code, 201);
     assert!(warnings.contains("b.test is not served"), "{warnings}");
+}
+
+#[tokio::test]
+async fn rules_beyond_a_namespaces_budget_are_accepted_with_a_warning() {
+    let api = api().await;
+    // Segments are the cheapest way to spend the budget.
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let path = json!({"path": "/a".repeat(500), "pathType": "Prefix", "backend": backend});
+    let costly = |name: &str| {
+        let rule = |host| json!({"host": format!("{name}{host}"), "http": {"paths": [path]}});
+        let spec =
+            json!({"ingressClassName": "caravel", "rules": Vec::from_iter((0..600).map(rule))});
+        json!({"metadata": {"name": name, "annotations": {served::ANNOTATION: "1"}}, "spec": spec})
+    };
+    let limit_after_write = async |name: &str| {
+        let patch = json!({"metadata": {"annotations": null}}).to_string();
+        let (_, patched) = ask(&api, "PATCH", &format!("merge:{INGRESSES}/{name}"), &patch).await;
+        served::limit(&serde_json::from_value(patched).unwrap())
+    };
+    let first = create(&api, INGRESSES, costly("a")).await;
+    assert!(first["metadata"]["annotations"][served::ANNOTATION].is_null());
+    let (code, warnings) = post_as(&api, admin(), INGRESSES, costly("b")).await;
+    assert_eq!(code, 201);
+    assert!(
+        warnings.contains("later rules are not served"),
+        "{warnings}"
+    );
+    assert_eq!(limit_after_write("a").await, None);
+    assert!(matches!(limit_after_write("b").await, Some(1..600)));
+
+    let namespace = json!({"metadata": {"name": "other"}});
+    create(&api, "/api/v1/namespaces", namespace).await;
+    let other = INGRESSES.replace("default", "other");
+    let own_budget = create(&api, &other, costly("c")).await;
+    assert!(own_budget["metadata"]["annotations"][served::ANNOTATION].is_null());
+
+    ask(&api, "DELETE", &format!("{INGRESSES}/a"), "").await;
+    assert_eq!(limit_after_write("b").await, None);
 }

@@ -1,0 +1,114 @@
+//! Compiles Ingresses as the watch delivers them, and keeps only the latest version of each until the table takes it.
+//!
+//! So a namespace that keeps changing its Ingresses costs each update of the table its budget at most, and builds up no backlog.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use caravel_api::{ObjectMetaExt as _, ObjectName};
+use caravel_client::Api;
+use caravel_ingress_rules::Rules;
+use caravel_threads::blocking;
+use futures::StreamExt as _;
+use k8s_openapi::api::networking::v1::Ingress;
+use kube::runtime::watcher::{Config, Event};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// A page is held in memory, and each Ingress on it may have megabytes.
+pub(crate) const PAGE_SIZE: u32 = 25;
+
+#[derive(Default)]
+pub(crate) struct Changes {
+    pending: Mutex<Pending>,
+    pub arrived: Notify,
+}
+
+#[derive(Default)]
+struct Pending {
+    /// `None` removes the Ingress.
+    rules: HashMap<ObjectName, Option<Rules>>,
+    /// The Ingresses of the built-in class.
+    known: HashSet<ObjectName>,
+    /// Those that the running list has not named yet.
+    unlisted: HashSet<ObjectName>,
+    is_listed: bool,
+}
+
+impl Changes {
+    /// Never returns.
+    pub async fn follow(self: Arc<Self>, client: kube::Client) {
+        let paged = Config::default().page_size(PAGE_SIZE);
+        let mut events = caravel_endpoints::events(Api::all(client).watcher(paged));
+        while let Some(event) = events.next().await {
+            blocking(|| self.add(event));
+        }
+    }
+
+    pub fn add(&self, event: Event<Ingress>) {
+        let name = |it: &Ingress| ObjectName::new(it.metadata.namespace(), it.metadata.name());
+        match event {
+            Event::Apply(ingress) | Event::InitApply(ingress) => {
+                let rules = Rules::of(&ingress);
+                self.pending.lock().set(name(&ingress), rules);
+            }
+            Event::Delete(ingress) => self.pending.lock().set(name(&ingress), None),
+            Event::Init => {
+                let mut pending = self.pending.lock();
+                pending.unlisted = pending.known.clone();
+            }
+            Event::InitDone => {
+                let mut pending = self.pending.lock();
+                for name in std::mem::take(&mut pending.unlisted) {
+                    pending.set(name, None);
+                }
+                pending.is_listed = true;
+            }
+        }
+        self.arrived.notify_one();
+    }
+
+    pub fn is_listed(&self) -> bool {
+        self.pending.lock().is_listed
+    }
+
+    pub fn take(&self) -> HashMap<ObjectName, Option<Rules>> {
+        std::mem::take(&mut self.pending.lock().rules)
+    }
+}
+
+impl Pending {
+    fn set(&mut self, name: ObjectName, rules: Option<Rules>) {
+        self.unlisted.remove(&name);
+        if rules.is_some() {
+            self.known.insert(name.clone());
+        } else if !self.known.remove(&name) {
+            return;
+        }
+        self.rules.insert(name, rules);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn many_edits_of_an_ingress_make_one_change() {
+        let ingress = |namespace: &str, host: u32| -> Ingress {
+            let spec =
+                json!({"ingressClassName": "caravel", "rules": [{"host": host.to_string()}]});
+            from_value(json!({"metadata": {"namespace": namespace}, "spec": spec})).unwrap()
+        };
+        let changes = Changes::default();
+        (0..100).for_each(|host| changes.add(Event::Apply(ingress("busy", host))));
+        changes.add(Event::Apply(ingress("other", 0)));
+        let taken = changes.take();
+        assert_eq!(taken.len(), 2);
+        assert_eq!(
+            taken[&ObjectName::new("busy", "")],
+            Rules::of(&ingress("busy", 99))
+        );
+    }
+}

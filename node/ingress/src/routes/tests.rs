@@ -1,0 +1,78 @@
+//! Measures the memory that the worst Ingresses take in the proxy, against their prices in the budget.
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+
+use serde_json::{Value, from_value, json};
+
+use super::*;
+
+thread_local!(static ALLOCATED: Cell<isize> = const { Cell::new(0) });
+
+struct Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+// SAFETY: every call is passed on to the system's allocator unchanged.
+#[allow(unsafe_code)]
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATED.set(ALLOCATED.get() + layout.size().cast_signed());
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        ALLOCATED.set(ALLOCATED.get() - layout.size().cast_signed());
+        unsafe { System.dealloc(pointer, layout) }
+    }
+}
+
+fn backend(service: &str) -> Value {
+    json!({"service": {"name": service, "port": {"number": 80}}})
+}
+
+fn rule(host: &str, paths: impl IntoIterator<Item = (String, String)>) -> Value {
+    let path = |(path, service): (String, String)| json!({"path": path, "pathType": "Prefix", "backend": backend(&service)});
+    json!({"host": host, "http": {"paths": Vec::from_iter(paths.into_iter().map(path))}})
+}
+
+#[test]
+fn no_ingress_takes_more_memory_than_its_price() {
+    let each = |item: &dyn Fn(usize) -> Value| Value::from_iter((0..1000).map(item));
+    let hostless =
+        |path: &dyn Fn(usize) -> (String, String)| json!([rule("", (0..1000).map(path))]);
+    let web = || "web".to_owned();
+    let shared = json!({"ingress.caravel.io/shared-with": "*"});
+    let unknown = (0..8).map(|n| (format!("ingress.caravel.io/{n}"), "\u{1}".repeat(300)));
+    let unknown = Value::from_iter(unknown);
+    // How many Ingresses, and the annotations and the spec of each.
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("Ingresses", 300, &shared, json!({})),
+        ("annotations", 100, &unknown, json!({})),
+        ("hosts", 1, &shared, json!({"tls": [{"secretName": "s"}], "rules": each(&|n| json!({"host": format!("h.{n}")}))})),
+        ("paths", 1, &shared, json!({"rules": hostless(&|n| (format!("/{n}"), web()))})),
+        ("segments", 1, &shared, json!({"rules": [rule("", (0..20).map(|n| (format!("/{n}{}", "/a".repeat(500)), web())))]})),
+        ("backends", 1, &shared, json!({"rules": hostless(&|n| (format!("/{n}"), format!("s{n}")))})),
+        ("TLS entries", 1, &shared, json!({"tls": each(&|n| json!({"hosts": [format!("h.{n}")], "secretName": format!("s{n}")}))})),
+    ];
+    for (case, count, annotations, mut spec) in cases {
+        spec["ingressClassName"] = "caravel".into();
+        spec["defaultBackend"] = backend("web");
+        let ingress = |name: usize| {
+            let metadata = json!({"namespace": "n".repeat(63), "name": name.to_string(), "annotations": annotations});
+            from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+        };
+        let ingresses = Vec::from_iter((0..count).map(ingress));
+        let (mut routes, mut upstreams) = (Routes::default(), Upstreams::default());
+        let (before, mut price) = (ALLOCATED.get(), 0);
+        for rules in ingresses.iter().filter_map(Rules::of) {
+            price += rules.cost;
+            let name = rules.name.clone();
+            routes.set(&name, Some(rules), &mut upstreams, &ServiceIndex::default());
+        }
+        let taken = (ALLOCATED.get() - before).unsigned_abs();
+        assert!(taken <= price, "{case}: {taken} bytes for {price}");
+    }
+}

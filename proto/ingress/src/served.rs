@@ -1,0 +1,46 @@
+//! The part of an Ingress that is within its namespace's budget. The API server records it in an annotation (ADR 46).
+
+use caravel_api::storage::annotation;
+use k8s_openapi::api::networking::v1::{Ingress, IngressRule, IngressSpec};
+
+use crate::class::is_ours;
+
+/// How many of `spec.rules` are served, from the first. Without it, all are. With 0, no part of the Ingress is.
+pub const ANNOTATION: &str = "caravel.io/ingress-served-rules";
+
+pub fn limit(ingress: &Ingress) -> Option<usize> {
+    annotation(&ingress.metadata, ANNOTATION)?.parse().ok()
+}
+
+/// `None` for an Ingress of another class, too.
+pub(crate) fn part(ingress: &Ingress) -> Option<(&IngressSpec, &[IngressRule])> {
+    let spec = ingress.spec.as_ref().filter(|_| is_ours(ingress))?;
+    let rules = spec.rules.as_deref().unwrap_or_default();
+    match limit(ingress) {
+        None => Some((spec, rules)),
+        Some(0) => None,
+        Some(limit) => Some((spec, &rules[..limit.min(rules.len())])),
+    }
+}
+
+/// Replaces whatever the writer gave as the record.
+pub fn record(ingress: &mut Ingress, limit: Option<usize>) {
+    let annotations = &mut ingress.metadata.annotations;
+    if let Some(limit) = limit {
+        let annotations = annotations.get_or_insert_default();
+        annotations.insert(ANNOTATION.to_owned(), limit.to_string());
+    } else {
+        annotations.take_if(|all| all.remove(ANNOTATION).is_some() && all.is_empty());
+    }
+}
+
+/// For a warning and an event.
+pub fn problem(ingress: &Ingress) -> Option<String> {
+    let part = match limit(ingress)? {
+        0 => "this Ingress is".to_owned(),
+        limit => format!("spec.rules[{limit}] and later rules are"),
+    };
+    Some(format!(
+        "{part} not served: the Ingresses of this namespace exceed its budget. Remove rules, or move some to another namespace"
+    ))
+}
