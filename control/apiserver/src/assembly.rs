@@ -76,6 +76,7 @@ impl ApiServer {
             schema: Schema::get(),
             services,
             node_ports: config.node_ports,
+            ingress_nodes: config.ingress_nodes,
             kubelet_tls: config.kubelet_tls,
             grpc: config.grpc.map(grpc::with_own).transpose()?,
             metrics: RequestMetrics::new(&config.metrics)?,

@@ -21,6 +21,8 @@ pub struct Config {
     pub service_cidr: String,
     /// Node ports are taken from this range.
     pub node_ports: RangeInclusive<u16>,
+    /// Only these nodes get the keys of Ingresses.
+    pub ingress_nodes: caravel_api::Selector,
     /// How to speak TLS with nodes, as the API server.
     pub kubelet_tls: Arc<rustls::ClientConfig>,
     /// Requests of content type `application/grpc` go here.

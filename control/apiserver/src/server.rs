@@ -36,6 +36,7 @@ pub struct ApiServer {
     pub(crate) schema: &'static Schema,
     pub(crate) services: caravel_net::Cidrs,
     pub(crate) node_ports: RangeInclusive<u16>,
+    pub(crate) ingress_nodes: caravel_api::Selector,
     pub(crate) kubelet_tls: Arc<rustls::ClientConfig>,
     pub(crate) grpc: Option<tonic::service::Routes>,
     pub(crate) registry: Registry,

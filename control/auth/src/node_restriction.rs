@@ -18,6 +18,7 @@ use k8s_openapi::api::resource::v1::ResourceSlice;
 use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
 
 pub use change::{Change, Operation};
+pub use node::can_match_itself;
 
 type Rule = fn(&Request<'_>) -> Result<(), String>;
 

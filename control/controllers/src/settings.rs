@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::certificates::Issuer;
 use crate::identity::account_token::Signer;
 use crate::network::kubernetes::ApiService;
+use caravel_api::Selector;
 use caravel_exporter::QueueMetrics;
 use caravel_net::{Cidrs, Pool, Port};
 use ipnet::{IpNet, Ipv4Net};
@@ -36,6 +37,8 @@ pub struct Settings {
     pub api: Option<ApiService>,
     /// Whether the built-in Ingress controller has its class (no `--disable ingress`).
     pub ingress: bool,
+    /// The nodes that serve it (`--ingress-node-selector`).
+    pub ingress_nodes: Selector,
     /// `None` with `--disable load-balancer`.
     pub load_balancer: Option<LoadBalancer>,
     /// The group versions that are served and not stored: the metrics APIs.
@@ -77,6 +80,7 @@ impl Default for Settings {
             event_ttl_seconds: 3600,
             api: None,
             ingress: false,
+            ingress_nodes: Selector::everything(),
             load_balancer: None,
             answered: Vec::new(),
             queues: QueueMetrics::default(),

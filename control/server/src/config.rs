@@ -1,6 +1,7 @@
 //! What a server is told: plain data, made by the program from its file, flags and environment.
 
 use caravel_adapter::PrometheusConfig;
+use caravel_api::Selector;
 use caravel_apiserver::AdmissionSettings;
 use caravel_apiserver::AuditLog;
 use caravel_controllers::autoscaling::Tuning;
@@ -77,6 +78,8 @@ pub struct ServerConfig {
     pub terminated_pod_threshold: usize,
     /// Whether the built-in Ingress controller is enabled.
     pub ingress: bool,
+    /// The nodes that serve Ingresses (`--ingress-node-selector`).
+    pub ingress_nodes: Selector,
     /// The pools of the built-in load balancer; `None` if it is disabled.
     pub load_balancer: Option<Vec<Pool>>,
     /// The address that one of the servers holds (`--api-address`).
@@ -177,6 +180,7 @@ impl Default for ServerConfig {
             terminated_pod_threshold: caravel_controllers::Settings::default()
                 .terminated_pod_threshold,
             ingress: true,
+            ingress_nodes: Selector::everything(),
             load_balancer: Some(Vec::new()),
             api_address: None,
             quorum_contact: watch::Sender::default(),
@@ -271,6 +275,7 @@ impl ServerConfig {
                 format!("--api-address={}", api_address.unwrap_or_default()),
                 format!("--load-balancer-pool={}", Vec::from_iter(pools).join(",")),
                 format!("--disable={}", Vec::from_iter(disabled).join(",")),
+                format!("--ingress-node-selector={}", of.ingress_nodes),
             ]
         };
         let defaults = flags(&Self::default());

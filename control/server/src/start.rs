@@ -20,10 +20,12 @@ use crate::quorum::{self, Quorum};
 use anyhow::{Context, Result};
 use ca_follower::CaFollower;
 use caravel_apiserver::{ApiServer, Config, Leader, LeaderLocation};
+use caravel_auth::node_restriction;
 use caravel_auth::{Authority, TokenSpec};
 use caravel_controllers::settings::LoadBalancer;
 use caravel_controllers::{ApiService, Settings, Signer};
 use caravel_exporter::Registry;
+use caravel_exporter::warnings::Warning;
 use caravel_net::Port;
 use caravel_rpc::cluster::v1::ClusterConfig;
 use caravel_store::Store;
@@ -240,11 +242,20 @@ fn make_api(
         .routes()
         .add_service(cluster.into_server());
     registry.register(StoreMetrics(store.clone()))?;
+    if !config.ingress_nodes.is_empty() && node_restriction::can_match_itself(&config.ingress_nodes)
+    {
+        Warning::notice(
+            "any node can give itself labels that match ingress-node-selector, and then gets the TLS keys of all Ingresses",
+            "require a label under node-role.kubernetes.io/ or node-restriction.kubernetes.io/",
+        )
+        .until_restart();
+    }
     Ok(ApiServer::new(Config {
         store: store.clone(),
         authority: authority.clone(),
         service_cidr: config.service_cidr.to_string(),
         node_ports: config.node_ports.clone(),
+        ingress_nodes: config.ingress_nodes.clone(),
         kubelet_tls: authority::kubelet_client(authority)?,
         grpc: Some(routes),
         metrics: registry.clone(),
@@ -302,6 +313,7 @@ fn settings(config: &ServerConfig, store: &Store, authority: &Arc<Authority>) ->
             .unwrap_or(defaults.node_grace_seconds),
         terminated_pod_threshold: config.terminated_pod_threshold,
         ingress: config.ingress,
+        ingress_nodes: config.ingress_nodes.clone(),
         load_balancer: config.load_balancer.clone().map(|pools| LoadBalancer {
             pools,
             api_address: config.api_address,

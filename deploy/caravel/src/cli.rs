@@ -340,6 +340,9 @@ pub struct ServerArgs {
     /// Built-in components to turn off. Give every server the same list.
     #[arg(long, env = "CARAVEL_DISABLE", value_delimiter = ',')]
     pub disable: Vec<Component>,
+    /// Label selector for the nodes that serve Ingresses and get their TLS keys, such as node-role.kubernetes.io/ingress. Default: all nodes. Use the same value on all servers.
+    #[arg(long, env = "CARAVEL_INGRESS_NODE_SELECTOR", value_name = "SELECTOR", value_parser = caravel_api::Selector::parse)]
+    pub ingress_node_selector: Option<caravel_api::Selector>,
     /// Directory of manifests that this server applies and keeps applied. Default: manifests in --server-data-dir.
     #[arg(long, env = "CARAVEL_MANIFESTS_DIR", value_name = "DIR")]
     pub manifests_dir: Option<PathBuf>,

@@ -1,43 +1,128 @@
-//! Whether a node has to run the proxy: the built-in class exists, and an Ingress names it.
+//! Whether a node has to run the proxy: the built-in class exists and selects the node, and an Ingress names it. The node's daemon decides.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
+use caravel_api::Selector;
 use caravel_client::Api;
-use caravel_ingress_rules::{is_built_in, is_ours};
+use caravel_ingress_rules::{is_built_in, is_ours, node_selector};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _};
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event};
 
-/// Yields the answer after each change. It keeps only UIDs, since the daemon runs it also where nothing is served.
-pub fn demand(client: &kube::Client) -> impl Stream<Item = bool> + use<> {
-    let classes = Api::all(client.clone()).watcher(watcher::Config::default());
-    let paged = watcher::Config::default().page_size(crate::changes::PAGE_SIZE);
-    let ingresses = Api::all(client.clone()).watcher(paged);
-    let classes = any(classes, is_built_in).map(|found| (0, found));
-    let ingresses = any(ingresses, is_ours).map(|found| (1, found));
-    let mut both = [false; 2];
-    stream::select(classes, ingresses).map(move |(index, found)| {
-        both[index] = found;
-        both == [true; 2]
-    })
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Demand {
+    Needed,
+    /// Or not known yet. A running proxy is left alone: it exits by itself after the last Ingress.
+    Unneeded,
+    /// The class does not select this node, so a running proxy has to stop.
+    Excluded,
 }
 
-fn any<K: kube::Resource>(
-    events: BoxStream<'static, watcher::Result<Event<K>>>,
-    wanted: fn(&K) -> bool,
-) -> impl Stream<Item = bool> {
-    let mut found = HashSet::new();
-    events.default_backoff().map(move |event| {
-        match event {
-            Ok(Event::Init) => found.clear(),
-            Ok(Event::Apply(it) | Event::InitApply(it)) if wanted(&it) => {
-                _ = found.insert(it.meta().uid.clone())
+#[derive(Default)]
+struct Observed {
+    /// That of the built-in class, if it exists.
+    selector: Option<Selector>,
+    /// `None` until the Node has been read.
+    labels: Option<BTreeMap<String, String>>,
+    /// Only UIDs, since the daemon keeps them also where nothing is served.
+    ingresses: HashSet<Option<String>>,
+}
+
+/// Yields the demand after each change.
+pub fn demand(client: &kube::Client, node: &str) -> impl Stream<Item = Demand> + use<> {
+    let paged = watcher::Config::default().page_size(crate::changes::PAGE_SIZE);
+    let own = watcher::Config::default().fields(&format!("metadata.name={node}"));
+    let classes = events(Api::all(client.clone()).watcher(watcher::Config::default()));
+    let ingresses = events(Api::all(client.clone()).watcher(paged));
+    // It starts when it is first polled, which is never without a selector.
+    let nodes = events::<Node>(Api::all(client.clone()).watcher(own));
+    let start = (classes, ingresses, nodes, Observed::default());
+    stream::unfold(
+        start,
+        |(mut classes, mut ingresses, mut nodes, mut observed)| async move {
+            let has_selector = observed.selector.as_ref().is_some_and(|it| !it.is_empty());
+            tokio::select! {
+                event = classes.next() => observed.class(event?),
+                event = ingresses.next() => observed.ingress(event?),
+                event = nodes.next(), if has_selector || observed.labels.is_some() => {
+                    if let Event::Apply(node) | Event::InitApply(node) = event? {
+                        observed.labels = Some(node.metadata.labels.unwrap_or_default());
+                    }
+                }
             }
-            Ok(Event::Apply(it) | Event::Delete(it)) => _ = found.remove(&it.meta().uid),
-            Ok(Event::InitApply(_) | Event::InitDone) => {}
-            Err(error) => tracing::debug!(%error, "cannot watch Ingresses or their classes"),
+            Some((observed.demand(), (classes, ingresses, nodes, observed)))
+        },
+    )
+}
+
+fn events<K: Send + 'static>(
+    watcher: BoxStream<'static, watcher::Result<Event<K>>>,
+) -> impl Stream<Item = Event<K>> + Send + Unpin {
+    let events = watcher.default_backoff().filter_map(|event| {
+        let event = event.inspect_err(
+            |error| tracing::debug!(%error, "cannot watch what decides on the Ingress proxy"),
+        );
+        std::future::ready(event.ok())
+    });
+    events.boxed()
+}
+
+impl Observed {
+    fn class(&mut self, event: Event<IngressClass>) {
+        match event {
+            Event::Init => self.selector = None,
+            Event::Delete(class) if is_built_in(&class) => self.selector = None,
+            Event::Apply(class) | Event::InitApply(class) if is_built_in(&class) => {
+                self.selector = Some(node_selector(&class));
+            }
+            _ => {}
         }
-        !found.is_empty()
-    })
+    }
+
+    fn ingress(&mut self, event: Event<Ingress>) {
+        match event {
+            Event::Init => self.ingresses.clear(),
+            Event::Apply(it) | Event::InitApply(it) if is_ours(&it) => {
+                self.ingresses.insert(it.metadata.uid);
+            }
+            Event::Apply(it) | Event::Delete(it) => _ = self.ingresses.remove(&it.metadata.uid),
+            Event::InitApply(_) | Event::InitDone => {}
+        }
+    }
+
+    fn demand(&self) -> Demand {
+        match (&self.selector, &self.labels) {
+            (None, _) => Demand::Unneeded,
+            (Some(selector), None) if !selector.is_empty() => Demand::Unneeded,
+            (Some(selector), Some(labels)) if !selector.matches(labels) => Demand::Excluded,
+            _ if self.ingresses.is_empty() => Demand::Unneeded,
+            _ => Demand::Needed,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proxy_is_stopped_only_when_its_node_is_known_not_to_match() {
+        for (selector, label, expected) in [
+            (None, Some("other"), Demand::Unneeded),
+            (Some(""), None, Demand::Needed),
+            (Some("edge"), None, Demand::Unneeded),
+            (Some("edge"), Some("edge"), Demand::Needed),
+            (Some("edge"), Some("other"), Demand::Excluded),
+        ] {
+            let observed = Observed {
+                selector: selector.map(|text| Selector::parse(text).unwrap()),
+                labels: label.map(|key| [(key.to_owned(), String::new())].into()),
+                ingresses: [None].into(),
+            };
+            assert_eq!(observed.demand(), expected, "{selector:?} {label:?}");
+        }
+    }
 }

@@ -19,7 +19,7 @@ mod state;
 mod traffic;
 mod upstreams;
 
-pub use demand::demand;
+pub use demand::{Demand, demand};
 pub use server::{Config, LONGEST_EXIT};
 
 use caravel_ingress_rules::traffic::{LISTENERS, SOCKET};

@@ -15,7 +15,7 @@ mod table;
 mod tls;
 pub mod traffic;
 
-pub use class::{CLASS, CONTROLLER, is_built_in, is_ours};
+pub use class::{CLASS, CONTROLLER, NODE_SELECTOR, is_built_in, is_ours, node_selector};
 pub use options::Options;
 pub use rules::{Backend, Port, Problem, Rules};
 pub use secrets::{MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, SecretNames};

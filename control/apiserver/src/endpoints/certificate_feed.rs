@@ -1,7 +1,9 @@
 //! Streams to a node the certificates and keys of the built-in Ingresses, over one connection however many there are.
 //!
 //! Only to nodes: a role for all non-resource URLs, as monitoring often has, must not yield private keys.
+//! And only while the node is among those that serve Ingresses.
 
+mod recipient;
 mod wanted;
 
 use crate::connection::body::{Body, BoxError};
@@ -15,8 +17,8 @@ use bytes::Bytes;
 use caravel_api::{ApiError, Key, Kind, ObjectName, Revision};
 use caravel_auth::UserInfo;
 use caravel_codec::splice;
+use caravel_ingress_rules::certificate;
 use caravel_ingress_rules::feed::{HEARTBEAT, PATH, Update};
-use caravel_ingress_rules::{CLASS, certificate, is_built_in};
 use caravel_store::{Event, Store, Watch, WatchFilter, WatchItem};
 use caravel_threads::blocking_if_large;
 use futures::future::BoxFuture;
@@ -24,7 +26,7 @@ use http::{Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::api::networking::v1::IngressClass;
+use recipient::Recipient;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -41,6 +43,7 @@ const COST_PER_SECRET: usize = 32;
 
 struct Feed {
     store: Store,
+    recipient: Recipient,
     secrets: Watch,
     subscription: wanted::Subscription,
     wanted: wanted::Names,
@@ -63,19 +66,13 @@ pub(crate) async fn serve(
     api: &ApiServer,
     context: &RequestContext,
 ) -> Result<Response<Body>, ApiError> {
-    if node_of(&context.user).is_none() {
+    let Some(node) = node_of(&context.user) else {
         return Err(ApiError::forbidden_path(&context.user.name, "get", PATH));
-    }
+    };
+    let recipient = Recipient::new(node, api.ingress_nodes.clone());
     api.outbox.room()?;
     let snapshot = freshness::current(&api.store).await?;
-    let class = snapshot.get::<IngressClass>(&ObjectName::cluster(CLASS));
-    if !class
-        .ok()
-        .flatten()
-        .is_some_and(|class| is_built_in(&class))
-    {
-        return Err(ApiError::not_found(IngressClass::resource_type(), CLASS));
-    }
+    recipient.check(&snapshot)?;
     let lifetime = Duration::from_secs(LIFETIME + rand::random_range(0..LIFETIME));
     let certificates = WatchFilter::default().when("has certificate", has_certificate);
     let range = Secret::resource_type().prefix(None);
@@ -85,6 +82,7 @@ pub(crate) async fn serve(
     let expired = |_| ApiError::unavailable("the watch expired; try again");
     let feed = Feed {
         store: api.store.clone(),
+        recipient,
         secrets: secrets.await.map_err(expired)?,
         subscription: api.wanted_secrets.subscribe(&api.store),
         wanted: wanted::Names::default(),
@@ -157,6 +155,8 @@ impl Feed {
 
     fn batch(&mut self) -> Option<Bytes> {
         let (snapshot, mut out) = (self.store.snapshot(), Vec::new());
+        // In the snapshot that the Secrets are read from, so none that was written after a label's removal is sent.
+        self.recipient.check(&snapshot).ok()?;
         while out.len() < BATCH
             && let Some(name) = self.pending.pop()
         {

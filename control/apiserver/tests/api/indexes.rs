@@ -417,3 +417,50 @@ async fn the_policy_feed_sends_only_what_policies_can_see() {
         assert_eq!(kinds(&mut feed).await, "pod synced");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_selected_nodes_get_keys_also_on_an_open_stream() {
+    for (flag, published) in [("edge", ""), ("", "edge")] {
+        let store = caravel_store::Store::memory().await.unwrap();
+        let mut config = crate::server::config(store, authority(), None);
+        config.ingress_nodes = Selector::parse(flag).unwrap();
+        let api = prepared(ApiServer::new(config).unwrap()).await;
+        let annotations = json!({caravel_ingress_rules::NODE_SELECTOR: published});
+        let class = json!({"metadata": {"name": "caravel", "annotations": annotations}, "spec": {"controller": "caravel.io/ingress"}});
+        let spec = json!({"ingressClassName": "caravel", "tls": [{"secretName": "tls"}]});
+        let metadata = json!({"namespace": "default", "name": "tls"});
+        let secret = |key: &str| {
+            let data = json!({"tls.crt": "", "tls.key": key});
+            put("core/secrets", &json!({"metadata": metadata, "data": data}))
+        };
+        let labelled = |name: &str, label: &str| {
+            let metadata = json!({"name": name, "labels": {label: ""}});
+            put("core/nodes", &json!({"metadata": metadata}))
+        };
+        let objects = vec![
+            put("networking.k8s.io/ingressclasses", &class),
+            put(
+                "networking.k8s.io/ingresses",
+                &json!({"metadata": metadata, "spec": spec}),
+            ),
+            secret("b2xk"),
+            labelled("a", "edge"),
+            labelled("b", "other"),
+        ];
+        commit(&api, objects).await;
+        let open = async |name: &str| {
+            let user = UserInfo::new(
+                format!("system:node:{name}"),
+                &["system:nodes", "system:masters"],
+            );
+            get(&api, &user, caravel_ingress_rules::feed::PATH).await
+        };
+        assert_eq!(open("b").await.status(), 403);
+        assert_eq!(open("unregistered").await.status(), 403);
+        let mut feed = open("a").await.into_body();
+        assert_eq!(lines(&mut feed).await[0]["secret"]["key"], "old");
+        commit(&api, vec![labelled("a", "other"), secret("bmV3")]).await;
+        assert!(feed.frame().await.is_none());
+        assert_eq!(open("a").await.status(), 403);
+    }
+}

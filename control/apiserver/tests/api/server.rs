@@ -28,6 +28,7 @@ pub fn config(store: Store, authority: Arc<Authority>, audit: Option<AuditLog>) 
         authority,
         service_cidr: "10.43.0.0/16".into(),
         node_ports: 30000..=32767,
+        ingress_nodes: Default::default(),
         kubelet_tls: kubelet_tls.clone(),
         grpc: None,
         metrics: Registry::new(),

@@ -1,6 +1,7 @@
 //! A node registers and updates its own Node, but cannot attract pods through taints or reserved labels.
 
 use super::change::{Operation, Request};
+use caravel_api::Selector;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use std::collections::BTreeMap;
 
@@ -59,6 +60,12 @@ fn changed(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Ve
     keys.sort();
     keys.dedup();
     keys
+}
+
+/// Whether a node can match `selector` with labels that it may set. It can shed the others by deleting its Node and registering again.
+pub fn can_match_itself(selector: &Selector) -> bool {
+    let mut requirements = selector.requirements.iter();
+    requirements.all(|it| may_label(&it.key) || it.matches(&BTreeMap::new()))
 }
 
 /// Labels outside Kubernetes' own domains are free; of its own only the kubelet's, and never those kept for isolation.

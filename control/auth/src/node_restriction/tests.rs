@@ -319,3 +319,17 @@ fn each_row_admits_and_refuses() {
         "a row has no case that it refuses"
     );
 }
+
+#[test]
+fn only_a_required_reserved_label_keeps_a_node_out_of_a_selector() {
+    for (selector, expected) in [
+        ("ingress=true", true),
+        ("kubernetes.io/hostname in (a,b)", true),
+        ("!node-role.kubernetes.io/worker", true),
+        ("node-role.kubernetes.io/ingress", false),
+        ("zone=a,node-restriction.kubernetes.io/ingress=true", false),
+    ] {
+        let parsed = caravel_api::Selector::parse(selector).unwrap();
+        assert_eq!(super::can_match_itself(&parsed), expected, "{selector}");
+    }
+}

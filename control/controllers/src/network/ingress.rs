@@ -2,14 +2,16 @@
 //!
 //! A key is the class or one Ingress. Each write of the status also makes admission renew its records (ADR 44 and 46).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use caravel_api::ObjectName;
 use caravel_api::storage::annotation;
-use caravel_ingress_rules::{CLASS, budget, claims, is_built_in, is_ours, served};
+use caravel_api::{ObjectName, Selector};
+use caravel_ingress_rules::{
+    CLASS, NODE_SELECTOR, budget, claims, is_built_in, is_ours, node_selector, served,
+};
 use caravel_net::{Family, Port, node};
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, Node};
@@ -56,7 +58,10 @@ pub(super) fn built_in(cluster: &Cluster) -> impl Iterator<Item = &Arc<Entry>> {
 
 /// The addresses of a Ready node on which no other program has the ports.
 #[derive(PartialEq)]
-struct ProxyAddresses(Vec<IpAddr>);
+struct ProxyAddresses {
+    addresses: Vec<IpAddr>,
+    labels: BTreeMap<String, String>,
+}
 
 impl Summary for ProxyAddresses {
     type Kind = Node;
@@ -66,8 +71,10 @@ impl Summary for ProxyAddresses {
             .iter()
             .any(|port| PORTS.contains(port));
         let addresses = Family::BOTH.map(|family| node::public_address(node, family));
-        (node::is_ready(node) && !is_blocked)
-            .then(|| Self(addresses.into_iter().flatten().collect()))
+        (node::is_ready(node) && !is_blocked).then(|| Self {
+            addresses: addresses.into_iter().flatten().collect(),
+            labels: node.metadata.labels.clone().unwrap_or_default(),
+        })
     }
 }
 
@@ -103,7 +110,13 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
         return Vec::new();
     }
     let nodes = changed.cluster.view::<Summaries<ProxyAddresses>>();
-    let last_listed = nodes.iter().nth(MAX_NODES - 1);
+    let Some(selector) = selector(changed.cluster) else {
+        return Vec::new();
+    };
+    let mut selected = nodes
+        .iter()
+        .filter(|(_, node)| selector.matches(&node.labels));
+    let last_listed = selected.nth(MAX_NODES - 1);
     if last_listed.is_some_and(|(last, _)| last.name < changed.meta().name) {
         return Vec::new();
     }
@@ -114,10 +127,10 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn outdated(cluster: &Cluster) -> Vec<ObjectName> {
     static BY_ADDRESSES: Index<Ingress> =
         Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(|| digest(reported(ingress)))));
-    if !has_class(cluster) {
+    let Some(selector) = selector(cluster) else {
         return Vec::new();
-    }
-    let current = digest(&addresses(cluster));
+    };
+    let current = digest(&addresses(cluster, &selector));
     let after = format!("{current}0");
     let lower = cluster.lookup_range(&BY_ADDRESSES, ""..current.as_str());
     let higher = cluster.lookup_range(&BY_ADDRESSES, after.as_str().."g");
@@ -136,9 +149,10 @@ fn digest(addresses: &[IngressLoadBalancerIngress]) -> String {
     format!("{:016x}", hasher.finish())
 }
 
-fn has_class(cluster: &Cluster) -> bool {
-    let class = cluster.get::<IngressClass>(&key()).ok().flatten();
-    class.is_some_and(|class| is_built_in(&class))
+/// The nodes that serve Ingresses, or `None` without the built-in class.
+fn selector(cluster: &Cluster) -> Option<Selector> {
+    let class = cluster.get::<IngressClass>(&key()).ok().flatten()?;
+    is_built_in(&class).then(|| node_selector(&class))
 }
 
 fn reconcile(
@@ -148,15 +162,15 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let is_enabled = context.settings.ingress;
     if key.namespace.is_empty() {
-        return reconcile_class(cluster, is_enabled);
+        return reconcile_class(cluster, is_enabled, &context.settings.ingress_nodes);
     }
-    if !is_enabled || !has_class(cluster) {
+    let Some(selector) = selector(cluster).filter(|_| is_enabled) else {
         return Ok(Plan::nothing());
-    }
+    };
     let Some(ingress) = cluster.get::<Ingress>(key)?.filter(|it| is_ours(it)) else {
         return Ok(Plan::nothing());
     };
-    let addresses = addresses(cluster);
+    let addresses = addresses(cluster, &selector);
     // Budget has become free, or concurrent writes were given the same.
     let others = cluster.view::<Routes>().0.cost_of_others(key);
     let is_outdated = budget::limit(&ingress, Some(&ingress), others) != served::limit(&ingress)
@@ -166,7 +180,11 @@ fn reconcile(
     Ok(Plan::of(Vec::from_iter(update)))
 }
 
-fn reconcile_class(cluster: &Cluster, is_enabled: bool) -> Result<Plan, Undecodable> {
+fn reconcile_class(
+    cluster: &Cluster,
+    is_enabled: bool,
+    nodes: &Selector,
+) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
     let stored = cluster.get::<IngressClass>(&key())?;
     let Some(class) = stored
@@ -191,6 +209,12 @@ fn reconcile_class(cluster: &Cluster, is_enabled: bool) -> Result<Plan, Undecoda
         let annotations = wanted.metadata.annotations.get_or_insert_default();
         annotations.insert(IS_DEFAULT.to_owned(), is_only.to_string());
     }
+    if !nodes.is_empty() {
+        let annotations = wanted.metadata.annotations.get_or_insert_default();
+        annotations.insert(NODE_SELECTOR.to_owned(), nodes.to_string());
+    } else if let Some(annotations) = &mut wanted.metadata.annotations {
+        annotations.remove(NODE_SELECTOR);
+    }
     if class.metadata.resource_version.is_none() {
         plan.push(Action::create(&wanted));
     } else if wanted != *class {
@@ -210,10 +234,11 @@ fn new_class() -> Arc<IngressClass> {
     Arc::new(class)
 }
 
-fn addresses(cluster: &Cluster) -> Vec<IngressLoadBalancerIngress> {
+fn addresses(cluster: &Cluster, selector: &Selector) -> Vec<IngressLoadBalancerIngress> {
     let nodes = cluster.view::<Summaries<ProxyAddresses>>();
-    let listed = nodes.values().take(MAX_NODES);
-    let ips: BTreeSet<_> = listed.flat_map(|addresses| &addresses.0).collect();
+    let selected = nodes.values().filter(|node| selector.matches(&node.labels));
+    let listed = selected.take(MAX_NODES);
+    let ips: BTreeSet<_> = listed.flat_map(|node| &node.addresses).collect();
     let entry = |ip: &IpAddr| IngressLoadBalancerIngress {
         ip: Some(ip.to_string()),
         ..IngressLoadBalancerIngress::default()
@@ -275,6 +300,18 @@ mod tests {
                 true,
                 vec![ours(), node("True"), ingress("caravel"), ingress("nginx")],
                 "status ingress a/caravel\n",
+            ),
+            (
+                true,
+                vec![
+                    ours().replace(
+                        "annotations: {",
+                        "annotations: {ingress.caravel.io/node-selector: edge, ",
+                    ),
+                    node("True"),
+                    ingress("caravel"),
+                ],
+                "update ingressclass caravel\n",
             ),
             (true, vec![ours(), node("Unknown"), ingress("caravel")], ""),
             (

@@ -35,6 +35,7 @@ impl Cluster {
             authority: authority.clone(),
             service_cidr: config.service_cidr.to_string(),
             node_ports: config.node_ports.clone(),
+            ingress_nodes: config.ingress_nodes.clone(),
             kubelet_tls: tls.clone(),
             grpc: None,
             metrics: Registry::new(),

@@ -38,7 +38,7 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
             let shared: String = members
                 .shared_flags
                 .iter()
-                .map(|it| format!(" {}", caravel_diagnostics::plain::plain(it)))
+                .map(|it| format!(" {}", shell_word(&caravel_diagnostics::plain::plain(it))))
                 .collect();
             let flags = format!("--join {urls} --token {token}{shared}");
             let ttl = match ttl_hours.as_secs() / 60 {
@@ -185,6 +185,18 @@ fn document(members: &MembersResponse) -> serde_json::Value {
         "level": members.level,
         "members": all.collect::<Vec<_>>(),
     })
+}
+
+/// Quotes a flag whose value, such as a label selector, has characters that a shell interprets.
+fn shell_word(flag: &str) -> String {
+    if flag
+        .chars()
+        .all(|it| it.is_ascii_alphanumeric() || "-_=,./:".contains(it))
+    {
+        flag.to_owned()
+    } else {
+        format!("'{}'", flag.replace('\'', r"'\''"))
+    }
 }
 
 #[cfg(test)]

@@ -56,10 +56,17 @@ pub fn keep(
         residents: config.residents.clone(),
         grace: caravel_ingress::LONGEST_EXIT + Duration::from_secs(5),
     };
+    let (node, run_dir) = (config.name.to_string(), config.run_dir.clone());
     Ok(Box::pin(async move {
         let needed = AtomicBool::new(false);
-        let follow = caravel_ingress::demand(&client).for_each(|now| {
-            needed.store(now, Ordering::Relaxed);
+        let mut was_excluded = false;
+        let follow = caravel_ingress::demand(&client, &node).for_each(|demand| {
+            needed.store(demand == caravel_ingress::Demand::Needed, Ordering::Relaxed);
+            let is_excluded = demand == caravel_ingress::Demand::Excluded;
+            if is_excluded && !was_excluded {
+                terminate(&run_dir);
+            }
+            was_excluded = is_excluded;
             std::future::ready(())
         });
         tokio::select! {
@@ -67,4 +74,16 @@ pub fn keep(
             () = resident.keep_while(|| needed.load(Ordering::Relaxed), shutdown) => {}
         }
     }))
+}
+
+/// For a node that the class does not select. The proxy and its predecessor close their ports, and let open requests finish.
+fn terminate(run_dir: &std::path::Path) {
+    let load = |file| caravel_lab::process::Process::load(&run_dir.join(file));
+    let running = ["ingress.pid", "ingress.old"].map(load);
+    for proxy in running.into_iter().flatten() {
+        tracing::info!("this node does not match the selector for Ingress nodes");
+        if let Err(error) = proxy.send(nix::sys::signal::Signal::SIGTERM) {
+            tracing::error!("terminate `caravel ingress`: {error:#}");
+        }
+    }
 }

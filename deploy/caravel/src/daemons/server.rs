@@ -85,6 +85,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         autoscaler: args.autoscaler.into_tuning(),
         terminated_pod_threshold: args.terminated_pod_gc_threshold,
         ingress: !args.disable.contains(&crate::cli::Component::Ingress),
+        ingress_nodes: args.ingress_node_selector.unwrap_or_default(),
         ..ServerConfig::default()
     };
     config.check()?;

@@ -1,0 +1,39 @@
+//! Whether a node gets the keys of Ingresses.
+
+use caravel_api::{ApiError, Kind, ObjectName, Selector};
+use caravel_ingress_rules::{CLASS, is_built_in, node_selector};
+use caravel_store::Snapshot;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::networking::v1::IngressClass;
+
+pub(super) struct Recipient {
+    node: String,
+    /// This server's `--ingress-node-selector`.
+    selector: Selector,
+}
+
+impl Recipient {
+    pub(super) fn new(node: &str, selector: Selector) -> Self {
+        let node = node.to_owned();
+        Self { node, selector }
+    }
+
+    /// The node must also match the leader's selector, which is on the class: this server may have been started without the flag.
+    pub(super) fn check(&self, snapshot: &Snapshot) -> Result<(), ApiError> {
+        let class = snapshot.get::<IngressClass>(&ObjectName::cluster(CLASS));
+        let Some(class) = class.ok().flatten().filter(|class| is_built_in(class)) else {
+            return Err(ApiError::not_found(IngressClass::resource_type(), CLASS));
+        };
+        let node = snapshot.entry(&Node::resource_type().key("", &self.node));
+        for selector in [&self.selector, &node_selector(&class)] {
+            let matches = node
+                .as_ref()
+                .is_some_and(|node| selector.matches(&node.meta.labels));
+            if !selector.is_empty() && !matches {
+                let why = format!("only nodes that match {selector} get the keys of Ingresses");
+                return Err(ApiError::forbidden_because("", "nodes", &self.node, why));
+            }
+        }
+        Ok(())
+    }
+}
