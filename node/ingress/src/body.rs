@@ -13,6 +13,8 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep};
 
+use crate::backlog::Backlog;
+
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
 
@@ -22,6 +24,8 @@ pub(crate) enum Cut {
     TooLarge,
     #[error("the body stalled")]
     Stalled,
+    #[error("the client is over its share of the buffers")]
+    OverShare,
 }
 
 /// How the bodies of a request and its response are doing.
@@ -38,6 +42,7 @@ struct Limited {
     /// Runs while the next frame is awaited.
     timer: Option<Pin<Box<Sleep>>>,
     progress: Arc<Mutex<Progress>>,
+    backlog: Backlog,
 }
 
 pub(crate) fn text(text: &'static str) -> Body {
@@ -60,6 +65,7 @@ pub(crate) fn limited(
     bytes: u64,
     timeout: Duration,
     progress: Arc<Mutex<Progress>>,
+    backlog: Backlog,
 ) -> Body {
     let body = Limited {
         inner,
@@ -67,6 +73,7 @@ pub(crate) fn limited(
         timeout,
         timer: None,
         progress,
+        backlog,
     };
     body.boxed_unsync()
 }
@@ -91,7 +98,8 @@ impl http_body::Body for Limited {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) else {
+        self.backlog.release();
+        let Poll::Ready(mut frame) = Pin::new(&mut self.inner).poll_frame(context) else {
             let timeout = self.timeout;
             ready!(
                 self.timer
@@ -112,6 +120,16 @@ impl http_body::Body for Limited {
             return self.cut(Cut::TooLarge);
         };
         self.bytes_left = left;
+        if let Some(data) = frame
+            .as_mut()
+            .and_then(|frame| frame.as_mut().ok()?.data_mut())
+        {
+            let rest = self.inner.size_hint().upper();
+            match self.backlog.attach(std::mem::take(data), rest) {
+                Ok(charged) => *data = charged,
+                Err(_) => return self.cut(Cut::OverShare),
+            }
+        }
         self.note(None);
         Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
     }

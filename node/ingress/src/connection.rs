@@ -4,21 +4,31 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use crate::access_log::AccessLog;
 use crate::body::Progress;
 use crate::headers::Client;
 use crate::pool::Pool;
+use crate::shares::Account;
 
 /// Beyond a request's own time-out. An HTTP/2 client that grants no window is noticed by nothing else.
 const STALL: Duration = Duration::from_secs(60);
 
+/// What all connections use.
+#[derive(Default)]
+pub(crate) struct Shared {
+    pub pool: Arc<Pool>,
+    pub access_log: AccessLog,
+}
+
 pub(crate) struct Connection {
     pub client: Client,
-    pub pool: Arc<Pool>,
+    pub shared: Arc<Shared>,
+    pub account: Arc<Account>,
     requests: Mutex<Requests>,
-    _permit: OwnedSemaphorePermit,
+    _open: TaskTrackerToken,
 }
 
 #[derive(Default)]
@@ -39,16 +49,23 @@ pub(crate) enum Activity {
 }
 
 impl Connection {
-    pub fn new(client: Client, pool: Arc<Pool>, permit: OwnedSemaphorePermit) -> Arc<Self> {
+    pub fn new(
+        client: Client,
+        shared: Arc<Shared>,
+        account: Arc<Account>,
+        open: TaskTrackerToken,
+    ) -> Arc<Self> {
         Arc::new(Self {
             client,
-            pool,
+            shared,
+            account,
             requests: Mutex::default(),
-            _permit: permit,
+            _open: open,
         })
     }
 
     pub fn note_request(&self) {
+        self.account.parsed();
         self.requests.lock().last_busy = Some(Instant::now());
     }
 
@@ -87,15 +104,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_response_that_nobody_takes_is_noticed() {
-        let permit = Arc::new(tokio::sync::Semaphore::new(1))
-            .try_acquire_owned()
-            .unwrap();
         let client = Client {
             ip: [192, 0, 2, 1].into(),
             is_tls: true,
         };
+        let account = crate::shares::Clients::default().admit(client.ip).unwrap();
+        let open = tokio_util::task::TaskTracker::new().token();
         let (connection, start) = (
-            Connection::new(client, Arc::default(), permit),
+            Connection::new(client, Arc::default(), account, open),
             Instant::now(),
         );
         let after = |seconds| connection.activity(start + Duration::from_secs(seconds));

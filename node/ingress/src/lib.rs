@@ -3,6 +3,8 @@
 //! `source` follows the cluster into a `State`; `server` accepts connections, `proxy` routes each request and `pool` reaches the pods.
 //! Without the API it goes on with its last state. No text of an Ingress is written to a file or a header.
 
+mod access_log;
+mod backlog;
 mod body;
 mod certificates;
 mod changes;
@@ -13,6 +15,8 @@ mod pool;
 mod proxy;
 mod routes;
 mod server;
+mod shares;
+mod socket;
 mod source;
 mod spawn;
 mod state;

@@ -1,4 +1,6 @@
 //! Connections to pods. A request goes to another pod if it was not sent, or if it is safe to repeat and got no response.
+//!
+//! They count for the namespace of the Ingress, so a backend that hangs takes no connections from the others.
 
 mod http2;
 
@@ -18,44 +20,58 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::body::{self, Body, BoxError};
+use crate::shares::{Account, Backends, MAX_BUFFER, size_of_headers};
+use crate::socket::Socket;
 use crate::spawn;
-pub(crate) use http2::Stream;
 
 const TRIES: usize = 4;
 /// A pod that was deleted a moment ago does not refuse; it is silent.
 const CONNECT: Duration = Duration::from_secs(2);
 const MAX_IDLE_PER_POD: usize = 256;
+/// The kernel would grow it to megabytes, which stay filled while a client does not read.
+const RECEIVE_BUFFER: usize = 256 << 10;
+
+type Http1 = (http1::SendRequest<Body>, Arc<Account>);
 
 #[derive(Default)]
 pub(crate) struct Pool {
-    idle: Mutex<HashMap<SocketAddr, Vec<http1::SendRequest<Body>>>>,
+    idle: Mutex<HashMap<SocketAddr, Vec<Http1>>>,
+    backends: Backends,
     shared: http2::Connections,
     turn: AtomicUsize,
 }
 
+/// A request's part of a connection to a pod, to be kept with the response's body.
+pub(crate) struct Lease {
+    pub account: Arc<Account>,
+    _stream: Option<Arc<http2::Stream>>,
+}
+
 impl Pool {
-    /// `pods` must not be empty. A response over HTTP/2 has an `Arc<Stream>` among its extensions, to be kept with its body.
+    /// `pods` must not be empty.
     pub async fn send(
         self: &Arc<Self>,
+        namespace: &str,
         pods: &[SocketAddr],
         mut request: Request<Body>,
-    ) -> Result<Response<Incoming>, BoxError> {
+    ) -> Result<(Response<Incoming>, Lease), BoxError> {
         // Scrambled, or Services that are requested in turn would each get only some of their pods.
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) as u64;
         let first = (turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as usize;
         let mut failure: BoxError = "no endpoints".into();
         for pod in (first..first + TRIES).map(|index| pods[index % pods.len()]) {
             let copy = repeatable(&request);
-            let sent = if request.version() == http::Version::HTTP_2 {
-                match self.shared.stream(pod).await {
+            let (sent, account, stream) = if request.version() == http::Version::HTTP_2 {
+                match self
+                    .shared
+                    .stream(pod, || self.backends.admit(namespace))
+                    .await
+                {
                     Ok((mut sender, stream)) => {
                         let stream = Arc::new(stream);
                         let request = request.map(|body| body::holding(body, stream.clone()));
-                        let mut sent = sender.try_send_request(request).await;
-                        if let Ok(response) = &mut sent {
-                            response.extensions_mut().insert(stream);
-                        }
-                        sent
+                        let sent = sender.try_send_request(request).await;
+                        (sent, stream.account.clone(), Some(stream))
                     }
                     Err(error) => {
                         failure = error;
@@ -63,11 +79,16 @@ impl Pool {
                     }
                 }
             } else {
-                match self.http1(pod).await {
-                    Ok(mut sender) => {
+                match self.http1(namespace, pod).await {
+                    Ok((mut sender, account)) => {
+                        let target = request
+                            .uri()
+                            .path_and_query()
+                            .map_or(0, |it| it.as_str().len());
+                        account.sent_head(target + size_of_headers(request.headers()), false);
                         let sent = sender.try_send_request(request).await;
-                        self.release(pod, sender);
-                        sent
+                        self.release(pod, (sender, account.clone()));
+                        (sent, account, None)
                     }
                     Err(error) => {
                         failure = error;
@@ -76,7 +97,16 @@ impl Pool {
                 }
             };
             let mut error = match sent {
-                Ok(response) => return Ok(response),
+                Ok(response) => {
+                    account.parsed();
+                    return Ok((
+                        response,
+                        Lease {
+                            account,
+                            _stream: stream,
+                        },
+                    ));
+                }
                 Err(error) => error,
             };
             let again = error.take_message().or(copy);
@@ -93,35 +123,40 @@ impl Pool {
         self.shared.clear();
     }
 
-    async fn http1(&self, pod: SocketAddr) -> Result<http1::SendRequest<Body>, BoxError> {
-        let open = |idle: &mut Vec<_>| {
-            std::iter::from_fn(|| idle.pop()).find(http1::SendRequest::is_ready)
+    async fn http1(&self, namespace: &str, pod: SocketAddr) -> Result<Http1, BoxError> {
+        let open = |idle: &mut Vec<Http1>| {
+            std::iter::from_fn(|| idle.pop())
+                .find(|(sender, account)| sender.is_ready() && !account.end.is_cancelled())
         };
-        if let Some(sender) = self.idle.lock().get_mut(&pod).and_then(open) {
-            return Ok(sender);
+        if let Some(idle) = self.idle.lock().get_mut(&pod).and_then(open) {
+            return Ok(idle);
         }
-        let (sender, connection) = http1::handshake(connect(pod).await?).await?;
-        spawn::connection(async move { _ = connection.with_upgrades().await });
-        Ok(sender)
+        let account = self.backends.admit(namespace)?;
+        let socket = connect(pod, &account).await?;
+        let mut builder = http1::Builder::new();
+        let (sender, connection) = builder.max_buf_size(MAX_BUFFER).handshake(socket).await?;
+        spawn::serving(account.clone(), connection.with_upgrades());
+        Ok((sender, account))
     }
 
     /// Keeps the connection once its response has been read to the end.
-    fn release(self: &Arc<Self>, pod: SocketAddr, mut sender: http1::SendRequest<Body>) {
+    fn release(self: &Arc<Self>, pod: SocketAddr, (mut sender, account): Http1) {
         let pool = self.clone();
         spawn::connection(async move {
-            if sender.ready().await.is_ok() {
+            if sender.ready().await.is_ok() && pool.backends.has_room_for_idle() {
                 let mut idle = pool.idle.lock();
                 let idle = idle.entry(pod).or_default();
-                idle.extend((idle.len() < MAX_IDLE_PER_POD).then_some(sender));
+                idle.extend((idle.len() < MAX_IDLE_PER_POD).then_some((sender, account)));
             }
         });
     }
 }
 
-async fn connect(pod: SocketAddr) -> Result<TokioIo<TcpStream>, BoxError> {
+async fn connect(pod: SocketAddr, account: &Arc<Account>) -> Result<TokioIo<Socket>, BoxError> {
     let stream = timeout(CONNECT, TcpStream::connect(pod)).await??;
     stream.set_nodelay(true)?;
-    Ok(TokioIo::new(stream))
+    socket2::SockRef::from(&stream).set_recv_buffer_size(RECEIVE_BUFFER)?;
+    Ok(TokioIo::new(Socket::new(stream, account.clone())))
 }
 
 fn repeatable(request: &Request<Body>) -> Option<Request<Body>> {
@@ -133,4 +168,14 @@ fn repeatable(request: &Request<Body>) -> Option<Request<Body>> {
         *copy.headers_mut() = request.headers().clone();
         copy
     })
+}
+
+#[cfg(test)]
+impl Pool {
+    pub fn new(backends: Backends) -> Self {
+        Self {
+            backends,
+            ..Self::default()
+        }
+    }
 }

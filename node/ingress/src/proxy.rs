@@ -11,16 +11,20 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout_at};
 
+use crate::access_log::Line;
+use crate::backlog::Backlog;
 use crate::body::{self, Body, Cut};
 use crate::connection::Connection;
 use crate::headers;
-use crate::pool::Stream;
+use crate::shares::{Account, Full, size_of_headers};
 use crate::spawn;
 use crate::state::State;
 use crate::upstreams::Upstream;
 
 /// Certificate authorities fetch it over HTTP, also before the host has a certificate.
 const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
+/// The tasks and the state of a request, beside its head.
+const REQUEST_COST: usize = 8 << 10;
 
 pub(crate) async fn handle(
     connection: &Arc<Connection>,
@@ -65,9 +69,15 @@ pub(crate) async fn handle(
         target.counter.count(response.status(), started.elapsed());
     }
     if let Some((method, uri)) = logged {
-        let (ingress, status) = (&backend.ingress, response.status().as_u16());
-        let (client, millis) = (connection.client.ip, started.elapsed().as_millis());
-        tracing::info!(%ingress, %client, %method, host = name, path = uri.path(), status, millis, "request");
+        connection.shared.access_log.write(&Line {
+            ingress: &backend.ingress,
+            client: connection.client.ip,
+            method,
+            host: &name,
+            uri,
+            status: response.status(),
+            took: started.elapsed(),
+        });
     }
     response
 }
@@ -89,18 +99,29 @@ async fn pass(
     if upstream.addresses.is_empty() {
         return page(StatusCode::SERVICE_UNAVAILABLE, "no endpoints available\n");
     }
+    let account = &connection.account;
+    let target = head.uri.path_and_query().map_or(0, |it| it.as_str().len());
+    let size =
+        target + host.as_str().len() + head.method.as_str().len() + size_of_headers(&head.headers);
+    let mut backlog = Backlog::new(account, account, head.version);
+    let (Ok(charge), Ok(())) = (
+        account.charge(REQUEST_COST + size),
+        backlog.hold(body.size_hint().upper()),
+    ) else {
+        return refusal(Cut::OverShare);
+    };
     let upgrade = (head.extensions.remove::<OnUpgrade>()).filter(|_| headers::is_websocket(&head));
     let http2 = upgrade.is_none() && (upstream.h2c || headers::is_grpc(&head));
     if headers::forward(&mut head, host, connection.client, http2).is_err() {
         return closing(StatusCode::BAD_REQUEST, "the request cannot be forwarded\n");
     }
     let progress = connection.track(timeout);
-    let body = body::limited(body, max_body, timeout, progress.clone());
-    let mut sent = std::pin::pin!(
-        connection
-            .pool
-            .send(&upstream.addresses, Request::from_parts(head, body))
-    );
+    let body = body::limited(body, max_body, timeout, progress.clone(), backlog);
+    let mut sent = std::pin::pin!(connection.shared.pool.send(
+        &backend.ingress.namespace,
+        &upstream.addresses,
+        Request::from_parts(head, body)
+    ));
     // An upload that goes on is no silence of the backend.
     let deadline = || progress.lock().last_frame + timeout;
     let result = loop {
@@ -116,9 +137,15 @@ async fn pass(
         }
     };
     let cut = progress.lock().cut;
-    let mut response = match (result, cut) {
-        (Ok(response), _) => response,
+    let (mut response, lease) = match (result, cut) {
+        (Ok(sent), _) => sent,
         (Err(_), Some(cut)) => return refusal(cut),
+        (Err(error), None) if error.is::<Full>() => {
+            return retry_later(page(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "too many open requests to this namespace\n",
+            ));
+        }
         (Err(error), None) => {
             tracing::debug!(ingress = %backend.ingress, service = backend.service, %error, "a backend failed");
             return page(StatusCode::BAD_GATEWAY, "the backend cannot be reached\n");
@@ -133,6 +160,7 @@ async fn pass(
         };
         tunnel(
             connection.clone(),
+            lease.account,
             upgrade,
             hyper::upgrade::on(&mut response),
         );
@@ -142,21 +170,22 @@ async fn pass(
         response.headers_mut().remove(header::CONTENT_LENGTH);
     }
     headers::remove_hop_by_hop(response.headers_mut());
+    let backlog = Backlog::new(account, &lease.account, response.version());
     // An HTTP/1.0 backend must not end the client's keep-alive.
     *response.version_mut() = http::Version::HTTP_11;
-    let stream = response.extensions_mut().remove::<Arc<Stream>>();
-    let response = response.map(|body| body::limited(body, u64::MAX, timeout, progress.clone()));
-    match stream {
-        Some(stream) => response.map(|body| body::holding(body, stream)),
-        None => response,
-    }
+    let progress = progress.clone();
+    let response = response.map(|body| body::limited(body, u64::MAX, timeout, progress, backlog));
+    response.map(|body| body::holding(body, (lease, charge)))
 }
 
-fn tunnel(connection: Arc<Connection>, client: OnUpgrade, pod: OnUpgrade) {
-    spawn::connection(async move {
+fn tunnel(connection: Arc<Connection>, backend: Arc<Account>, client: OnUpgrade, pod: OnUpgrade) {
+    spawn::serving(connection.account.clone(), async move {
+        connection.account.upgraded();
+        backend.upgraded();
         if let Ok((client, pod)) = tokio::try_join!(client, pod) {
-            _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(pod))
-                .await;
+            let (mut client, mut pod) = (TokioIo::new(client), TokioIo::new(pod));
+            let copy = tokio::io::copy_bidirectional(&mut client, &mut pod);
+            backend.end.run_until_cancelled(copy).await;
         }
         drop(connection);
     });
@@ -182,7 +211,18 @@ fn refusal(cut: Cut) -> Response<Body> {
             StatusCode::REQUEST_TIMEOUT,
             "the request body did not arrive in time\n",
         ),
+        Cut::OverShare => retry_later(closing(
+            StatusCode::TOO_MANY_REQUESTS,
+            "too many open requests from this address\n",
+        )),
     }
+}
+
+fn retry_later(mut response: Response<Body>) -> Response<Body> {
+    response
+        .headers_mut()
+        .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+    response
 }
 
 /// What follows on the connection may be the rest of this request.

@@ -12,22 +12,19 @@ use hyper_util::server::conn::auto;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::certificates::Loaded;
-use crate::connection::Connection;
+use crate::connection::{Connection, Shared};
 use crate::headers::Client;
-use crate::pool::Pool;
+use crate::shares::{Clients, MAX_BUFFER, MAX_STREAMS, STREAM_WINDOW};
+use crate::socket::Socket;
 use crate::spawn;
 use crate::state::Current;
 
-/// More wait in the kernel's queue.
-const MAX_CONNECTIONS: u32 = 16_384;
-const MAX_STREAMS: u32 = 128;
-const MAX_HEAD: u32 = 64 << 10;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 const POOL_LIFETIME: Duration = Duration::from_secs(30);
 /// For open requests, once the ports are closed.
@@ -50,8 +47,10 @@ pub struct Config {
 
 pub(crate) struct Server {
     current: Current,
-    pool: Arc<Pool>,
-    permits: Arc<Semaphore>,
+    shared: Arc<Shared>,
+    clients: Clients,
+    /// Of the clients' connections. It is closed from the start, so that it can be waited for whenever none is open.
+    open: TaskTracker,
     /// Cancelled once the ports are closed for good.
     draining: CancellationToken,
     tls: TlsAcceptor,
@@ -100,17 +99,22 @@ impl Server {
         http.http1()
             .timer(TokioTimer::new())
             .header_read_timeout(requests::KEEP_ALIVE)
-            .max_buf_size(MAX_HEAD as usize);
+            .max_buf_size(MAX_BUFFER);
         (http
             .http2()
             .timer(TokioTimer::new())
             .keep_alive_interval(requests::KEEP_ALIVE))
-        .max_concurrent_streams(MAX_STREAMS)
-        .max_header_list_size(MAX_HEAD);
+        .max_concurrent_streams(MAX_STREAMS as u32)
+        .initial_stream_window_size(STREAM_WINDOW as u32)
+        .max_send_buf_size(MAX_BUFFER)
+        .max_header_list_size(MAX_BUFFER as u32);
+        let open = TaskTracker::new();
+        open.close();
         Ok(Self {
             current,
-            pool: Arc::default(),
-            permits: Arc::new(Semaphore::new(MAX_CONNECTIONS as usize)),
+            shared: Arc::default(),
+            clients: Clients::default(),
+            open,
             draining: CancellationToken::new(),
             tls: Arc::new(tls).into(),
             http,
@@ -151,12 +155,12 @@ impl Server {
         let expire = stop.run_until_cancelled(async {
             loop {
                 sleep(POOL_LIFETIME).await;
-                self.pool.clear();
+                self.shared.pool.clear();
             }
         });
         tokio::join!(end, port(80, false), port(443, true), expire);
         self.draining.cancel();
-        _ = timeout(DRAIN, self.permits.acquire_many(MAX_CONNECTIONS)).await;
+        _ = timeout(DRAIN, self.open.wait()).await;
     }
 
     async fn until_needed(&self, needed: bool) {
@@ -171,7 +175,7 @@ impl Server {
         loop {
             self.until_needed(false).await;
             tokio::select! {
-                _ = self.permits.acquire_many(MAX_CONNECTIONS) => return,
+                _ = self.open.wait() => return,
                 () = self.until_needed(true) => {}
             }
         }
@@ -194,23 +198,21 @@ impl Server {
                 sleep(Duration::from_millis(50)).await;
                 continue;
             };
-            let permit = tokio::select! {
-                biased;
-                permit = self.permits.clone().acquire_owned() => permit,
-                () = &mut close => return,
-            };
             let client = Client {
                 ip: peer.ip().to_canonical(),
                 is_tls,
             };
-            if let Ok(permit) = permit {
-                let connection = Connection::new(client, self.pool.clone(), permit);
-                spawn::connection(self.clone().connection(stream, connection));
+            // A refused connection is closed at once: before TLS, there is no way to say why.
+            if let Ok(account) = self.clients.admit(client.ip) {
+                let (shared, open) = (self.shared.clone(), self.open.token());
+                let connection = Connection::new(client, shared, account.clone(), open);
+                spawn::serving(account, self.clone().connection(stream, connection));
             }
         }
     }
 
     async fn connection(self: Arc<Self>, stream: TcpStream, connection: Arc<Connection>) {
+        let stream = Socket::new(stream, connection.account.clone());
         let (http, current, draining) = (&self.http, &self.current, &self.draining);
         if !connection.client.is_tls {
             Box::pin(requests::serve(http, stream, connection, current, draining)).await;
@@ -219,3 +221,6 @@ impl Server {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,8 +1,19 @@
 //! Background tasks: one for each connection to a client or a backend. Each ends with its connection.
 //! And three that follow the cluster: its Ingresses, its routes and its certificates.
 
+use std::sync::Arc;
+
+use crate::shares::Account;
+
 pub(crate) fn connection(work: impl Future<Output = ()> + Send + 'static) {
     drop(tokio::spawn(work));
+}
+
+/// As [`connection`], and also ends when the connection loses its share.
+pub(crate) fn serving(account: Arc<Account>, work: impl Future + Send + 'static) {
+    // Boxed, or the task would hold it twice.
+    let work = Box::pin(work);
+    connection(async move { _ = account.end.run_until_cancelled(work).await });
 }
 
 /// Runs `work` as a task, so that a large Ingress holds up neither connections nor certificates. It ends with the future.

@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::body::{Body, BoxError};
+use crate::shares::{Account, BACKEND_COST, Charge, Full, MAX_BUFFER, STREAM_WINDOW};
 use crate::spawn;
 
 /// At the usual limit of 100 streams, these carry more requests than the proxy admits.
 const MAX_CONNECTIONS_PER_POD: usize = 256;
-const STREAM_WINDOW: u32 = 256 << 10;
 /// Clients that do not read must not use up the window of a connection that others share.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// Their windows fit into that of the connection.
@@ -32,6 +32,7 @@ pub(super) struct Connections(Mutex<HashMap<SocketAddr, Vec<Opening>>>);
 struct Connection {
     sender: SendRequest<Body>,
     streams: Arc<Streams>,
+    account: Arc<Account>,
 }
 
 struct Streams {
@@ -41,22 +42,43 @@ struct Streams {
 }
 
 /// Counts as an open stream until it is dropped. The bodies of both directions hold it.
-pub(crate) struct Stream(Arc<Streams>);
+pub(super) struct Stream {
+    streams: Arc<Streams>,
+    pub account: Arc<Account>,
+    charge: Option<Charge>,
+}
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.0.open.fetch_sub(1, Relaxed);
+        self.streams.open.fetch_sub(1, Relaxed);
     }
 }
 
 impl Connections {
-    pub async fn stream(&self, pod: SocketAddr) -> Result<(SendRequest<Body>, Stream), BoxError> {
+    /// `admit` gives the account of a new connection.
+    pub async fn stream(
+        &self,
+        pod: SocketAddr,
+        admit: impl Fn() -> Result<Arc<Account>, Full>,
+    ) -> Result<(SendRequest<Body>, Stream), BoxError> {
+        let (sender, mut stream) = self.free_stream(pod, admit).await?;
+        stream.charge = Some(stream.account.charge(BACKEND_COST)?);
+        Ok((sender, stream))
+    }
+
+    async fn free_stream(
+        &self,
+        pod: SocketAddr,
+        admit: impl Fn() -> Result<Arc<Account>, Full>,
+    ) -> Result<(SendRequest<Body>, Stream), BoxError> {
         loop {
             let opening = {
                 let mut pods = self.0.lock();
                 let connections = pods.entry(pod).or_default();
                 connections.retain(|opening| match opening.peek() {
-                    Some(Ok(connection)) => !connection.sender.is_closed(),
+                    Some(Ok(connection)) => {
+                        !connection.sender.is_closed() && !connection.account.end.is_cancelled()
+                    }
                     Some(Err(_)) => false,
                     None => true,
                 });
@@ -70,7 +92,8 @@ impl Connections {
                         return Err("all connections to the pod are at its stream limit".into());
                     }
                     None => {
-                        let opening = connect(pod).map(|it| it.map_err(|error| error.to_string()));
+                        let opening =
+                            connect(pod, admit()?).map(|it| it.map_err(|error| error.to_string()));
                         let opening = opening.boxed().shared();
                         connections.push(opening.clone());
                         opening
@@ -98,19 +121,30 @@ impl Connection {
             .open
             .fetch_update(Relaxed, Relaxed, one_more)
             .ok()?;
-        Some((self.sender.clone(), Stream(self.streams.clone())))
+        let stream = Stream {
+            streams: self.streams.clone(),
+            account: self.account.clone(),
+            charge: None,
+        };
+        Some((self.sender.clone(), stream))
     }
 }
 
 /// Completes when the pod has announced its stream limit.
-async fn connect(pod: SocketAddr) -> Result<Arc<Connection>, BoxError> {
-    let tasks = Tasks::default();
+async fn connect(pod: SocketAddr, account: Arc<Account>) -> Result<Arc<Connection>, BoxError> {
+    let tasks = Tasks {
+        polled: Arc::default(),
+        account: account.clone(),
+    };
     let mut builder = Builder::new(tasks.clone());
     builder
         .initial_max_send_streams(0)
-        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_stream_window_size(STREAM_WINDOW as u32)
+        .max_send_buf_size(MAX_BUFFER)
         .initial_connection_window_size(CONNECTION_WINDOW);
-    let (sender, mut connection) = builder.handshake(super::connect(pod).await?).await?;
+    let (sender, mut connection) = builder
+        .handshake(super::connect(pod, &account).await?)
+        .await?;
     while connection.current_max_send_streams() == 0 {
         tokio::select! {
             _ = &mut connection => return Err("the pod closed the HTTP/2 connection".into()),
@@ -122,24 +156,32 @@ async fn connect(pod: SocketAddr) -> Result<Arc<Connection>, BoxError> {
         limit: connection.current_max_send_streams().into(),
     });
     let updated = streams.clone();
-    spawn::connection(poll_fn(move |context| {
-        let limit = connection.current_max_send_streams();
-        updated.limit.store(limit, Relaxed);
-        Pin::new(&mut connection).poll(context).map(drop)
-    }));
-    Ok(Arc::new(Connection { sender, streams }))
+    spawn::serving(
+        account.clone(),
+        poll_fn(move |context| {
+            let limit = connection.current_max_send_streams();
+            updated.limit.store(limit, Relaxed);
+            Pin::new(&mut connection).poll(context).map(drop)
+        }),
+    );
+    Ok(Arc::new(Connection {
+        sender,
+        streams,
+        account,
+    }))
 }
 
 /// Runs hyper's tasks of one connection. hyper does not tell when SETTINGS have arrived, so this tells of every poll.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 struct Tasks {
+    account: Arc<Account>,
     polled: Arc<Notify>,
 }
 
 impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Tasks {
     fn execute(&self, task: F) {
         let polled = self.polled.clone();
-        spawn::connection(async move {
+        spawn::serving(self.account.clone(), async move {
             let mut task = pin!(task);
             poll_fn(|context| {
                 let poll = task.as_mut().poll(context).map(drop);
@@ -181,15 +223,17 @@ mod tests {
     #[tokio::test]
     async fn a_pod_at_its_stream_limit_gets_another_connection_up_to_a_limit() {
         let ((pod, accepted), connections) = (pod().await, Connections::default());
-        let burst = (0..5).map(|_| connections.stream(pod));
+        let backends = crate::shares::Backends::default();
+        let admit = || backends.admit("a");
+        let burst = (0..5).map(|_| connections.stream(pod, admit));
         let mut streams = futures::future::try_join_all(burst).await.unwrap();
         assert_eq!(accepted.load(Relaxed), 3);
-        while let Ok(stream) = connections.stream(pod).await {
+        while let Ok(stream) = connections.stream(pod, admit).await {
             streams.push(stream);
         }
         assert_eq!(streams.len(), 2 * MAX_CONNECTIONS_PER_POD);
         streams.swap_remove(0);
-        assert!(connections.stream(pod).await.is_ok());
+        assert!(connections.stream(pod, admit).await.is_ok());
         assert_eq!(accepted.load(Relaxed), MAX_CONNECTIONS_PER_POD);
     }
 }

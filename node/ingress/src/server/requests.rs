@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Activity, Connection};
 use crate::proxy;
+use crate::shares::size_of_headers;
 use crate::state::Current;
 
 /// Between requests. Longer than the 60 s of common load balancers, so that they close first.
@@ -32,7 +33,8 @@ pub(super) async fn serve(
 ) {
     let service = hyper::service::service_fn(|request: http::Request<_>| {
         let (connection, state) = (connection.clone(), current.borrow().clone());
-        let closes = draining.is_cancelled() && request.version() < http::Version::HTTP_2;
+        let is_http2 = request.version() == http::Version::HTTP_2;
+        let closes = draining.is_cancelled() && !is_http2;
         connection.note_request();
         async move {
             let state = state
@@ -43,6 +45,9 @@ pub(super) async fn serve(
                 let connection = response.headers_mut().entry(header::CONNECTION);
                 connection.or_insert(HeaderValue::from_static("close"));
             }
+            connection
+                .account
+                .sent_head(size_of_headers(response.headers()), is_http2);
             Ok::<_, &str>(response)
         }
     });

@@ -1,0 +1,184 @@
+//! A proxy with small pools, between clients and a backend on loopback. Clients differ by their source addresses.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use caravel_endpoints::ServiceIndex;
+use caravel_ingress_rules::Rules;
+use futures::FutureExt as _;
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::TokioIo;
+use serde_json::{from_value, json};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpSocket;
+
+use super::*;
+use crate::body::{self, Body, BoxError};
+use crate::pool::Pool;
+use crate::routes::Routes;
+use crate::shares::{BACKEND_COST, Backends};
+use crate::state::State;
+use crate::upstreams::{Upstream, Upstreams};
+
+const PLENTY: usize = 1 << 30;
+
+async fn listen() -> (TcpListener, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}
+
+/// The body of `/endless` never ends, and that of `/silent` never starts.
+async fn pod() -> SocketAddr {
+    async fn respond(request: Request<Incoming>) -> Result<Response<Body>, BoxError> {
+        let frame = || Ok::<_, BoxError>(Frame::data(Bytes::from_static(&[0; 4096])));
+        Ok(Response::new(match request.uri().path() {
+            "/endless" => StreamBody::new(futures::stream::repeat_with(frame)).boxed_unsync(),
+            "/silent" => StreamBody::new(futures::stream::pending()).boxed_unsync(),
+            _ => body::text("ok"),
+        }))
+    }
+    let (listener, address) = listen().await;
+    spawn::connection(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            spawn::connection(async move {
+                let (http, service) = (
+                    auto::Builder::new(TokioExecutor::new()),
+                    hyper::service::service_fn(respond),
+                );
+                _ = http.serve_connection(TokioIo::new(stream), service).await;
+            });
+        }
+    });
+    address
+}
+
+/// The namespaces `a` and `b` have a host of their name and a pod each.
+async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
+    let (mut routes, mut upstreams) = (Routes::default(), Upstreams::default());
+    for name in ["a", "b"] {
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        let spec = json!({"ingressClassName": "caravel", "defaultBackend": backend, "rules": [{"host": name}]});
+        let ingress = from_value(json!({"metadata": {"namespace": name}, "spec": spec})).unwrap();
+        let rules = Rules::of(&ingress).unwrap();
+        routes.set(
+            &rules.name.clone(),
+            Some(rules),
+            &mut upstreams,
+            &ServiceIndex::default(),
+        );
+        let addresses = vec![pod().await];
+        *routes.route(name, "/").unwrap().1.upstream.write() =
+            Arc::new(Upstream { addresses, h2c });
+    }
+    let current = Current::new(Some(Arc::new(State {
+        routes,
+        is_needed: true,
+    })));
+    _ = rustls::crypto::ring::default_provider().install_default();
+    let mut server = Server::new(current, Loaded::default()).unwrap();
+    server.clients = clients;
+    server.shared = Arc::new(Shared {
+        pool: Arc::new(Pool::new(backends)),
+        ..Shared::default()
+    });
+    let (server, (listener, address)) = (Arc::new(server), listen().await);
+    spawn::connection(async move {
+        server
+            .accept(&listener, false, std::future::pending())
+            .await
+    });
+    address
+}
+
+async fn connect(client: u8, proxy: SocketAddr) -> TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, client], 0).into()).unwrap();
+    socket.connect(proxy).await.unwrap()
+}
+
+/// `window` is that of each stream.
+async fn session(client: u8, proxy: SocketAddr, window: u32) -> SendRequest<String> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    let stream = TokioIo::new(connect(client, proxy).await);
+    let (sender, connection) = builder
+        .initial_stream_window_size(window)
+        .handshake(stream)
+        .await
+        .unwrap();
+    spawn::connection(connection.map(drop));
+    sender
+}
+
+async fn get(session: &mut SendRequest<String>, url: &str) -> hyper::Result<Response<Incoming>> {
+    session
+        .send_request(Request::get(url).body(String::new()).unwrap())
+        .await
+}
+
+async fn assert_served(client: u8, proxy: SocketAddr, url: &str) {
+    let mut session = session(client, proxy, 1 << 16).await;
+    let body = get(&mut session, url).await.unwrap().into_body();
+    assert_eq!(body.collect().await.unwrap().to_bytes(), "ok");
+}
+
+#[tokio::test]
+async fn an_address_with_all_connections_is_refused_and_loses_one_to_another() {
+    let proxy = proxy(Clients::new(3, PLENTY), Backends::default(), false).await;
+    let mut held = Vec::new();
+    for _ in 0..3 {
+        let mut session = session(2, proxy, 1 << 16).await;
+        get(&mut session, "http://a/").await.unwrap();
+        held.push(session);
+    }
+    assert_eq!(connect(2, proxy).await.read(&mut [0]).await.unwrap(), 0);
+    assert_served(3, proxy, "http://a/").await;
+    assert!(get(&mut held[0], "http://a/").await.is_ok());
+    assert!(get(&mut held[2], "http://a/").await.is_err());
+}
+
+#[tokio::test]
+async fn open_streams_and_unread_responses_refuse_only_their_client() {
+    // The number of such streams that fit into 1 MiB, at least and at most.
+    for (url, h2c, fit) in [
+        ("http://a/silent", false, 100..MAX_STREAMS),
+        ("http://a/endless", false, 3..8),
+        ("http://a/endless", true, 2..6),
+    ] {
+        let proxy = proxy(Clients::new(10, 1 << 20), Backends::default(), h2c).await;
+        let (mut greedy, mut unread) = (session(2, proxy, 0).await, Vec::new());
+        while unread.len() < fit.end
+            && let Ok(response) = get(&mut greedy, url).await
+            && response.status() == 200
+        {
+            unread.push(response);
+        }
+        assert!(fit.contains(&unread.len()), "{url}: {}", unread.len());
+        assert_served(3, proxy, "http://a/").await;
+    }
+}
+
+#[tokio::test]
+async fn a_backend_that_hangs_refuses_only_requests_to_its_namespace() {
+    for (h2c, fit) in [(false, 8), (true, 7)] {
+        let proxy = proxy(Clients::default(), Backends::new(8 * BACKEND_COST), h2c).await;
+        let (mut session, mut open) = (session(2, proxy, 1 << 16).await, Vec::new());
+        for _ in 0..10 {
+            open.push(get(&mut session, "http://a/silent").await.unwrap());
+        }
+        let statuses = Vec::from_iter(open.iter().map(|response| response.status().as_u16()));
+        assert_eq!(statuses, [vec![200; fit], vec![503; 10 - fit]].concat());
+        assert_served(2, proxy, "http://b/").await;
+        // The newest connection made room. Its response must not look complete.
+        assert!(
+            open.swap_remove(fit - 1)
+                .into_body()
+                .collect()
+                .await
+                .is_err()
+        );
+    }
+}

@@ -1,0 +1,258 @@
+//! The proxy's pools of connections and memory (`docs/limits.md`). When one is full, its largest holder is refused or disconnected.
+//!
+//! The pools are separate, so that idle connections cannot take the memory that their own requests need.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use caravel_threads::shares::{OverShare, Permit, Pool};
+use http::HeaderMap;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+/// An idle one takes about 36 KiB with TLS.
+const CONNECTIONS: usize = 8_192;
+/// Bytes of requests, and of what their clients or backends have not taken yet.
+const CLIENT_BYTES: usize = 160 << 20;
+const BACKEND_BYTES: usize = 128 << 20;
+/// A connection to a pod with its first buffers, or a stream on one.
+pub(crate) const BACKEND_COST: usize = 20 << 10;
+/// Of a connection's read buffer, and so of a head.
+pub(crate) const MAX_BUFFER: usize = 64 << 10;
+/// Each buffer that every connection starts with.
+const FREE_BUFFER: usize = 8 << 10;
+/// Of a client's HTTP/2 connection.
+pub(crate) const MAX_STREAMS: usize = 128;
+/// Of an HTTP/2 stream, from a client or a pod.
+pub(crate) const STREAM_WINDOW: usize = 256 << 10;
+/// A header's entry in a map, and in the copy that is kept for a retry.
+const HEADER_COST: usize = 192;
+
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the proxy is full, and this client or namespace holds the most")]
+pub(crate) struct Full;
+
+impl From<OverShare> for Full {
+    fn from(_: OverShare) -> Self {
+        Self
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Holder {
+    Address(IpAddr),
+    Namespace(Arc<str>),
+}
+
+pub(crate) struct Clients {
+    connections: Pool<Holder>,
+    bytes: Pool<Holder>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Backends(Pool<Holder>);
+
+/// One connection's part of the pools.
+pub(crate) struct Account {
+    /// Cancelled when the connection has to close. Every task that serves it ends then.
+    pub end: CancellationToken,
+    bytes: Permit<Holder>,
+    _slot: Option<Permit<Holder>>,
+    buffers: Mutex<Buffers>,
+}
+
+/// Bounds for the buffers of hyper and rustls, which do not tell their sizes.
+#[derive(Default)]
+struct Buffers {
+    /// Bytes read since a head or a frame was last passed on, and the most that this has been: a read buffer does not shrink.
+    unparsed: usize,
+    most_unparsed: usize,
+    is_upgraded: bool,
+    /// Whether the peer does not take what is written.
+    is_blocked: bool,
+    /// Of the heads sent over HTTP/2, which no window holds back.
+    all_heads: usize,
+    /// Of those sent. The buffer in which they are encoded does not shrink either.
+    largest_head: usize,
+    charged: usize,
+}
+
+/// Bytes of an account, returned on drop.
+pub(crate) struct Charge(Arc<Account>, usize);
+
+impl Default for Clients {
+    fn default() -> Self {
+        Self::new(CONNECTIONS, CLIENT_BYTES)
+    }
+}
+
+impl Clients {
+    pub fn new(connections: usize, bytes: usize) -> Self {
+        Self {
+            connections: Pool::new(connections),
+            bytes: Pool::new(bytes),
+        }
+    }
+
+    pub fn admit(&self, address: IpAddr) -> Result<Arc<Account>, Full> {
+        // One IPv6 host may use a whole /64.
+        let holder = Holder::Address(match address {
+            IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
+            IpAddr::V4(_) => address,
+        });
+        let end = CancellationToken::new();
+        let slot = self
+            .connections
+            .take_cancelling(holder.clone(), 1, end.clone())?;
+        let bytes = self.bytes.take_cancelling(holder, 0, end.clone())?;
+        Ok(Account::new(end, bytes, Some(slot)))
+    }
+}
+
+impl Default for Backends {
+    fn default() -> Self {
+        Self::new(BACKEND_BYTES)
+    }
+}
+
+impl Backends {
+    pub fn new(bytes: usize) -> Self {
+        Self(Pool::new(bytes))
+    }
+
+    pub fn admit(&self, namespace: &str) -> Result<Arc<Account>, Full> {
+        let (holder, end) = (
+            Holder::Namespace(namespace.into()),
+            CancellationToken::new(),
+        );
+        let bytes = self.0.take_cancelling(holder, BACKEND_COST, end.clone())?;
+        Ok(Account::new(end, bytes, None))
+    }
+
+    /// Idle connections must leave room for those in use.
+    pub fn has_room_for_idle(&self) -> bool {
+        self.0.used() < BACKEND_BYTES / 2
+    }
+}
+
+impl Account {
+    fn new(
+        end: CancellationToken,
+        bytes: Permit<Holder>,
+        slot: Option<Permit<Holder>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            end,
+            bytes,
+            _slot: slot,
+            buffers: Mutex::default(),
+        })
+    }
+
+    pub fn charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, Full> {
+        self.bytes.grow(bytes)?;
+        Ok(Charge(self.clone(), bytes))
+    }
+
+    pub fn received(&self, bytes: usize) {
+        self.update(|buffers| {
+            if !buffers.is_upgraded {
+                buffers.unparsed = buffers.unparsed.saturating_add(bytes);
+                buffers.most_unparsed = buffers.most_unparsed.max(buffers.unparsed);
+            }
+        });
+    }
+
+    pub fn parsed(&self) {
+        self.buffers.lock().unparsed = 0;
+    }
+
+    /// A tunnel's buffers have a fixed size.
+    pub fn upgraded(&self) {
+        self.buffers.lock().is_upgraded = true;
+    }
+
+    pub fn set_blocked(&self, is_blocked: bool) {
+        self.update(|buffers| buffers.is_blocked = is_blocked);
+    }
+
+    pub fn sent_head(&self, bytes: usize, is_http2: bool) {
+        self.update(|buffers| {
+            if is_http2 {
+                buffers.all_heads = buffers.all_heads.saturating_add(bytes);
+            }
+            buffers.largest_head = buffers.largest_head.max(bytes);
+        });
+    }
+
+    /// The memory is in use already, so a refusal closes the connection.
+    fn update(&self, change: impl FnOnce(&mut Buffers)) {
+        let mut buffers = self.buffers.lock();
+        change(&mut buffers);
+        let size = buffers.size();
+        let before = std::mem::replace(&mut buffers.charged, size);
+        if size < before {
+            self.bytes.shrink(before - size);
+        } else if size > before && self.bytes.grow(size - before).is_err() {
+            self.end.cancel();
+        }
+    }
+}
+
+impl Buffers {
+    fn size(&self) -> usize {
+        // A full read buffer is doubled.
+        let read = (2 * self.most_unparsed.min(MAX_BUFFER / 2)).saturating_sub(FREE_BUFFER);
+        let kept = read + self.largest_head.saturating_sub(FREE_BUFFER);
+        if self.is_blocked {
+            kept + MAX_BUFFER + self.all_heads.min(MAX_STREAMS * self.largest_head)
+        } else {
+            kept
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.0.bytes.shrink(self.1);
+    }
+}
+
+pub(crate) fn size_of_headers(headers: &HeaderMap) -> usize {
+    let sizes = headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len());
+    sizes.sum::<usize>() + headers.len() * HEADER_COST
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_heads_and_blocked_writes_close_only_connections_of_the_largest_holder() {
+        let floods: [fn(&Account); 3] = [
+            |account| account.sent_head(MAX_BUFFER, false),
+            |account| account.received(MAX_BUFFER),
+            |account| {
+                account.set_blocked(true);
+                account.sent_head(1000, true);
+            },
+        ];
+        for flood in floods {
+            let clients = Clients::new(100, 10 * MAX_BUFFER);
+            let connect = |address: String| {
+                let account = clients.admit(address.parse().unwrap()).unwrap();
+                flood(&account);
+                account
+            };
+            let greedy = Vec::from_iter((0..50).map(|host| connect(format!("fd00::{host}"))));
+            let other = connect("fd01::1".into());
+            assert!(!other.end.is_cancelled());
+            let open = greedy.iter().filter(|it| !it.end.is_cancelled()).count();
+            assert!((8..=11).contains(&open), "{open}");
+            drop((greedy, other));
+            assert_eq!((clients.bytes.used(), clients.connections.used()), (0, 0));
+        }
+    }
+}
