@@ -1,5 +1,7 @@
 //! The users of the node's services. They are in no `/etc/passwd`, so an installation creates nothing.
 
+use std::sync::LazyLock;
+
 /// Above the highest `runAsUser` that the API accepts: a pod with the same ID would share the kernel's limits for each user.
 const FIRST: u32 = 4_000_000_000;
 /// For a node in a user namespace of 65,536 IDs, such as an unprivileged LXC container. Images use the IDs just below 65,536.
@@ -16,8 +18,9 @@ pub enum Service {
 impl Service {
     /// Its user and group ID. `None` if this process is not root, or its user namespace has no ID to spare.
     pub fn user(self) -> Option<u32> {
-        let map = std::fs::read_to_string("/proc/self/uid_map").ok();
-        self.user_in(map.as_deref())
+        static MAP: LazyLock<Option<String>> =
+            LazyLock::new(|| std::fs::read_to_string("/proc/self/uid_map").ok());
+        self.user_in(MAP.as_deref())
             .filter(|_| nix::unistd::geteuid().is_root())
     }
 

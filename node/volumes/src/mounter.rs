@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use crate::deadline::{self, Operation};
 use crate::error::Cause;
@@ -74,7 +75,9 @@ pub struct KernelMounter;
 
 impl Mounter for KernelMounter {
     fn tmpfs(&mut self, target: &Path, bytes: Option<u64>) -> io::Result<()> {
-        if self.is_mounted(target)? {
+        // Every pod has one, and the mount table grows with the pods. This path is the node's own, so it cannot block.
+        let found = statx(CWD, target, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
+        if found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
             return Ok(());
         }
         let size = bytes.map_or(String::new(), |bytes| format!("size={bytes},"));

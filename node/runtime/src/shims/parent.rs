@@ -15,6 +15,8 @@ use crate::host::fds;
 
 /// Bytes of the parent's command line, which each shim overwrites with its container's directory.
 const TITLE: usize = 256;
+/// A shim allocates little, so jemalloc's caches and spare pages would be a quarter of its memory.
+const ALLOCATOR: &str = "tcache:false,narenas:1,dirty_decay_ms:0";
 
 #[derive(Default)]
 pub struct Parent(Mutex<Option<AsyncFd<OwnedFd>>>);
@@ -48,6 +50,7 @@ async fn start(program: &Path) -> io::Result<AsyncFd<OwnedFd>> {
     let mut command = program::command(program);
     command
         .args(["shim", "parent", &" ".repeat(TITLE)])
+        .env("_RJEM_MALLOC_CONF", ALLOCATOR)
         .stdin(theirs)
         .stdout(Stdio::null())
         .stderr(Stdio::null());
