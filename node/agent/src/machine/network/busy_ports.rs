@@ -9,7 +9,10 @@ use caravel_ingress_rules::traffic::LISTENERS;
 use caravel_net::{Port, node};
 use caravel_network::listeners::{self, Listeners};
 use caravel_network::services::{HostPort, Machine, Usage};
+use caravel_privileges::SharedFile;
 
+/// A proxy marks two, and leaves them behind when it is killed.
+const MAX_LISTENERS: usize = 4096;
 /// A program that starts later has its port within this time.
 pub(super) const PERIOD: Duration = Duration::from_secs(2);
 
@@ -38,7 +41,8 @@ impl BusyPorts {
         host_ports: &[HostPort],
         run_dir: &Path,
     ) {
-        let proxy = std::fs::read_dir(run_dir.join(LISTENERS));
+        let proxy =
+            SharedFile::open(&run_dir.join(LISTENERS)).and_then(|it| std::fs::read_dir(it.path()));
         let has_proxy = proxy.is_ok();
         let external = Vec::from_iter(
             machine
@@ -50,7 +54,7 @@ impl BusyPorts {
         let is_stale = has_external != self.all_listening.is_some()
             || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
         if is_stale && self.is_watching {
-            let files = proxy.into_iter().flatten().flatten();
+            let files = proxy.into_iter().flatten().take(MAX_LISTENERS).flatten();
             let inodes = files
                 .filter_map(|it| it.file_name().to_str()?.parse().ok())
                 .collect();
