@@ -16,15 +16,16 @@ use crate::backlog::Backlog;
 use crate::body::{self, Body, Cut};
 use crate::connection::Connection;
 use crate::headers;
-use crate::shares::{Account, Full, size_of_headers};
+use crate::shares::{Account, BACKEND_COST, Charge, Full, size_of_headers};
 use crate::spawn;
 use crate::state::State;
 use crate::upstreams::Upstream;
 
 /// Certificate authorities fetch it over HTTP, also before the host has a certificate.
 const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
-/// The tasks and the state of a request, beside its head.
-const REQUEST_COST: usize = 8 << 10;
+/// The tasks and the state of a request, beside its head. Its connection to a pod counts too, so that a client's share ends before a
+/// namespace's.
+const REQUEST_COST: usize = (8 << 10) + BACKEND_COST;
 
 pub(crate) async fn handle(
     connection: &Arc<Connection>,
@@ -160,7 +161,7 @@ async fn pass(
         };
         tunnel(
             connection.clone(),
-            lease.account,
+            (lease.account, charge),
             upgrade,
             hyper::upgrade::on(&mut response),
         );
@@ -178,7 +179,12 @@ async fn pass(
     response.map(|body| body::holding(body, (lease, charge)))
 }
 
-fn tunnel(connection: Arc<Connection>, backend: Arc<Account>, client: OnUpgrade, pod: OnUpgrade) {
+fn tunnel(
+    connection: Arc<Connection>,
+    (backend, charge): (Arc<Account>, Charge),
+    client: OnUpgrade,
+    pod: OnUpgrade,
+) {
     spawn::serving(connection.account.clone(), async move {
         connection.account.upgraded();
         backend.upgraded();
@@ -187,7 +193,7 @@ fn tunnel(connection: Arc<Connection>, backend: Arc<Account>, client: OnUpgrade,
             let copy = tokio::io::copy_bidirectional(&mut client, &mut pod);
             backend.end.run_until_cancelled(copy).await;
         }
-        drop(connection);
+        drop((connection, charge));
     });
 }
 

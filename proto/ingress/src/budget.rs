@@ -6,7 +6,7 @@ use std::collections::HashSet;
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressRule, IngressSpec};
 
-use crate::claims::{self, Rank};
+use crate::claims;
 use crate::class::is_ours;
 use crate::options::PREFIX;
 use crate::served;
@@ -45,7 +45,7 @@ pub fn limit(new: &Ingress, old: Option<&Ingress>, others: usize) -> Option<usiz
     let limit = within(free)?;
     let is_older = |old: &&Ingress| {
         let mut ranks = claims::ranks(old).into_values();
-        ranks.any(|rank| matches!(rank, Rank::Created(_)))
+        ranks.any(|rank| rank == claims::created(old))
     };
     match old.filter(is_older).map(cost) {
         Some(held) if held > free => within(held),

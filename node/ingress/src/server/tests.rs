@@ -144,7 +144,7 @@ async fn an_address_with_all_connections_is_refused_and_loses_one_to_another() {
 async fn open_streams_and_unread_responses_refuse_only_their_client() {
     // The number of such streams that fit into 1 MiB, at least and at most.
     for (url, h2c, fit) in [
-        ("http://a/silent", false, 100..MAX_STREAMS),
+        ("http://a/silent", false, 25..40),
         ("http://a/endless", false, 3..8),
         ("http://a/endless", true, 2..6),
     ] {
