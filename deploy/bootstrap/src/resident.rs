@@ -140,7 +140,10 @@ impl Resident {
             // Children of ours that ended are taken note of, or they would stay as zombies.
             children.retain_mut(|child| match child.try_wait() {
                 Ok(Some(status)) if !status.success() => {
-                    failures.failed(self.last_error().unwrap_or_else(|| status.to_string()));
+                    failures.failed(
+                        self.last_error()
+                            .unwrap_or_else(|| self.confinement.explain(status)),
+                    );
                     false
                 }
                 status => matches!(status, Ok(None)),

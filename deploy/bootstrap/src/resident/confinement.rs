@@ -2,7 +2,9 @@
 
 use caravel_privileges::Service;
 use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
+use std::process::ExitStatus;
 
 /// Prefixes of the variables that it inherits. The others may hold a join token or a proxy's password.
 const INHERITED: [&str; 9] = [
@@ -38,6 +40,17 @@ impl Confinement {
             inputs: Vec::new(),
             shared: &[],
         }
+    }
+
+    /// Of a process that left no error behind.
+    pub(super) fn explain(&self, status: ExitStatus) -> String {
+        if status.signal() != Some(nix::libc::SIGKILL) {
+            return status.to_string();
+        }
+        format!(
+            "{status}, probably at its memory limit of {} MiB",
+            self.memory_limit >> 20
+        )
     }
 
     pub(super) fn arguments(&self, command: &str) -> [String; 2] {

@@ -39,17 +39,22 @@ pub struct MemoryLimitArgs {
         long,
         env = "CARAVEL_DNS_MEMORY_LIMIT",
         value_name = "SIZE",
-        default_value = "512Mi"
-    )]
-    pub dns_memory_limit: ByteCount,
+        default_value = "512Mi", value_parser = memory_limit)]
+    pub dns_memory_limit: u64,
     /// Memory limit of the node's Ingress proxy.
     #[arg(
         long,
         env = "CARAVEL_INGRESS_MEMORY_LIMIT",
         value_name = "SIZE",
-        default_value = "1Gi"
-    )]
-    pub ingress_memory_limit: ByteCount,
+        default_value = "1Gi", value_parser = memory_limit)]
+    pub ingress_memory_limit: u64,
+}
+
+fn memory_limit(text: &str) -> Result<u64, &'static str> {
+    let bytes = text.parse::<ByteCount>().map_or(0, |count| count.0);
+    (bytes >= 64 << 20)
+        .then_some(bytes)
+        .ok_or("expected a size of at least 64Mi, such as 2Gi")
 }
 
 #[derive(Args, Debug)]

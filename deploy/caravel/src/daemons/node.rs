@@ -172,7 +172,7 @@ async fn run_as(
         }),
         None => [client.clone(), client.clone()],
     };
-    let (dns_limit, ingress_limit) = (limits.dns_memory_limit.0, limits.ingress_memory_limit.0);
+    let (dns_limit, ingress_limit) = (limits.dns_memory_limit, limits.ingress_memory_limit);
     let dns = crate::daemons::dns::keep(&config, dns_client, dns_limit, shutdown.clone());
     let ingress =
         crate::daemons::ingress::keep(&config, ingress_client, ingress_limit, shutdown.clone())?;
