@@ -3,6 +3,7 @@
 
 pub mod balancer;
 mod cidrs;
+pub mod external;
 mod family;
 pub mod node;
 mod pool;

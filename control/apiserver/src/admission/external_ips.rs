@@ -1,12 +1,15 @@
-//! A Service's `externalIPs`: warns of those that nodes do not translate (ADR 42). DenyServiceExternalIPs, which is off by default,
-//! refuses new ones and leaves existing ones. Upstream: plugin/pkg/admission/network/denyserviceexternalips.
+//! A Service's `externalIPs`: records since when it names each, and warns of those that nodes do not translate (ADR 42).
+//! DenyServiceExternalIPs, which is off by default, refuses new ones and leaves existing ones.
+//! Upstream: plugin/pkg/admission/network/denyserviceexternalips.
 
 use super::{Admission, New, Old};
 use crate::write::service_range;
 use caravel_api::ApiError;
+use caravel_ingress_rules::CLASS;
 use caravel_net::{Port, node};
 use caravel_store::Index;
 use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::networking::v1::Ingress;
 use std::collections::HashSet;
 use std::net::IpAddr;
 
@@ -23,6 +26,33 @@ static BY_ADDRESS: Index<Node> = Index::new(|node| {
         .map(ToString::to_string)
         .collect()
 });
+
+static BUILT_IN: Index<Ingress> = Index::new(|ingress| {
+    Vec::from_iter(caravel_ingress_rules::is_ours(ingress).then(|| CLASS.to_owned()))
+});
+
+/// Also for writes of the status, which may change annotations.
+pub(super) fn record(
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let object = object.as_deref_mut();
+    if let Some(service) = object.and_then(|object| object.typed_mut::<Service>()) {
+        let now = caravel_api::time::now().as_second();
+        let has_ingresses = || {
+            caravel_threads::blocking(|| {
+                write
+                    .snapshot
+                    .lookup(&BUILT_IN, None, CLASS)
+                    .next()
+                    .is_some()
+            })
+        };
+        caravel_net::external::record(service, old.and_then(|old| old.typed()), now, has_ingresses);
+    }
+    Ok(())
+}
 
 pub(super) fn warn(
     write: &mut Admission<'_>,

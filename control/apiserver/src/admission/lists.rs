@@ -70,6 +70,7 @@ const RESERVE: &[Rule] = &[
     legacy_token::make,
     allocate::admit,
     ingress_claims::record,
+    external_ips::record,
     pod_ranges::record,
     disruption_budget::spend,
     quota::charge,

@@ -43,8 +43,12 @@ pub struct Machine {
 pub struct Occupied {
     /// The addresses of all Nodes and API servers.
     pub machines: Arc<BTreeSet<IpAddr>>,
-    /// On this machine's addresses, by a program, the Ingress proxy or a host port.
+    /// On this machine's addresses, by a program or a host port.
     pub ports: BTreeSet<(IpAddr, Port)>,
+    /// The same by the Ingress proxy.
+    pub ingress_ports: BTreeSet<(IpAddr, Port)>,
+    /// Load balancers' addresses from the pool, each with a namespace that has it.
+    pub pool_addresses: BTreeSet<(IpAddr, String)>,
     pub node_ports: BTreeSet<Port>,
 }
 

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use caravel_net::Port;
+use caravel_net::external::Record;
 use k8s_openapi::api::core::v1::Service;
 
 use super::machine::Machine;
@@ -23,7 +24,7 @@ pub(super) fn is_address(ip: IpAddr, role: Role, machine: &Machine) -> bool {
 pub(super) fn user_of(
     (ip, port): (IpAddr, Port),
     role: Role,
-    service: &Service,
+    (service, record): (&Service, &Record),
     machine: &Machine,
 ) -> Option<&'static str> {
     if role == Role::Cluster {
@@ -34,6 +35,12 @@ pub(super) fn user_of(
     let is_others_node_port = || {
         machine.occupied.node_ports.contains(&port) && node_ports(service).all(|own| own != port)
     };
+    let is_others_pool_address = || {
+        let from = machine.occupied.pool_addresses.range((ip, String::new())..);
+        let mut holders = from.take_while(|(address, _)| *address == ip).peekable();
+        holders.peek().is_some()
+            && holders.all(|(_, holder)| Some(holder) != service.metadata.namespace.as_ref())
+    };
     if (is_machine || role == Role::External) && machine.api_ports.contains(&port) {
         Some("the API server")
     } else if is_machine && machine.reserved_ports.contains(&port) {
@@ -41,7 +48,14 @@ pub(super) fn user_of(
     } else if is_own && is_others_node_port() {
         Some("another Service's node port")
     } else if role == Role::External && machine.occupied.ports.contains(&(ip, port)) {
-        Some("a program, the Ingress proxy or a host port")
+        Some("a program or a host port")
+    } else if role == Role::External
+        && machine.occupied.ingress_ports.contains(&(ip, port))
+        && record.yields_to_ingress(ip, port)
+    {
+        Some("the Ingress proxy")
+    } else if role == Role::External && is_others_pool_address() {
+        Some("another namespace's load balancer")
     } else {
         None
     }

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use caravel_net::external::Record;
 use caravel_net::{Family, Port};
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::jiff::Timestamp;
 
 use super::budget::Ledger;
 use super::catalog::{Catalog, Inputs, Key};
@@ -18,8 +18,8 @@ use super::machine::Machine;
 use super::ruleset::{Role, RuleSet, Shared};
 use super::{affinity, frontends, reserved};
 
-/// An address and port of one Service, ordered so that the first for each address and port owns it.
-type Claim = (IpAddr, Port, Role, Option<Timestamp>, Key);
+/// An address and port of one Service, ordered so that the first for each address and port owns it. The number is a Unix time.
+type Claim = (IpAddr, Port, Role, i64, Key);
 
 /// Why a Service lacks rules on this node, as an event says it.
 pub struct Problem {
@@ -175,10 +175,13 @@ impl Table {
         let Some(service) = &inputs.service else {
             return (claims, conflict);
         };
-        let created = service.metadata.creation_timestamp.as_ref().map(|it| it.0);
+        let record = Record::of(service);
         for ((ip, port), role) in frontends::destinations(service, machine, self.family) {
-            match reserved::user_of((ip, port), role, service, machine) {
-                None => claims.push((ip, port, role, created, key.clone())),
+            match reserved::user_of((ip, port), role, (service, &record), machine) {
+                None if role == Role::External => {
+                    claims.push((ip, port, role, record.since(ip, port), key.clone()))
+                }
+                None => claims.push((ip, port, role, record.created, key.clone())),
                 Some(user)
                     if conflict.is_none() && (ip.is_unspecified() || machine.has_address(ip)) =>
                 {
@@ -196,7 +199,7 @@ impl Table {
     fn rivals(&self, ip: IpAddr, port: Port) -> impl Iterator<Item = &Key> {
         let from = self
             .claims
-            .range((ip, port, Role::Cluster, None, Key::new())..);
+            .range((ip, port, Role::Cluster, i64::MIN, Key::new())..);
         from.take_while(move |it| (it.0, it.1) == (ip, port))
             .map(|it| &it.4)
     }

@@ -27,6 +27,7 @@ fn machine() -> Machine {
             ),
             ports: [("192.0.2.1".parse().unwrap(), Port::tcp(443))].into(),
             node_ports: [Port::tcp(31000)].into(),
+            ..Default::default()
         },
         other_addresses: [
             ("198.51.100.1", 80),

@@ -18,6 +18,8 @@ pub struct Usage {
     /// Of Services with external IPs.
     pub external_ports: BTreeMap<Port, usize>,
     pub node_ports: BTreeMap<Port, usize>,
+    /// Of load balancers with an address of their own, with their namespaces.
+    pub pool_addresses: BTreeMap<(IpAddr, String), usize>,
 }
 
 impl Usage {
@@ -28,6 +30,14 @@ impl Usage {
             && Mode::of(service) != Some(Mode::Pool);
         if is_on_nodes {
             count(&mut self.balanced_ports, Port::of_service(service), step);
+        }
+        if Mode::of(service) == Some(Mode::Pool) {
+            let namespace = || service.metadata.namespace.clone().unwrap_or_default();
+            count(
+                &mut self.pool_addresses,
+                balancer::addresses(service).map(|ip| (ip, namespace())),
+                step,
+            );
         }
         let external = external_ips(service);
         if !external.is_empty() {

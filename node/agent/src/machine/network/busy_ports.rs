@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use caravel_ingress_rules::traffic::LISTENERS;
+use caravel_net::external::INGRESS_PORTS;
 use caravel_net::{Port, node};
 use caravel_network::listeners::{self, Listeners};
 use caravel_network::services::{HostPort, Machine, Usage};
@@ -15,8 +16,6 @@ use caravel_privileges::SharedFile;
 const MAX_LISTENERS: usize = 4096;
 /// A program that starts later has its port within this time.
 pub(super) const PERIOD: Duration = Duration::from_secs(2);
-
-const INGRESS_PORTS: [Port; 2] = [Port::tcp(80), Port::tcp(443)];
 
 #[derive(Default)]
 pub(super) struct BusyPorts {
@@ -87,10 +86,21 @@ impl BusyPorts {
         }
         if let Some(listening) = &self.all_listening {
             for ip in external {
-                let ports = open(listening, &[ip]).into_iter().filter(is_external);
-                machine.occupied.ports.extend(ports.map(|port| (ip, port)));
+                let of_programs = open(&self.listening, &[ip]);
+                for port in open(listening, &[ip]).into_iter().filter(is_external) {
+                    if of_programs.contains(&port) {
+                        machine.occupied.ports.insert((ip, port));
+                    } else {
+                        machine.occupied.ingress_ports.insert((ip, port));
+                    }
+                }
             }
         }
+        let pooled = usage
+            .pool_addresses
+            .keys()
+            .filter(|(ip, _)| usage.external_ips.contains_key(ip));
+        machine.occupied.pool_addresses = pooled.cloned().collect();
         let node_ports = usage.node_ports.keys().copied();
         machine.occupied.node_ports = node_ports
             .filter(|port| is_balanced(port) || is_external(port))

@@ -81,6 +81,51 @@ fn no_frontend_takes_a_reserved_port_or_a_pods_address() {
 }
 
 #[test]
+fn an_external_ip_stays_with_whoever_had_it_first() {
+    let mut machine = machine();
+    let own = machine.addresses[0];
+    machine.occupied.ingress_ports = [(own, caravel_net::Port::tcp(80))].into();
+    machine.occupied.pool_addresses = [([203, 0, 113, 9].into(), "b".into())].into();
+    let own = own.to_string();
+    // The address; the record of the older Service in namespace a; whether namespace b names it too; the last byte of who is served.
+    for (ip, record, has_rival, expected) in [
+        (own.as_str(), "", false, Some(1)),
+        (own.as_str(), "ingress=0", false, None),
+        ("203.0.113.1", "", true, Some(1)),
+        ("203.0.113.1", "TCP/80=1900000000", true, Some(2)),
+        ("203.0.113.9", "", false, None),
+        ("203.0.113.9", "", true, Some(2)),
+    ] {
+        let mut proxy = ServiceProxy::new(FakeFirewall::default());
+        for (namespace, host, record) in [("a", 1, record), ("b", 2, "")]
+            .into_iter()
+            .take(1 + usize::from(has_rival))
+        {
+            let spec = json!({"clusterIP": format!("10.43.1.{host}"), "ports": [{"port": 80}], "externalIPs": [ip]});
+            let metadata = json!({"namespace": namespace, "name": "s", "creationTimestamp": format!("202{host}-01-01T00:00:00Z"),
+                "annotations": {caravel_net::external::ANNOTATION: record}});
+            set(
+                &mut proxy,
+                &format!("{namespace}/s"),
+                Some(json!({"metadata": metadata, "spec": spec})),
+            );
+            let mut slice = slice("s", &[&format!("10.42.2.{host}")]);
+            slice["metadata"]["namespace"] = json!(namespace);
+            let slice = Arc::new(serde_json::from_value(slice).unwrap());
+            proxy
+                .catalog
+                .set_slice(ObjectName::new(namespace, "s"), Some(slice));
+        }
+        proxy.sync(&machine, &[]).unwrap();
+        let mut elements = proxy.firewall.tables["ip"].maps.values().flatten();
+        let to = elements
+            .find(|(key, value)| key.contains(&format!("{ip} . 80")) && value.contains("10.42.2."));
+        let host = to.map(|(_, value)| if value.contains("10.42.2.1") { 1 } else { 2 });
+        assert_eq!(host, expected, "{ip} {record:?} {has_rival}");
+    }
+}
+
+#[test]
 fn chains_and_sets_do_not_grow_with_ports() {
     let sizes = [1, 200].map(|count| {
         let ports = Vec::from_iter((1..=count).map(|n| json!({"name": format!("p{n}"), "port": 1000 + n, "nodePort": 30000 + n})));
