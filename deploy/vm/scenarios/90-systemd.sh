@@ -52,15 +52,16 @@ raw=$(kubectl exec steady -- sh -c "mknod /disk b $((0x${disk% *})) $((0x${disk#
 [[ $raw == *'/disk: Operation not permitted'* ]] || { say "the machine's disk in a container: $raw"; false; }
 say "it may make a node for the machine's disk, and cannot open it"
 
-for name in one two; do apply "$name" '["sh", "-c", "hostname > /tmp/index.html; exec httpd -f -h /tmp"]'; done
-kubectl label pods one two app=sticky
+for name in one two; do
+  kubectl run "$name" --image=busybox:1.36 --labels=app=sticky --command -- sh -c 'mkdir /www; hostname > /www/index.html; exec httpd -f -h /www'
+done
 kubectl expose pod one --name sticky --port 80 --session-affinity ClientIP
 ready one two
 url=http://$(kubectl get service sticky -o jsonpath='{.spec.clusterIP}')
 until_ok 120 prints ' ' kubectl get endpoints sticky -o jsonpath='{..addresses[*].ip}'
 until_ok 120 kubectl exec steady -- wget -qO- "$url"
 is "$(kubectl exec steady -- sh -c "for i in \$(seq 12); do wget -qO- $url; done" | uniq -c | awk '{ print $1 }')" 12 'responses of one pod'
-kubectl delete service/sticky pod/one pod/two --timeout=120s
+kubectl delete service/sticky pod/one pod/two --now --timeout=120s
 say "this kernel keeps a client's session affinity"
 
 apply greedy '["sh", "-c", "tail /dev/zero"]'
