@@ -33,7 +33,7 @@ def flood(it: Episode, count: int, data: bytes, address: str = "", tls: ssl.SSLC
         if time.monotonic() > end or INTERRUPTED.is_set():
             break
         try:
-            connection = socket.create_connection((host, int(port)), REQUEST_TIMEOUT)
+            connection = socket.create_connection((host, int(port)), REQUEST_TIMEOUT, (it.cluster.stranger, 0) if address else None)
             connection = it.held.enter_context(tls.wrap_socket(connection, server_hostname=host) if tls else connection)
         except OSError:
             it.record(Outcome.UNANSWERED)
