@@ -99,7 +99,7 @@ impl Writer<'_> {
             });
         }
         let holder = || Holder::of(self.user, None);
-        let _turn = self
+        let turn = self
             .api
             .write_queue
             .enter(write_queue::size(&txn), holder)
@@ -108,6 +108,11 @@ impl Writer<'_> {
             Some(epoch) => store.commit_under(epoch, txn).await,
             None => store.commit(txn).await,
         };
+        // The leader answers before a follower has applied the write. A flood would leave this one ever further behind, and every
+        // consistent read here waits for that.
+        if let (Some(_), Ok(committed)) = (&turn, &outcome) {
+            _ = freshness::at_least(store, committed.revision).await;
+        }
         match outcome {
             Ok(committed) => Ok(Proposed::Done(committed)),
             Err(CommitError::Conflict(key, revision)) => Ok(Proposed::Conflict(key, revision)),
