@@ -12,7 +12,8 @@ use caravel_api::{ObjectName, Selector};
 use caravel_ingress_rules::{
     CLASS, NODE_SELECTOR, budget, claims, is_built_in, is_ours, node_selector, served,
 };
-use caravel_net::{Family, Port, node};
+use caravel_net::external::INGRESS_PORTS;
+use caravel_net::{Family, node};
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use k8s_openapi::api::networking::v1::{
@@ -43,7 +44,6 @@ const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 /// While the class has this annotation, it is the default exactly if there is no other class.
 const AUTOMATIC: &str = "ingress.caravel.io/default-if-only-class";
 const MAX_NODES: usize = 32;
-pub(super) const PORTS: [Port; 2] = [Port::tcp(80), Port::tcp(443)];
 
 fn key() -> ObjectName {
     ObjectName::cluster(CLASS)
@@ -69,7 +69,7 @@ impl Summary for ProxyAddresses {
     fn of(node: &Node) -> Option<Self> {
         let is_blocked = node::ports_in_use(node)
             .iter()
-            .any(|port| PORTS.contains(port));
+            .any(|port| INGRESS_PORTS.contains(port));
         let addresses = Family::BOTH.map(|family| node::public_address(node, family));
         (node::is_ready(node) && !is_blocked).then(|| Self {
             addresses: addresses.into_iter().flatten().collect(),

@@ -14,12 +14,13 @@ use caravel_ingress_rules::{
     secret_names,
 };
 use caravel_net::balancer::granted_ports;
+use caravel_net::external::INGRESS_PORTS;
 use caravel_store::{Entry, Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 
-use super::ingress::{PORTS, built_in};
+use super::ingress::built_in;
 use super::ingress_routes::Routes;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan, reference};
@@ -114,7 +115,7 @@ fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn proxy_port(service: &Service) -> Option<caravel_net::Port> {
     granted_ports(service)
         .into_iter()
-        .find(|port| PORTS.contains(port))
+        .find(|port| INGRESS_PORTS.contains(port))
 }
 
 fn taken_port(cluster: &Cluster) -> Option<String> {

@@ -3,6 +3,7 @@
 use crate::cli::{Command, ConfinementArgs, ServerArgs};
 use anyhow::Context as _;
 use caravel_bootstrap::resident::OwnFiles;
+use caravel_net::external::INGRESS_PORTS;
 use caravel_privileges::{Capability, Service, sockets};
 use caravel_runtime::Resources;
 use caravel_runtime::cgroup::Hierarchy;
@@ -38,7 +39,7 @@ pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
                 // Connections that wait for the predecessor's listeners then move to ours when it closes them (Linux 5.14).
                 _ = std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1");
             }
-            let listeners = [80, 443].map(|port| tcp(&(args.listen, port).into()));
+            let listeners = INGRESS_PORTS.map(|port| tcp(&(args.listen, port.number).into()));
             confine(Service::Ingress, &args.confinement, listeners.into())
         }
         _ => Ok(()),

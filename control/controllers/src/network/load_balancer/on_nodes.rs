@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use caravel_net::balancer::{Mode, granted_ports};
+use caravel_net::external::INGRESS_PORTS;
 use caravel_net::{Family, Port};
 
 use super::nodes::NodeNetwork;
 use super::request::{Outcome, Request};
-use crate::network::ingress;
 use crate::settings::LoadBalancer;
 
 /// In one Service's status.
@@ -41,7 +41,7 @@ pub(super) fn assign(
         let user = |port: &Port| {
             let is_taken = claims(request, *port).iter().any(|it| taken.contains(it));
             let user = reserved_for(config, request, *port)
-                .or((has_ingress && ingress::PORTS.contains(port))
+                .or((has_ingress && INGRESS_PORTS.contains(port))
                     .then_some("the built-in Ingress controller"))
                 .or(is_taken.then_some("another Service"))?;
             Some(format!(
