@@ -62,9 +62,15 @@ pub fn list(dir: &Path) -> Result<Vec<BackupFile>> {
     Ok(found)
 }
 
-/// Which of `found` (oldest first) go when `keep` are kept. What cannot be read is nobody's to remove.
-fn surplus(found: &[BackupFile], keep: usize) -> Vec<&Path> {
-    let readable: Vec<&BackupFile> = found.iter().filter(|one| one.head.is_some()).collect();
+/// The files to delete so that `keep` remain, always including `newest`. Unreadable files are left alone.
+///
+/// This cluster's are ordered by revision, since the clock may have been wrong. Those from before a restore are older.
+fn surplus<'a>(found: &'a [BackupFile], newest: &BackupHead, keep: usize) -> Vec<&'a Path> {
+    let mut readable: Vec<&BackupFile> = found.iter().filter(|one| one.head.is_some()).collect();
+    readable.sort_by_key(|one| {
+        let own = one.head.as_ref().filter(|it| it.cluster == newest.cluster);
+        own.map(|head| (head == newest, head.revision))
+    });
     let gone = readable.len().saturating_sub(keep);
     readable[..gone]
         .iter()
@@ -83,6 +89,7 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
     let created = caravel_api::time::now().as_second().unsigned_abs();
     let (head, pieces) = store.backup(created).await?;
     let (dir, name) = (dir.to_owned(), file_name(&head));
+    let newest = head.clone();
     let saved = tokio::task::spawn_blocking(move || -> Result<PathBuf> {
         fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         let (path, part) = (dir.join(&name), dir.join(format!("{name}.part")));
@@ -105,7 +112,7 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
             let _ = fs::remove_file(&part);
             return Err(error).with_context(|| format!("write {}", path.display()));
         }
-        for old in surplus(&list(&dir)?, keep) {
+        for old in surplus(&list(&dir)?, &newest, keep) {
             fs::remove_file(old).with_context(|| format!("remove {}", old.display()))?;
         }
         Ok(path)
@@ -342,8 +349,27 @@ mod tests {
             }),
         };
         let all = [found(None), found(Some(1)), found(Some(2)), found(Some(3))];
-        assert_eq!(surplus(&all, 2), [Path::new("/b/Some(1)")]);
-        assert!(surplus(&all, 3).is_empty());
+        let newest = all[3].head.as_ref().unwrap();
+        assert_eq!(surplus(&all, newest, 2), [Path::new("/b/Some(1)")]);
+        assert!(surplus(&all, newest, 3).is_empty());
+    }
+
+    #[test]
+    fn a_wrong_clock_does_not_decide_what_is_deleted() {
+        let all = [("c", 1, 30), ("c", 2, 40), ("old", 50, 99), ("c", 900, 20)];
+        let all = all.map(|(cluster, created, revision)| BackupFile {
+            path: revision.to_string().into(),
+            bytes: 1,
+            head: Some(BackupHead {
+                cluster: cluster.into(),
+                revision,
+                objects: 1,
+                created,
+            }),
+        });
+        let deleted = |newest: usize| surplus(&all, all[newest].head.as_ref().unwrap(), 1);
+        assert_eq!(deleted(1), ["99", "20", "30"].map(Path::new));
+        assert_eq!(deleted(3), ["99", "30", "40"].map(Path::new));
     }
 
     #[tokio::test]

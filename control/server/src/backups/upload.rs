@@ -19,11 +19,12 @@ pub(super) type Saved = (BackupHead, PathBuf);
 
 /// The newest backup of this cluster that an earlier run saved: its upload may have been interrupted.
 pub(super) fn newest(dir: &Path, cluster: u128) -> Option<Saved> {
-    let found = list(dir).ok()?.into_iter().rev();
-    let mut saved = found.filter_map(|found| Some((found.head?, found.path)));
-    saved.find(|(head, path)| {
+    let found = list(dir).ok()?.into_iter();
+    let saved = found.filter_map(|found| Some((found.head?, found.path)));
+    let own = saved.filter(|(head, path)| {
         u128::from_str_radix(&head.cluster, 16) == Ok(cluster) && path.ends_with(file_name(head))
-    })
+    });
+    own.max_by_key(|(head, _)| head.revision)
 }
 
 /// Returns when `saved` is closed.

@@ -64,7 +64,7 @@ pub(super) fn expired(mut names: Vec<Name>, newest: &Name, keep: usize) -> Vec<N
         return Vec::new();
     }
     names.retain(|it| it.cluster == newest.cluster && it.server == newest.server && it != newest);
-    names.sort();
+    names.sort_by_key(|name| (name.revision, name.created));
     names.truncate(names.len().saturating_sub(keep - 1));
     names
 }
@@ -91,5 +91,8 @@ mod tests {
             let created: Vec<u64> = expired.iter().map(|name| name.created).collect();
             assert_eq!(created, expected, "{newest} {keep}");
         }
+        let [ahead, behind, newest] =
+            ["900-1", "5-2", "6-3"].map(|it| parse(&format!("scheduled-c-s-{it}")).unwrap());
+        assert_eq!(expired(vec![behind, ahead.clone()], &newest, 2), [ahead]);
     }
 }
