@@ -5,6 +5,7 @@
 
 mod api_services;
 mod bundle;
+mod clocks;
 mod facts;
 mod findings;
 mod network;
@@ -67,6 +68,9 @@ pub async fn report(kubeconfig: &Kubeconfig) -> serde_json::Value {
 
 async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> Vec<Finding> {
     let mut findings = findings::findings(facts);
+    // First, since a wrong clock causes the others.
+    let clocks = Box::pin(clocks::findings(kubeconfig, facts)).await;
+    findings.splice(..0, clocks);
     if facts.nodes.is_ok() {
         findings.extend(unsupported::findings(kubeconfig).await);
         findings.extend(webhooks::findings(kubeconfig, facts).await);

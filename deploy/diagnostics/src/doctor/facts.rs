@@ -34,6 +34,7 @@ pub struct Server {
 #[derive(Clone, Debug)]
 pub struct NodeFacts {
     pub name: String,
+    pub address: Option<std::net::IpAddr>,
     /// The condition Ready: its status, reason and message.
     pub ready: Option<(String, String, String)>,
     /// Pressures that it reports.
@@ -43,6 +44,15 @@ pub struct NodeFacts {
     /// the renewal took long, more behind than it is.
     pub ahead_ms: Option<i64>,
     pub certificate: Result<Span, String>,
+}
+
+impl NodeFacts {
+    /// Its heartbeats have stopped.
+    pub fn is_silent(&self) -> bool {
+        self.ready
+            .as_ref()
+            .is_some_and(|(status, ..)| status == "Unknown")
+    }
 }
 
 /// Everything that was seen.
@@ -182,6 +192,7 @@ async fn one_node(
     };
     NodeFacts {
         name,
+        address: certificate::address(node),
         ready: ready.map(|one| {
             (
                 one.status.clone(),

@@ -276,8 +276,9 @@ fn servers(facts: &Facts, found: &mut Findings) {
     }
 }
 
+pub(super) const SET_CLOCK: &str = "let a time service set its clock (systemd-timesyncd or chrony); certificates, tokens and leases depend on it";
+
 fn clocks(facts: &Facts, found: &mut Findings) {
-    let remedy = "let a time service set its clock (systemd-timesyncd or chrony); certificates, tokens and leases depend on it";
     for server in &facts.servers {
         let Some((ahead, unsure)) = server.skew else {
             continue;
@@ -291,7 +292,7 @@ fn clocks(facts: &Facts, found: &mut Findings) {
                     server.member.name,
                     distance(ahead)
                 ),
-                remedy,
+                SET_CLOCK,
             );
         }
     }
@@ -308,17 +309,19 @@ fn clocks(facts: &Facts, found: &mut Findings) {
                     node.name,
                     distance(ahead)
                 ),
-                remedy,
+                SET_CLOCK,
             );
         }
     }
 }
 
-fn distance(ahead_ms: i64) -> String {
+pub(super) fn distance(ahead_ms: i64) -> String {
     let seconds = ahead_ms.abs() as f64 / 1000.0;
-    match ahead_ms > 0 {
-        true => format!("{seconds:.1} s ahead of"),
-        false => format!("{seconds:.1} s behind"),
+    let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    match seconds {
+        ..3600.0 => format!("{seconds:.1} s {direction}"),
+        ..172_800.0 => format!("{:.1} hours {direction}", seconds / 3600.0),
+        _ => format!("{:.0} days {direction}", seconds / 86_400.0),
     }
 }
 
@@ -409,7 +412,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
         (
             whose.clone(),
             span,
-            "make a new kubeconfig: restart the server, and take its `kubeconfig.yaml`",
+            "copy /etc/caravel/kubeconfig.yaml again from a server, which keeps it renewed",
         )
     });
     let servers = facts
@@ -421,7 +424,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
             (
                 whose,
                 &server.certificate,
-                "restart it: each start makes a new one",
+                "a server renews its own: check its clock. Restart one of a release before 0.4.0",
             )
         });
     let nodes = facts.nodes.iter().flatten().filter(|node| is_ready(node));

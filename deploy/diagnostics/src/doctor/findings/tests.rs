@@ -40,6 +40,7 @@ fn server(id: u64) -> Server {
 fn node(name: &str) -> NodeFacts {
     NodeFacts {
         name: name.into(),
+        address: None,
         ready: Some(("True".into(), "KubeletReady".into(), String::new())),
         pressures: vec![],
         version: "v1".into(),

@@ -1,0 +1,106 @@
+//! Reads the clocks of the machines that cannot be examined otherwise: a wrong clock may be why.
+//!
+//! The request carries no credential and verifies no certificate, since either may seem expired. Only its `Date` is used.
+
+use super::facts::Facts;
+use super::findings::{Finding, SET_CLOCK, Severity, distance};
+use caravel_client::Kubeconfig;
+use futures::{StreamExt as _, stream};
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+
+const PER_MACHINE: Duration = Duration::from_secs(2);
+const ALL_MACHINES: Duration = Duration::from_secs(10);
+const PARALLEL: usize = 32;
+const MAX_HEAD: u64 = 8192;
+/// A smaller difference keeps nobody out.
+const TOLERANCE_MS: i64 = 60_000;
+
+struct Machine {
+    role: &'static str,
+    name: String,
+    url: String,
+}
+
+pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
+    let checks = Vec::from_iter(silent(kubeconfig, facts).into_iter().map(check));
+    let found = stream::iter(checks)
+        .buffered(PARALLEL)
+        .take_until(tokio::time::sleep(ALL_MACHINES));
+    found
+        .collect::<Vec<_>>()
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+fn silent(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Machine> {
+    let mut machines = Vec::new();
+    let mut add = |role, name, url| machines.push(Machine { role, name, url });
+    if facts.members.is_err() {
+        for url in kubeconfig.config().servers {
+            add("server", url.clone(), url);
+        }
+    }
+    for server in facts.servers.iter().filter(|it| it.health.is_err()) {
+        add(
+            "server",
+            server.member.name.clone(),
+            server.member.api_url.clone(),
+        );
+    }
+    for node in facts.nodes.iter().flatten().filter(|it| it.is_silent()) {
+        if let Some(address) = node.address {
+            add(
+                "node",
+                node.name.clone(),
+                format!("https://{}", SocketAddr::new(address, 10250)),
+            );
+        }
+    }
+    machines
+}
+
+async fn check(Machine { role, name, url }: Machine) -> Option<Finding> {
+    let date = tokio::time::timeout(PER_MACHINE, date(&url)).await.ok()??;
+    let ahead = date.as_millisecond() - Timestamp::now().as_millisecond();
+    (ahead.abs() > TOLERANCE_MS).then(|| Finding {
+        severity: Severity::Problem,
+        code: "clock-skew",
+        message: format!(
+            "the clock of {role} {name} is {} this machine's",
+            distance(ahead)
+        ),
+        subject: name,
+        remedy: SET_CLOCK.to_owned(),
+    })
+}
+
+async fn date(url: &str) -> Option<Timestamp> {
+    let uri: http::Uri = url.parse().ok()?;
+    let config = rustls::ClientConfig::builder();
+    let verifier = caravel_tls::AnyCertificate(config.crypto_provider().clone());
+    let config = config
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth();
+    let host = uri.host()?.trim_matches(['[', ']']);
+    let stream = caravel_tls::connect(Arc::new(config), host, uri.port_u16().unwrap_or(6443));
+    let mut stream = stream.await.ok()?;
+    stream
+        .write_all(b"GET /healthz HTTP/1.0\r\n\r\n")
+        .await
+        .ok()?;
+    stream.flush().await.ok()?;
+    let mut lines = BufReader::new(stream.take(MAX_HEAD)).lines();
+    loop {
+        if let Some(date) = lines.next_line().await.ok()??.strip_prefix("date: ") {
+            return DateTimeParser::new().parse_timestamp(date).ok();
+        }
+    }
+}
