@@ -269,8 +269,8 @@ pub fn bearer(headers: &HeaderMap) -> Result<Option<String>, AuthnError> {
     Err(AuthnError::Subprotocol(why))
 }
 
-/// CN is the user, each O a group.
-fn certificate_user(leaf: &CertificateDer<'_>) -> Result<UserInfo, AuthnError> {
+/// CN is the user, each O a group. The caller has verified the chain.
+pub fn certificate_user(leaf: &CertificateDer<'_>) -> Result<UserInfo, AuthnError> {
     let (_, cert) = x509_parser::parse_x509_certificate(leaf)
         .map_err(|e| AuthnError::Certificate(e.to_string()))?;
     let name = cert

@@ -6,11 +6,12 @@
 
 mod lineage;
 
-use crate::certificate::{Approved, Ca, CertificateError, Issued, LEAF_VALIDITY, Profile};
+use crate::certificate::{
+    Approved, Ca, CertificateError, Issued, LEAF_VALIDITY, NotBefore, Profile,
+};
 use crate::tls::TlsError;
 use crate::token::{TokenError, Tokens};
-use crate::user;
-use caravel_api::clock;
+use crate::{signing_time, user};
 pub use lineage::{Lineage, Predecessors};
 use rustls::pki_types::CertificateDer;
 use rustls::server::danger::ClientCertVerifier;
@@ -117,7 +118,7 @@ fn peer(server: u64) -> Profile {
 
 impl Authority {
     pub fn create(issuer: &str) -> Result<Self, AuthorityError> {
-        let now = clock::system();
+        let now = signing_time::now();
         let first = |name| -> Result<_, AuthorityError> {
             let ca = Ca::create(name, now)?;
             Ok(Lineage::new(ca.into(), Predecessors::default())?)
@@ -154,7 +155,7 @@ impl Authority {
 
     /// The record that starts a rotation: new CAs sign, and the present ones stay trusted.
     pub fn rotated(&self) -> Result<AuthorityPem, CertificateError> {
-        let (cas, now) = (self.cas(), clock::system());
+        let (cas, now) = (self.cas(), signing_time::now());
         let (cluster, cluster_predecessors) = cas.cluster.successor(CLUSTER_CA, now)?;
         let (proxy, front_proxy_predecessors) = cas.front_proxy.successor(FRONT_PROXY_CA, now)?;
         Ok(AuthorityPem {
@@ -165,6 +166,20 @@ impl Authority {
             token_key: self.tokens.key_pem().to_owned(),
             cluster_predecessors,
             front_proxy_predecessors,
+        })
+    }
+
+    /// The record in which both CAs have new certificates for their present keys.
+    pub fn renewed(&self, now: SystemTime) -> Result<AuthorityPem, CertificateError> {
+        let cas = self.cas();
+        let (cluster_cert, cluster_predecessors) = cas.cluster.renewed(now)?;
+        let (front_proxy_cert, front_proxy_predecessors) = cas.front_proxy.renewed(now)?;
+        Ok(AuthorityPem {
+            cluster_cert,
+            front_proxy_cert,
+            cluster_predecessors,
+            front_proxy_predecessors,
+            ..self.to_pem()
         })
     }
 
@@ -232,13 +247,20 @@ impl Authority {
 
     fn issue(&self, profile: &Profile) -> Result<Issued, CertificateError> {
         let cluster = &self.cas().cluster;
-        let issued = cluster.ca.issue(profile, clock::system(), LEAF_VALIDITY)?;
+        let issued = cluster
+            .ca
+            .issue(profile, signing_time::now(), LEAF_VALIDITY)?;
         Ok(cluster.chained(issued))
     }
 
-    fn sign(&self, csr_pem: &str, profile: &Profile) -> Result<String, CertificateError> {
-        let (cluster, now) = (&self.cas().cluster, clock::system());
-        let leaf = (cluster.ca).sign_request(csr_pem, profile, now, LEAF_VALIDITY)?;
+    fn sign(
+        &self,
+        csr_pem: &str,
+        profile: &Profile,
+        start: NotBefore,
+    ) -> Result<String, CertificateError> {
+        let (cluster, now) = (&self.cas().cluster, signing_time::now());
+        let leaf = (cluster.ca).sign_request(csr_pem, profile, start, now, LEAF_VALIDITY)?;
         Ok(cluster.chain(leaf))
     }
 
@@ -304,13 +326,15 @@ impl Authority {
             group: None,
         };
         let proxy = &self.cas().front_proxy;
-        let issued = proxy.ca.issue(&profile, clock::system(), LEAF_VALIDITY)?;
+        let issued = proxy
+            .ca
+            .issue(&profile, signing_time::now(), LEAF_VALIDITY)?;
         Ok(proxy.chained(issued))
     }
 
     /// Signs a server's key for the port on which servers agree: it calls its like and is called by them.
     pub fn sign_peer(&self, server: u64, csr_pem: &str) -> Result<String, CertificateError> {
-        self.sign(csr_pem, &peer(server))
+        self.sign(csr_pem, &peer(server), NotBefore::Epoch)
     }
 
     /// A server's certificate for the port on which servers agree.
@@ -319,12 +343,17 @@ impl Authority {
     }
 
     /// Signs a node's key as the client `system:node:<name>`.
-    pub fn sign_node_client(&self, node: &str, csr_pem: &str) -> Result<String, CertificateError> {
+    pub fn sign_node_client(
+        &self,
+        node: &str,
+        csr_pem: &str,
+        start: NotBefore,
+    ) -> Result<String, CertificateError> {
         let profile = Profile::Client {
             name: format!("system:node:{node}"),
             group: Some(user::NODES.into()),
         };
-        self.sign(csr_pem, &profile)
+        self.sign(csr_pem, &profile, start)
     }
 
     /// Signs the key of a node's DNS server or Ingress proxy.
@@ -338,7 +367,7 @@ impl Authority {
             name: service.user_name(node),
             group: Some(service.group.into()),
         };
-        self.sign(csr_pem, &profile)
+        self.sign(csr_pem, &profile, NotBefore::Epoch)
     }
 
     /// Signs a node's key as the server behind its port 10250.
@@ -347,6 +376,7 @@ impl Authority {
         node: &str,
         csr_pem: &str,
         ips: &[IpAddr],
+        start: NotBefore,
     ) -> Result<String, CertificateError> {
         let profile = Profile::Server {
             name: format!("system:node:{node}"),
@@ -354,6 +384,6 @@ impl Authority {
             dns: vec![node.into()],
             ips: ips.to_vec(),
         };
-        self.sign(csr_pem, &profile)
+        self.sign(csr_pem, &profile, start)
     }
 }

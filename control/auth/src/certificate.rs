@@ -1,9 +1,10 @@
 //! X.509: makes certificate authorities and issues certificates from them.
 //!
 //! ECDSA P-256 throughout. What a certificate is allowed to say is fixed by its [`Profile`]: of a signing request
-//! only the public key is believed. Validity begins five minutes early so that skewed clocks do not refuse it.
+//! only the public key is believed. Validity begins in the past: see [`NotBefore`].
 
 mod approved;
+mod validity;
 
 pub use approved::Approved;
 use rcgen::{
@@ -13,6 +14,7 @@ use rcgen::{
 use rustls_pki_types::CertificateDer;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
+pub use validity::{NotBefore, Validity};
 
 /// kubeadm's: ten years for authorities, one for what they sign.
 pub const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
@@ -106,6 +108,18 @@ impl Ca {
         Ok((next, cross_certificate.pem()))
     }
 
+    /// A new certificate with the same name and key, in PEM. Either verifies all that this CA signs.
+    pub(crate) fn renewed(&self, now: SystemTime) -> Result<String, CertificateError> {
+        let name = || {
+            let (_, own) = x509_parser::parse_x509_certificate(&self.der).ok()?;
+            let name = own.subject().iter_common_name().next()?;
+            name.as_str().ok().map(str::to_owned)
+        };
+        let name = name().ok_or(CertificateError::NoPem("the CA"))?;
+        let renewed = ca_params(&name, now).self_signed(self.issuer.key());
+        Ok(renewed.map_err(while_("renew the CA"))?.pem())
+    }
+
     pub fn load(cert_pem: &str, key_pem: &str) -> Result<Self, CertificateError> {
         let key = KeyPair::from_pem(key_pem).map_err(while_("read an authority's key"))?;
         let der = parse_pem(cert_pem)
@@ -141,7 +155,7 @@ impl Ca {
         ttl: Duration,
     ) -> Result<Issued, CertificateError> {
         let key = KeyPair::generate().map_err(while_("make a key"))?;
-        let cert = params(profile, now, ttl)?
+        let cert = params(profile, NotBefore::Epoch, now, ttl)?
             .signed_by(&key, &self.issuer)
             .map_err(while_("sign a certificate"))?;
         Ok(Issued {
@@ -155,12 +169,13 @@ impl Ca {
         &self,
         csr_pem: &str,
         profile: &Profile,
+        start: NotBefore,
         now: SystemTime,
         ttl: Duration,
     ) -> Result<String, CertificateError> {
         let mut request = CertificateSigningRequestParams::from_pem(csr_pem)
             .map_err(|e| CertificateError::Request(e.to_string()))?;
-        request.params = params(profile, now, ttl)?;
+        request.params = params(profile, start, now, ttl)?;
         Ok(request
             .signed_by(&self.issuer)
             .map_err(while_("sign a request"))?
@@ -199,12 +214,13 @@ fn ca_params(name: &str, now: SystemTime) -> CertificateParams {
         KeyUsagePurpose::KeyCertSign,
         KeyUsagePurpose::CrlSign,
     ];
-    validity(&mut params, now, CA_VALIDITY);
+    validity(&mut params, NotBefore::Epoch, now, CA_VALIDITY);
     params
 }
 
 fn params(
     profile: &Profile,
+    start: NotBefore,
     now: SystemTime,
     ttl: Duration,
 ) -> Result<CertificateParams, CertificateError> {
@@ -251,7 +267,7 @@ fn params(
     ];
     params.extended_key_usages = uses;
     params.use_authority_key_identifier_extension = true;
-    validity(&mut params, now, ttl);
+    validity(&mut params, start, now, ttl);
     Ok(params)
 }
 
@@ -264,8 +280,11 @@ fn subject(name: &str, group: Option<&str>) -> DistinguishedName {
     subject
 }
 
-fn validity(params: &mut CertificateParams, now: SystemTime, ttl: Duration) {
-    params.not_before = (now - SKEW).into();
+fn validity(params: &mut CertificateParams, start: NotBefore, now: SystemTime, ttl: Duration) {
+    params.not_before = match start {
+        NotBefore::Epoch => SystemTime::UNIX_EPOCH.into(),
+        NotBefore::Recent => (now - SKEW).into(),
+    };
     params.not_after = (now + ttl).into();
     let mut serial: [u8; 16] = rand::random();
     serial[0] &= 0x7f;
@@ -288,5 +307,7 @@ pub fn hashes(pem: &str) -> Vec<String> {
 /// A node's annotation with the comma-separated [`hashes`] of the CAs that it trusts. The first one signed its certificates.
 /// Nodes set it only in a cluster whose CA was rotated.
 pub const TRUSTED_CAS: &str = "caravel.io/trusted-cas";
+/// A node's annotation with the expiry of its client certificate, in Unix time. Earlier certificates cannot be renewed once expired.
+pub const CERTIFICATE_EXPIRY: &str = "caravel.io/certificate-expiry";
 /// The signer of the ClusterTrustBundle with the cluster's CAs.
 pub const SERVING_SIGNER: &str = "kubernetes.io/kube-apiserver-serving";

@@ -22,6 +22,7 @@ pub mod oidc;
 pub mod policy;
 pub mod rbac;
 pub mod review;
+pub mod signing_time;
 pub mod tls;
 pub mod token;
 pub mod user;

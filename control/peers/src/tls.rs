@@ -69,7 +69,7 @@ mod tests {
     use super::*;
     use caravel_auth::Authority;
     use caravel_auth::authority::DEFAULT_ISSUER;
-    use caravel_auth::certificate::signing_request;
+    use caravel_auth::certificate::{NotBefore, signing_request};
     use rustls::pki_types::{ServerName, UnixTime};
 
     #[test]
@@ -90,7 +90,7 @@ mod tests {
         let (_, request) = signing_request("server").unwrap();
         // As the first release signed it for who had a node's join token.
         let node = authority
-            .sign_node_server(&peer_name(7), &request, &[])
+            .sign_node_server(&peer_name(7), &request, &[], NotBefore::Recent)
             .unwrap();
         let name = ServerName::try_from(peer_name(7)).unwrap();
         let verifier = only_server(7, &authority.ca_pem()).unwrap();

@@ -1,6 +1,7 @@
 //! The cluster's authority: made once, kept as one record in the (encrypted) state, and the certificates this server needs from it.
 
 mod live;
+pub(crate) mod renewal;
 pub(crate) mod rotation;
 
 use crate::config::ServerConfig;
@@ -93,7 +94,7 @@ pub(crate) async fn load_or_create(store: &Store) -> Result<Authority> {
     anyhow::bail!("the cluster's authority was created by another server but cannot be found")
 }
 
-/// The serving side: a fresh certificate at every start and CA rotation, for every name this server is reached by.
+/// The serving side: a certificate that renews itself, for every name this server is reached by.
 pub(crate) fn serving(
     authority: &Arc<Authority>,
     config: &ServerConfig,

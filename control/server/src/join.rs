@@ -5,9 +5,13 @@
 
 mod claims;
 pub(crate) mod issuer;
+pub(crate) mod refusals;
+mod renewal;
 
 use caravel_api::{ObjectName, names, time};
 use caravel_apiserver::Peer as Connection;
+use caravel_auth::authn::certificate_user;
+use caravel_auth::certificate::{NotBefore, Validity};
 use caravel_auth::join::{SECRET_NAMESPACE, Scope, StoredToken, secret_name};
 use caravel_auth::{Authority, UserInfo, user};
 use caravel_peers::roster;
@@ -18,6 +22,8 @@ use caravel_rpc::cluster::v1::{
 use caravel_store::Store;
 use claims::{Claim, InUse, Refusal};
 use k8s_openapi::api::core::v1::{Node, Secret};
+use refusals::Refusals;
+use renewal::{Denial, Holder};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -32,6 +38,7 @@ pub(crate) struct JoinService {
     pub cluster: ClusterConfig,
     /// Names and addresses that clients know this server by.
     pub names: Vec<String>,
+    pub refusals: Arc<Refusals>,
 }
 
 impl JoinService {
@@ -46,13 +53,31 @@ impl JoinService {
         living.into_iter().map(|member| member.api_url).collect()
     }
 
-    /// One that was deleted has no certificates to renew: it joins again, with a token.
-    fn knows(&self, node: &str) -> bool {
-        let found = self
+    /// The validity of the caller's certificate, if it is this node's and a trusted CA signed it. The handshake has proved the key.
+    fn presented(&self, connection: &Connection, node: &str) -> Option<Validity> {
+        let user = certificate_user(connection.certificates.first()?).ok()?;
+        let validity = Validity::of_signed(&connection.certificates, &self.authority.ca_pem());
+        validity.filter(|_| is_node(&user, node))
+    }
+
+    fn may_renew(&self, name: &str, holder: &Holder<'_>) -> Result<(), Status> {
+        let node = self
             .store
             .snapshot()
-            .get::<Node>(&ObjectName::cluster(node));
-        found.is_ok_and(|node| node.is_some())
+            .get::<Node>(&ObjectName::cluster(name));
+        let node = node.map_err(|error| Status::internal(error.to_string()))?;
+        renewal::check(holder, node.as_deref()).map_err(|denial| {
+            // With a valid certificate, the node registers again by itself.
+            if denial != Denial::Deleted || holder.expired.is_some() {
+                self.refusals
+                    .record(name, &denial.to_string(), denial.remedy());
+            }
+            let message = format!("node {name}: {denial}: {}", denial.remedy());
+            match denial {
+                Denial::Cloned(_) => Status::unavailable(message),
+                Denial::Deleted | Denial::Superseded => Status::unauthenticated(message),
+            }
+        })
     }
 
     /// What no node may be taken for.
@@ -133,10 +158,13 @@ impl Join for JoinService {
         let caller = request.extensions().get::<UserInfo>().cloned();
         let connection = request.extensions().get::<Connection>();
         let from = connection.and_then(|c| c.address).map(|a| a.ip());
+        let name = &request.get_ref().node_name;
+        let is_valid = caller.is_some_and(|caller| is_node(&caller, name));
+        let expired = connection
+            .filter(|_| !is_valid)
+            .and_then(|connection| self.presented(connection, name));
         let request = request.into_inner();
-        let renews = request.token_id.is_empty()
-            && caller.is_some_and(|caller| is_node(&caller, &request.node_name))
-            && self.knows(&request.node_name);
+        let renews = request.token_id.is_empty() && (is_valid || expired.is_some());
         if !renews && !self.admits(&request.token_id, &request.token_secret, Scope::Node) {
             tracing::warn!(node = %request.node_name, token = %request.token_id, "a join was refused: the token is unknown, wrong or expired");
             return Err(Status::unauthenticated(
@@ -162,11 +190,19 @@ impl Join for JoinService {
                     .map_err(|_| Status::invalid_argument(format!("{text:?} is no IP address")))
             })
             .collect::<Result<Vec<_>, _>>()?;
+        if renews {
+            let holder = Holder {
+                expired,
+                addresses: &addresses,
+                boot_id: &request.boot_id,
+            };
+            self.may_renew(node, &holder)?;
+        }
         let claim = Claim {
             node,
             addresses: &addresses,
             from,
-            known: renews,
+            known: renews && is_valid,
         };
         let addresses = claims::granted(&claim, &self.others()).map_err(|refusal| {
             tracing::warn!(node, ?from, %refusal, "a join was refused");
@@ -181,16 +217,21 @@ impl Join for JoinService {
                 .sign_node_service(service, node, csr)
                 .map_err(unusable),
         };
+        let start = if request.backdate {
+            NotBefore::Epoch
+        } else {
+            NotBefore::Recent
+        };
         let answer = SignNodeResponse {
             dns_certificate: sign_service(user::DNS_SERVER, &request.dns_csr)?,
             ingress_certificate: sign_service(user::INGRESS_PROXY, &request.ingress_csr)?,
             client_certificate: self
                 .authority
-                .sign_node_client(node, &request.client_csr)
+                .sign_node_client(node, &request.client_csr, start)
                 .map_err(unusable)?,
             server_certificate: self
                 .authority
-                .sign_node_server(node, &request.server_csr, &addresses)
+                .sign_node_server(node, &request.server_csr, &addresses, start)
                 .map_err(unusable)?,
             ca_certificates: self.authority.ca_pem(),
             cluster: Some(ClusterConfig {
@@ -198,7 +239,8 @@ impl Join for JoinService {
                 ..self.cluster.clone()
             }),
         };
-        tracing::info!(node = %request.node_name, renews, "signed the certificates of a node");
+        self.refusals.clear(node);
+        tracing::info!(node = %request.node_name, renews, expired = expired.is_some(), "signed the certificates of a node");
         Ok(Response::new(answer))
     }
 

@@ -2,7 +2,7 @@
 
 use crate::config::ServerConfig;
 use anyhow::{Context, Result};
-use caravel_auth::Authority;
+use caravel_auth::{Authority, signing_time};
 use caravel_client::{Credential, Kubeconfig};
 use caravel_exporter::warnings::Warning;
 use caravel_peers::roster;
@@ -12,7 +12,7 @@ use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// How often it is looked whether servers came or went.
 const LOOK: Duration = Duration::from_secs(5);
@@ -23,6 +23,7 @@ pub(crate) struct Written {
     kubeconfig: Kubeconfig,
     /// This server's own URL, where the file names the servers' shared address instead.
     own: Option<String>,
+    issued_at: SystemTime,
 }
 
 /// Writes the administrator's kubeconfig (0600), with a certificate of its own.
@@ -31,6 +32,7 @@ pub(crate) fn write(
     config: &ServerConfig,
     store: &Store,
 ) -> Result<Written> {
+    let issued_at = signing_time::now();
     let issued = authority.issue_admin()?;
     let own = config.api_address.map(|_| config.local_url());
     let written = Written {
@@ -48,6 +50,7 @@ pub(crate) fn write(
             namespace: None,
         },
         own,
+        issued_at,
     };
     let Written {
         path, kubeconfig, ..
@@ -67,14 +70,14 @@ fn others(own: Option<&String>, store: &Store) -> Vec<String> {
 }
 
 /// Keeps the servers in it true, for ever, so that its user finds another when this one is gone. A file that
-/// somebody else changed is theirs, until a CA rotation replaces it as a start does.
+/// somebody else changed is theirs, until a renewal or a CA rotation replaces it as a start does.
 pub(crate) async fn follow(mut written: Written, store: Store, authority: Arc<Authority>) {
     let mut changes = authority.changes();
     let mut warning = None;
     loop {
         let _ = tokio::time::timeout(LOOK, changes.changed()).await;
         let others = others(written.own.as_ref(), &store);
-        if written.kubeconfig.others == others && written.kubeconfig.ca == authority.ca_pem() {
+        if written.kubeconfig.others == others && !written.is_due(&authority) {
             continue;
         }
         let authority = authority.clone();
@@ -105,11 +108,16 @@ pub(crate) async fn follow(mut written: Written, store: Store, authority: Arc<Au
 }
 
 impl Written {
+    fn is_due(&self, authority: &Authority) -> bool {
+        self.kubeconfig.ca != authority.ca_pem() || signing_time::is_due(self.issued_at)
+    }
+
     fn renew(&mut self, authority: &Authority) -> Result<()> {
-        let ca = authority.ca_pem();
-        if self.kubeconfig.ca == ca {
+        if !self.is_due(authority) {
             return Ok(());
         }
+        let ca = authority.ca_pem();
+        let issued_at = signing_time::now();
         let issued = authority.issue_admin()?;
         let new = Kubeconfig {
             ca,
@@ -122,6 +130,7 @@ impl Written {
         private(&self.path, &new.to_yaml()?)
             .with_context(|| format!("write {}", self.path.display()))?;
         self.kubeconfig = new;
+        self.issued_at = issued_at;
         Ok(())
     }
 
@@ -177,6 +186,7 @@ mod tests {
                 namespace: None,
             },
             own: None,
+            issued_at: SystemTime::now(),
         };
         let path = written.path.clone();
         let read = || fs::read_to_string(&path).unwrap();

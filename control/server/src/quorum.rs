@@ -3,7 +3,7 @@
 //! [`open`] decides which of these it is from what the machine remembers, and opens the store accordingly. Nothing here
 //! votes or counts votes; that is the store's.
 
-use crate::authority;
+use crate::authority::{self, renewal::PeerCertificate};
 use crate::config::ServerConfig;
 use crate::enrollment::{self, Enrollment};
 use anyhow::{Context, Result, bail, ensure};
@@ -107,11 +107,19 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     transport.speak_as(store.identity(), tls.clone());
     let served = caravel_peers::serve(listener, &tls, &store, transport.clone())
         .context("serve the peers' port")?;
+    let renewal = PeerCertificate {
+        store: store.clone(),
+        transport: transport.clone(),
+        port: served.certificate(),
+        etc: etc.clone(),
+    };
     let me = member(config, &store);
     let peers = place.as_ref().map(|place| place.peers.clone());
-    take_part(&store, &transport, &me, &peers.unwrap_or_default()).await?;
+    let peers = peers.unwrap_or_default();
+    let admission = Box::pin(take_part(&store, &transport, &me, &peers));
+    renewal.during(admission).await?;
     loop {
-        majority(&store, &transport).await?;
+        renewal.during(majority(&store, &transport)).await?;
         match roster::write(&store, &me).await {
             Ok(()) => break,
             // The majority was lost again meanwhile, or whoever led.

@@ -4,7 +4,7 @@
 
 mod ca_follower;
 
-use crate::authority;
+use crate::authority::{self, renewal::PeerCertificate};
 use crate::bootstrap;
 use crate::cluster::ClusterService;
 use crate::components::Running;
@@ -13,6 +13,7 @@ use crate::executor::ApiExecutor;
 use crate::gathering::{self, Gathering};
 use crate::join::JoinService;
 use crate::join::issuer::ClusterIssuer;
+use crate::join::refusals::Refusals;
 use crate::kubeconfig;
 use crate::metrics::StoreMetrics;
 use crate::node_token;
@@ -58,6 +59,7 @@ async fn steps(config: ServerConfig, shutdown: CancellationToken) -> Result<()> 
     // Rules that cannot be followed are told before anything is begun.
     gathering::adapter(&config.metrics, Arc::default())?;
     directories(&config)?;
+    authority::renewal::recall_time(&config.etc_dir);
     let door = bind(config.listen)?;
     let peers = listen(bind(SocketAddr::new(config.listen.ip(), config.peer_port))?)?;
     let Some(opened) = shutdown
@@ -84,7 +86,8 @@ async fn serve(
     let gathering = Gathering::new(store.clone(), &config.metrics)?;
     let nodes = authority::kubelet_client(&authority)?;
     let registry = Registry::new();
-    let api = make_api(config, quorum, &gathering, &registry, &shutdown)?;
+    let refusals = Arc::new(Refusals::default());
+    let api = make_api(config, quorum, &refusals, &gathering, &registry, &shutdown)?;
     let made = shutdown.run_until_cancelled(everything(&api, config, &authority).boxed_local());
     match made.await {
         Some(made) => made?,
@@ -94,7 +97,7 @@ async fn serve(
     let kubeconfig = kubeconfig::write(&authority, config, &store)?;
     let mut settings = settings(config, &store, &authority);
     settings.issuer = Some(Arc::new(ClusterIssuer {
-        join: join(config, quorum),
+        join: join(config, quorum, &refusals),
         api: api.clone(),
     }));
     for group in gathering.apis() {
@@ -123,8 +126,13 @@ async fn serve(
     let follower = CaFollower {
         api: api.clone(),
         authority,
-        transport: quorum.transport(),
-        port: quorum.port(),
+        peer: PeerCertificate {
+            store: store.clone(),
+            transport: quorum.transport(),
+            port: quorum.port(),
+            etc: config.etc_dir.clone(),
+        },
+        refusals,
         config: config.clone(),
     };
     running.ca(follower.run());
@@ -211,8 +219,9 @@ fn cannot_listen(address: SocketAddr) -> String {
     format!("cannot listen on {address}")
 }
 
-fn join(config: &ServerConfig, quorum: &Quorum) -> JoinService {
+fn join(config: &ServerConfig, quorum: &Quorum, refusals: &Arc<Refusals>) -> JoinService {
     JoinService {
+        refusals: refusals.clone(),
         store: quorum.store.clone(),
         authority: quorum.authority.clone(),
         cluster: ClusterConfig {
@@ -232,13 +241,14 @@ fn join(config: &ServerConfig, quorum: &Quorum) -> JoinService {
 fn make_api(
     config: &ServerConfig,
     quorum: &Quorum,
+    refusals: &Arc<Refusals>,
     gathering: &Gathering,
     registry: &Registry,
     stop: &CancellationToken,
 ) -> Result<Arc<ApiServer>> {
     let (store, authority) = (&quorum.store, &quorum.authority);
     let cluster = ClusterService::new(quorum.membership.clone(), config, stop.clone());
-    let routes = join(config, quorum)
+    let routes = join(config, quorum, refusals)
         .routes()
         .add_service(cluster.into_server());
     registry.register(StoreMetrics(store.clone()))?;

@@ -123,6 +123,7 @@ async fn first_join(joining: Joining<'_>) -> anyhow::Result<Identity> {
         client_csr,
         server_csr,
         addresses: joining.addresses.iter().map(IpAddr::to_string).collect(),
+        backdate: true,
         ..SignNodeRequest::default()
     };
     let service_keys = Keys::request_with(&mut request)?;

@@ -1,25 +1,24 @@
-//! Renews a node's certificates without a token: well before they expire, when the node's address has changed, and at each step of
-//! a CA rotation.
+//! Renews a node's certificates: well before they expire or at any time after, when the node's address has changed, and when the
+//! CA changes. The join token is used only if the servers refuse the old certificate.
 
+mod clock;
+mod due;
 mod trust;
 
 use crate::joining::{Identity, keep};
 use crate::service_credentials::Keys;
 use anyhow::Context as _;
 use caravel_agent::rotation;
-use caravel_auth::certificate;
+use caravel_auth::certificate::{self, Validity};
+use caravel_auth::join::JoinToken;
 use caravel_client::{Config, Credential, JoinError, JoinTarget, connect};
 use caravel_exporter::warnings::Warning;
-use caravel_rpc::cluster::v1::SignNodeRequest;
+use caravel_rpc::cluster::v1::{SignNodeRequest, SignNodeResponse};
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 
-/// The clock may be set and the machine may sleep, so no wait is longer.
-const LONGEST_WAIT: Duration = Duration::from_secs(3600);
-/// While the certificate does not cover the address, the node is NotReady.
-const ADDRESS_RETRY: Duration = Duration::from_secs(5);
 /// The nodes' renewals in a CA rotation are spread over this time, after the same time for `kube-root-ca.crt` to be updated.
 const ROTATION_SPREAD: Duration = Duration::from_secs(2);
 const LONGEST_ROTATION_WAIT: Duration = Duration::from_secs(30);
@@ -34,15 +33,25 @@ pub struct Renewal<'a> {
     pub address: IpAddr,
     /// The configured servers.
     pub servers: &'a [String],
+    pub token: Option<&'a JoinToken>,
 }
 
 impl Renewal<'_> {
     /// Tries once, if renewal is due or the node's services have no credentials.
     pub async fn at_start(&self, old: Identity) -> Identity {
-        let identity = match self.time_left(&old).is_zero() {
-            true => self.attempt(&old).await.unwrap_or(old),
-            false => old,
-        };
+        let mut identity = old;
+        if self.is_due(&identity, SystemTime::now()) {
+            match self
+                .request(&identity)
+                .await
+                .and_then(|new| self.store(new))
+            {
+                Ok(new) => identity = new,
+                Err(error) => {
+                    tracing::warn!("the node's certificates are not renewed yet: {error:#}")
+                }
+            }
+        }
         match identity.services {
             Some(_) => identity,
             None => self.with_services(&identity).await.unwrap_or(identity),
@@ -80,27 +89,8 @@ impl Renewal<'_> {
         stored.inspect_err(|error| tracing::warn!("{error:#}")).ok()
     }
 
-    /// Waits until renewal is due, and tries until it succeeds.
-    pub async fn when_due(&self, old: &Identity) -> Identity {
-        loop {
-            let mut wait = self.time_left(old);
-            let mut warning = None;
-            if wait.is_zero() {
-                match self.attempt(old).await {
-                    Ok(new) => return new,
-                    Err(failed) => warning.replace(failed),
-                };
-                wait = match rotation::covers(&old.server_cert, self.address) {
-                    true => LONGEST_WAIT,
-                    false => ADDRESS_RETRY,
-                };
-            }
-            tokio::time::sleep(wait.min(LONGEST_WAIT)).await;
-        }
-    }
-
-    /// Waits until the cluster has other CAs than the node, and renews. `balancer` is the port of the node's API load balancer.
-    pub async fn when_ca_changes(&self, old: &Identity, balancer: u16) -> Identity {
+    /// Waits until the daemon must reload, and returns the identity for that. `balancer` is the port of the node's API load balancer.
+    pub async fn when_outdated(&self, old: &Identity, balancer: u16) -> Identity {
         let config = Config {
             servers: vec![format!("https://127.0.0.1:{balancer}")],
             ca: old.ca.clone(),
@@ -110,20 +100,24 @@ impl Renewal<'_> {
             },
             namespace: None,
         };
+        let url = &config.servers[0];
+        let client = match connect::multiplexed_client(&config, url) {
+            Ok(client) => client,
+            Err(error) => {
+                tracing::error!(%error, "the node's identity is damaged: delete {}, and join again with a token", self.dir.display());
+                return std::future::pending().await;
+            }
+        };
         let (outdated, signal) = watch::channel(false);
         let follow = async {
-            match connect::client(&config, &config.servers[0]) {
-                Ok(client) => {
-                    let report = trust::report(client.clone(), old);
-                    tokio::join!(report, trust::compare(client, old, &outdated));
-                }
-                Err(error) => tracing::error!(%error, "CA rotations cannot be followed"),
-            }
+            let report = trust::report(client.clone(), old, self.address);
+            tokio::join!(report, trust::compare(client.clone(), old, &outdated));
             std::future::pending().await
         };
         tokio::select! {
-            new = follow => new,
-            new = self.with_other_ca(old, signal) => new,
+            new = Box::pin(follow) => new,
+            new = Box::pin(self.with_other_ca(old, signal)) => new,
+            new = Box::pin(self.when_due(old, &client, url)) => new,
         }
     }
 
@@ -145,33 +139,6 @@ impl Renewal<'_> {
                 Err(error) => tracing::warn!("no certificates of the new CA yet: {error:#}"),
             }
         }
-    }
-
-    /// Zero also for a certificate that cannot be read.
-    fn time_left(&self, identity: &Identity) -> Duration {
-        if !rotation::covers(&identity.server_cert, self.address) {
-            return Duration::ZERO;
-        }
-        let left = |pem: &str| {
-            rotation::due(pem)
-                .ok()?
-                .duration_since(SystemTime::now())
-                .ok()
-        };
-        let least = left(&identity.client_cert).min(left(&identity.server_cert));
-        least.unwrap_or_default()
-    }
-
-    async fn attempt(&self, old: &Identity) -> Result<Identity, Warning> {
-        let renewed = self.request(old).await.and_then(|new| self.store(new));
-        renewed.map_err(|error| {
-            let message = format!("the node's certificates are not renewed yet: {error:#}");
-            tracing::warn!("{message}");
-            Warning::problem(
-                message,
-                "remove the cause before they expire; the node retries by itself",
-            )
-        })
     }
 
     fn store(&self, new: Identity) -> anyhow::Result<Identity> {
@@ -203,24 +170,22 @@ impl Renewal<'_> {
             client_csr,
             server_csr,
             addresses: vec![self.address.to_string()],
+            backdate: true,
+            boot_id: boot_id(),
             ..SignNodeRequest::default()
         };
         let service_keys = with_services.then(|| Keys::request_with(&mut request));
         let service_keys = service_keys.transpose()?;
-        let mut response = None;
-        // During a rotation, a server may have either CA.
-        for ca_hash in certificate::hashes(&old.ca) {
-            let target = JoinTarget {
-                servers: servers.clone(),
-                ca_hash,
-            };
-            let (cert, key) = (&old.client_cert, &old.client_key);
-            response = Some(caravel_client::renew(&target, cert, key, request.clone()).await);
-            if !matches!(response, Some(Err(JoinError::WrongCluster(..)))) {
-                break;
+        let response = match (
+            Box::pin(by_certificate(&servers, old, &request)).await?,
+            self.token,
+        ) {
+            (Err(refusal), Some(token)) if !refusal.is_temporary() => {
+                let joined = Box::pin(by_token(servers, old, request, token)).await;
+                joined.with_context(|| format!("{refusal}; with its token"))?
             }
-        }
-        let response = response.context("the cluster's CA cannot be read")??;
+            (response, _) => response?,
+        };
         anyhow::ensure!(
             rotation::covers(&response.server_certificate, self.address),
             "the new certificate is not valid for {}",
@@ -236,4 +201,49 @@ impl Renewal<'_> {
             ..old.clone()
         })
     }
+}
+
+async fn by_certificate(
+    servers: &[String],
+    old: &Identity,
+    request: &SignNodeRequest,
+) -> anyhow::Result<Result<SignNodeResponse, JoinError>> {
+    let mut response = None;
+    // During a rotation, a server may have either CA.
+    for ca_hash in certificate::hashes(&old.ca) {
+        let target = JoinTarget {
+            servers: servers.to_vec(),
+            ca_hash,
+        };
+        let (cert, key) = (&old.client_cert, &old.client_key);
+        response = Some(caravel_client::renew(&target, cert, key, request.clone()).await);
+        if !matches!(response, Some(Err(JoinError::WrongCluster(..)))) {
+            break;
+        }
+    }
+    response.context("the cluster's CA cannot be read")
+}
+
+/// A token never moves a node, with its pods and volumes, to another cluster.
+async fn by_token(
+    servers: Vec<String>,
+    old: &Identity,
+    mut request: SignNodeRequest,
+    token: &JoinToken,
+) -> anyhow::Result<SignNodeResponse> {
+    request.token_id.clone_from(&token.id);
+    request.token_secret.clone_from(&token.secret);
+    let ca_hash = token.ca_hash.clone();
+    let response = caravel_client::join(&JoinTarget { servers, ca_hash }, request).await?;
+    let chain = certificate::parse_pem(&response.client_certificate);
+    anyhow::ensure!(
+        Validity::of_signed(&chain, &old.ca).is_some(),
+        "it is for another cluster than the one that this node joined"
+    );
+    Ok(response)
+}
+
+fn boot_id() -> String {
+    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    text.unwrap_or_default().trim().to_owned()
 }

@@ -3,6 +3,7 @@
 //! CPUs, memory and disks can be resized while the daemon runs, so whoever reports them reads them again. An unreadable fact is empty, as the kubelet reports it.
 
 pub(crate) mod annotations;
+mod clone_guard;
 pub(crate) mod drain;
 pub(crate) mod extended_resources;
 pub(crate) mod health;

@@ -148,6 +148,24 @@ impl Site {
     }
 }
 
+/// The address of the machine that last reported this Node, unless that is the one with these addresses or this boot ID.
+pub fn other_machine(node: &Node, addresses: &[IpAddr], boot_id: &str) -> Option<IpAddr> {
+    let status = node.status.as_ref()?;
+    let reported = status.addresses.iter().flatten();
+    let reported: Vec<IpAddr> = reported.filter_map(|it| it.address.parse().ok()).collect();
+    let is_same = status.node_info.as_ref()?.boot_id == boot_id
+        || addresses.iter().any(|address| reported.contains(address));
+    reported.first().copied().filter(|_| !is_same)
+}
+
+/// Whether the node sends heartbeats, Ready or not.
+pub fn is_alive(node: &Node) -> bool {
+    let conditions = node.status.iter().flat_map(|status| &status.conditions);
+    conditions
+        .flatten()
+        .any(|it| it.type_ == "Ready" && it.status != "Unknown")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -61,7 +61,7 @@ impl Backend {
     ) -> Result<Response<Incoming>, Unavailable> {
         let mut last = String::new();
         for address in self.addresses(&server.store.snapshot())?.iter().take(TRIES) {
-            let cas = (self.tls.front_proxy).then(|| server.authority.cas().front_proxy.bundle());
+            let cas = (self.tls.front_proxy).then(|| front_proxy_epoch(server));
             let key = (address.host_port.clone(), self.tls.clone(), cas);
             if let Some(mut sender) = server.connections.take(&key) {
                 let copy = replay.clone().map(|body| copy(&request, body));
@@ -166,6 +166,12 @@ impl Backend {
         }
         Ok(found)
     }
+}
+
+/// Changes with the CA and every 30 days, so that no pooled connection outlives its client certificate.
+fn front_proxy_epoch(server: &ApiServer) -> String {
+    let month = caravel_api::time::now().as_second() / (30 * 86_400);
+    format!("{month} {}", server.authority.cas().front_proxy.bundle())
 }
 
 fn copy(request: &Request<Body>, body: Bytes) -> Request<Body> {

@@ -20,7 +20,7 @@ pub struct Predecessors {
     /// The previous CA, trusted until the rotation is finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trusted: Option<String>,
-    /// Each CA signed by its predecessor, the newest first.
+    /// Each CA signed by its predecessor, the newest first. A renewed CA's earlier certificates follow them.
     #[serde(default)]
     pub cross_certificates: Vec<String>,
 }
@@ -63,6 +63,19 @@ impl Lineage {
             cross_certificates: all.take(CROSS_CERTIFICATES).collect(),
         };
         Ok((ca, predecessors))
+    }
+
+    /// A new certificate for this CA. The present one stays in every chain, since join tokens and absent nodes pin its hash.
+    pub(super) fn renewed(
+        &self,
+        now: SystemTime,
+    ) -> Result<(String, Predecessors), CertificateError> {
+        let mut predecessors = self.predecessors.clone();
+        let chain = &mut predecessors.cross_certificates;
+        chain.truncate(CROSS_CERTIFICATES - 1);
+        // Last, because OpenSSL stops at the first self-signed issuer.
+        chain.push(self.ca.cert_pem().to_owned());
+        Ok((self.ca.renewed(now)?, predecessors))
     }
 
     /// The trusted CAs in PEM, the signing one first.
@@ -131,6 +144,29 @@ mod tests {
         let pem = Authority::create(DEFAULT_ISSUER).unwrap().to_pem();
         let stored = serde_json::to_value(pem).unwrap();
         assert_eq!(stored.as_object().unwrap().len(), 5);
+    }
+
+    #[test]
+    fn a_renewal_locks_nobody_out_and_a_later_rotation_still_revokes() {
+        let load = |pem| Authority::load(&pem, DEFAULT_ISSUER).unwrap();
+        let accepts = |verifier: &Authority, issuer: &Authority| {
+            let admin = parse_pem(&issuer.issue_admin().unwrap().cert_pem);
+            verifier.cas().cluster.accepts(&admin)
+        };
+        let first = Authority::create(DEFAULT_ISSUER).unwrap();
+        let mut last = load(first.to_pem());
+        for _ in 0..5 {
+            let next = load(last.renewed(SystemTime::now()).unwrap());
+            assert_ne!(next.ca_hash(), last.ca_hash());
+            assert!(accepts(&first, &next) && accepts(&next, &first));
+            let served = next.issue_server(&[], &[]).unwrap().cert_pem;
+            assert!(served.contains(&first.ca_pem()) && served.contains(&last.ca_pem()));
+            assert!(parse_pem(&served).len() <= 2 + CROSS_CERTIFICATES);
+            last = next;
+        }
+        let rotated = load(last.rotated().unwrap().finished());
+        assert!(accepts(&last, &rotated));
+        assert!(!accepts(&rotated, &last) && !accepts(&rotated, &first));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! rcgen keeps one value per subject attribute, and a user may be in several groups. So the certificate is built with
 //! a placeholder subject, which is replaced by the request's own before the CA signs.
 
-use super::{Ca, CertificateError, subject, validity, while_};
+use super::{Ca, CertificateError, NotBefore, subject, validity, while_};
 use base64::Engine as _;
 use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType, SigningKey as _,
@@ -44,7 +44,7 @@ impl Ca {
         let malformed =
             || CertificateError::Request("its certificate cannot be encoded".to_owned());
         let mut params = params(approved).map_err(while_("copy the requested names"))?;
-        validity(&mut params, now, ttl);
+        validity(&mut params, NotBefore::Recent, now, ttl);
         let (_, ca) = x509_parser::parse_x509_certificate(&self.der).map_err(|_| malformed())?;
         params.not_after = params.not_after.min(ca.validity().not_after.to_datetime());
         let key = SubjectPublicKeyInfo::from_der(approved.public_key)

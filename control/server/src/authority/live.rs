@@ -1,9 +1,9 @@
-//! Certificates and trust that follow a CA rotation inside one rustls configuration, so that its holders need no update.
+//! Certificates and trust that are renewed, and follow a CA rotation, inside one rustls configuration, so that its holders need no update.
 
 use anyhow::Result;
 use caravel_auth::authority::Cas;
 use caravel_auth::certificate::{Issued, parse_pem};
-use caravel_auth::{Authority, CertificateError, tls};
+use caravel_auth::{Authority, CertificateError, signing_time, tls};
 use parking_lot::Mutex;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
@@ -13,20 +13,37 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, SignatureScheme};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 type Make<T> = Box<dyn Fn(&Authority) -> Result<Arc<T>> + Send + Sync>;
 
-/// A value derived from the CAs, and derived again at its first use after they change.
+/// A value derived from the CAs, and derived again at its first use after they change or renewal is due.
 pub(super) struct Live<T> {
     authority: Arc<Authority>,
     make: Make<T>,
-    made: Mutex<(Arc<Cas>, Arc<T>)>,
+    made: Mutex<Made<T>>,
+}
+
+struct Made<T> {
+    cas: Arc<Cas>,
+    at: SystemTime,
+    value: Arc<T>,
+}
+
+impl<T> Made<T> {
+    fn new(authority: &Authority, make: &Make<T>) -> Result<Self> {
+        Ok(Self {
+            cas: authority.cas(),
+            at: signing_time::now(),
+            value: make(authority)?,
+        })
+    }
 }
 
 impl<T> Live<T> {
     fn new(authority: &Arc<Authority>, make: Make<T>) -> Result<Arc<Self>> {
         Ok(Arc::new(Self {
-            made: Mutex::new((authority.cas(), make(authority)?)),
+            made: Mutex::new(Made::new(authority, &make)?),
             authority: authority.clone(),
             make,
         }))
@@ -35,13 +52,13 @@ impl<T> Live<T> {
     fn get(&self) -> Arc<T> {
         let mut made = self.made.lock();
         let cas = self.authority.cas();
-        if !Arc::ptr_eq(&made.0, &cas) {
-            match (self.make)(&self.authority) {
-                Ok(value) => *made = (cas, value),
-                Err(error) => tracing::error!("switch to the new CA: {error:#}"),
+        if !Arc::ptr_eq(&made.cas, &cas) || signing_time::is_due(made.at) {
+            match Made::new(&self.authority, &self.make) {
+                Ok(new) => *made = new,
+                Err(error) => tracing::error!("renew a certificate of this server: {error:#}"),
             }
         }
-        made.1.clone()
+        made.value.clone()
     }
 }
 

@@ -192,7 +192,11 @@ async fn server(
     }
 }
 
-async fn write(store: &Store, pem: AuthorityPem, revision: Revision) -> Result<(), Status> {
+pub(super) async fn write(
+    store: &Store,
+    pem: AuthorityPem,
+    revision: Revision,
+) -> Result<(), Status> {
     let txn = Txn::new().with(Change::Put {
         key: Key::from(KEY),
         expect: Expect::At(revision),

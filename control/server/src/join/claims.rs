@@ -13,7 +13,7 @@ pub(super) struct Claim<'a> {
     pub addresses: &'a [IpAddr],
     /// Where the call came from.
     pub from: Option<IpAddr>,
-    /// It has shown a certificate of this name, and not a join token.
+    /// It has shown a valid certificate of this name, and not a join token or an expired one.
     pub known: bool,
 }
 

@@ -1,15 +1,18 @@
-//! Keeps this server on the CAs that the store names, and the leader's published copies of them current.
+//! Keeps this server on the CAs that the store names, and the leader's published copies of them current. Renews what is due.
 //!
 //! The peer certificate is replaced last, after it is on disk: other servers take it as proof that this one has switched.
 
+use crate::authority::renewal::{self, PeerCertificate};
 use crate::config::ServerConfig;
+use crate::join::refusals::Refusals;
 use crate::{authority, bootstrap, enrollment, node_token};
 use anyhow::{Context as _, Result};
 use caravel_api::Revision;
 use caravel_apiserver::ApiServer;
 use caravel_auth::Authority;
 use caravel_auth::certificate::hash_of_first;
-use caravel_peers::{GrpcTransport, PeerTls, PortCertificate};
+use caravel_exporter::warnings::Warning;
+use caravel_peers::PeerTls;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,18 +23,25 @@ const REPUBLISH: Duration = Duration::from_secs(60);
 pub(crate) struct CaFollower {
     pub api: Arc<ApiServer>,
     pub authority: Arc<Authority>,
-    pub transport: Arc<GrpcTransport>,
-    pub port: PortCertificate,
+    pub peer: PeerCertificate,
+    pub refusals: Arc<Refusals>,
     pub config: ServerConfig,
 }
 
 impl CaFollower {
     pub async fn run(self) {
         let (mut adopted, mut published) = (None, None);
+        let mut clock_warning = None;
         loop {
-            if let Err(error) = Box::pin(self.reconcile(&mut adopted, &mut published)).await {
-                tracing::warn!("follow the CA rotation: {error:#}");
-            }
+            renewal::check_clock(&mut clock_warning);
+            self.refusals.expire();
+            let followed = Box::pin(self.reconcile(&mut adopted, &mut published)).await;
+            let renewed = self.peer.renew_if_due().await;
+            let _warning = followed.and(renewed).err().map(|error| {
+                let message = format!("the server's certificates cannot be updated: {error:#}");
+                tracing::warn!("{message}");
+                Warning::problem(message, "check that etc-dir is writable and that the cluster accepts writes; the server retries by itself")
+            });
             tokio::time::sleep(PERIOD).await;
         }
     }
@@ -48,6 +58,9 @@ impl CaFollower {
             (*adopted, *published) = (revision, None);
         }
         let leads = store.leadership().borrow().is_some();
+        if leads {
+            renewal::renew_ca_if_due(store).await?;
+        }
         if leads
             && self.authority.was_rotated()
             && published.is_none_or(|at| at.elapsed() > REPUBLISH)
@@ -69,7 +82,7 @@ impl CaFollower {
         if !self.authority.was_rotated() {
             return Ok(());
         }
-        let old = self.transport.tls().context("no peer certificate")?;
+        let old = self.peer.transport.tls().context("no peer certificate")?;
         let ca = self.authority.ca_pem();
         let tls = match old.ca == ca {
             true => None,
@@ -84,9 +97,9 @@ impl CaFollower {
         };
         tokio::task::spawn_blocking(save).await??;
         if let Some(tls) = tls {
-            self.port.replace(&tls)?;
-            self.transport.speak_as(store.identity(), tls);
-            tracing::info!(cas = ?self.transport.trusted_cas(), "switched to the cluster's current CAs");
+            self.peer.port.replace(&tls)?;
+            self.peer.transport.speak_as(store.identity(), tls);
+            tracing::info!(cas = ?self.peer.transport.trusted_cas(), "switched to the cluster's current CAs");
         }
         Ok(())
     }

@@ -3,7 +3,9 @@
 //! The published bundle is only a signal. The node takes its CAs from the response to a renewal, never from an API object.
 
 use crate::joining::Identity;
-use caravel_auth::certificate::{SERVING_SIGNER, TRUSTED_CAS, hashes, parse_pem};
+use caravel_auth::certificate::{
+    CERTIFICATE_EXPIRY, SERVING_SIGNER, TRUSTED_CAS, Validity, hashes, parse_pem,
+};
 use caravel_client::Api;
 use futures::StreamExt as _;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
@@ -11,8 +13,9 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -42,26 +45,24 @@ pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch
     }
 }
 
-/// Annotates the Node, if its certificates are of a rotated CA.
-pub async fn report(client: kube::Client, identity: &Identity) {
-    if parse_pem(&identity.client_cert).len() < 2 {
-        return;
-    }
+/// Annotates the Node with its certificate's expiry and, if the CA was ever replaced, with the CAs that it trusts.
+pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) {
     let trusted = hashes(&identity.ca);
-    let patch = json!({"metadata": {"annotations": {TRUSTED_CAS: trusted.join(",")}}});
-    let (nodes, patch, params) = (
-        Api::<Node>::all(client),
-        Patch::Merge(&patch),
-        PatchParams::default(),
-    );
+    let expiry = Validity::of_pem(&identity.client_cert).map(|it| it.expiry().to_string());
+    let mut annotations = json!({CERTIFICATE_EXPIRY: expiry});
+    if parse_pem(&identity.client_cert).len() > 1 {
+        annotations[TRUSTED_CAS] = trusted.join(",").into();
+    }
+    let patch = json!({"metadata": {"annotations": annotations}});
+    let nodes = Api::<Node>::all(client);
     let mut retry = RETRY;
     loop {
-        let patched = nodes.patch(&identity.node, &params, &patch);
+        let patched = Box::pin(patch_own(&nodes, &identity.node, address, &patch));
         let wait = match tokio::time::timeout(REPEAT, patched).await {
-            Ok(Ok(_)) if trusted.len() == 1 => return,
-            Ok(Ok(_)) => REPEAT,
+            Ok(Ok(())) if trusted.len() == 1 => return,
+            Ok(Ok(())) => REPEAT,
             Ok(Err(error)) => {
-                tracing::debug!(%error, "report the node's CAs");
+                tracing::debug!(%error, "report the node's certificates");
                 retry
             }
             Err(_) => retry,
@@ -69,4 +70,23 @@ pub async fn report(client: kube::Client, identity: &Identity) {
         retry = (retry * 2).min(REPEAT);
         tokio::time::sleep(wait).await;
     }
+}
+
+/// A clone must not report for its original.
+async fn patch_own(
+    nodes: &Api<Node>,
+    name: &str,
+    address: IpAddr,
+    patch: &Value,
+) -> anyhow::Result<()> {
+    let status = nodes.get(name).await?.status.unwrap_or_default();
+    let mut reported = status.addresses.iter().flatten();
+    anyhow::ensure!(
+        reported.any(|it| it.address.parse() == Ok(address)),
+        "the Node has another address"
+    );
+    nodes
+        .patch(name, &PatchParams::default(), &Patch::Merge(patch))
+        .await?;
+    Ok(())
 }

@@ -52,7 +52,7 @@ async fn ended_while_joining(shutdown: CancellationToken) {
     tokio::time::sleep(Duration::from_secs(60)).await;
 }
 
-/// The daemon of this machine, until `shutdown`. `servers` and `token` matter at the first start only.
+/// The daemon of this machine, until `shutdown`. `token` is for the first start, and for a certificate that is refused.
 pub async fn join_and_run(
     settings: NodeSettings,
     servers: &[String],
@@ -80,7 +80,7 @@ pub async fn join_and_run(
         node: &name,
         addresses: vec![address, IpAddr::from([127, 0, 0, 1])],
         servers,
-        token,
+        token: token.clone(),
     };
     let tls = caravel_bootstrap::joining::directory(&settings.node_data_dir);
     let mut identity = tokio::select! {
@@ -93,6 +93,7 @@ pub async fn join_and_run(
             dir: &tls,
             address,
             servers,
+            token: token.as_ref(),
         };
         identity = tokio::select! {
             identity = Box::pin(renewal.at_start(identity)) => identity,
@@ -117,9 +118,8 @@ pub async fn join_and_run(
         let next = async {
             let next = tokio::select! {
                 () = caravel_bootstrap::address::second_moved(address, second_ip), if detects => (identity.clone(), address),
-                new = renewal.when_due(&identity) => (new, address),
                 new = Box::pin(renewal.when_services_are_signed(&identity)) => (new, address),
-                new = Box::pin(renewal.when_ca_changes(&identity, settings.balancer_port)) => (new, address),
+                new = Box::pin(renewal.when_outdated(&identity, settings.balancer_port)) => (new, address),
                 new = caravel_bootstrap::address::moved(address, first, towards), if settings.node_ip.is_empty() => (identity.clone(), new),
             };
             // A daemon that is stopping its pods is not interrupted.

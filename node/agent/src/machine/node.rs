@@ -121,6 +121,7 @@ async fn register_once(
         }
         Err(error) => return Err(error),
     };
+    Box::pin(super::clone_guard::check(context, &node)).await?;
     let known = node.metadata.labels.clone().unwrap_or_default();
     if labels
         .iter()

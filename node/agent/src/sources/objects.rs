@@ -172,12 +172,10 @@ impl ObjectCache {
             .request(accounts.create_subresource("token", &account, &PostParams::default(), &body))
             .await
         {
-            Ok(answer) => match answer
-                .status
-                .and_then(|s| s.token.zip(s.expiration_timestamp))
-            {
-                Some((text, expires)) => {
-                    let life = expires.0.duration_since(now);
+            Ok(answer) => match answer.status.and_then(|status| status.token) {
+                Some(text) => {
+                    // Not from its expiry, which is by the server's clock.
+                    let life = SignedDuration::from_secs(request.expiration_seconds);
                     let renew = now
                         .saturating_add(SignedDuration::from_secs(life.as_secs() * 4 / 5))
                         .unwrap_or(now);

@@ -1,0 +1,91 @@
+//! The time by which a server dates the cluster's own certificates: the wall clock, unless that is behind (docs/adr/048).
+//!
+//! It only makes certificates last longer. Never verify by it: a clock that was once ahead would lock users out.
+
+use caravel_api::clock;
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+const DAY: Duration = Duration::from_secs(86_400);
+/// 1 January 2025, before the first release.
+const EARLIEST: Duration = Duration::from_secs(1_735_689_600);
+/// A clock that went back is trusted after this: the later time may have been the wrong one.
+const DISTRUST: Duration = DAY;
+
+/// The latest trusted time, and when it was seen.
+static LATEST: LazyLock<Mutex<(SystemTime, Instant)>> =
+    LazyLock::new(|| Mutex::new((SystemTime::UNIX_EPOCH + EARLIEST, Instant::now())));
+
+pub fn now() -> SystemTime {
+    observe(clock::system())
+}
+
+/// Takes a time that the clock shows, or showed in an earlier run. Returns the time to sign by.
+pub fn observe(time: SystemTime) -> SystemTime {
+    let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
+    let age = latest.1.elapsed();
+    if !is_trusted(time, latest.0, age) {
+        return latest.0 + age;
+    }
+    *latest = (time, Instant::now());
+    time
+}
+
+/// Whether the wall clock is more than a day behind the signing time.
+pub fn clock_is_behind() -> bool {
+    now() > clock::system() + DAY
+}
+
+/// Whether a server renews a certificate of its own that it issued then.
+pub fn is_due(issued: SystemTime) -> bool {
+    is_due_at(issued, now())
+}
+
+/// At half its life, which leaves six months to copies of the kubeconfig and to clients whose clock is ahead.
+fn is_due_at(issued: SystemTime, now: SystemTime) -> bool {
+    now >= issued + crate::certificate::LEAF_VALIDITY / 2 || issued > now + DAY
+}
+
+pub fn is_impossible(time: SystemTime) -> bool {
+    time < SystemTime::UNIX_EPOCH + EARLIEST
+}
+
+fn is_trusted(time: SystemTime, latest: SystemTime, age: Duration) -> bool {
+    time >= latest || (age >= DISTRUST && !is_impossible(time))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn day(number: u32) -> SystemTime {
+        SystemTime::UNIX_EPOCH + DAY * number
+    }
+
+    #[test]
+    fn a_clock_that_went_back_is_trusted_after_a_day_if_it_is_possible() {
+        for (time, days_since, trusted) in [
+            (25_000, 0, true),
+            (30_000, 0, true),
+            (24_000, 0, false),
+            (24_000, 1, true),
+            (1, 400, false),
+        ] {
+            let found = is_trusted(day(time), day(25_000), DAY * days_since);
+            assert_eq!(found, trusted, "{time} {days_since}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_is_due_at_half_its_life_or_if_it_is_from_the_future() {
+        for (now, due) in [
+            (998, true),
+            (999, false),
+            (1182, false),
+            (1183, true),
+            (9000, true),
+        ] {
+            assert_eq!(is_due_at(day(1000), day(now)), due, "{now}");
+        }
+    }
+}

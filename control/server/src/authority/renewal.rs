@@ -1,0 +1,114 @@
+//! Renews the peer certificate and the CA, and reports a clock that is behind (docs/adr/048).
+
+use super::{local, peer, rotation, stored};
+use crate::enrollment;
+use anyhow::{Context as _, Result};
+use caravel_auth::authority::DEFAULT_ISSUER;
+use caravel_auth::certificate::{CA_VALIDITY, Validity};
+use caravel_auth::{Authority, signing_time};
+use caravel_exporter::warnings::Warning;
+use caravel_peers::{GrpcTransport, PortCertificate};
+use caravel_store::Store;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Nothing is dated before the peer certificate of the previous run.
+pub(crate) fn recall_time(etc: &Path) {
+    if let Ok(Some(tls)) = enrollment::load_tls(etc)
+        && let Some(validity) = Validity::of_pem(&tls.certificate)
+    {
+        signing_time::observe(validity.issued());
+    }
+}
+
+/// Holds a warning while the clock is behind.
+pub(crate) fn check_clock(warning: &mut Option<Warning>) {
+    if !signing_time::clock_is_behind() {
+        *warning = None;
+    } else if warning.is_none() {
+        let message = "the clock is more than a day behind a time that has already passed, so expired credentials may be accepted";
+        let remedy = "let a time service set it (systemd-timesyncd or chrony). If it is right and was ahead before, this clears in a day";
+        tracing::warn!("{message}: {remedy}");
+        *warning = Some(Warning::problem(message, remedy));
+    }
+}
+
+/// This server's certificate for the other servers, and where it is used.
+pub(crate) struct PeerCertificate {
+    pub store: Store,
+    pub transport: Arc<GrpcTransport>,
+    pub port: PortCertificate,
+    pub etc: PathBuf,
+}
+
+impl PeerCertificate {
+    /// Needs no quorum: without a valid certificate there may be none.
+    pub async fn renew_if_due(&self) -> Result<()> {
+        let old = self.transport.tls().context("no peer certificate")?;
+        if Validity::of_pem(&old.certificate).is_some_and(|it| !signing_time::is_due(it.issued())) {
+            return Ok(());
+        }
+        // A replica that is behind its certificate has no CA yet, or an earlier one.
+        let Some(authority) =
+            local(&self.store)?.filter(|it| old.ca.contains(it.cluster_ca().cert_pem()))
+        else {
+            return Ok(());
+        };
+        let tls = peer(&authority, self.store.identity().node)?;
+        // Before it is saved: a full disk must not let it expire.
+        self.port.replace(&tls)?;
+        self.transport.speak_as(self.store.identity(), tls.clone());
+        tracing::info!("renewed the peer certificate");
+        let etc = self.etc.clone();
+        tokio::task::spawn_blocking(move || enrollment::save_tls(&etc, &tls)).await?
+    }
+
+    /// Keeps it valid while a starting server waits for the others. The clock may be set meanwhile.
+    pub async fn during<T>(&self, waiting: impl Future<Output = T>) -> T {
+        let mut waiting = Box::pin(waiting);
+        loop {
+            if let Ok(done) = tokio::time::timeout(PERIOD, &mut waiting).await {
+                return done;
+            }
+            if let Err(error) = self.renew_if_due().await {
+                tracing::warn!("renew the peer certificate: {error:#}");
+            }
+        }
+    }
+}
+
+/// The CA keeps its key, so a renewal locks nobody out, even if a wrong clock causes it.
+pub(crate) async fn renew_ca_if_due(store: &Store) -> Result<()> {
+    let (pem, revision) = stored(&store.snapshot())?.context("the cluster has no CA")?;
+    let validity = Validity::of_pem(&pem.cluster_cert).context("the CA cannot be read")?;
+    let now = signing_time::now();
+    if !is_ca_due(validity.not_after, now) {
+        return Ok(());
+    }
+    let renewed = Authority::load(&pem, DEFAULT_ISSUER)?.renewed(now)?;
+    let written = rotation::write(store, renewed, revision).await;
+    written.context("store the renewed CA")?;
+    tracing::info!("renewed the CA's certificate");
+    Ok(())
+}
+
+/// Three years early, for the clients that read the CA only when they start.
+fn is_ca_due(not_after: SystemTime, now: SystemTime) -> bool {
+    now + CA_VALIDITY / 10 * 3 >= not_after
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ca_is_renewed_after_seven_years() {
+        let year = |number: u32| SystemTime::UNIX_EPOCH + CA_VALIDITY / 10 * number;
+        for (now, due) in [(0, false), (56, false), (57, true), (70, true)] {
+            assert_eq!(is_ca_due(year(60), year(now)), due, "{now}");
+        }
+    }
+}

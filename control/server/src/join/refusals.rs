@@ -1,0 +1,39 @@
+//! Warnings about nodes whose renewal this server refuses. Such a node cannot report anything itself.
+
+use caravel_exporter::warnings::Warning;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Further nodes are only logged.
+const MAX_NODES: usize = 20;
+/// Longer than a node waits between attempts.
+const LISTED_FOR: Duration = Duration::from_secs(90);
+
+#[derive(Default)]
+pub(crate) struct Refusals(Mutex<BTreeMap<String, (Instant, Warning)>>);
+
+impl Refusals {
+    /// Only for a caller that has presented a certificate of this node.
+    pub(super) fn record(&self, node: &str, cause: &str, remedy: &str) {
+        let message = format!("the certificates of node {node} are not renewed: {cause}");
+        let mut listed = self.0.lock();
+        if listed.remove(node).is_none() {
+            tracing::warn!("{message}: {remedy}");
+        }
+        if listed.len() < MAX_NODES {
+            listed.insert(
+                node.to_owned(),
+                (Instant::now(), Warning::problem(message, remedy)),
+            );
+        }
+    }
+
+    pub(super) fn clear(&self, node: &str) {
+        self.0.lock().remove(node);
+    }
+
+    pub(crate) fn expire(&self) {
+        self.0.lock().retain(|_, (at, _)| at.elapsed() < LISTED_FOR);
+    }
+}

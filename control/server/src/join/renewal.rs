@@ -1,0 +1,147 @@
+//! Decides whether the holder of a node's certificate gets new ones without a token (docs/adr/048). Pure.
+//!
+//! An expired certificate is accepted here and nowhere else, and only the last one that its Node used.
+
+use caravel_auth::certificate::{CERTIFICATE_EXPIRY, Validity};
+use caravel_net::node::{is_alive, other_machine};
+use k8s_openapi::api::core::v1::Node;
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime};
+
+/// A node registers within this time after it has joined.
+const REGISTRATION: Duration = Duration::from_secs(86_400);
+
+pub(super) struct Holder<'a> {
+    /// Its certificate, if that is not valid now.
+    pub expired: Option<Validity>,
+    pub addresses: &'a [IpAddr],
+    /// Empty from nodes of earlier releases.
+    pub boot_id: &'a str,
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Denial {
+    #[error("its Node was deleted")]
+    Deleted,
+    #[error("its certificate has expired, and the Node has used a newer one since")]
+    Superseded,
+    #[error("it is running at {0}, and another machine has a copy of its identity")]
+    Cloned(IpAddr),
+}
+
+impl Denial {
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::Deleted | Self::Superseded => {
+                "give the node a token from `caravel token create`, and restart it"
+            }
+            Self::Cloned(_) => {
+                "on the clone, delete tls in node-data-dir, and join with another node-name. A node that rebooted with a new address returns by itself"
+            }
+        }
+    }
+}
+
+pub(super) fn check(holder: &Holder<'_>, node: Option<&Node>) -> Result<(), Denial> {
+    let node = node.ok_or(Denial::Deleted)?;
+    if let Some(certificate) = &holder.expired {
+        check_is_last(certificate, node)?;
+    }
+    match other_machine(node, holder.addresses, holder.boot_id) {
+        Some(address) if is_alive(node) && !holder.boot_id.is_empty() => {
+            Err(Denial::Cloned(address))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_is_last(certificate: &Validity, node: &Node) -> Result<(), Denial> {
+    let annotations = node.metadata.annotations.as_ref();
+    let reported = annotations.and_then(|it| it.get(CERTIFICATE_EXPIRY)?.parse::<u64>().ok());
+    match (reported, &node.metadata.creation_timestamp) {
+        (Some(expiry), _) if certificate.expiry() >= expiry => Ok(()),
+        (Some(_), _) => Err(Denial::Superseded),
+        // Nodes of earlier releases report nothing. A younger Node of this name is another machine's.
+        (None, Some(created))
+            if SystemTime::from(created.0) <= certificate.issued() + REGISTRATION =>
+        {
+            Ok(())
+        }
+        (None, _) => Err(Denial::Deleted),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_auth::certificate::{Ca, LEAF_VALIDITY, Profile};
+    use serde_json::json;
+
+    const OWN: &str = "192.0.2.1";
+
+    fn node(ready: &str, created: u32, reported: Option<u64>) -> Node {
+        let annotations = reported.map(|it| json!({CERTIFICATE_EXPIRY: it.to_string()}));
+        let node = json!({
+            "metadata": {"creationTimestamp": format!("{created}-01-01T00:00:09Z"), "annotations": annotations},
+            "status": {
+                "conditions": [{"type": "Ready", "status": ready}],
+                "addresses": [{"type": "InternalIP", "address": OWN}],
+                "nodeInfo": {"bootID": "first"},
+            },
+        });
+        serde_json::from_value(node).unwrap()
+    }
+
+    #[test]
+    fn only_the_last_expired_certificate_of_an_existing_node_is_renewed() {
+        let then = SystemTime::UNIX_EPOCH;
+        let profile = Profile::Client {
+            name: "a".into(),
+            group: None,
+        };
+        let issued = Ca::create("ca", then)
+            .unwrap()
+            .issue(&profile, then, LEAF_VALIDITY);
+        let holder = Holder {
+            expired: Validity::of_pem(&issued.unwrap().cert_pem),
+            addresses: &[],
+            boot_id: "second",
+        };
+        let expiry = LEAF_VALIDITY.as_secs();
+        assert_eq!(check(&holder, None), Err(Denial::Deleted));
+        for (created, reported, expected) in [
+            (1970, Some(expiry), Ok(())),
+            (1970, Some(expiry - 1), Ok(())),
+            (1970, Some(expiry + 1), Err(Denial::Superseded)),
+            (1970, None, Ok(())),
+            (1971, None, Err(Denial::Deleted)),
+        ] {
+            let node = node("Unknown", created, reported);
+            assert_eq!(
+                check(&holder, Some(&node)),
+                expected,
+                "{created} {reported:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_clone_is_refused_and_a_machine_that_moved_is_not() {
+        for (ready, address, boot_id, allowed) in [
+            ("True", OWN, "second", true),
+            ("True", "192.0.2.2", "first", true),
+            ("True", "192.0.2.2", "", true),
+            ("True", "192.0.2.2", "second", false),
+            ("False", "192.0.2.2", "second", false),
+            ("Unknown", "192.0.2.2", "second", true),
+        ] {
+            let holder = Holder {
+                expired: None,
+                addresses: &[address.parse().unwrap()],
+                boot_id,
+            };
+            let result = check(&holder, Some(&node(ready, 1970, None)));
+            assert_eq!(result.is_ok(), allowed, "{ready} {address} {boot_id}");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The loop that renews a running node's certificates by the servers' clock, and reports why it cannot.
+
+use super::Renewal;
+use super::clock::{Sample, tls_remedy};
+use crate::joining::Identity;
+use caravel_agent::rotation;
+use caravel_auth::certificate::Validity;
+use caravel_exporter::warnings::Warning;
+use std::time::{Duration, Instant, SystemTime};
+
+const PERIOD: Duration = Duration::from_secs(30);
+/// While the node cannot work: no server responds, or its certificates are unusable.
+const RETRY: Duration = Duration::from_secs(5);
+const LOG_PERIOD: Duration = Duration::from_secs(60);
+/// New certificates restart the daemon, so they must last this much longer.
+const MIN_GAIN: Duration = Duration::from_secs(86_400);
+
+impl Renewal<'_> {
+    /// Also for a certificate that cannot be read.
+    pub(super) fn is_due(&self, identity: &Identity, now: SystemTime) -> bool {
+        let is_due = |pem| Validity::of_pem(pem).is_none_or(|it| it.is_due(now));
+        is_due(&identity.client_cert) || is_due(&identity.server_cert) || self.has_moved(identity)
+    }
+
+    fn has_moved(&self, identity: &Identity) -> bool {
+        !rotation::covers(&identity.server_cert, self.address)
+    }
+
+    /// Returns new certificates; or the old ones after a clock was set, so that the daemon renews its pods' tokens.
+    pub(super) async fn when_due(
+        &self,
+        old: &Identity,
+        client: &kube::Client,
+        balancer: &str,
+    ) -> Identity {
+        let mut previous = None;
+        let mut logged: Option<Instant> = None;
+        loop {
+            let sampled = Sample::take(client).await;
+            let sample = sampled.as_ref().ok().copied();
+            let unauthorized = sample.is_some_and(|it| it.unauthorized);
+            let mut failure = sampled
+                .err()
+                .filter(|error| tls_remedy(&format!("{error:#}")).is_some());
+            if unauthorized || self.is_due(old, sample.map_or_else(SystemTime::now, |it| it.server))
+            {
+                // The server whose clock was read comes first.
+                let mut servers = Vec::from_iter(sample.map(|_| balancer.to_owned()));
+                servers.extend(self.known_servers(old));
+                match Box::pin(self.extend(servers, old)).await {
+                    Ok(new) => return new,
+                    Err(error) => failure = Some(error),
+                }
+            } else if let Some(sample) = sample
+                && previous
+                    .replace(sample)
+                    .is_some_and(|it| sample.stepped(&it))
+            {
+                tracing::info!(
+                    "this machine's clock or the server's was set: renewing the pods' tokens"
+                );
+                return old.clone();
+            }
+            let _warning = failure.map(|error| {
+                let message = format!("the node's certificates cannot be renewed: {error:#}");
+                let remedy =
+                    tls_remedy(&message).unwrap_or("remove the cause; the node retries by itself");
+                if logged.is_none_or(|at| at.elapsed() > LOG_PERIOD) {
+                    logged = Some(Instant::now());
+                    tracing::warn!("{message}: {remedy}");
+                }
+                Warning::problem(message, remedy)
+            });
+            let is_urgent = sample.is_none() || unauthorized || self.has_moved(old);
+            tokio::time::sleep(if is_urgent { RETRY } else { PERIOD }).await;
+        }
+    }
+
+    async fn extend(&self, servers: Vec<String>, old: &Identity) -> anyhow::Result<Identity> {
+        let new = self
+            .request_from(servers, old, old.services.is_some())
+            .await?;
+        anyhow::ensure!(
+            self.has_moved(old)
+                || new.ca != old.ca
+                || outlasts(&new.client_cert, &old.client_cert)
+                || outlasts(&new.server_cert, &old.server_cert),
+            "new ones would last no longer, so clocks differ; `caravel doctor` names the machine"
+        );
+        self.store(new)
+    }
+}
+
+fn outlasts(new: &str, old: &str) -> bool {
+    match (Validity::of_pem(new), Validity::of_pem(old)) {
+        (Some(new), Some(old)) => {
+            new.not_after > old.not_after + MIN_GAIN || new.not_before < old.not_before
+        }
+        (new, _) => new.is_some(),
+    }
+}
