@@ -10,7 +10,7 @@ use crate::certificate::{
     Approved, Ca, CertificateError, Issued, LEAF_VALIDITY, NotBefore, Profile,
 };
 use crate::tls::TlsError;
-use crate::token::{TokenError, Tokens};
+use crate::token::{KeyRotation, TokenError, Tokens};
 use crate::{signing_time, user};
 pub use lineage::{Lineage, Predecessors};
 use rustls::pki_types::CertificateDer;
@@ -36,13 +36,15 @@ pub enum AuthorityError {
 }
 
 /// Everything secret of an [`Authority`], as stored (sealed) in the cluster's state.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityPem {
     pub cluster_cert: String,
     pub cluster_key: String,
     pub front_proxy_cert: String,
     pub front_proxy_key: String,
     pub token_key: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_rotation: Option<KeyRotation>,
     #[serde(default, skip_serializing_if = "Predecessors::is_empty")]
     pub cluster_predecessors: Predecessors,
     #[serde(default, skip_serializing_if = "Predecessors::is_empty")]
@@ -67,21 +69,24 @@ impl AuthorityPem {
 #[derive(Debug)]
 pub struct Authority {
     cas: watch::Sender<Arc<Cas>>,
-    tokens: Tokens,
 }
 
-/// Both CAs at one moment.
+/// Both CAs and the token key at one moment.
 #[derive(Debug)]
 pub struct Cas {
     pub cluster: Lineage,
     pub front_proxy: Lineage,
+    pub tokens: Arc<Tokens>,
 }
 
 impl Cas {
-    fn load(pem: &AuthorityPem) -> Result<Self, AuthorityError> {
+    fn load(pem: &AuthorityPem, issuer: &str) -> Result<Self, AuthorityError> {
         let cluster = Ca::load(&pem.cluster_cert, &pem.cluster_key)?;
         let front_proxy = Ca::load(&pem.front_proxy_cert, &pem.front_proxy_key)?;
+        let mut tokens = Tokens::load(&pem.token_key, issuer)?;
+        tokens.rotation.clone_from(&pem.token_rotation);
         Ok(Self {
+            tokens: tokens.into(),
             cluster: Lineage::new(cluster.into(), pem.cluster_predecessors.clone())?,
             front_proxy: Lineage::new(front_proxy.into(), pem.front_proxy_predecessors.clone())?,
         })
@@ -126,17 +131,16 @@ impl Authority {
         let cas = Cas {
             cluster: first(CLUSTER_CA)?,
             front_proxy: first(FRONT_PROXY_CA)?,
+            tokens: Tokens::create(issuer)?.into(),
         };
         Ok(Self {
             cas: watch::Sender::new(cas.into()),
-            tokens: Tokens::create(issuer)?,
         })
     }
 
     pub fn load(pem: &AuthorityPem, issuer: &str) -> Result<Self, AuthorityError> {
         Ok(Self {
-            cas: watch::Sender::new(Cas::load(pem)?.into()),
-            tokens: Tokens::load(&pem.token_key, issuer)?,
+            cas: watch::Sender::new(Cas::load(pem, issuer)?.into()),
         })
     }
 
@@ -147,7 +151,8 @@ impl Authority {
             cluster_key: cas.cluster.ca.key_pem().to_owned(),
             front_proxy_cert: cas.front_proxy.ca.cert_pem().to_owned(),
             front_proxy_key: cas.front_proxy.ca.key_pem().to_owned(),
-            token_key: self.tokens.key_pem().to_owned(),
+            token_key: cas.tokens.key_pem().to_owned(),
+            token_rotation: cas.tokens.rotation.clone(),
             cluster_predecessors: cas.cluster.predecessors.clone(),
             front_proxy_predecessors: cas.front_proxy.predecessors.clone(),
         }
@@ -163,7 +168,8 @@ impl Authority {
             cluster_key: cluster.key_pem().to_owned(),
             front_proxy_cert: proxy.cert_pem().to_owned(),
             front_proxy_key: proxy.key_pem().to_owned(),
-            token_key: self.tokens.key_pem().to_owned(),
+            token_key: cas.tokens.key_pem().to_owned(),
+            token_rotation: cas.tokens.rotation.clone(),
             cluster_predecessors,
             front_proxy_predecessors,
         })
@@ -183,9 +189,20 @@ impl Authority {
         })
     }
 
-    /// Uses the CAs of `pem` from now on.
+    /// The record in which a new key signs tokens, and the present one still verifies them. `now` is Unix time.
+    pub fn with_new_token_key(&self, now: i64) -> Result<AuthorityPem, TokenError> {
+        let tokens = self.tokens().successor(now)?;
+        Ok(AuthorityPem {
+            token_key: tokens.key_pem().to_owned(),
+            token_rotation: tokens.rotation,
+            ..self.to_pem()
+        })
+    }
+
+    /// Uses the CAs and the token key of `pem` from now on.
     pub fn replace(&self, pem: &AuthorityPem) -> Result<(), AuthorityError> {
-        self.cas.send_replace(Cas::load(pem)?.into());
+        let cas = Cas::load(pem, self.tokens().issuer())?;
+        self.cas.send_replace(cas.into());
         Ok(())
     }
 
@@ -231,8 +248,8 @@ impl Authority {
         self.cas.borrow().front_proxy.clients.clone()
     }
 
-    pub fn tokens(&self) -> &Tokens {
-        &self.tokens
+    pub fn tokens(&self) -> Arc<Tokens> {
+        self.cas.borrow().tokens.clone()
     }
 
     /// The CA that signs now.

@@ -20,8 +20,10 @@ pub fn configuration(tokens: &Tokens, jwks_uri: Option<&str>) -> Value {
 
 /// `/openid/v1/jwks` (`application/jwk-set+json`).
 pub fn key_set(tokens: &Tokens) -> Value {
-    let (x, y) = tokens.public_coordinates();
-    json!({ "keys": [{ "use": "sig", "kty": "EC", "kid": tokens.key_id(), "crv": "P-256", "alg": "ES256", "x": x, "y": y }] })
+    let keys = tokens.public_keys().map(|key| {
+        json!({ "use": "sig", "kty": "EC", "kid": key.kid, "crv": "P-256", "alg": "ES256", "x": key.x, "y": key.y })
+    });
+    json!({ "keys": Vec::from_iter(keys) })
 }
 
 /// The values of the `--oidc-*` flags.

@@ -4,12 +4,11 @@
 //! exist with the same uid. Claims are upstream's (`pkg/serviceaccount/claims.go`), so any OIDC client can read them.
 
 mod es256;
+mod keys;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+pub use keys::{KEY_ID, KeyRotation, PublicKey, key_id_of};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 /// Upstream refuses shorter ones (`expirationSeconds` >= 10 minutes) and clips at 2^32 seconds.
 pub const MIN_TTL: u64 = 600;
@@ -115,9 +114,8 @@ pub struct Claims {
 pub struct Tokens {
     key_pem: String,
     issuer: String,
-    key_id: String,
-    /// Uncompressed point: 4, x, y.
-    public: Vec<u8>,
+    public: PublicKey,
+    pub(crate) rotation: Option<KeyRotation>,
     encoding: EncodingKey,
     decoding: DecodingKey,
 }
@@ -126,7 +124,7 @@ impl std::fmt::Debug for Tokens {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Tokens")
             .field("issuer", &self.issuer)
-            .field("key_id", &self.key_id)
+            .field("key_id", &self.public.kid)
             .finish_non_exhaustive()
     }
 }
@@ -139,25 +137,15 @@ impl Tokens {
 
     pub fn load(key_pem: &str, issuer: &str) -> Result<Self, TokenError> {
         let key = rcgen::KeyPair::from_pem(key_pem).map_err(|e| TokenError::Key(e.to_string()))?;
-        let public = key.public_key_raw().to_vec();
-        if public.len() != 65 {
-            return Err(TokenError::Key("not a P-256 key".into()));
-        }
+        let public = PublicKey::new(key.public_key_raw())?;
         es256::install();
-        let encoding = EncodingKey::from_ec_der(key.serialized_der());
-        let decoding = DecodingKey::from_ec_components(
-            &URL_SAFE_NO_PAD.encode(&public[1..33]),
-            &URL_SAFE_NO_PAD.encode(&public[33..]),
-        )
-        .map_err(|e| TokenError::Key(e.to_string()))?;
-        let key_id = URL_SAFE_NO_PAD.encode(Sha256::digest(&public));
         Ok(Self {
             key_pem: key_pem.to_owned(),
             issuer: issuer.to_owned(),
-            key_id,
+            encoding: EncodingKey::from_ec_der(key.serialized_der()),
+            decoding: public.decoding()?,
             public,
-            encoding,
-            decoding,
+            rotation: None,
         })
     }
 
@@ -170,15 +158,30 @@ impl Tokens {
     }
 
     pub fn key_id(&self) -> &str {
-        &self.key_id
+        &self.public.kid
     }
 
-    /// The public point's coordinates, base64url: what a JWK carries.
-    pub fn public_coordinates(&self) -> (String, String) {
-        (
-            URL_SAFE_NO_PAD.encode(&self.public[1..33]),
-            URL_SAFE_NO_PAD.encode(&self.public[33..]),
-        )
+    /// `None` in a cluster that still has its first key.
+    pub fn rotated_key_id(&self) -> Option<&str> {
+        self.rotation.as_ref().map(|_| self.key_id())
+    }
+
+    /// The keys that verify tokens, the signing one first.
+    pub fn public_keys(&self) -> impl Iterator<Item = &PublicKey> {
+        std::iter::once(&self.public).chain(self.previous())
+    }
+
+    fn previous(&self) -> Option<&PublicKey> {
+        self.rotation.as_ref()?.previous.as_ref()
+    }
+
+    /// A new key, which also accepts this one's tokens.
+    pub(crate) fn successor(&self, started: i64) -> Result<Self, TokenError> {
+        let previous = Some(self.public.clone());
+        Ok(Self {
+            rotation: Some(KeyRotation { started, previous }),
+            ..Self::create(&self.issuer)?
+        })
     }
 
     /// Signs. `now` is seconds since 1970.
@@ -233,7 +236,7 @@ impl Tokens {
         };
         let header = Header {
             typ: None,
-            kid: Some(self.key_id.clone()),
+            kid: Some(self.public.kid.clone()),
             ..Header::new(Algorithm::ES256)
         };
         let token =
@@ -248,7 +251,14 @@ impl Tokens {
         rules.validate_aud = false;
         rules.set_issuer(&[&self.issuer]);
         rules.set_required_spec_claims(&["exp", "iss", "sub"]);
-        let claims = jsonwebtoken::decode::<Claims>(token, &self.decoding, &rules)
+        let is_named = |key: &&PublicKey| key_id_of(token.as_bytes()).as_ref() == Some(&key.kid);
+        let previous = self
+            .previous()
+            .filter(is_named)
+            .map(PublicKey::decoding)
+            .transpose()?;
+        let key = previous.as_ref().unwrap_or(&self.decoding);
+        let claims = jsonwebtoken::decode::<Claims>(token, key, &rules)
             .map_err(|error| match error.kind() {
                 jsonwebtoken::errors::ErrorKind::InvalidIssuer => TokenError::Foreign,
                 _ => TokenError::Invalid(error),
@@ -325,6 +335,17 @@ mod tests {
         let reloaded = Tokens::load(tokens.key_pem(), "https://issuer").unwrap();
         assert!(reloaded.verify(&issued.token, 1001).is_ok());
         assert_eq!(reloaded.key_id(), tokens.key_id());
+    }
+
+    #[test]
+    fn only_the_signing_key_and_the_previous_one_verify() {
+        let first = Tokens::create("https://issuer").unwrap();
+        let second = first.successor(0).unwrap();
+        let third = second.successor(0).unwrap();
+        let tokens = [&first, &second, &third].map(|key| key.issue(&spec(700), 0).unwrap().token);
+        let accepted = |key: &Tokens| tokens.each_ref().map(|it| key.verify(it, 1).is_ok());
+        assert_eq!(accepted(&second), [true, true, false]);
+        assert_eq!(accepted(&third), [false, true, true]);
     }
 
     #[test]

@@ -19,6 +19,8 @@ pub struct Settings {
     pub root_ca: String,
     /// Signs service accounts' tokens; without it Secrets for them stay empty.
     pub signer: Option<Signer>,
+    /// The signer's key, if it was ever rotated. Tokens of other keys are then replaced.
+    pub token_key_id: Option<String>,
     /// Without it, CertificateSigningRequests are neither approved nor signed.
     pub issuer: Option<Arc<dyn Issuer>>,
     /// What nodes' pod CIDRs are cut from.
@@ -71,6 +73,7 @@ impl Default for Settings {
         Settings {
             root_ca: String::new(),
             signer: None,
+            token_key_id: None,
             issuer: None,
             cluster_cidr: IpNet::V4(Ipv4Net::new_assert([10, 42, 0, 0].into(), 16)).into(),
             node_mask: 24,

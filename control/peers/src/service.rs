@@ -351,6 +351,7 @@ impl PeerRpc for PeerService {
             supports: status.supports.0,
             level: status.level.0,
             trusted_cas: self.membership.transport().trusted_cas(),
+            follows_token_key: true,
         }))
     }
 

@@ -3,10 +3,11 @@
 mod live;
 pub(crate) mod renewal;
 pub(crate) mod rotation;
+pub(crate) mod token_key;
 
 use crate::config::ServerConfig;
 use anyhow::{Context, Result};
-use caravel_api::{Encoded, Key, Revision};
+use caravel_api::{Encoded, Key, KeyRange, Revision};
 use caravel_auth::certificate::Issued;
 use caravel_auth::{Authority, AuthorityPem, CertificateError, authority::DEFAULT_ISSUER, tls};
 use caravel_peers::PeerTls;
@@ -46,6 +47,16 @@ fn encoded(pem: AuthorityPem) -> Result<Encoded> {
 
 pub(crate) fn revision(snapshot: &Snapshot) -> Option<Revision> {
     snapshot.entry(&Key::from(KEY)).map(|entry| entry.revision)
+}
+
+/// Returns when the record may have changed after this revision of the store.
+pub(crate) async fn changed(store: &Store, after: Revision) {
+    if let Ok(mut watch) = store.watch(KeyRange::prefix(KEY), after).await
+        && watch.next().await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
 }
 
 pub(crate) fn stored(snapshot: &Snapshot) -> Result<Option<(AuthorityPem, Revision)>> {

@@ -96,10 +96,21 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
     })
     .await?;
 
-    let wanted: ClusterTrustBundle = caravel_codec::from_value(&trust_bundle(authority))?;
+    let mut wanted: ClusterTrustBundle = caravel_codec::from_value(&trust_bundle(authority))?;
+    let tokens = authority.tokens();
+    let annotate = |bundle: &mut ClusterTrustBundle| {
+        if let Some(id) = tokens.rotated_key_id() {
+            let annotations = bundle.metadata.annotations.get_or_insert_default();
+            annotations.insert(caravel_auth::token::KEY_ID.to_owned(), id.to_owned());
+        }
+    };
+    annotate(&mut wanted);
     let found = snapshot.get::<ClusterTrustBundle>(&name(&wanted))?;
     restore(&verbs, &wanted, found.as_deref(), |found| {
-        std::mem::replace(&mut found.spec, wanted.spec.clone()) != wanted.spec
+        let before = found.clone();
+        found.spec = wanted.spec.clone();
+        annotate(found);
+        *found != before
     })
     .await?;
     for bundle in snapshot.all::<ClusterTrustBundle>(None) {

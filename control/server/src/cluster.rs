@@ -15,9 +15,10 @@ use caravel_rpc::cluster::v1::{
     FinishCaRotationResponse, HealthRequest, HealthResponse, Latency, ListJoinTokensRequest,
     ListJoinTokensResponse, MemberSealing, MembersRequest, MembersResponse, PromoteMemberRequest,
     PromoteMemberResponse, RemoveMemberRequest, RemoveMemberResponse, Replication, RotateCaRequest,
-    RotateCaResponse, RotateKeysRequest, RotateKeysResponse, SaveSnapshotRequest,
-    SaveSnapshotResponse, SealingRequest, SealingResponse, SnapshotInfo, TransferLeadershipRequest,
-    TransferLeadershipResponse, WatchEventsRequest, WatchEventsResponse,
+    RotateCaResponse, RotateKeysRequest, RotateKeysResponse, RotateTokenKeyRequest,
+    RotateTokenKeyResponse, SaveSnapshotRequest, SaveSnapshotResponse, SealingRequest,
+    SealingResponse, SnapshotInfo, TransferLeadershipRequest, TransferLeadershipResponse,
+    WatchEventsRequest, WatchEventsResponse,
 };
 use caravel_store::latency::Counted;
 use caravel_store::{BackupRefused, Store, Target};
@@ -413,6 +414,14 @@ impl Cluster for ClusterService {
         let caller = peer.map(|it| it.certificates.clone()).unwrap_or_default();
         authority::rotation::finish(&self.membership, &caller, request.get_ref().force).await?;
         Ok(Response::new(FinishCaRotationResponse {}))
+    }
+
+    async fn rotate_token_key(
+        &self,
+        request: Request<RotateTokenKeyRequest>,
+    ) -> Result<Response<RotateTokenKeyResponse>, Status> {
+        authority::token_key::rotate(&self.membership, request.into_inner()).await?;
+        Ok(Response::new(RotateTokenKeyResponse {}))
     }
 
     async fn ca_status(

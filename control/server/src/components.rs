@@ -63,7 +63,9 @@ impl Running {
         let (stop, mut cas) = (self.stop.clone(), authority.changes());
         self.tasks.spawn(async move {
             loop {
-                settings.root_ca = cas.borrow_and_update().cluster.bundle();
+                let current = cas.borrow_and_update().clone();
+                settings.root_ca = current.cluster.bundle();
+                settings.token_key_id = current.tokens.rotated_key_id().map(str::to_owned);
                 let (store, executor) = (store.clone(), executor.clone());
                 tokio::select! {
                     () = caravel_controllers::run(store, executor, settings.clone(), stop.clone()) => break,

@@ -109,21 +109,24 @@ impl Renewal<'_> {
             }
         };
         let (outdated, signal) = watch::channel(false);
-        let follow = async {
-            let report = trust::report(client.clone(), old, self.address);
-            tokio::join!(report, trust::compare(client.clone(), old, &outdated));
+        let report = async {
+            trust::report(client.clone(), old, self.address).await;
             std::future::pending().await
         };
+        let compare = async {
+            trust::compare(client.clone(), old, &outdated).await;
+            tokio::time::sleep(spread(old)).await;
+        };
         tokio::select! {
-            new = Box::pin(follow) => new,
+            never = Box::pin(report) => never,
+            () = Box::pin(compare) => old.clone(),
             new = Box::pin(self.with_other_ca(old, signal)) => new,
             new = Box::pin(self.when_due(old, &client, url)) => new,
         }
     }
 
     async fn with_other_ca(&self, old: &Identity, mut outdated: watch::Receiver<bool>) -> Identity {
-        let chance = old.client_key.bytes().fold(0, u8::wrapping_add);
-        let mut wait = ROTATION_SPREAD + ROTATION_SPREAD * u32::from(chance) / 255;
+        let mut wait = spread(old);
         loop {
             // The sender outlives this future.
             drop(outdated.wait_for(|outdated| *outdated).await);
@@ -241,6 +244,11 @@ async fn by_token(
         "it is for another cluster than the one that this node joined"
     );
     Ok(response)
+}
+
+fn spread(identity: &Identity) -> Duration {
+    let chance = identity.client_key.bytes().fold(0, u8::wrapping_add);
+    ROTATION_SPREAD + ROTATION_SPREAD * u32::from(chance) / 255
 }
 
 fn boot_id() -> String {

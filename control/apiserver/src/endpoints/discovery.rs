@@ -243,7 +243,7 @@ fn paths(api: &ApiServer, catalog: &Catalog) -> Value {
 
 /// What others need to check service-account tokens: public facts.
 pub(crate) fn identity(api: &ApiServer, path: &str) -> Result<Response<Body>, ApiError> {
-    let tokens = api.authority.tokens();
+    let tokens = &api.authority.tokens();
     let (document, media) = match path {
         "/.well-known/openid-configuration" => (
             caravel_auth::oidc::configuration(tokens, None),

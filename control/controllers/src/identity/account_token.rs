@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
-use caravel_auth::token::MAX_TTL;
+use caravel_auth::token::{MAX_TTL, key_id_of};
 use caravel_auth::{Bound, TokenSpec};
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::ByteString;
@@ -110,7 +110,14 @@ fn reconcile(
     };
     put("ca.crt", &context.settings.root_ca);
     put("namespace", &key.namespace);
-    if data.get("token").is_none_or(|token| token.0.is_empty()) {
+    let is_of_old_key = |token: &[u8]| {
+        let current = context.settings.token_key_id.as_ref();
+        current.is_some_and(|current| key_id_of(token).is_some_and(|id| id != *current))
+    };
+    if data
+        .get("token")
+        .is_none_or(|token| token.0.is_empty() || is_of_old_key(&token.0))
+    {
         let spec = TokenSpec {
             namespace: key.namespace.clone(),
             service_account: name.to_owned(),

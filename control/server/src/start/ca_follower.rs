@@ -33,6 +33,8 @@ impl CaFollower {
         let (mut adopted, mut published) = (None, None);
         let mut clock_warning = None;
         loop {
+            let store = self.api.store();
+            let seen = store.snapshot().revision();
             renewal::check_clock(&mut clock_warning);
             self.refusals.expire();
             let followed = Box::pin(self.reconcile(&mut adopted, &mut published)).await;
@@ -42,7 +44,8 @@ impl CaFollower {
                 tracing::warn!("{message}");
                 Warning::problem(message, "check that etc-dir is writable and that the cluster accepts writes; the server retries by itself")
             });
-            tokio::time::sleep(PERIOD).await;
+            // At once, because another server may already sign tokens with a new key.
+            let _ = tokio::time::timeout(PERIOD, authority::changed(store, seen)).await;
         }
     }
 
@@ -62,7 +65,7 @@ impl CaFollower {
             renewal::renew_ca_if_due(store).await?;
         }
         if leads
-            && self.authority.was_rotated()
+            && (self.authority.was_rotated() || self.authority.tokens().rotated_key_id().is_some())
             && published.is_none_or(|at| at.elapsed() > REPUBLISH)
         {
             bootstrap::publish_cas(&self.api, &self.authority).await?;
@@ -75,8 +78,7 @@ impl CaFollower {
         let store = self.api.store();
         let record = authority::stored(&store.snapshot())?;
         let (pem, _) = record.context("the cluster has no CA")?;
-        let own = self.authority.to_pem();
-        if (&own.cluster_cert, own.is_rotating()) != (&pem.cluster_cert, pem.is_rotating()) {
+        if self.authority.to_pem() != pem {
             self.authority.replace(&pem)?;
         }
         if !self.authority.was_rotated() {

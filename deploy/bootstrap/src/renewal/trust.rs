@@ -6,6 +6,7 @@ use crate::joining::Identity;
 use caravel_auth::certificate::{
     CERTIFICATE_EXPIRY, SERVING_SIGNER, TRUSTED_CAS, Validity, hashes, parse_pem,
 };
+use caravel_auth::token::KEY_ID;
 use caravel_client::Api;
 use futures::StreamExt as _;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
@@ -23,21 +24,35 @@ const RETRY: Duration = Duration::from_secs(1);
 /// During a rotation the report is repeated, in case the Node was deleted and registered again.
 const REPEAT: Duration = Duration::from_secs(30);
 
-/// Keeps `outdated` true while the cluster publishes bundles and none of them equals the node's.
+/// Keeps `outdated` true while the cluster publishes bundles and none of them equals the node's. Returns when the token key changes.
 pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch::Sender<bool>) {
     let own = hashes(&identity.ca);
     let events = Api::<ClusterTrustBundle>::all(client).watcher(watcher::Config::default());
     let mut events = events.default_backoff().boxed();
     let mut equal = BTreeMap::new();
+    let mut token_keys = BTreeMap::new();
     while let Some(event) = events.next().await {
         match event {
             Ok(Event::Init) => equal.clear(),
             Ok(Event::Apply(it) | Event::InitApply(it)) => {
                 if it.spec.signer_name.as_deref() == Some(SERVING_SIGNER) {
+                    let key = it
+                        .metadata
+                        .annotations
+                        .and_then(|mut all| all.remove(KEY_ID));
+                    let before = token_keys.insert(it.metadata.name.clone(), key.clone());
+                    if before.is_some_and(|before| before != key) {
+                        return tracing::info!(
+                            "the token key was rotated: renewing the pods' tokens"
+                        );
+                    }
                     equal.insert(it.metadata.name, hashes(&it.spec.trust_bundle) == own);
                 }
             }
-            Ok(Event::Delete(it)) => drop(equal.remove(&it.metadata.name)),
+            Ok(Event::Delete(it)) => {
+                equal.remove(&it.metadata.name);
+                token_keys.remove(&it.metadata.name);
+            }
             Ok(Event::InitDone) => {}
             Err(error) => tracing::debug!(%error, "watch the cluster's CAs"),
         }

@@ -35,6 +35,17 @@ pub enum CertificateCommand {
         #[arg(long, value_name = "DURATION", default_value_t = 120, value_parser = crate::cli::duration::seconds::<u32>)]
         wait: u32,
     },
+    /// Rotate the key that signs service account tokens. Tokens of the old key stay valid until --finish.
+    RotateTokenKey {
+        #[command(flatten)]
+        admin: AdminArgs,
+        /// Drop the old key. Its tokens are refused from then on.
+        #[arg(long)]
+        finish: bool,
+        /// Finish even within an hour of the start, when pods may still use old tokens.
+        #[arg(long, requires = "finish")]
+        force: bool,
+    },
     /// Show which key each server uses for encryption at rest.
     Keys {
         #[command(flatten)]

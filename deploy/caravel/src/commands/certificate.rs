@@ -1,6 +1,7 @@
-//! `caravel certificate`: lists the cluster's certificates with their expiry, and rotates the CA and the encryption keys.
+//! `caravel certificate`: lists the cluster's certificates with their expiry, and rotates the CA, the token key and the encryption keys.
 
 mod ca;
+mod token_key;
 
 use crate::cli::{CertificateCommand, Output};
 use crate::commands::member;
@@ -34,6 +35,11 @@ pub async fn run(command: CertificateCommand) -> anyhow::Result<()> {
             force,
             wait,
         } => ca::rotate(&admin, finish, force, wait).await?,
+        CertificateCommand::RotateTokenKey {
+            admin,
+            finish,
+            force,
+        } => token_key::rotate(&admin, finish, force).await?,
         CertificateCommand::Keys { admin, output } => {
             let (_, mut client) = member::connect(&admin).await?;
             let sealing = sealing(&mut client).await?;

@@ -1,0 +1,112 @@
+//! Starts and finishes a rotation of the key that signs service account tokens, each by one write (docs/adr/049).
+
+use super::rotation::{internal, write};
+use super::stored;
+use caravel_auth::Authority;
+use caravel_auth::authority::DEFAULT_ISSUER;
+use caravel_auth::token::KeyRotation;
+use caravel_peers::membership::Membership;
+use caravel_rpc::cluster::v1::RotateTokenKeyRequest;
+use caravel_store::{Replica, Target};
+use tonic::Status;
+
+/// Seconds in which any node renews a token of the default lifetime, and its pod reads it.
+const OVERLAP: i64 = 3600;
+
+pub(crate) async fn rotate(
+    membership: &Membership,
+    request: RotateTokenKeyRequest,
+) -> Result<(), Status> {
+    let store = membership.store();
+    let snapshot = store.fresh_snapshot().await;
+    let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
+    let record = stored(&snapshot).map_err(internal)?;
+    let (mut pem, revision) = record.ok_or_else(|| Status::internal("the cluster has no CA"))?;
+    let now = caravel_api::time::now().as_second();
+    check_step(pem.token_rotation.as_ref(), request, now).map_err(Status::failed_precondition)?;
+    if !request.finish {
+        check_servers(membership)
+            .await
+            .map_err(Status::failed_precondition)?;
+        let authority = Authority::load(&pem, DEFAULT_ISSUER).map_err(internal)?;
+        pem = authority.with_new_token_key(now).map_err(internal)?;
+    } else if let Some(rotation) = &mut pem.token_rotation {
+        rotation.previous = None;
+    }
+    write(store, pem, revision).await?;
+    tracing::info!(
+        finished = request.finish,
+        "rotated the key for service account tokens"
+    );
+    Ok(())
+}
+
+fn check_step(
+    last: Option<&KeyRotation>,
+    request: RotateTokenKeyRequest,
+    now: i64,
+) -> Result<(), &'static str> {
+    match (last.filter(|it| it.previous.is_some()), request.finish) {
+        (Some(_), false) => Err(
+            "a rotation of the token key is in progress: `caravel certificate rotate-token-key --finish` ends it",
+        ),
+        (None, true) => Err("no rotation of the token key is in progress"),
+        (Some(rotation), true) if !request.force && now < rotation.started + OVERLAP => Err(
+            "the rotation started less than an hour ago, so pods may still use old tokens: wait, or add --force",
+        ),
+        (Some(_), true) | (None, false) => Ok(()),
+    }
+}
+
+async fn check_servers(membership: &Membership) -> Result<(), String> {
+    let store = membership.store();
+    for Replica { id, address, .. } in store.members().list() {
+        if id == store.identity().node {
+            continue;
+        }
+        match membership
+            .transport()
+            .observe(&Target { id, address })
+            .await
+        {
+            Ok(seen) if seen.follows_token_key => {}
+            Ok(_) => {
+                return Err(format!(
+                    "server {id} runs a release that cannot rotate the token key: upgrade it first"
+                ));
+            }
+            Err(_) => {
+                return Err(format!(
+                    "server {id} is unreachable: start it, or remove it with `caravel member remove`"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_steps_alternate_and_the_old_key_stays_for_an_hour() {
+        let stored = include_str!("../../../../tests/upgrade/formats/token-rotation.json");
+        let [started, finished]: [KeyRotation; 2] = serde_json::from_str(stored).unwrap();
+        for (last, finish, force, elapsed, allowed) in [
+            (None, false, false, 0, true),
+            (None, true, true, 0, false),
+            (Some(&started), false, true, 9000, false),
+            (Some(&started), true, false, 3599, false),
+            (Some(&started), true, false, -9000, false),
+            (Some(&started), true, false, 3600, true),
+            (Some(&started), true, true, 0, true),
+            (Some(&finished), true, true, 9000, false),
+            (Some(&finished), false, false, 0, true),
+        ] {
+            let request = RotateTokenKeyRequest { finish, force };
+            let result = check_step(last, request, started.started + elapsed);
+            assert_eq!(result.is_ok(), allowed, "{last:?} {request:?} {elapsed}");
+        }
+    }
+}
