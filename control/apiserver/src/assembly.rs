@@ -85,6 +85,7 @@ impl ApiServer {
             documents: Default::default(),
             pages: Pages::default(),
             inbox: Default::default(),
+            decoding: Default::default(),
             outbox: Outbox::new(),
             streams: Streams::new(caravel_threads::cores()),
             write_queue: Default::default(),

@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod authorization;
+mod decoding;
 pub(crate) mod flow;
 mod pools;
 pub(crate) mod stack;

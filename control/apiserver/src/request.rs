@@ -1,6 +1,7 @@
 //! A parsed request: its resource and verb, options, selectors and media types.
 
 pub(crate) mod context;
+pub(crate) mod decoding;
 pub(crate) mod freshness;
 pub(crate) mod holder;
 pub(crate) mod info;

@@ -15,6 +15,7 @@ use crate::endpoints::pages::Pages;
 use crate::filters::audit;
 use crate::filters::flow::Flow;
 use crate::outbound::pool::Pool;
+use crate::request::decoding::DecodingBudgets;
 use crate::request::keyed::Keyed;
 use crate::request::write_queue::WriteQueue;
 use caravel_auth::{Authenticator, Authority, Authorizer};
@@ -45,6 +46,7 @@ pub struct ApiServer {
     pub(crate) pages: Pages,
     pub(crate) documents: Documents,
     pub(crate) inbox: Inbox,
+    pub(crate) decoding: DecodingBudgets,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) streams: Streams,
     pub(crate) advertise: String,
@@ -67,6 +69,7 @@ pub struct ApiServer {
 impl ApiServer {
     /// Ends answers that are not taken. Snapshots kept for the next page of a list go first where there is no room.
     pub(crate) fn sweep(&self) -> usize {
+        self.pages.expire();
         while self.outbox.is_over(self.store.superseded()) && self.pages.forget_oldest() {}
         self.outbox.sweep(self.store.superseded())
     }

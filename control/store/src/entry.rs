@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use caravel_api::{Encoded, Key, Kind, Meta, Revision};
 use caravel_codec::splice::without_managed_fields;
+use caravel_threads::memory;
 use parking_lot::Mutex;
 
 /// Bytes of all objects in memory, present and past, and of the frames made of them; whoever keeps them.
@@ -46,6 +47,12 @@ impl Drop for Held {
 const DECODED_BYTES: usize = 64 << 20;
 /// A typed object takes about this many times its JSON (a pod nine to ten times, by a heap profile).
 const DECODED_FACTOR: usize = 10;
+/// A struct in a list holds all its fields inline, however short its JSON is: 4 KiB for a volume, and less for most.
+const DECODED_ITEM: usize = 2 << 10;
+/// The API refuses objects whose lists take more.
+const MAX_DECODED_ITEMS: usize = 32 << 20;
+/// A label, an owner or a finalizer in [`Meta`].
+const META_ITEM: usize = 128;
 
 /// A stored object cannot be read as the kind it is kept under.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -81,6 +88,24 @@ impl PartialEq for Entry {
     }
 }
 
+impl Drop for Entry {
+    fn drop(&mut self) {
+        HELD.fetch_sub(meta_size(&self.meta) as u64, Ordering::Relaxed);
+    }
+}
+
+/// Short labels take ten times their JSON.
+pub(crate) fn meta_size(meta: &Meta) -> usize {
+    (meta.labels.len() + meta.owners.len() + meta.finalizers.len()) * META_ITEM
+}
+
+/// Estimates the memory of the typed form of compact JSON.
+fn decoded_size(json: &[u8]) -> usize {
+    let items = memchr::memmem::find_iter(json, b"},{").count();
+    let of_lists = (items * DECODED_ITEM).min(MAX_DECODED_ITEMS);
+    of_lists.max(json.len() * DECODED_FACTOR) + 256
+}
+
 impl std::fmt::Debug for Entry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
@@ -103,6 +128,7 @@ impl Entry {
     pub(crate) fn stamped(key: Key, revision: Revision, object: Encoded) -> Self {
         // Objects are at most MAX_OBJECT bytes, so offsets fit.
         let slot = (object.slot.start as u32, object.slot.end as u32);
+        HELD.fetch_add(meta_size(&object.meta) as u64, Ordering::Relaxed);
         Entry {
             key,
             revision,
@@ -148,7 +174,8 @@ impl Entry {
             })?,
         );
         if self.typed.lock().replace(decoded.clone()).is_none() {
-            DECODED.lock().add(self);
+            let cost = decoded_size(&self.json);
+            DECODED.lock().add(self, cost);
         }
         Ok(decoded)
     }
@@ -166,12 +193,12 @@ struct Decoded {
 }
 
 impl Decoded {
-    fn add(&mut self, entry: &Arc<Entry>) {
-        let cost = entry.json.len() * DECODED_FACTOR + 256;
+    fn add(&mut self, entry: &Arc<Entry>, cost: usize) {
+        let limit = DECODED_BYTES.min(memory::DECODED_OBJECTS.bytes());
         self.entries.push_back((Arc::downgrade(entry), cost));
         self.bytes += cost;
         let mut chances = self.entries.len();
-        while self.bytes > DECODED_BYTES
+        while self.bytes > limit
             && let Some((weak, cost)) = self.entries.pop_front()
         {
             match weak.upgrade() {
@@ -191,3 +218,17 @@ impl Decoded {
 
 /// The objects of one kind.
 pub(crate) type Objects = imbl::OrdMap<Key, Arc<Entry>>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k8s_openapi::api::core::v1::{Container, Volume};
+
+    #[test]
+    fn short_list_items_are_charged_by_their_decoded_size() {
+        let json = format!("[{}]", [r#"{"name":"v"}"#; 5000].join(","));
+        for item in [size_of::<Volume>(), size_of::<Container>()] {
+            assert!(decoded_size(json.as_bytes()) > 5000 * item / 3, "{item}");
+        }
+    }
+}

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use caravel_api::Revision;
 use tokio::time::Instant;
 
-use crate::entry::{Entry, Held};
+use crate::entry::{Entry, Held, meta_size};
 
 /// What happened to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -95,7 +95,7 @@ impl Event {
 
     /// Memory that keeping this event may cost.
     pub(crate) fn cost(&self) -> usize {
-        self.entry.json.len() * 2 + 512
+        self.entry.json.len() * 2 + meta_size(&self.entry.meta) + 512
     }
 }
 

@@ -12,7 +12,7 @@ use caravel_api::{Encoded, Key, KeyRange, Revision, Uid};
 use imbl::{OrdMap, OrdSet};
 
 use crate::catalog::Catalogs;
-use crate::entry::{Entry, Objects};
+use crate::entry::{Entry, Objects, meta_size};
 use crate::event::Event;
 use crate::query::view::Views;
 use crate::replication::level::Level;
@@ -34,6 +34,8 @@ pub struct State {
     count: usize,
     /// Of all objects' JSON.
     bytes: u64,
+    /// Of their parsed metadata.
+    meta_bytes: usize,
     pub(crate) catalogs: Arc<Catalogs>,
     pub(crate) views: Arc<Views>,
 }
@@ -79,6 +81,11 @@ impl State {
     /// Objects of all kinds.
     pub fn count(&self) -> usize {
         self.count
+    }
+
+    /// Bytes of all objects as JSON, and of their parsed metadata.
+    pub(crate) fn memory(&self) -> u64 {
+        self.bytes + self.meta_bytes as u64
     }
 
     /// Bytes of all objects as JSON.
@@ -320,9 +327,11 @@ impl State {
             }
         };
         self.bytes += entry.json.len() as u64;
+        self.meta_bytes += meta_size(&entry.meta);
         match &previous {
             Some(previous) => {
                 self.bytes -= previous.json.len() as u64;
+                self.meta_bytes -= meta_size(&previous.meta);
                 self.reindex(previous, &entry);
             }
             None => {
@@ -337,6 +346,7 @@ impl State {
         let previous = self.kinds.get_mut(key.kind_prefix())?.remove(key)?;
         self.count -= 1;
         self.bytes -= previous.json.len() as u64;
+        self.meta_bytes -= meta_size(&previous.meta);
         self.unindex(&previous);
         Some(previous)
     }

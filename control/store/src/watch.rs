@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use caravel_api::{KeyRange, Revision};
+use caravel_threads::memory;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -30,6 +31,10 @@ use ring::Ring;
 
 /// Watchers spread their delays over this many histograms, so that cores do not contend for one.
 const DELAY_SHARDS: usize = 16;
+/// The total of all rings is enforced after this many bytes of events, since that visits every ring.
+const TRIM_EVERY: usize = 1 << 20;
+/// That spares events which their watchers may not have had the time to read.
+const MIN_AGE: Duration = Duration::from_secs(2);
 
 /// The changes after the given revision are no longer kept: list again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -80,6 +85,8 @@ pub(crate) struct Hub {
     /// The newest revision that readers may see.
     published: watch::Sender<Revision>,
     rings: RwLock<Rings>,
+    /// Bytes of events since the last [`Hub::trim`].
+    untrimmed: AtomicUsize,
     watchers: AtomicU64,
     /// From when an event was applied here until a watcher took it.
     delays: [Durations; DELAY_SHARDS],
@@ -100,6 +107,7 @@ impl Hub {
                 by_kind: BTreeMap::new(),
                 floor,
             }),
+            untrimmed: AtomicUsize::new(0),
             watchers: AtomicU64::new(0),
             delays: Default::default(),
         }
@@ -143,6 +151,7 @@ impl Hub {
                 continue;
             }
             let ring = self.ring(event.entry.key.kind_prefix());
+            self.untrimmed.fetch_add(event.cost(), Ordering::Relaxed);
             ring.push(event, self.limits.bytes);
             if !touched.iter().any(|seen| Arc::ptr_eq(seen, &ring)) {
                 touched.push(ring);
@@ -152,6 +161,25 @@ impl Hub {
         self.published.send_replace(revision);
         for ring in touched {
             ring.wake();
+        }
+        if self.untrimmed.load(Ordering::Relaxed) >= TRIM_EVERY {
+            self.trim(memory::WATCH_HISTORY.bytes());
+        }
+    }
+
+    /// Brings all rings within `total` bytes. A ring within an equal share loses nothing.
+    fn trim(&self, total: usize) {
+        self.untrimmed.store(0, Ordering::Relaxed);
+        let mut rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
+        rings.sort_by_cached_key(|ring| ring.state.read().history.bytes);
+        let mut left = total;
+        for (done, ring) in rings.iter().enumerate() {
+            let share = left / (rings.len() - done);
+            let bytes = ring.state.read().history.bytes;
+            if bytes > share {
+                ring.state.write().history.trim(share, MIN_AGE);
+            }
+            left -= bytes.min(share);
         }
     }
 

@@ -5,6 +5,7 @@ pub(crate) mod balancer;
 pub(crate) mod dns;
 pub(crate) mod ingress;
 pub(crate) mod manifests;
+pub(crate) mod memory;
 pub(crate) mod node;
 pub(crate) mod privileges;
 pub(crate) mod server;

@@ -71,6 +71,15 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(&anyhow::Error::from(error).context("start the runtime")),
     };
+    if matches!(cli.command, cli::Command::Server(_) | cli::Command::Up(_)) {
+        let thread = std::thread::Builder::new().name("memory".to_owned());
+        if let Err(error) = thread.spawn(daemons::memory::follow_limit) {
+            return fail(
+                &anyhow::Error::from(error)
+                    .context("start the thread that follows the memory limit"),
+            );
+        }
+    }
     let result = runtime.block_on(run(cli.command, &cli.config));
     // What still blocks (a read from a terminal) is not waited for.
     runtime.shutdown_background();

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, LazyLock};
 
+use caravel_threads::memory;
 use parking_lot::Mutex;
 use regex::{Regex, RegexBuilder};
 
@@ -25,6 +26,8 @@ static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
 struct Cache {
     by_text: BTreeMap<Box<str>, (Arc<Compiled>, Author)>,
     size: usize,
+    /// The part of `size` that tenants added.
+    of_tenants: usize,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -37,7 +40,8 @@ enum Author {
 impl Cache {
     fn insert(&mut self, text: &str, compiled: Arc<Compiled>, author: Author) {
         let size = |text: &str, compiled: &Compiled| text.len() + compiled.size + SEARCH_MEMORY;
-        if self.size > MAX_CACHED {
+        if self.size > MAX_CACHED || self.of_tenants > memory::REGULAR_EXPRESSIONS.bytes() {
+            self.of_tenants = 0;
             self.by_text
                 .retain(|_, (_, author)| *author == Author::Administrator);
             self.size = self
@@ -50,6 +54,9 @@ impl Cache {
             }
         }
         self.size += size(text, &compiled);
+        if author == Author::Tenant {
+            self.of_tenants += size(text, &compiled);
+        }
         self.by_text.insert(text.into(), (compiled, author));
     }
 }

@@ -2,6 +2,7 @@
 
 mod blocking;
 pub mod fair;
+pub mod memory;
 mod runtime;
 pub mod shares;
 mod spawn;

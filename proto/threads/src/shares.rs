@@ -23,7 +23,7 @@ pub struct Permit<K: Ord + Clone> {
 }
 
 struct Ledger<K> {
-    total: usize,
+    total: Box<dyn Fn() -> usize + Send>,
     used: usize,
     next_id: u64,
     holders: BTreeMap<K, Holding>,
@@ -46,8 +46,14 @@ impl<K> Clone for Pool<K> {
 impl<K: Ord + Clone> Pool<K> {
     #[must_use]
     pub fn new(total: usize) -> Self {
+        Self::sized_by(move || total)
+    }
+
+    /// A pool whose total can change. If it has shrunk, the largest holders lose the excess when a smaller one needs space.
+    #[must_use]
+    pub fn sized_by(total: impl Fn() -> usize + Send + 'static) -> Self {
         Self(Arc::new(Mutex::new(Ledger {
-            total,
+            total: Box::new(total),
             used: 0,
             next_id: 0,
             holders: BTreeMap::new(),
@@ -164,7 +170,8 @@ impl<K: Ord + Clone> Ledger<K> {
 
     fn make_space(&mut self, holder: &K, amount: usize) -> Result<(), OverShare> {
         let wanted = self.held_by(holder).saturating_add(amount);
-        while amount > self.total - self.used {
+        let total = (self.total)();
+        while amount > total.saturating_sub(self.used) {
             let largest = self.by_size.last().filter(|(size, _)| *size > wanted);
             let loser = largest.ok_or(OverShare)?.1.clone();
             let permits = self.holders.get(&loser).map(|holding| &holding.permits);
@@ -267,5 +274,16 @@ mod tests {
             );
             assert!(pool.take(9, 100).is_ok());
         }
+    }
+
+    #[test]
+    fn a_pool_that_shrinks_takes_from_its_largest_holder() {
+        static TOTAL: Mutex<usize> = Mutex::new(10);
+        let pool = Pool::sized_by(|| *TOTAL.lock().unwrap());
+        let _greedy: Vec<_> = (0..8).map(|_| pool.take("greedy", 1).unwrap()).collect();
+        *TOTAL.lock().unwrap() = 4;
+        assert!(pool.take("greedy", 1).is_err());
+        let _other = pool.take("other", 1).unwrap();
+        assert_eq!((pool.used(), pool.held_by(&"greedy")), (4, 3));
     }
 }

@@ -12,7 +12,7 @@ use crate::connection::pacer::{Class, Pacer};
 use crate::connection::peer::Peer;
 use crate::connection::placement::{Placement, Socket};
 use crate::connection::rare::rare;
-use crate::connection::slots::{Connections, Slot};
+use crate::connection::slots::{Connections, READ_BUFFER, Slot};
 use crate::connection::streams::{Abort, StreamSlot};
 use crate::filters::audit;
 use crate::server::ApiServer;
@@ -227,7 +227,7 @@ async fn connection(
             let client = client.clone();
             let pacer = pacer.clone();
             let slot = slot.clone();
-            slot.request_arrived();
+            slot.request_arrived(buffered_body(&request));
             request.extensions_mut().insert(peer.clone());
             let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
             async move {
@@ -268,7 +268,7 @@ async fn connection(
         .timer(TokioTimer::new())
         // hyper counts from the previous response, so this is the idle timeout. `Activity` gives the first request `HEAD`.
         .header_read_timeout(IDLE)
-        .max_buf_size(256 * 1024)
+        .max_buf_size(READ_BUFFER)
         .max_headers(MAX_HEADERS)
         // Not `pipeline_flush`: with it hyper reads a whole answer into memory, however slowly its client takes it.
         // Queues the body's pieces. Otherwise hyper copies them into a buffer that every connection keeps at its largest size.
@@ -302,6 +302,17 @@ async fn connection(
     }
     serving.as_mut().graceful_shutdown();
     tokio::time::timeout(GRACE, serving).await?
+}
+
+/// The bytes of a body that pass through the connection's read buffer. HTTP/2 reads a frame at a time.
+fn buffered_body(request: &http::Request<hyper::body::Incoming>) -> usize {
+    if request.version() >= http::Version::HTTP_2 {
+        return 0;
+    }
+    let length = http_body::Body::size_hint(request.body()).upper();
+    length
+        .and_then(|length| usize::try_from(length).ok())
+        .unwrap_or(usize::MAX)
 }
 
 /// Copies bytes both ways between a client's upgraded connection and a node's, until either ends.

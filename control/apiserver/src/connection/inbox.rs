@@ -2,6 +2,7 @@
 
 use crate::request::holder::Holder;
 use crate::request::keyed::Keyed;
+use caravel_threads::memory;
 use caravel_threads::shares::{OverShare, Permit, Pool};
 use http::HeaderMap;
 use std::sync::Arc;
@@ -9,15 +10,22 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 const TOTAL: usize = 192 << 20;
-/// One holder's large bodies wait for each other above this announced size. Otherwise a burst would fill the pool with halves of
-/// bodies, and none would finish.
-const ANNOUNCED: usize = 128 << 20;
 /// Smaller bodies never wait.
 const SMALL: usize = 64 << 10;
 /// A request's task and context, beside its headers.
 const REQUEST: usize = 8 << 10;
 /// What HTTP/2 buffers for a body that waits.
 const WINDOW: usize = 256 << 10;
+
+fn total() -> usize {
+    TOTAL.min(memory::REQUEST_BODIES.bytes())
+}
+
+/// One holder's large bodies wait for each other above this announced size. Otherwise a burst would fill the pool with halves of
+/// bodies, and none would finish.
+fn max_announced() -> usize {
+    total() / 3 * 2
+}
 
 pub(crate) struct Inbox {
     pool: Pool<Holder>,
@@ -35,7 +43,7 @@ pub(crate) struct Charge<'a> {
 impl Default for Inbox {
     fn default() -> Self {
         Self {
-            pool: Pool::new(TOTAL),
+            pool: Pool::sized_by(total),
             announced: Keyed::default(),
         }
     }
@@ -76,7 +84,7 @@ impl Charge<'_> {
         let turns = self
             .inbox
             .announced
-            .get(&self.holder, || Semaphore::new(ANNOUNCED));
+            .get(&self.holder, || Semaphore::new(max_announced()));
         let size = u32::try_from(announced).map_err(|_| OverShare)?;
         if let Ok(turn) = Arc::clone(&turns).try_acquire_many_owned(size) {
             self.turn = Some(turn);
@@ -119,7 +127,7 @@ mod tests {
             let inbox = Inbox::default();
             let greedy = ["greedy", "accomplice"]
                 .map(|name| Vec::from_iter(std::iter::from_fn(|| receive(&inbox, name, received))));
-            assert!(greedy[0].len() >= ANNOUNCED / BODY && inbox.pool.used() <= TOTAL);
+            assert!(greedy[0].len() >= max_announced() / BODY && inbox.pool.used() <= TOTAL);
             let others = [(); 8].map(|()| receive(&inbox, "other", BODY));
             assert!(others.iter().all(Option::is_some), "{received}");
             drop((greedy, others));

@@ -1,7 +1,7 @@
 //! Counts the memory of responses until their clients have read them, for each connection, each holder and in all.
 //!
 //! A response's bytes are counted until their last copy is dropped, wherever hyper keeps them. One that makes no progress for
-//! [`PATIENCE`] is ended. While more than [`ROOM`] is in use, the largest holders' responses are ended sooner and their requests are
+//! [`PATIENCE`] is ended. While more than [`total`] is in use, the largest holders' responses are ended sooner and their requests are
 //! refused. Upstream: apiserver/pkg/storage/cacher/cache_watcher.go (`add`), apiserver/pkg/server/filters/timeout.go.
 
 use crate::connection::body::{Body, BoxError, Footprint};
@@ -10,6 +10,7 @@ use crate::request::holder::Holder;
 use crate::request::retry_after::{RetryAfter, too_many_requests};
 use bytes::Bytes;
 use caravel_api::ApiError;
+use caravel_threads::memory;
 use http::Response;
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
@@ -40,6 +41,10 @@ const PIECE: usize = 64 * 1024;
 const SEAT_PATIENCE: Duration = Duration::from_secs(1);
 /// Responses are listed under this many locks, so that neither other cores nor a sweep make a request wait.
 const SHARDS: usize = 32;
+
+fn total() -> u64 {
+    ROOM.min(memory::RESPONSES.bytes() as u64)
+}
 
 /// How long an answer may take, where that is not as long as it is large: an extension of the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,7 +190,7 @@ impl Outbox {
 
     /// Whether more is kept than there is room for, with the bytes that readers keep of the past.
     pub(crate) fn is_over(&self, past: u64) -> bool {
-        self.bytes.load(Relaxed) + past > ROOM
+        self.bytes.load(Relaxed) + past > total()
     }
 
     /// Ends the answers that are not taken. To be called each second.
@@ -207,7 +212,7 @@ impl Outbox {
         } else {
             HashSet::new()
         };
-        let is_overfull = self.bytes.load(Relaxed) > ROOM + ROOM / 2;
+        let is_overfull = self.bytes.load(Relaxed) > total() + total() / 2;
         let hurry = if is_overfull { RUSH } else { HURRY };
         answers
             .retain(|answer| answer.is_stuck(over_share.contains(&answer.holder).then_some(hurry)));

@@ -3,15 +3,20 @@
 //! A connection counts for its address until a request has authenticated, and then for that user: all pods of a node share an address.
 
 use crate::request::holder::Holder;
+use caravel_threads::memory;
 use caravel_threads::shares::{OverShare, Permit, Pool};
 use parking_lot::Mutex;
 use std::net::IpAddr;
 use tokio_util::sync::CancellationToken;
 
-/// An idle connection takes about 40 KiB. A machine with one core gets as many as one with two.
+/// The memory of an idle connection.
+const CONNECTION: usize = 40 << 10;
+/// A machine with one core gets as many as one with two.
 const CONNECTIONS_PER_CORE: usize = 8_192;
 /// Bytes of unfinished handshakes and headers, on all connections.
 const HEADS: usize = 32 << 20;
+/// The limit of HTTP/1's read buffer.
+pub(crate) const READ_BUFFER: usize = 256 << 10;
 /// An ordinary handshake and request are not charged.
 const FREE_HEAD: usize = 8 << 10;
 
@@ -32,6 +37,8 @@ pub(crate) struct Slot {
 struct State {
     holder: Holder,
     permit: Option<Permit<Holder>>,
+    /// How many connections it counts for.
+    weight: usize,
     /// Bytes read since the last request arrived, while none was open.
     head_bytes: usize,
     head: Option<Permit<Holder>>,
@@ -40,9 +47,10 @@ struct State {
 
 impl Connections {
     pub(crate) fn new(cores: usize) -> Self {
+        let max_open = CONNECTIONS_PER_CORE * cores.max(2);
         Self {
-            open: Pool::new(CONNECTIONS_PER_CORE * cores.max(2)),
-            heads: Pool::new(HEADS),
+            open: Pool::sized_by(move || max_open.min(memory::CONNECTIONS.bytes() / CONNECTION)),
+            heads: Pool::sized_by(|| HEADS.min(memory::UNFINISHED_HEADERS.bytes())),
         }
     }
 
@@ -55,6 +63,7 @@ impl Connections {
             state: Mutex::new(State {
                 holder,
                 permit: Some(permit),
+                weight: 1,
                 head_bytes: 0,
                 head: None,
                 is_upgraded: false,
@@ -83,10 +92,17 @@ impl Slot {
         Ok(())
     }
 
-    pub(crate) fn request_arrived(&self) {
+    /// A connection keeps the buffer that its largest request needed, and counts for that much more. `body` is how many bytes will
+    /// pass through that buffer after the headers.
+    pub(crate) fn request_arrived(&self, body: usize) {
         let mut state = self.state.lock();
-        state.head_bytes = 0;
+        let buffer = std::mem::take(&mut state.head_bytes).max(body);
         state.head = None;
+        let weight = 1 + buffer.min(READ_BUFFER).next_power_of_two() / CONNECTION;
+        if weight > state.weight {
+            state.weight = weight;
+            self.charge(&mut state);
+        }
     }
 
     pub(crate) fn upgraded(&self) {
@@ -100,13 +116,20 @@ impl Slot {
         if !is_first || matches!(user, Holder::Address(_)) {
             return;
         }
-        state.permit = None;
         state.holder = user.clone();
-        match self
-            .pools
-            .open
-            .take_cancelling(user.clone(), 1, self.end.clone())
-        {
+        self.charge(&mut state);
+    }
+
+    /// Replaces the permit, after the holder or the weight has changed.
+    fn charge(&self, state: &mut State) {
+        state.permit = None;
+        let (open, holder, end) = (&self.pools.open, state.holder.clone(), self.end.clone());
+        let permit = if matches!(holder, Holder::Address(_)) {
+            open.take_replacing(holder, state.weight, end)
+        } else {
+            open.take_cancelling(holder, state.weight, end)
+        };
+        match permit {
             Ok(permit) => state.permit = Some(permit),
             Err(OverShare) => self.end.cancel(),
         }
@@ -155,7 +178,22 @@ mod tests {
         let flood = Vec::from_iter((0..1000).map(|_| send(256 << 10)));
         assert_eq!(still_open(&flood), HEADS / (256 << 10));
         assert_eq!(still_open(&[ordinary, send(64 << 10)]), 2);
-        flood.iter().for_each(Slot::request_arrived);
+        for slot in &flood {
+            slot.request_arrived(0);
+        }
         assert_eq!(pools.heads.used(), 0);
+    }
+
+    #[test]
+    fn a_connection_counts_for_the_buffer_of_its_largest_request() {
+        for (head, body, weight) in [(3000, 20_000, 1), (200_000, 0, 7), (3000, usize::MAX, 7)] {
+            let pools = Connections::new(1);
+            let slot = connect(&pools, None);
+            slot.read_head(head).unwrap();
+            slot.request_arrived(body);
+            slot.used_by(&Holder::Namespace("a".into()));
+            slot.request_arrived(0);
+            assert_eq!(pools.open.used(), weight, "{head} {body}");
+        }
     }
 }

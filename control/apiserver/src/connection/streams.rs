@@ -3,6 +3,7 @@
 use crate::request::holder::Holder;
 use crate::request::retry_after::too_many_requests;
 use caravel_api::ApiError;
+use caravel_threads::memory;
 use caravel_threads::shares::{Permit, Pool};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -10,6 +11,11 @@ use tokio_util::sync::CancellationToken;
 /// A machine with one core gets as many as one with two.
 const WATCHES_PER_CORE: usize = 32_768;
 const SESSIONS_PER_CORE: usize = 2_048;
+/// The memory of an idle one, without its client's connection.
+const WATCH: usize = 12 << 10;
+const SESSION: usize = 64 << 10;
+/// The memory of a parsed selector, for each byte of its text.
+const SELECTOR: usize = 32;
 
 /// A request extension: ends its HTTP/2 stream, or its HTTP/1 connection. Requests from this process have none.
 #[derive(Clone)]
@@ -17,7 +23,8 @@ pub(crate) struct Abort(pub CancellationToken);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
-    Watch,
+    /// With the length of its query, whose parsed selectors it keeps.
+    Watch(usize),
     /// Logs, exec, attach, port-forward and proxy, which hold a second connection; and gRPC calls other than those on objects.
     Session,
 }
@@ -38,9 +45,12 @@ pub(crate) struct StreamSlot {
 
 impl Streams {
     pub(crate) fn new(cores: usize) -> Self {
+        let pool = |per_core: usize, budget: memory::Budget, each: usize| {
+            Pool::sized_by(move || (per_core * cores.max(2)).min(budget.bytes() / each))
+        };
         Self {
-            watches: Pool::new(WATCHES_PER_CORE * cores.max(2)),
-            sessions: Pool::new(SESSIONS_PER_CORE * cores.max(2)),
+            watches: pool(WATCHES_PER_CORE, memory::WATCHES, WATCH),
+            sessions: pool(SESSIONS_PER_CORE, memory::SESSIONS, SESSION),
         }
     }
 
@@ -53,14 +63,14 @@ impl Streams {
         let Some(Abort(abort)) = request.get() else {
             return Ok(None);
         };
-        let pool = match kind {
-            Kind::Watch => &self.watches,
-            Kind::Session => &self.sessions,
+        let (pool, weight) = match kind {
+            Kind::Watch(query) => (&self.watches, 1 + query * SELECTOR / WATCH),
+            Kind::Session => (&self.sessions, 1),
         };
         let permit = if matches!(holder, Holder::Address(_)) {
-            pool.take_replacing(holder.clone(), 1, abort.clone())
+            pool.take_replacing(holder.clone(), weight, abort.clone())
         } else {
-            pool.take_cancelling(holder.clone(), 1, abort.clone())
+            pool.take_cancelling(holder.clone(), weight, abort.clone())
         };
         Ok(Some(StreamSlot {
             holder,
@@ -77,7 +87,8 @@ mod tests {
     #[test]
     fn a_namespace_that_holds_all_streams_loses_one_to_another() {
         for (kind, total) in [
-            (Kind::Watch, 2 * WATCHES_PER_CORE),
+            (Kind::Watch(300), 2 * WATCHES_PER_CORE),
+            (Kind::Watch(6000), 2 * WATCHES_PER_CORE / 16),
             (Kind::Session, 2 * SESSIONS_PER_CORE),
         ] {
             let streams = Streams::new(1);

@@ -38,7 +38,7 @@ impl Pages {
         let mut kept = self.0.lock();
         let asked = Instant::now();
         let is_same = |page: &Page| page.holder == holder && page.is(of, snapshot.revision());
-        kept.retain(|page| page.asked.elapsed() < KEEP && !is_same(page));
+        kept.retain(|page| !is_same(page));
         let evicted = (kept.len() >= MOST).then(|| evict(&mut kept));
         kept.push_back(Page {
             asked,
@@ -48,6 +48,15 @@ impl Pages {
         });
         drop(kept);
         drop(evicted);
+    }
+
+    /// Drops the snapshots whose tokens have expired, and with them the old objects that they pin.
+    pub(crate) fn expire(&self) {
+        let mut kept = self.0.lock();
+        let count = kept.partition_point(|page| page.asked.elapsed() >= KEEP);
+        let expired = Vec::from_iter(kept.drain(..count));
+        drop(kept);
+        drop(expired);
     }
 
     /// Makes room. Whoever still asks for it gets it from the past, or 410. False if there is none.
@@ -101,5 +110,20 @@ mod tests {
         }
         assert_eq!(pages.0.lock().len(), MOST);
         assert!(pages.at(&maps, first.revision()).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_snapshot_expires_without_another_list() {
+        let (store, pages) = (Store::memory().await.unwrap(), Pages::default());
+        pages.keep(
+            Holder::Server,
+            &ConfigMap::resource_type().into(),
+            &store.snapshot(),
+        );
+        for left in [1, 0] {
+            tokio::time::advance(KEEP / 2).await;
+            pages.expire();
+            assert_eq!(pages.0.lock().len(), left);
+        }
     }
 }

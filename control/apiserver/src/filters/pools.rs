@@ -36,7 +36,7 @@ pub(crate) fn open_stream(
     request: &mut Request<Body>,
 ) -> Result<Option<StreamSlot>, ApiError> {
     let kind = if context.info.verb == "watch" {
-        Kind::Watch
+        Kind::Watch(request.uri().query().map_or(0, str::len))
     } else if context.is_long_running() || wants_upgrade(request.headers()) {
         Kind::Session
     } else {

@@ -13,6 +13,7 @@ use crate::endpoints::grpc;
 use crate::endpoints::router;
 use crate::filters::audit::{AuditContext, Outcome};
 use crate::filters::authorization::{allowed, decide};
+use crate::filters::decoding;
 use crate::filters::flow::schema::Schema;
 use crate::filters::pools;
 use crate::filters::views::View;
@@ -20,6 +21,7 @@ use crate::request::context::RequestContext;
 use crate::request::info::Route;
 use crate::request::negotiate::{self};
 use crate::request::offload;
+use crate::request::retry_after::too_many_requests;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::impersonation::{self, ImpersonationError};
@@ -128,9 +130,14 @@ async fn run(
     // Before the seat, so that a slow sender holds none.
     let charge = tokio::time::timeout(
         deadline,
-        pools::read_body(api, context, holder, &mut request),
+        pools::read_body(api, context, holder.clone(), &mut request),
     );
     let charge = charge.await.map_err(timed_out)??;
+    let reservation = decoding::reserve(api, context, &holder, &mut request);
+    let reservation = pools::unless_revoked(charge.as_ref(), reservation);
+    // A quarter, as in upstream's queues, so that the client has time to retry.
+    let reservation = tokio::time::timeout(deadline / 4, reservation).await;
+    let _reservation = reservation.map_err(|_| too_many_requests(1))??;
     let seat = api
         .flow
         .enter(schema, &context.user, &context.info, continues);

@@ -5,6 +5,7 @@ use crate::connection::body::{Body, empty, full};
 use crate::conversion;
 use crate::endpoints::subresource;
 use crate::endpoints::verbs::patch::{Form, Patch};
+use crate::request::decoding::Reservation;
 use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions};
 use crate::server::ApiServer;
@@ -143,6 +144,16 @@ impl Internal {
         Err(refusal(code.as_u16(), &body))
     }
 
+    /// Waits until `added` bytes of JSON and the stored object, if there is one, may be decoded.
+    async fn reserve(&self, target: &Target, added: usize) -> Option<[Reservation; 2]> {
+        let stored = self.api.store.snapshot().entry(&target.key());
+        let bytes = added + stored.map_or(0, |entry| entry.json.len());
+        let budgets = &self.api.decoding;
+        budgets
+            .reserve_for_controller(&self.user, &target.namespace, bytes)
+            .await
+    }
+
     /// Creates an object; `generateName` works.
     ///
     /// # Errors
@@ -155,7 +166,11 @@ impl Internal {
     ) -> Result<Written, ApiError> {
         let resource_type = resource_type.into();
         offload::scope(async move {
-            offload::reserve(offload::cost_of(&object)).await;
+            let cost = offload::cost_of(&object);
+            let _reservation = self
+                .reserve(&target(resource_type.clone(), namespace, "", ""), cost)
+                .await;
+            offload::reserve(cost).await;
             let object = Self::decode(&resource_type, object)?;
             let target = target(resource_type, namespace, object.meta().name(), "");
             self.writer().create(target, object, true).await
@@ -198,9 +213,12 @@ impl Internal {
         part: Part,
     ) -> Result<Written, ApiError> {
         let resource_type = resource_type.into();
-        offload::reserve(offload::cost_of(&object)).await;
+        let name = object["metadata"]["name"].as_str().unwrap_or_default();
+        let target = target(resource_type.clone(), namespace, name, subresource);
+        let cost = offload::cost_of(&object);
+        let _reservation = self.reserve(&target, cost).await;
+        offload::reserve(cost).await;
         let object = Self::decode(&resource_type, object)?;
-        let target = target(resource_type, namespace, object.meta().name(), subresource);
         if part == Part::Main && conversion::applies(&target.resource_type) {
             return Box::pin(self.replace_metadata(target, &*object)).await;
         }
@@ -282,6 +300,7 @@ impl Internal {
                 )?,
             )
         };
+        let _reservation = self.reserve(&target, 0).await;
         offload::scope(self.writer().update(&target, part, edit)).await
     }
 
@@ -299,6 +318,7 @@ impl Internal {
         let mut writer = self.writer();
         writer.options.dry_run = options.dry_run;
         let target = self.as_stored(target(resource_type.into(), namespace, name, ""));
+        let _reservation = self.reserve(&target, 0).await;
         offload::scope(writer.delete(&target, options)).await
     }
 
@@ -317,6 +337,7 @@ impl Internal {
         let mut binding = subresource::binding_to(node, uid);
         binding.metadata.name = Some(pod.to_owned());
         binding.metadata.namespace = Some(namespace.to_owned());
+        let _reservation = self.reserve(&target, 0).await;
         offload::scope(subresource::bind(&self.writer(), &target, &binding)).await
     }
 

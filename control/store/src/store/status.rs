@@ -58,7 +58,7 @@ impl Store {
     /// Bytes of the past that only readers keep in memory: snapshots, answers under way, watchers that are behind. The present
     /// objects and the rings' events are not among them.
     pub fn superseded(&self) -> u64 {
-        let known = self.snapshot().state().bytes() + self.inner.served.hub.bytes() as u64;
+        let known = self.snapshot().state().memory() + self.inner.served.hub.bytes() as u64;
         entry::held().saturating_sub(known)
     }
 

@@ -73,10 +73,7 @@ impl Ring {
         }
         history.bytes += event.cost();
         history.events.push_back(event);
-        // The newest always stays, however large.
-        while history.bytes > limit && history.events.len() > 1 {
-            history.pop();
-        }
+        history.trim(limit, Duration::ZERO);
     }
 
     /// Wakes the watchers of what was pushed. It must be published by now.
@@ -218,6 +215,16 @@ impl History {
             .events
             .binary_search_by_key(&revision, |event| event.revision);
         self.events.get(place.ok()?)
+    }
+
+    /// Evicts the oldest events beyond `limit` bytes. The newest always stays, however large, and so do those younger than `min_age`.
+    pub fn trim(&mut self, limit: usize, min_age: Duration) {
+        while self.bytes > limit
+            && self.events.len() > 1
+            && self.events[0].seen.elapsed() >= min_age
+        {
+            self.pop();
+        }
     }
 
     fn pop(&mut self) {

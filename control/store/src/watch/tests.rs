@@ -269,3 +269,31 @@ async fn old_events_go_and_those_who_have_not_read_them_are_told() {
             .is_ok()
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_history_of_all_kinds_has_a_total_and_a_quiet_kind_keeps_its_own() {
+    let hub = Hub::new(RingLimits::default(), Revision(0));
+    for revision in 1..=5 {
+        publish(&hub, None, &pod(revision, "a/p", "n", "a"));
+    }
+    let object = Encoded::new(r#"{"metadata":{}}"#.to_owned()).unwrap();
+    for revision in 6..1000 {
+        let key = Key::from(format!("/registry/core/kind{}/a/b", revision % 10));
+        publish(
+            &hub,
+            None,
+            &Arc::new(Entry::new(key, Revision(revision), &object)),
+        );
+    }
+    hub.trim(100_000);
+    assert!(hub.bytes() > 500_000, "new events stay");
+    tokio::time::advance(MIN_AGE).await;
+    hub.trim(100_000);
+    assert!((90_000..=100_000).contains(&hub.bytes()), "{}", hub.bytes());
+    let kept = |kind| {
+        hub.changes(kind, Revision(0), Revision(1000))
+            .map(|events| events.len())
+    };
+    assert_eq!(kept(PODS), Ok(5));
+    assert_eq!(kept("/registry/core/kind0/"), Err(Gone));
+}

@@ -9,6 +9,7 @@ use crate::endpoints::verbs::list;
 use crate::endpoints::verbs::patch::duplicate_keys;
 use crate::filters::authorization;
 use crate::request::context::RequestContext;
+use crate::request::decoding::MAX_PRICED;
 use crate::request::freshness;
 use crate::request::negotiate::{self, Encoding};
 use crate::request::offload;
@@ -247,6 +248,12 @@ pub(crate) async fn delete_collection(
                 .is_some_and(|json| selection.matches_converted(&json))
         });
     }
+    // Within what the request has reserved for decoding.
+    let largest = entries
+        .iter()
+        .map(|entry| entry.json.len())
+        .fold(1, usize::max);
+    let parallel = (MAX_PRICED / largest).clamp(1, PARALLEL);
     let targets: Vec<Target> = entries
         .into_iter()
         .map(|entry| {
@@ -270,7 +277,7 @@ pub(crate) async fn delete_collection(
                 Err(error) => Err(error),
             }
         })
-        .buffered(PARALLEL)
+        .buffered(parallel)
         .try_filter_map(|found| async move { Ok(found) })
         .try_collect()
         .await?;

@@ -141,7 +141,7 @@ pub(crate) async fn list(
 }
 
 /// The cost of showing a stored object in the form that a client accepts, as [`offload`] counts.
-pub(super) fn encoding_cost(
+pub(crate) fn encoding_cost(
     resource_type: &ResourceType,
     accepted: Accepted,
     entry: &Entry,

@@ -1,0 +1,115 @@
+//! Reserves the memory for decoding a request's body and the object that it names, before the request takes a seat.
+
+use crate::connection::body::{self, Body};
+use crate::endpoints::verbs::list::encoding_cost;
+use crate::request::context::RequestContext;
+use crate::request::decoding::{Account, MAX_PRICED, Reservation, SMALL};
+use crate::request::holder::Holder;
+use crate::request::info::Route;
+use crate::request::offload;
+use crate::request::retry_after::too_many_requests;
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use http::{Request, header};
+use serde::de::IgnoredAny;
+
+/// The body of a write must be in memory.
+pub(crate) async fn reserve(
+    api: &ApiServer,
+    context: &RequestContext,
+    holder: &Holder,
+    request: &mut Request<Body>,
+) -> Result<Option<Reservation>, ApiError> {
+    let info = &context.info;
+    let Route::Kind(resource_type, subresource) = &info.place else {
+        return Ok(None);
+    };
+    let stored = || {
+        let key =
+            (!info.name.is_empty()).then(|| resource_type.key(&info.namespace, &info.name))?;
+        api.store.snapshot().entry(&key)
+    };
+    let (account, bytes) = match info.verb.as_str() {
+        // A list is encoded an object at a time.
+        "list" => return Ok(None),
+        "deletecollection" => (Account::Writes(holder.clone()), MAX_PRICED),
+        "get" => {
+            let cost = stored().map_or(0, |entry| match subresource {
+                None => encoding_cost(resource_type, context.accepted, &entry),
+                Some(_) => entry.json.len(),
+            });
+            (Account::Reads(holder.clone()), cost)
+        }
+        _ => {
+            let sent = body::read(std::mem::take(request.body_mut())).await?;
+            let media_type = context.headers.get(header::CONTENT_TYPE);
+            let media_type = media_type.and_then(|value| value.to_str().ok());
+            let size = json_size(media_type.unwrap_or_default(), &sent);
+            *request.body_mut() = body::full(sent);
+            (
+                Account::Writes(holder.clone()),
+                size + stored().map_or(0, |entry| entry.json.len()),
+            )
+        }
+    };
+    if bytes < SMALL {
+        return Ok(None);
+    }
+    // Bounds the number of requests that wait, including those without a body.
+    let waiting = api.inbox.open(holder.clone(), &context.headers);
+    let waiting = waiting.map_err(|_| too_many_requests(1))?;
+    let reservation = async { Ok(api.decoding.reserve(account, &info.namespace, bytes).await) };
+    super::pools::unless_revoked(Some(&waiting), reservation).await
+}
+
+/// How much JSON a body can stand for. YAML's aliases and a JSON Patch's `copy` can make a short one as large as any.
+fn json_size(media_type: &str, body: &[u8]) -> usize {
+    let media_type = media_type.to_ascii_lowercase();
+    let has = |text: &str| memchr::memmem::find(body, text.as_bytes()).is_some();
+    let is_json = || {
+        offload::run_now(body.len(), || {
+            serde_json::from_slice::<IgnoredAny>(body).is_ok()
+        })
+    };
+    // The escapes are those of letters.
+    let may_copy = || [r#""copy""#, r"\u006", r"\u007"].into_iter().any(has);
+    let has_aliases = || has("&") && has("*") && !is_json();
+    if body.len() >= MAX_PRICED
+        || (media_type.contains("json-patch") && may_copy())
+        || (media_type.contains("yaml") && has_aliases())
+    {
+        MAX_PRICED
+    } else if media_type.contains("protobuf") {
+        2 * body.len()
+    } else {
+        body.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_that_can_expand_costs_as_much_as_the_largest() {
+        for (media_type, body, expands) in [
+            ("application/YAML", "a: &a [x]\nb: [*a, *a]", true),
+            ("application/apply-patch+yaml", "a: b", false),
+            ("application/apply-patch+yaml", r#"{"a":"& * copy"}"#, false),
+            ("application/json-patch+json", r#"[{"op":"copy"}]"#, true),
+            (
+                "application/json-patch+json",
+                r#"[{"op":"c\u006fpy"}]"#,
+                true,
+            ),
+            (
+                "application/json-patch+json",
+                r#"[{"value":"\u0026 copyright"}]"#,
+                false,
+            ),
+        ] {
+            let size = json_size(media_type, body.as_bytes());
+            assert_eq!(size > body.len(), expands, "{body}");
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Bounds the memory of the objects that requests and controllers have decoded, for each user and each namespace.
+//!
+//! A write keeps several copies of its object while it waits for webhooks and for Raft, and a patch of a few bytes decodes an object
+//! of any size. So it reserves memory by the worst case for its JSON, and waits while the same account's earlier writes use the budget.
+
+use crate::request::holder::Holder;
+use crate::request::keyed::Keyed;
+use caravel_auth::UserInfo;
+use caravel_threads::memory;
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The worst case: a pod's volume takes 15 bytes of JSON, and 4 KiB once it is decoded.
+const EXPANSION: usize = 256;
+/// An update holds up to five copies, and no object is decoded into more than 32 MiB.
+const MAX_PRICE: usize = 160 << 20;
+/// The JSON that has that price.
+pub(crate) const MAX_PRICED: usize = MAX_PRICE / EXPANSION;
+/// Less JSON never waits.
+pub(crate) const SMALL: usize = 2 << 10;
+/// Objects from this size on have budgets of their own, so that ordinary ones never wait for them.
+const LARGE: usize = 32 << 10;
+
+/// Each has its budgets in every namespace, since a node or an operator works for many tenants.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Account {
+    /// Apart from writes, since the webhook that a write waits for may read as the same user.
+    Reads(Holder),
+    Writes(Holder),
+    /// The writes of all built-in controllers.
+    Controllers,
+}
+
+/// By account, namespace, and whether the objects are large.
+#[derive(Default)]
+pub(crate) struct DecodingBudgets(Keyed<(Account, String, bool), Budget>);
+
+struct Budget {
+    total: usize,
+    free: Arc<Semaphore>,
+}
+
+/// A part of a budget, until dropped.
+pub(crate) struct Reservation {
+    _budget: Arc<Budget>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl DecodingBudgets {
+    /// Waits until `bytes` of JSON may be decoded. The caller must hold no other reservation of the account.
+    pub(crate) async fn reserve(
+        &self,
+        account: Account,
+        namespace: &str,
+        bytes: usize,
+    ) -> Option<Reservation> {
+        self.reserve_within(memory::DECODING.bytes(), account, namespace, bytes)
+            .await
+    }
+
+    /// A controller queues in its own account first, so that its backlog delays another controller by one turn at most. Its writes
+    /// of ordinary objects are bounded by its workers and batches.
+    pub(crate) async fn reserve_for_controller(
+        &self,
+        user: &UserInfo,
+        namespace: &str,
+        bytes: usize,
+    ) -> Option<[Reservation; 2]> {
+        // The node controller updates a failed node's pods one by one, so its wait in one namespace would delay all others.
+        if bytes < LARGE
+            || namespace.is_empty()
+            || user.as_service_account() == Some(("kube-system", "node-controller"))
+        {
+            return None;
+        }
+        let own = Account::Writes(Holder::of(user, None));
+        let own = self.reserve(own, namespace, bytes).await?;
+        let shared = self.reserve(Account::Controllers, namespace, bytes).await?;
+        Some([own, shared])
+    }
+
+    async fn reserve_within(
+        &self,
+        total: usize,
+        account: Account,
+        namespace: &str,
+        bytes: usize,
+    ) -> Option<Reservation> {
+        if bytes < SMALL {
+            return None;
+        }
+        let total = total.min(Semaphore::MAX_PERMITS);
+        let key = (account, namespace.to_owned(), bytes >= LARGE);
+        let budget = self.0.get(&key, || Budget {
+            total,
+            free: Arc::new(Semaphore::new(total)),
+        });
+        let price = bytes
+            .saturating_mul(EXPANSION)
+            .min(MAX_PRICE)
+            .min(budget.total);
+        let permit = Arc::clone(&budget.free).acquire_many_owned(u32::try_from(price).ok()?);
+        Some(Reservation {
+            _permit: permit.await.ok()?,
+            _budget: budget,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    #[test]
+    fn writes_of_large_objects_wait_only_for_their_own_user() {
+        let (greedy, other) = (Holder::User("a".into()), Holder::User("b".into()));
+        let own = Account::Writes(greedy.clone());
+        for (total, bytes, at_once) in [
+            (50 << 20, 1 << 20, 1),
+            (100 << 20, LARGE, 12),
+            (1 << 30, 1 << 20, 6),
+        ] {
+            let budgets = DecodingBudgets::default();
+            let reserve = |account, namespace, bytes| {
+                Box::pin(budgets.reserve_within(total, account, namespace, bytes))
+            };
+            let write = || reserve(own.clone(), "a", bytes);
+            let mut running = Vec::from_iter(std::iter::from_fn(|| write().now_or_never()?));
+            assert_eq!(running.len(), at_once);
+            let mut next = write();
+            assert!(next.as_mut().now_or_never().is_none());
+            for (account, namespace, bytes) in [
+                (own.clone(), "a", LARGE - 1),
+                (own.clone(), "b", bytes),
+                (Account::Reads(greedy.clone()), "a", bytes),
+                (Account::Writes(other.clone()), "a", bytes),
+            ] {
+                assert!(reserve(account, namespace, bytes).now_or_never().is_some());
+            }
+            running.pop();
+            assert!(next.now_or_never().is_some());
+        }
+    }
+}

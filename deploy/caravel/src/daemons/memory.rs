@@ -1,0 +1,99 @@
+//! Keeps a server within its memory: the machine's, or less if a cgroup limits it (ADR 47).
+#![allow(unsafe_code)]
+
+use std::path::Path;
+use std::ptr::null_mut;
+use std::time::Duration;
+
+const TICK: Duration = Duration::from_millis(500);
+/// The limit is read again after this many. It can change while the server runs, as with `systemctl set-property`.
+const TICKS: usize = 20;
+
+/// Sizes the pools by the limit, and returns freed memory to the kernel while more than a third is in use. Runs until the process exits.
+pub fn follow_limit() {
+    let read = |path: &Path| std::fs::read_to_string(path).ok();
+    let mut total = usize::MAX;
+    loop {
+        if let Some(bytes) = limit(&read).filter(|bytes| *bytes != total) {
+            total = bytes;
+            caravel_threads::memory::set_total(total);
+            tracing::info!(
+                "pools and caches are sized for {} MiB of memory",
+                total >> 20
+            );
+        }
+        for _ in 0..TICKS {
+            std::thread::sleep(TICK);
+            let status = read(Path::new("/proc/self/status")).unwrap_or_default();
+            if field_bytes(&status, "RssAnon:").is_some_and(|used| used > total / 3) {
+                purge();
+            }
+        }
+    }
+}
+
+/// Each of jemalloc's arenas keeps its freed pages for 10 s, and for longer if it is not used again.
+fn purge() {
+    // 4096 is MALLCTL_ARENAS_ALL.
+    let name = c"arena.4096.purge";
+    // SAFETY: the name ends with a null byte, and this control neither reads nor writes a value.
+    unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
+}
+
+/// The value of a line such as `MemTotal: 1024 kB`.
+fn field_bytes(text: &str, name: &str) -> Option<usize> {
+    let value = text.lines().find_map(|line| line.strip_prefix(name))?;
+    Some(value.split_whitespace().next()?.parse::<usize>().ok()? << 10)
+}
+
+fn limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
+    let mut lowest = field_bytes(&read(Path::new("/proc/meminfo"))?, "MemTotal:")?;
+    let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
+    let hierarchies = cgroups
+        .lines()
+        .filter_map(|line| line.split_once(':')?.1.split_once(":/"));
+    for (controllers, own) in hierarchies {
+        let (root, files): (_, &[_]) = match controllers {
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
+            "memory" => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
+            _ => continue,
+        };
+        // Up to the root, which is the own cgroup in a container.
+        for cgroup in Path::new(own).ancestors() {
+            let directory = Path::new(root).join(cgroup);
+            let limits = files
+                .iter()
+                .filter_map(|file| read(&directory.join(file))?.trim().parse().ok());
+            lowest = limits.fold(lowest, usize::min);
+        }
+    }
+    Some(lowest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_the_machine_and_the_cgroups_applies() {
+        #[rustfmt::skip]
+        let cases = [
+            ("0::/a/b", "a/b/memory.max", "max\n", 4096),
+            ("0::/a/b", "a/b/memory.max", "1000\n", 1000),
+            ("0::/a/b", "a/memory.high", "1000\n", 1000),
+            ("0::/a/b", "a/c/memory.max", "1000\n", 4096),
+            ("0::/", "memory.max", "1000\n", 1000),
+            ("4:memory:/a\n0::/", "memory/a/memory.limit_in_bytes", "9223372036854771712\n", 4096),
+            ("4:memory:/docker/x\n1:cpu:/", "memory/memory.limit_in_bytes", "1000\n", 1000),
+            ("", "memory.max", "1000\n", 4096),
+        ];
+        for (cgroups, file, content, expected) in cases {
+            let read = |path: &Path| match path.to_str()? {
+                "/proc/meminfo" => Some("MemTotal:   4 kB\nMemFree: 1 kB".to_owned()),
+                "/proc/self/cgroup" => Some(cgroups.to_owned()),
+                _ => (path == Path::new("/sys/fs/cgroup").join(file)).then(|| content.to_owned()),
+            };
+            assert_eq!(limit(&read), Some(expected), "{cgroups} {file}");
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! Divides a server's memory among the pools and caches that its clients can fill (ADR 47, `docs/limits.md`).
+//!
+//! The rest is for the stored objects, Raft and the allocator. Until the memory is set, each pool has its own maximum.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+/// With less, the pools would not hold a few of the largest objects.
+const MIN_TOTAL: usize = 512 << 20;
+
+static TOTAL: AtomicUsize = AtomicUsize::new(usize::MAX);
+
+/// A percentage of the memory that this process may use.
+#[derive(Clone, Copy, Debug)]
+pub struct Budget(usize);
+
+pub const CONNECTIONS: Budget = Budget(10);
+pub const UNFINISHED_HEADERS: Budget = Budget(2);
+pub const REQUEST_BODIES: Budget = Budget(6);
+/// For each user.
+pub const DECODING: Budget = Budget(10);
+pub const RESPONSES: Budget = Budget(8);
+pub const WATCHES: Budget = Budget(8);
+pub const SESSIONS: Budget = Budget(4);
+pub const WATCH_HISTORY: Budget = Budget(5);
+pub const DECODED_OBJECTS: Budget = Budget(4);
+pub const REGULAR_EXPRESSIONS: Budget = Budget(3);
+
+/// Sets the bytes that this process may use. Pools follow from their next use on.
+pub fn set_total(bytes: usize) {
+    TOTAL.store(bytes.max(MIN_TOTAL), Relaxed);
+}
+
+impl Budget {
+    #[must_use]
+    pub fn bytes(self) -> usize {
+        TOTAL.load(Relaxed) / 100 * self.0
+    }
+}
