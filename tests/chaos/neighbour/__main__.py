@@ -20,7 +20,7 @@ from neighbour.cluster import Cluster
 from neighbour.episode import LOADS
 from neighbour.generator import Plan, generate
 from neighbour.health import Monitor, cap_memory
-from neighbour.loads import api_pools, api_work, ingress, network, node, private_image, scheduler  # noqa: F401
+from neighbour.loads import api_memory, api_pools, api_work, ingress, network, node, private_image, scheduler  # noqa: F401
 from neighbour.report import load_table, ratio_table
 from neighbour.verdict import judge_loads, judge_operations, loads_beside
 

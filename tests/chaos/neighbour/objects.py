@@ -5,6 +5,9 @@ from api import Object
 
 VERSIONS = {
     "Deployment": "apps/v1",
+    "ReplicaSet": "apps/v1",
+    "Lease": "coordination.k8s.io/v1",
+    "PodDisruptionBudget": "policy/v1",
     "Ingress": "networking.k8s.io/v1",
     "NetworkPolicy": "networking.k8s.io/v1",
     "ResourceClaim": "resource.k8s.io/v1",

@@ -46,7 +46,7 @@ def flood(it: Episode, count: int, data: bytes, address: str = "", tls: ssl.SSLC
     return connections
 
 
-def record_responses(it: Episode, connections: list[socket.socket], *, unfinished: bool = False) -> None:
+def record_responses(it: Episode, connections: list[socket.socket], *, unfinished: bool = False, guard: str = "") -> None:
     """Reads the start of each HTTP/1.1 response. An `unfinished` request is accepted if the peer still waits for its rest."""
     end = time.monotonic() + (1 if unfinished else PATIENCE)
     for connection in connections:
@@ -61,7 +61,7 @@ def record_responses(it: Episode, connections: list[socket.socket], *, unfinishe
         if grpc := re.search(r"grpc-status: (\d+)", text):
             it.record(Outcome.REFUSED if int(grpc[1]) in GRPC_REFUSALS else Outcome.INVALID, text)
         elif status := re.match(r"HTTP/1.1 (\d+)", text):
-            it.record(classify(int(status[1]), text), text)
+            it.record(classify(int(status[1]), text, guard), text)
         else:
             # Closing a connection is how a full pool of connections refuses.
             it.record(Outcome.INVALID if text else Outcome.REFUSED, text)

@@ -70,7 +70,9 @@ def classify(status: int, message: str, guard: str = "") -> Outcome:
         return Outcome.REFUSED
     if status in (408, 502, 503, 504):
         return Outcome.UNANSWERED
-    if status in (400, 403, 410, 422) and (LIMIT.search(message) or (guard and re.search(guard, message))):
+    if status in (400, 403, 410, 422) and LIMIT.search(message):
+        return Outcome.REFUSED
+    if status in (400, 403, 409, 410, 422) and guard and re.search(guard, message):
         return Outcome.REFUSED
     return Outcome.INVALID
 
