@@ -29,7 +29,7 @@ pub(crate) fn check_clock(warning: &mut Option<Warning>) {
     if !signing_time::clock_is_behind() {
         *warning = None;
     } else if warning.is_none() {
-        let message = "the clock is more than a day behind a time that has already passed, so expired credentials may be accepted";
+        let message = "the clock is more than a day behind a time that has already passed, so this server may accept expired credentials, and others may refuse it";
         let remedy = "let a time service set it (systemd-timesyncd or chrony). If it is right and was ahead before, this clears in a day";
         tracing::warn!("{message}: {remedy}");
         *warning = Some(Warning::problem(message, remedy));
@@ -69,10 +69,12 @@ impl PeerCertificate {
     /// Keeps it valid while a starting server waits for the others. The clock may be set meanwhile.
     pub async fn during<T>(&self, waiting: impl Future<Output = T>) -> T {
         let mut waiting = Box::pin(waiting);
+        let mut clock_warning = None;
         loop {
             if let Ok(done) = tokio::time::timeout(PERIOD, &mut waiting).await {
                 return done;
             }
+            check_clock(&mut clock_warning);
             if let Err(error) = self.renew_if_due().await {
                 tracing::warn!("renew the peer certificate: {error:#}");
             }

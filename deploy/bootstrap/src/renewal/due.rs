@@ -49,7 +49,7 @@ impl Renewal<'_> {
                 servers.extend(self.known_servers(old));
                 match Box::pin(self.extend(servers, old)).await {
                     Ok(new) => return new,
-                    Err(error) => failure = Some(error),
+                    Err(error) => failure = failure.or(Some(error)),
                 }
             } else if let Some(sample) = sample
                 && previous
