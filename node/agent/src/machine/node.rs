@@ -148,6 +148,10 @@ pub(crate) async fn report(context: Arc<NodeContext>, mut node: Node, nodes: Sto
     let mut last: Option<(Health, Vec<Image>, _)> = None;
     let mut due = Instant::now();
     let mut listed = false;
+    // The status in the response to the last write, and when that arrived.
+    let mut stored = node.status.clone();
+    let mut written_at = Instant::now();
+    let mut compared: Option<Arc<Node>> = None;
     let mut devices = context.devices.counts.subscribe();
     let mut told_devices = BTreeMap::new();
     context
@@ -164,13 +168,21 @@ pub(crate) async fn report(context: Arc<NodeContext>, mut node: Node, nodes: Sto
         let own = nodes.get(&ObjectRef::new(&context.config.name));
         // Somebody deleted it: a write finds that out, and registers this machine anew.
         let gone = std::mem::replace(&mut listed, own.is_some()) && !listed;
-        if let Some(newer) = own
-            && revision(&newer) > revision(&node)
+        // A copy that stays older than the last write is from a restored datastore.
+        if let Some(own) = own
+            && compared
+                .as_ref()
+                .is_none_or(|known| !Arc::ptr_eq(known, &own))
+            && (revision(&own) > revision(&node) || written_at.elapsed() >= LOOK)
         {
-            node = (*newer).clone();
+            node = (*own).clone();
+            compared = Some(own);
         }
         let extended = extended_resources::changes(&node, |name| context.devices.manages(name));
-        let denied = gone || !node_status::says(&node, &health) || !extended.is_empty();
+        let denied = gone
+            || !node_status::has_same_facts(node.status.as_ref(), stored.as_ref())
+            || !node_status::says(&node, &health)
+            || !extended.is_empty();
         let counts = devices.borrow_and_update().clone();
         if changed || denied || counts != told_devices || Instant::now() >= due {
             let became_ready = health.is_ready() && !is_ready(&node);
@@ -204,6 +216,8 @@ pub(crate) async fn report(context: Arc<NodeContext>, mut node: Node, nodes: Sto
             {
                 Ok(written) => {
                     node = written;
+                    stored.clone_from(&node.status);
+                    written_at = Instant::now();
                     told_devices = counts;
                     due = Instant::now() + context.config.status_report;
                     context.reported_health.send_replace(health.clone());

@@ -151,6 +151,17 @@ pub(crate) fn says(node: &Node, health: &Health) -> bool {
         })
 }
 
+/// Whether two statuses agree in what the node reports besides its conditions.
+pub(crate) fn has_same_facts(a: Option<&NodeStatus>, b: Option<&NodeStatus>) -> bool {
+    let facts = |status: &NodeStatus| NodeStatus {
+        conditions: None,
+        volumes_attached: None,
+        volumes_in_use: None,
+        ..status.clone()
+    };
+    a.map(facts) == b.map(facts)
+}
+
 fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeCondition> {
     let pressure =
         |kind: &'static str, bad: bool, good: [&'static str; 2], ill: [&'static str; 2]| {

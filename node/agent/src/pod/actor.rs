@@ -6,6 +6,7 @@
 mod inspect;
 mod node_stop;
 mod outcomes;
+mod reported;
 mod resizing;
 mod view;
 
@@ -39,9 +40,9 @@ use crate::container::image_volumes;
 use crate::context::NodeContext;
 use crate::metrics::{self, METRICS};
 use crate::sources::api::code;
-use crate::sources::static_pods::is_static;
 use crate::spawn;
 use crate::status::events::Kind;
+use reported::Reported;
 
 /// A status goes out at most this often, after a short burst.
 const WRITE_EVERY: Duration = Duration::from_millis(250);
@@ -87,7 +88,7 @@ enum StepResult {
     Stopped(String, Result<(), String>),
     CleanedUp,
     Deleted,
-    Wrote(Box<PodStatus>, Result<(), kube::Error>),
+    Wrote(Box<PodStatus>, kube::Result<Box<Pod>>),
     Refreshed(Result<(), String>),
     Resized(Box<Change>, Result<(), String>),
     Probed,
@@ -105,10 +106,8 @@ pub(crate) struct Actor {
     netns: Option<PathBuf>,
     volumes: BTreeMap<String, PathBuf>,
     last: Option<PodStatus>,
-    written: Option<PodStatus>,
+    reported: Reported,
     writing: bool,
-    /// The API does not show what was written: the node controller calls pods unready while their node is out of reach.
-    misrepresented: bool,
     /// Until then, a status that is not Ready is held back.
     replaced_by: Option<Timestamp>,
     tokens: u32,
@@ -181,7 +180,7 @@ impl Actor {
         Self {
             first_seen: seen.attempts.is_empty().then(std::time::Instant::now),
             looked: None,
-            written: pod.status.clone(),
+            reported: Reported::new(&pod),
             context,
             pod,
             seen,
@@ -189,7 +188,6 @@ impl Actor {
             volumes: BTreeMap::new(),
             last: None,
             writing: false,
-            misrepresented: false,
             replaced_by: None,
             tokens: BURST,
             token_at: now,
@@ -303,7 +301,10 @@ impl Actor {
         if let Some(at) = self.refresh_at.filter(|at| *at > base) {
             wake = wake.min(at);
         }
-        if self.written != self.last && !self.writing {
+        if let Some(at) = self.reported.trusted_at().filter(|at| *at > base) {
+            wake = wake.min(at);
+        }
+        if !self.seen.written && !self.seen.gone && !self.writing {
             wake = wake.min(self.token_at + WRITE_EVERY);
         }
         wake.max(base + Duration::from_millis(1))
@@ -326,20 +327,16 @@ impl Actor {
             self.tokens = self.tokens.saturating_add(earned).min(BURST);
             self.token_at = Instant::now();
         }
-        // While the node is NotReady, the node controller is right to mark its pods as not ready.
-        let may_object = !self.writing && self.context.health.borrow().is_ready();
-        if may_object && std::mem::take(&mut self.misrepresented) {
-            self.written = None;
-        }
+        let is_node_ready = self.context.health.borrow().is_ready();
         self.seen.written = self
-            .written
-            .as_ref()
-            .is_some_and(|written| outcomes::same(written, &new));
+            .reported
+            .is_current(&new, is_node_ready, Instant::now());
         let held = (self.replaced_by).filter(|until| now < *until && !is_ready(Some(&new)));
         let is_due = !self.seen.written && !self.seen.gone && held.is_none();
         if is_due && !self.writing && self.tokens > 0 {
             self.tokens -= 1;
             self.writing = true;
+            self.reported.begin_write();
             let (context, pod, status) = (
                 self.context.clone(),
                 self.pod.clone(),
@@ -421,16 +418,15 @@ impl Actor {
         if was_ready && specs.is_some_and(|(old, new)| has_new_image(old, new)) {
             self.replaced_by = caravel_api::time::now_micro().checked_add(REPLACEMENT).ok();
         }
-        self.misrepresented = was_ready && !is_ready(new.pod.status.as_ref());
-        if is_static(self.uid()) {
-            // Its mirror is gone or new, and knows nothing.
-            self.misrepresented |= new
-                .pod
+        self.reported.observe(new.pod.clone(), Instant::now());
+        let old = std::mem::replace(&mut self.pod, new.pod);
+        // A finished pod stays finished after a restore, although its containers' records are deleted.
+        if caravel_pod::status::is_terminal(&old) && !caravel_pod::status::is_terminal(&self.pod) {
+            Arc::make_mut(&mut self.pod)
                 .status
-                .as_ref()
-                .is_none_or(|it| it.start_time.is_none());
+                .get_or_insert_default()
+                .phase = Some(caravel_pod::status::phase(&old).to_owned());
         }
-        self.pod = new.pod;
         // A harsher delete brings the deadlines nearer.
         if self.pod.metadata.deletion_timestamp.is_some() {
             self.stop_within(plan::grace(&self.pod));

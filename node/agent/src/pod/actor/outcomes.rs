@@ -30,7 +30,6 @@ use crate::probes::handler;
 use crate::sources::api::code;
 use crate::sources::static_pods::{is_static, mirror};
 use crate::spawn;
-use crate::status::conditions::{OWN, RESIZE};
 use crate::status::events::Kind;
 use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
 
@@ -215,7 +214,7 @@ impl Actor {
             StepResult::Wrote(status, result) => {
                 self.writing = false;
                 match result {
-                    Ok(()) => self.written = Some(*status),
+                    Ok(response) => self.reported.finish_write(*status, *response),
                     // Another pod of this name, or none: the watch says so too.
                     Err(error) if matches!(code(&error), Some(404)) => {
                         self.seen.gone |= !is_static(self.uid())
@@ -536,13 +535,13 @@ pub(super) async fn write(
     context: &Arc<NodeContext>,
     pod: &Pod,
     status: &PodStatus,
-) -> kube::Result<()> {
+) -> kube::Result<Box<Pod>> {
     let mut body = patch(pod, status);
     let meta = &pod.metadata;
     if meta.uid.as_deref().is_some_and(is_static) {
         // Without a mirror there is nobody to tell; a new one is told when the watch shows it.
         let Some(uid) = mirror::uid_of(context, pod).await? else {
-            return Ok(());
+            return Ok(Box::default());
         };
         body["metadata"]["uid"] = uid.into();
     }
@@ -550,23 +549,5 @@ pub(super) async fn write(
         .api
         .patch_status::<Pod>(meta.namespace(), meta.name(), &body)
         .await
-        .map(drop)
-}
-
-/// Whether a written status says what this one does; what others own in it does not count.
-pub(super) fn same(written: &PodStatus, new: &PodStatus) -> bool {
-    let own = |status: &PodStatus| {
-        let mut status = status.clone();
-        if let Some(conditions) = &mut status.conditions {
-            conditions.retain(|c| OWN.iter().chain(&RESIZE).any(|own| c.type_ == *own));
-            conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
-            for condition in conditions {
-                condition.last_probe_time = None;
-                condition.reason = condition.reason.take().filter(|r| !r.is_empty());
-                condition.message = condition.message.take().filter(|m| !m.is_empty());
-            }
-        }
-        status
-    };
-    own(written) == own(new)
+        .map(Box::new)
 }

@@ -1,0 +1,170 @@
+//! Decides whether the API has a pod's status, from the last write and the copy that the watch delivers. Pure.
+//!
+//! The copy is compared with the response to that write, so the node does not fight a mutating webhook. One copy causes at most one
+//! write. Upstream: `needsReconcile` in pkg/kubelet/status.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use tokio::time::Instant;
+
+use crate::sources::watch_manager::number;
+use crate::status::conditions::{OWN, RESIZE};
+
+/// A copy from before the last write usually means that the watch lags. If none follows in this time, the datastore was restored.
+const WATCH_LAG: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Reported {
+    /// `None` if the API may have another status.
+    sent: Option<PodStatus>,
+    /// The status and the revision in the response.
+    stored: Option<PodStatus>,
+    revision: u64,
+    /// The newest copy since the last write began, and when it arrived.
+    watched: Option<(Arc<Pod>, Instant)>,
+}
+
+impl Reported {
+    pub fn new(pod: &Pod) -> Self {
+        Self {
+            sent: pod.status.clone(),
+            stored: pod.status.clone(),
+            revision: revision(pod),
+            watched: None,
+        }
+    }
+
+    pub fn observe(&mut self, pod: Arc<Pod>, now: Instant) {
+        self.watched = Some((pod, now));
+    }
+
+    pub fn begin_write(&mut self) {
+        *self = Self::default();
+    }
+
+    pub fn finish_write(&mut self, sent: PodStatus, response: Pod) {
+        self.sent = Some(sent);
+        self.revision = revision(&response);
+        self.stored = response.status;
+    }
+
+    /// From when the watched copy is taken for the API's current one.
+    pub fn trusted_at(&self) -> Option<Instant> {
+        let (pod, arrived) = self.watched.as_ref()?;
+        Some(if revision(pod) < self.revision {
+            *arrived + WATCH_LAG
+        } else {
+            *arrived
+        })
+    }
+
+    /// While the node is NotReady, the node controller is right to mark its pods as not ready.
+    pub fn is_current(&self, status: &PodStatus, is_node_ready: bool, now: Instant) -> bool {
+        if self
+            .sent
+            .as_ref()
+            .is_none_or(|sent| owned(sent) != owned(status))
+        {
+            return false;
+        }
+        let is_trusted = self.trusted_at().is_some_and(|at| at <= now);
+        let Some((watched, _)) = self.watched.as_ref().filter(|_| is_trusted) else {
+            return true;
+        };
+        let [mut watched, mut stored] = [&watched.status, &self.stored]
+            .map(|status| status.as_ref().map(owned).unwrap_or_default());
+        // A running static pod does not get the phase of its mirror.
+        if watched.phase.is_none() {
+            stored.phase = None;
+        }
+        for status in [&mut watched, &mut stored] {
+            // Others may explain a pod's state, too.
+            status.reason = None;
+            status.message = None;
+            if let Some(conditions) = &mut status.conditions {
+                conditions.retain(|condition| is_node_ready || condition.type_ != "Ready");
+            }
+        }
+        watched == stored
+    }
+}
+
+fn revision(pod: &Pod) -> u64 {
+    number(pod.metadata.resource_version.as_deref())
+}
+
+/// The part of a status that the node writes.
+fn owned(status: &PodStatus) -> PodStatus {
+    let mut status = PodStatus {
+        nominated_node_name: None,
+        resource_claim_statuses: None,
+        extended_resource_claim_status: None,
+        ..status.clone()
+    };
+    if let Some(conditions) = &mut status.conditions {
+        conditions.retain(|condition| OWN.iter().chain(&RESIZE).any(|own| condition.type_ == *own));
+        conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
+        for condition in conditions {
+            condition.last_probe_time = None;
+            condition.reason.take_if(|reason| reason.is_empty());
+            condition.message.take_if(|message| message.is_empty());
+        }
+    }
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn pod(revision: u64, field: &str, value: Value) -> Pod {
+        let mut status =
+            json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        status[field] = value;
+        serde_json::from_value(
+            json!({"metadata": {"resourceVersion": revision.to_string()}, "status": status}),
+        )
+        .unwrap()
+    }
+
+    #[test]
+    fn a_status_is_written_again_if_the_api_has_another() {
+        let unready = json!([{"type": "Ready", "status": "False"}]);
+        let gated =
+            json!([{"type": "Gate", "status": "True"}, {"type": "Ready", "status": "True"}]);
+        // The watched copy, its age in seconds, whether the node is Ready, and whether the status is current.
+        #[rustfmt::skip]
+        let cases = [
+            ("as a webhook changed it", pod(5, "phase", json!("Running")), 0, true, true),
+            ("a lagging watch", pod(4, "phase", json!("Pending")), 9, true, true),
+            ("a restore", pod(4, "phase", json!("Pending")), 10, true, false),
+            ("another writer", pod(6, "podIP", json!("10.0.0.2")), 0, false, false),
+            ("another's condition", pod(6, "conditions", gated), 0, true, true),
+            ("marked unready", pod(6, "conditions", unready.clone()), 0, true, false),
+            ("rightly marked unready", pod(6, "conditions", unready), 0, false, true),
+            ("a mirror", pod(5, "phase", Value::Null), 0, true, true),
+        ];
+        let sent = pod(0, "hostIP", json!("10.0.0.1")).status.unwrap();
+        let write = |reported: &mut Reported| {
+            reported.begin_write();
+            reported.finish_write(sent.clone(), pod(5, "phase", json!("Running")));
+        };
+        for (story, watched, age, is_node_ready, expected) in cases {
+            let mut reported = Reported::default();
+            let arrived = Instant::now();
+            let now = arrived + Duration::from_secs(age);
+            write(&mut reported);
+            reported.observe(Arc::new(watched), arrived);
+            assert_eq!(
+                reported.is_current(&sent, is_node_ready, now),
+                expected,
+                "{story}"
+            );
+            write(&mut reported);
+            assert!(reported.is_current(&sent, is_node_ready, now), "{story}");
+        }
+    }
+}
