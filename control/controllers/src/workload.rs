@@ -1,6 +1,7 @@
 //! Controllers of what keeps pods running, and what they share.
 
 pub mod adoption;
+pub mod backoff;
 pub mod daemon_set;
 pub mod deployment;
 pub mod history;

@@ -138,7 +138,7 @@ fn reconcile(
         SetChange::Ready(revisions) => revisions,
     };
     let mut plan = Plan::nothing();
-    plan.tried = context.last.tried.clone();
+    plan.tried = super::backoff::DAEMONS.recall(context);
     let (places, strays) = places(cluster, &set, &claimed.mine);
     let labels = revisions.current.metadata.labels.as_ref();
     let daemon = Daemon {

@@ -19,7 +19,7 @@ use crate::query::namespaces::{self, is_active};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
-use crate::workload::{adoption, pods, ranking, template};
+use crate::workload::{adoption, backoff, pods, ranking, template};
 
 pub const CONTROLLER: Controller = Controller {
     name: "replicaset",
@@ -72,10 +72,19 @@ pub fn keep<O: Kind>(
         .cloned()
         .collect();
     let mut plan = Plan::nothing();
+    plan.tried = backoff::REPLICAS.recall(context);
     let status = status(set, &active, &claimed.mine, context, &mut plan);
     plan.actions.extend(write(status));
     if set.metadata.deletion_timestamp.is_none() {
-        scale(cluster, owner, set, &active, context, &mut plan);
+        scale(
+            cluster,
+            owner,
+            set,
+            &active,
+            &claimed.mine,
+            context,
+            &mut plan,
+        );
     }
     if context.last.refused.is_empty() {
         // Pods first. After a refusal the status that tells of it goes first: another refusal ends the plan.
@@ -96,6 +105,7 @@ fn scale<O: Kind>(
     owner: &O,
     set: &ReplicaSet,
     active: &[Arc<Pod>],
+    mine: &[Arc<Pod>],
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) {
@@ -112,10 +122,10 @@ fn scale<O: Kind>(
         0
     };
     if active.len() < room {
+        let count = (room - active.len()).saturating_sub(backing_off(mine, context, plan));
         let pod = template::pod(owner, &set.spec.template.clone().unwrap_or_default());
         let create = Action::create_later(move || Action::create(&pod).noted(note.clone()));
-        plan.actions
-            .extend(std::iter::repeat_n(create, room - active.len()));
+        plan.actions.extend(std::iter::repeat_n(create, count));
     }
     if active.len() > wanted {
         let mut ranked = active.to_vec();
@@ -128,6 +138,25 @@ fn scale<O: Kind>(
         let surplus = ranked.iter().take((active.len() - wanted).min(BURST));
         plan.actions
             .extend(surplus.map(|pod| Action::delete(&**pod).noted(note.clone())));
+    }
+}
+
+/// How many pods are not replaced yet, because they were created since the last replacement and have already terminated.
+fn backing_off(mine: &[Arc<Pod>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
+    const KEY: &str = "pods";
+    let horizon = backoff::REPLICAS.horizon(context.now);
+    let since = plan.tried.get(KEY).map_or(horizon, |tried| tried.last);
+    let has_failed = |pod: &&Arc<Pod>| {
+        let created = pod.metadata.creation_timestamp.as_ref();
+        pods::is_terminal(pod)
+            && pod.metadata.deletion_timestamp.is_none()
+            && created.is_some_and(|created| (since..=context.now).contains(&created.0))
+    };
+    let failed = mine.iter().filter(has_failed).count();
+    if failed == 0 || backoff::REPLICAS.try_replace(plan, KEY, context.now) {
+        0
+    } else {
+        failed
     }
 }
 

@@ -24,7 +24,7 @@ use crate::query::namespaces::{self, is_active};
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::revision::{self, RevisionSpec, Revisions, SetChange};
-use crate::workload::{adoption, pods};
+use crate::workload::{adoption, backoff, pods};
 
 mod claims;
 mod manage;
@@ -195,6 +195,7 @@ fn reconcile(
         now: context.now,
     };
     let mut plan = Plan::nothing();
+    plan.tried = backoff::REPLICAS.recall(context);
     if !ends && manage::decide(&stateful, &mut plan)? {
         rollout::decide(&stateful, &mut plan);
     }

@@ -4,22 +4,14 @@
 
 use std::sync::Arc;
 
-use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::rollout::surges;
 use super::{Daemon, NodePods, PodChanges, tell};
-use crate::engine::action::{Attempts, Plan};
-use crate::workload::pods;
-
-/// Seconds before a second failed pod of a node is replaced, doubled at each one after it.
-const FIRST: i64 = 1;
-const LONGEST: i64 = 900;
+use crate::engine::action::Plan;
+use crate::workload::{backoff, pods};
 
 pub fn decide(daemon: &Daemon<'_>, plan: &mut Plan) -> PodChanges {
-    // A node that did well for long enough begins anew.
-    plan.tried
-        .retain(|_, tried| time::after(tried.last, 2 * LONGEST) > daemon.now);
     let mut moves = PodChanges::default();
     for place in &daemon.places {
         if place.pods.is_empty() {
@@ -60,19 +52,9 @@ fn clear(
         );
         match pods::phase(pod) {
             "Failed" => {
-                let tried = plan.tried.get(&place.node).copied();
-                let again = tried.map(|tried| {
-                    let doubled = tried.times.saturating_sub(1).min(10);
-                    time::after(tried.last, (FIRST << doubled).min(LONGEST))
-                });
-                if let Some(again) = again.filter(|again| *again > daemon.now) {
-                    plan.again(again);
+                if !backoff::DAEMONS.try_replace(plan, &place.node, daemon.now) {
                     continue;
                 }
-                let times = tried.map_or(0, |tried| tried.times).saturating_add(1);
-                let last = daemon.now;
-                plan.tried
-                    .insert(place.node.clone(), Attempts { times, last });
                 let message = format!("Found failed {which}, will try to kill it");
                 plan.push(tell(daemon, true, "FailedDaemonPod", message));
                 moves.delete.push(pod.clone());

@@ -8,10 +8,10 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::claims::{self, Claims};
-use super::{Stateful, is_going, member, recovery};
+use super::{Stateful, is_going, is_of, member, recovery};
 use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::deferred::BURST;
-use crate::workload::pods;
+use crate::workload::{backoff, pods};
 
 /// Can an update go on after this?
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
@@ -41,7 +41,12 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
             continue;
         };
         if pods::is_terminal(pod) {
-            if !is_going(pod) {
+            // A new template may be the remedy.
+            let is_outdated = !is_of(pod, member::revision_for(stateful, ordinal));
+            if !is_going(pod)
+                && (is_outdated
+                    || backoff::REPLICAS.try_replace(plan, pod.metadata.name(), stateful.now))
+            {
                 plan.push(delete(stateful, pod));
             }
             if ordered {

@@ -1,0 +1,123 @@
+//! Limits how often a workload replaces pods that keep failing, as on a node that evicts or rejects each new one.
+//!
+//! The first replacement is immediate. Further ones follow 1 s, 2 s, 4 s, ... after the previous one. A new leader starts over.
+//! Upstream does this only for DaemonSets (`failedPodsBackoff`).
+
+use std::collections::BTreeMap;
+
+use caravel_api::time;
+use jiff::Timestamp;
+
+use crate::engine::action::{Attempts, Plan};
+use crate::engine::controller::ReconcileContext;
+
+#[derive(Clone, Copy)]
+pub struct Backoff {
+    longest_seconds: i64,
+}
+
+/// As long as `CrashLoopBackOff`.
+pub const REPLICAS: Backoff = Backoff {
+    longest_seconds: 300,
+};
+pub const DAEMONS: Backoff = Backoff {
+    longest_seconds: 900,
+};
+
+impl Backoff {
+    /// Replacements before this time are forgotten.
+    pub fn horizon(self, now: Timestamp) -> Timestamp {
+        time::after(now, -2 * self.longest_seconds)
+    }
+
+    /// The attempts that the next plan starts with. Those in the future are from before the clock was set back.
+    pub fn recall(self, context: &ReconcileContext<'_>) -> BTreeMap<String, Attempts> {
+        let mut tried = context.last.tried.clone();
+        tried
+            .retain(|_, tried| self.horizon(context.now) < tried.last && tried.last <= context.now);
+        tried
+    }
+
+    /// Counts a replacement under `key` if one is due, and otherwise schedules the next reconcile.
+    pub fn try_replace(self, plan: &mut Plan, key: &str, now: Timestamp) -> bool {
+        let mut times = 1;
+        if let Some(tried) = plan.tried.get(key).copied() {
+            let delay = 1 << tried.times.saturating_sub(1).min(10);
+            let due = time::after(tried.last, self.longest_seconds.min(delay));
+            if due > now {
+                plan.again(due);
+                return false;
+            }
+            times = tried.times.saturating_add(1);
+        }
+        plan.tried
+            .insert(key.to_owned(), Attempts { times, last: now });
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::outcomes::Outcomes;
+    use crate::settings::Settings;
+    use crate::testing::{cluster, decide_deferred, now};
+    use crate::workload::replica_set;
+
+    #[test]
+    fn delays_double_up_to_the_limit() {
+        let mut plan = Plan::nothing();
+        let replaced = (0..1200)
+            .filter(|second| REPLICAS.try_replace(&mut plan, "a", time::after(now(), *second)));
+        assert_eq!(
+            Vec::from_iter(replaced),
+            [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 811, 1111]
+        );
+    }
+
+    #[tokio::test]
+    async fn only_the_replacement_of_a_failed_replacement_waits() {
+        // Of two replicas, one is missing and one has failed. The fifth replacement and that pod are so many seconds old.
+        for (story, replaced, age, metadata, created) in [
+            ("failed again", 10, 10, "", 1),
+            ("waited for long enough", 16, 16, "", 2),
+            ("an older pod", 10, 11, "", 2),
+            (
+                "a deleted pod",
+                10,
+                10,
+                "deletionTimestamp: '2026-01-01T00:00:59Z',",
+                2,
+            ),
+            ("the clock was set back", -900, -900, "", 2),
+        ] {
+            let created_at = time::after(now(), -age);
+            let objects = [
+                "{apiVersion: v1, kind: Namespace, metadata: {name: a}}",
+                "{apiVersion: apps/v1, kind: ReplicaSet, metadata: {name: s, namespace: a, uid: s}, spec: {replicas: 2, selector: {matchLabels: {a: b}}}}",
+                &format!("{{apiVersion: v1, kind: Pod, status: {{phase: Failed}}, metadata: {{name: p, namespace: a, labels: {{a: b}}, {metadata}
+                  creationTimestamp: '{created_at}', ownerReferences: [{{apiVersion: apps/v1, kind: ReplicaSet, name: s, uid: s, controller: true}}]}}}}"),
+            ];
+            let (store, _) = cluster(&objects).await;
+            let mut last = Outcomes::default();
+            last.tried.insert(
+                "pods".into(),
+                Attempts {
+                    times: 5,
+                    last: time::after(now(), -replaced),
+                },
+            );
+            let plan = decide_deferred(
+                0,
+                &last,
+                &replica_set::CONTROLLER,
+                &store.snapshot(),
+                "a/s",
+                &Settings::default(),
+            );
+            // One action writes the status.
+            assert_eq!(plan.actions.len(), created + 1, "{story}");
+            assert_eq!(plan.again_at.is_some(), created < 2, "{story}");
+        }
+    }
+}
