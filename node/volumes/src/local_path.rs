@@ -3,6 +3,8 @@
 //! Made before the volume is known to the cluster and moved aside before it is forgotten; never made again where data is missed.
 //! Each is then deleted by itself, so that one that is huge, or cannot be deleted, holds up no other.
 
+pub mod moved;
+
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;

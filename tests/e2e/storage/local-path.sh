@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The provisioner local-path on disks without quotas. Quotas need `make vm`.
-# seconds: 35
+# seconds: 45
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/storage/volumes.bash
@@ -51,3 +51,13 @@ watch_shows 30 "VolumeFull: Volume \"v\" is full: the node's disk has no space l
 kubectl delete pod/huge pvc/huge > /dev/null
 eventually 30 kubectl exec roomy -- sh -c 'echo again > /data/file'
 ok "use beyond the size and a full disk are reported; a volume on a full disk can be deleted"
+
+moved=$(node_of small) volume=$(kubectl get pvc small -o 'jsonpath={.spec.volumeName}')
+lab reboot "$moved" --no-start
+on "$moved" 'mv /var/lib/caravel/node /var/lib/caravel/moved && echo "node-data-dir: /var/lib/caravel/moved" >> /etc/caravel/config.yaml'
+lab start "$moved"
+eventually 90 kubectl exec small -- test -s /data/file
+kubectl delete pod/small pvc/small > /dev/null
+eventually 60 gives '' kubectl get pv "$volume" --ignore-not-found
+is "$(on "$moved" 'ls /var/lib/caravel/moved/volumes')" ''
+ok "a volume that moved with the data directory is mounted and deleted there"

@@ -143,9 +143,13 @@ pub(crate) async fn volumes(
     (context.exclusive_claims).take(pod, &objects.claims, || context.all_pods())?;
     objects.published = Box::pin(csi::publish::all(context, pod, &objects)).await?;
     let (directory, facts, pod) = (pod_directory(context, pod), context.facts(&[]), pod.clone());
-    blocking(move || caravel_volumes::setup(&directory, &pod, &objects, &facts, &mut KernelMounter))
-        .await
-        .map_err(|e| e.to_string())
+    let data_dir = context.config.data_dir.clone();
+    blocking(move || {
+        claims::follow_data_dir(&mut objects.claims, &data_dir);
+        caravel_volumes::setup(&directory, &pod, &objects, &facts, &mut KernelMounter)
+    })
+    .await
+    .map_err(|e| e.to_string())
 }
 
 /// Brings live volumes up to date.

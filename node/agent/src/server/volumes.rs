@@ -40,17 +40,36 @@ pub(super) async fn answer(
     let Ok(size) = query.text("size").map(str::parse).transpose() else {
         return text(StatusCode::BAD_REQUEST, "size is not a number of bytes");
     };
-    let (parent, own) = (root.path.clone(), (method.clone(), name.to_owned()));
-    let work = detached(Operation::Provision, &parent.join(name), move || {
-        apply(&own.0, &root, &own.1, size)
+    let parent = root.path.clone();
+    let path = parent.join(name);
+    let own = (
+        method.clone(),
+        name.to_owned(),
+        state.places.volumes.clone(),
+    );
+    let work = detached(Operation::Provision, &path, move || {
+        let (method, name, default) = own;
+        let is_moved = !root.is_default
+            && method != Method::PUT
+            && local_path::moved::belongs_to(&default, &root.path, &name)?;
+        let root = if is_moved {
+            Root {
+                path: default,
+                is_default: true,
+            }
+        } else {
+            root
+        };
+        apply(&method, &root, &name, size).map(|directory| (root.path, directory))
     });
     let done = timeout(RESPONDS_WITHIN, work).await.ok().flatten();
     match done.unwrap_or_else(|| Err(io::Error::other("the disk does not respond"))) {
-        Ok(directory) => {
+        Ok((parent, directory)) => {
             if method == Method::DELETE {
                 let _ = timeout(PURGE, super::listener::purge(parent, vec![name.to_owned()])).await;
             }
-            let mut response = text(StatusCode::OK, &directory.path.to_string_lossy());
+            // The server knows a moved volume by its former path.
+            let mut response = text(StatusCode::OK, &path.to_string_lossy());
             let enforced = HeaderValue::from_static(if directory.is_limited {
                 "true"
             } else {

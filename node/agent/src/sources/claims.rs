@@ -3,11 +3,13 @@
 pub(crate) mod exclusive;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use caravel_api::ObjectMetaExt;
+use caravel_api::storage::{LOCAL_PATH, NODE_PATH, PROVISIONED_BY, annotation};
 use caravel_pod::placement::NodeTerm;
-use caravel_volumes::{Claimed, needs};
+use caravel_volumes::{Claimed, local_path, needs};
 use k8s_openapi::api::core::v1::{
     Node, NodeSelectorTerm, PersistentVolume, PersistentVolumeClaim, Pod,
 };
@@ -50,6 +52,25 @@ pub(crate) async fn of_pod(api: &Api, pod: &Pod) -> Result<BTreeMap<String, Clai
         found.insert(name, claimed);
     }
     Ok(found)
+}
+
+/// Corrects the paths of the local-path volumes that were moved with the data directory. Blocks.
+pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: &Path) {
+    let root = data_dir.join(local_path::DIRECTORY);
+    for volume in claims
+        .values_mut()
+        .filter_map(|claimed| claimed.volume.as_mut())
+    {
+        let volume = Arc::make_mut(volume);
+        if annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH)
+            && annotation(&volume.metadata, NODE_PATH).is_none()
+            && let Some(local) = volume.spec.as_mut().and_then(|spec| spec.local.as_mut())
+            && !Path::new(&local.path).starts_with(&root)
+            && let Some(moved) = local_path::moved::find(&root, Path::new(&local.path))
+        {
+            local.path = moved.to_string_lossy().into_owned();
+        }
+    }
 }
 
 /// Fails if a volume belongs to other nodes. A pod with `spec.nodeName` bypasses the scheduler, and the same path on this machine

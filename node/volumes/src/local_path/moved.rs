@@ -1,0 +1,93 @@
+//! Finds volumes after the node's data directory was moved. A PersistentVolume's path cannot change (ADR 54).
+//!
+//! A directory that is still at the volume's path always wins, and none is ever created.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use super::{is_marked, place};
+
+/// The former paths of this root, one a line.
+const MOVED_FROM: &str = ".moved-from";
+
+/// The directory in `root` that was created at `path`, if it is no longer there.
+pub fn find(root: &Path, path: &Path) -> Option<PathBuf> {
+    let moved = place(root, path.file_name()?.to_str()?).ok()?;
+    (moved.is_dir() && is_missing(path)).then_some(moved)
+}
+
+/// Whether the volume `name` of the root `former` now belongs to `root`. The move is recorded, so that a repeated deletion is not
+/// mistaken for one on a disk that is not mounted.
+///
+/// # Errors
+/// An invalid name.
+pub fn belongs_to(root: &Path, former: &Path, name: &str) -> io::Result<bool> {
+    let path = place(former, name)?;
+    let record = root.join(MOVED_FROM);
+    let known = fs::read_to_string(&record).unwrap_or_default();
+    let is_known = known.lines().any(|line| Path::new(line) == former);
+    if find(root, &path).is_none() {
+        return Ok(is_known && is_missing(&path) && !is_marked(former));
+    }
+    if !is_known {
+        // A full disk must not prevent a deletion.
+        let _ = fs::File::options()
+            .append(true)
+            .create(true)
+            .open(record)
+            .and_then(|mut file| {
+                file.write_all(format!("{}\n", former.display()).as_bytes())?;
+                file.sync_all()
+            });
+    }
+    Ok(true)
+}
+
+fn is_missing(path: &Path) -> bool {
+    matches!(path.try_exists(), Ok(false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_follows_its_root_only_once_it_has_left_the_old_one() {
+        for (in_old, in_new, is_moved) in [
+            (false, true, true),
+            (true, true, false),
+            (true, false, false),
+            (false, false, false),
+        ] {
+            let top = tempfile::tempdir().unwrap();
+            let [old, new] = ["old", "new"].map(|name| top.path().join(name));
+            for (root, exists) in [(&old, in_old), (&new, in_new)] {
+                if exists {
+                    fs::create_dir_all(root.join("pvc-1")).unwrap();
+                }
+            }
+            assert_eq!(
+                find(&new, &old.join("pvc-1")),
+                is_moved.then(|| new.join("pvc-1"))
+            );
+            assert_eq!(belongs_to(&new, &old, "pvc-1").unwrap(), is_moved);
+            assert_eq!(belongs_to(&new, &old, "pvc-deleted").unwrap(), is_moved);
+        }
+    }
+
+    #[test]
+    fn a_released_record_is_read() {
+        let root =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/local-path/volumes");
+        for (former, expected) in [
+            ("/former/node/volumes", true),
+            ("/unmounted/volumes", false),
+        ] {
+            assert_eq!(
+                belongs_to(&root, Path::new(former), "pvc-1").unwrap(),
+                expected
+            );
+        }
+    }
+}
