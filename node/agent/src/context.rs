@@ -45,6 +45,8 @@ pub(crate) struct NodeContext {
     pub services_known: watch::Receiver<bool>,
     /// The pods that ran before this daemon began are in `pods`.
     pub pods_known: std::sync::atomic::AtomicBool,
+    /// No server has registered this node since the daemon started, and static pods no longer wait for that.
+    pub standalone: watch::Sender<bool>,
     /// Host ports and the like are compiled from the pods: this asks for it.
     pub rules_changed: Arc<tokio::sync::Notify>,
     pub policy_feed: Feed,
@@ -67,6 +69,18 @@ pub(crate) struct NodeContext {
 }
 
 impl NodeContext {
+    pub fn is_standalone(&self) -> bool {
+        *self.standalone.borrow()
+    }
+
+    pub async fn until_standalone_ends(&self) {
+        let _ = self
+            .standalone
+            .subscribe()
+            .wait_for(|standalone| !standalone)
+            .await;
+    }
+
     pub fn annotate(&self, key: &'static str, value: Option<String>) {
         (self.annotations).send_if_modified(|all| all.insert(key, value.clone()) != Some(value));
     }

@@ -20,6 +20,7 @@ use crate::machine::health::{self, Health, Part};
 use crate::machine::lease;
 use crate::machine::network::{self, rules::Cluster};
 use crate::machine::node;
+use crate::machine::node_status;
 use crate::machine::reload;
 use crate::machine::rotation;
 use crate::metrics::METRICS;
@@ -139,6 +140,7 @@ pub async fn run_with(
         services: services.clone(),
         services_known,
         pods_known: false.into(),
+        standalone: watch::Sender::default(),
         rules_changed: changed.clone(),
         policy_feed: Default::default(),
         policies: watch::Sender::default(),
@@ -172,9 +174,27 @@ pub async fn run_with(
             .map(drop),
     );
 
-    // 3. Node first: whatever follows is allowed to a node that is known.
+    // 3. Register the Node: only static pods can do without it.
+    let (wanted, statics) = watch::channel(Default::default());
+    let (listed, mirrors) = watch::channel(None);
+    let configured = configured_node(&context);
+    tasks.start(static_pods::sources::follow(
+        context.clone(),
+        configured.clone(),
+        wanted,
+    ));
+    tasks.start(crate::machine::shutdown::drain_on_request(context.clone()));
+    let mut bound = Bound::open(
+        context.clone(),
+        nodes.clone(),
+        configured,
+        statics.clone(),
+        listed,
+    )
+    .await
+    .context("read what the container runtime has")?;
     let uplink = network::uplink::Uplink::observe(&context, None).await;
-    let Some(registered) = node::register(&context).await else {
+    let Some(registered) = Box::pin(bound.register(&uplink, &opened)).await else {
         return Ok(());
     };
     tracing::info!(node = context.config.name, "node registered");
@@ -289,6 +309,7 @@ pub async fn run_with(
     tasks.start(scraping::keep(context.clone(), scraped.clone()));
 
     for work in [
+        network::standalone::keep_saved(context.clone()).boxed(),
         plugins::registry::keep(context.clone()).boxed(),
         csi::node_info::keep(context.clone(), nodes.clone()).boxed(),
         devices::plugin::keep(context.clone()).boxed(),
@@ -298,18 +319,11 @@ pub async fn run_with(
         tasks.start(shutdown.clone().run_until_cancelled_owned(work).map(drop));
     }
 
-    // 5. Pods last.
-    let (wanted, statics) = watch::channel(Default::default());
-    let (listed, mirrors) = watch::channel(None);
-    tasks.start(static_pods::sources::follow(
-        context.clone(),
-        registered.clone(),
-        wanted,
-    ));
+    // 5. The API's pods last.
     tasks.start(static_pods::mirror::keep(
         context.clone(),
         nodes.clone(),
-        statics.clone(),
+        statics,
         mirrors,
     ));
     tasks.start(eviction::keep(
@@ -317,10 +331,6 @@ pub async fn run_with(
         collector,
         registered.clone(),
     ));
-    tasks.start(crate::machine::shutdown::drain_on_request(context.clone()));
-    let bound = Bound::open(context.clone(), nodes, registered, statics, listed)
-        .await
-        .context("read what the container runtime has")?;
     tasks.start(bound.run());
 
     // 6. The node's own server, here: if it cannot listen the daemon ends and says so.
@@ -352,6 +362,22 @@ pub async fn run_with(
     shutdown.cancel();
     tasks.ended().await;
     served
+}
+
+/// The Node as far as this machine knows it without a server.
+fn configured_node(context: &NodeContext) -> Node {
+    let mut node = Node::default();
+    node.metadata.name = Some(context.config.name.clone());
+    node.metadata.labels = Some(node_status::labels(&context.config));
+    node.status = Some(node_status::status(
+        &context.config,
+        &context.machine,
+        &[],
+        &Health::starting(),
+        &node,
+        caravel_api::time::now(),
+    ));
+    node
 }
 
 async fn open_images(config: &NodeConfig) -> anyhow::Result<ImageStore> {

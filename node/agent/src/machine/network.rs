@@ -14,6 +14,7 @@ pub(crate) mod links;
 pub(crate) mod policies;
 pub(crate) mod readiness;
 pub(crate) mod rules;
+pub(crate) mod standalone;
 pub(crate) mod uplink;
 mod warnings;
 

@@ -214,6 +214,7 @@ impl Actor {
         let mut demands = self.context.demands.subscribe();
         let mut health = self.context.health.subscribe();
         let mut network = self.context.network.clone();
+        let mut standalone = self.context.standalone.subscribe();
         let mut devices = self.context.devices.counts.subscribe();
         let log_directory = logs::log_directory(&self.context, &self.pod);
         caravel_threads::blocking(|| {
@@ -271,6 +272,7 @@ impl Actor {
                 Ok(()) = demands.changed() => {}
                 Ok(()) = health.changed() => {}
                 Ok(()) = network.changed() => {}
+                Ok(()) = standalone.changed() => {}
                 Ok(()) = devices.changed(), if !self.seen.devices.is_empty() => {}
                 () = tokio::time::sleep_until(wake) => {}
             }
@@ -304,7 +306,7 @@ impl Actor {
         if let Some(at) = self.reported.trusted_at().filter(|at| *at > base) {
             wake = wake.min(at);
         }
-        if !self.seen.written && !self.seen.gone && !self.writing {
+        if !self.seen.written && !self.seen.gone && !self.writing && !self.context.is_standalone() {
             wake = wake.min(self.token_at + WRITE_EVERY);
         }
         wake.max(base + Duration::from_millis(1))
@@ -333,7 +335,7 @@ impl Actor {
             .is_current(&new, is_node_ready, Instant::now());
         let held = (self.replaced_by).filter(|until| now < *until && !is_ready(Some(&new)));
         let is_due = !self.seen.written && !self.seen.gone && held.is_none();
-        if is_due && !self.writing && self.tokens > 0 {
+        if is_due && !self.writing && self.tokens > 0 && !self.context.is_standalone() {
             self.tokens -= 1;
             self.writing = true;
             self.reported.begin_write();

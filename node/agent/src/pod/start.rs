@@ -144,10 +144,12 @@ async fn build(
     unsupported::admit_ephemeral(pod, container, apparmor::is_enabled())
         .map_err(SpecError::config)?;
     let mut known = context.services_known.clone();
-    if !matches!(
-        tokio::time::timeout(SERVICES, known.wait_for(|known| *known)).await,
-        Ok(Ok(_))
-    ) {
+    if !context.is_standalone()
+        && !matches!(
+            tokio::time::timeout(SERVICES, known.wait_for(|known| *known)).await,
+            Ok(Ok(_))
+        )
+    {
         return Err(SpecError::config(
             "services have not yet been read at least once, cannot construct envvars",
         ));

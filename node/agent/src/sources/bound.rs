@@ -4,6 +4,7 @@
 //! that is new is taken or refused here, one after the other, so that no two are counted against the same room.
 
 mod resizes;
+mod standalone;
 mod statics;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +21,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::reflector::{ObjectRef, Store};
 use kube::runtime::watcher::{self, Event};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
 use crate::admission::{self, Refusal};
 use crate::context::NodeContext;
@@ -41,7 +42,7 @@ const RESTART: Duration = Duration::from_secs(10);
 pub(crate) struct Bound {
     context: Arc<NodeContext>,
     nodes: Store<Node>,
-    /// The Node as it was registered, until the watch knows it.
+    /// The Node as it is configured and then as it was registered, until the watch knows it.
     registered: Node,
     actors: BTreeMap<String, watch::Sender<PodUpdate>>,
     /// Each yields its pod's UID, and whether its actor panicked.
@@ -115,14 +116,7 @@ impl Bound {
                 tokio::select! {
                     () = shutdown.cancelled() => return self.end().await,
                     Some(ended) = self.running.join_next() => {
-                        if let Ok((uid, panicked)) = ended {
-                            let actor = self.actors.remove(&uid);
-                            self.refused.remove(&uid);
-                            if let Some(actor) = actor.filter(|_| panicked) {
-                                let handed = actor.borrow().clone();
-                                Box::pin(self.restart(uid, handed)).await;
-                            }
-                        }
+                        self.ended(ended).await;
                         Box::pin(self.follow_statics()).await;
                     }
                     Ok(()) = self.statics.changed() => Box::pin(self.follow_statics()).await,
@@ -144,6 +138,16 @@ impl Bound {
                 () = shutdown.cancelled() => return self.end().await,
                 () = tokio::time::sleep(AGAIN) => {}
             }
+        }
+    }
+
+    async fn ended(&mut self, ended: Result<(String, bool), JoinError>) {
+        let Ok((uid, panicked)) = ended else { return };
+        let actor = self.actors.remove(&uid);
+        self.refused.remove(&uid);
+        if let Some(actor) = actor.filter(|_| panicked) {
+            let handed = actor.borrow().clone();
+            Box::pin(self.restart(uid, handed)).await;
         }
     }
 
@@ -232,7 +236,7 @@ impl Bound {
         let mut refusal = admission::confinement::admit(pod, self.context.machine.has_selinux)
             .and_then(|()| admission::admit(pod, node, &others, sysctls))
             .err()?;
-        if refusal.depends_on_node() {
+        if refusal.depends_on_node() && !self.context.is_standalone() {
             // Somebody may just have changed the Node, and this watch not have told it yet.
             let nodes = caravel_client::Api::<Node>::all(self.context.api.client());
             match self.context.api.request(nodes.get(name)).await {

@@ -38,6 +38,10 @@ pub(crate) async fn cover(
     pod: &Pod,
     attached: caravel_network::Attached,
 ) -> Result<(), String> {
+    if context.is_standalone() {
+        // Only the pods of namespaces without policies are started then.
+        return Ok(());
+    }
     let ip = attached.ip;
     let uid = pod.metadata.uid();
     let revision = match is_static(uid) {

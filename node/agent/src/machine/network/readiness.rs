@@ -163,7 +163,7 @@ async fn report(context: &NodeContext, fault: &Fault, notice: &mut Option<Warnin
     health::report(&context.health, Part::Reachability, problem);
 }
 
-fn needs(context: &NodeContext) -> Needs {
+pub(super) fn needs(context: &NodeContext) -> Needs {
     Needs {
         pods: context.config.cluster_cidr,
         bridge: context.config.bridge.clone(),

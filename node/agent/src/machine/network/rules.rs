@@ -221,9 +221,31 @@ fn machine(context: &NodeContext, cluster: &Cluster) -> Option<Machine> {
     cluster.nodes.wait_until_ready().now_or_never()?.ok()?;
     let known = *context.services_known.borrow() && context.pods_known.load(Ordering::Acquire);
     let own = cluster.nodes.get(&ObjectRef::new(&context.config.name));
-    let external = own.iter().flat_map(|it| node::addresses(it, "ExternalIP"));
-    let assigned = own.as_deref().and_then(node::pod_ranges);
     (known && has_slices).then(|| Machine {
+        ranges: service_ranges(&cluster.ranges),
+        zone: zone(&cluster.nodes, &context.config.name),
+        ..local_machine(context, own.as_deref())
+    })
+}
+
+/// Applies the rules that need no server: masquerading and host ports.
+pub(super) fn sync_local(
+    context: &NodeContext,
+    proxy: &mut ServiceProxy<Nft>,
+) -> anyhow::Result<()> {
+    let host_ports = host_ports(context);
+    proxy.sync(&local_machine(context, None), &host_ports)?;
+    route_loopback(
+        &context.config.bridge,
+        host_ports.iter().any(|port| port.pod.is_ipv4()),
+    );
+    Ok(())
+}
+
+fn local_machine(context: &NodeContext, own: Option<&Node>) -> Machine {
+    let external = own.iter().flat_map(|it| node::addresses(it, "ExternalIP"));
+    let assigned = own.and_then(node::pod_ranges);
+    Machine {
         addresses: context.config.node_ips().chain(external).collect(),
         ports_in_use: BTreeSet::new(),
         reserved_ports: RESERVED_PORTS
@@ -240,13 +262,13 @@ fn machine(context: &NodeContext, cluster: &Cluster) -> Option<Machine> {
             .collect(),
         pod_ranges: assigned.or_else(|| Some(context.network.borrow().as_ref()?.ranges())),
         dns_ports: *context.config.residents.dns_ports.borrow(),
-        ranges: service_ranges(&cluster.ranges),
-        zone: zone(&cluster.nodes, &context.config.name),
+        ranges: BTreeSet::new(),
+        zone: None,
         node: context.config.name.clone(),
         cluster_cidr: context.config.cluster_cidr,
         dns_ip: context.config.cluster_dns,
         api: context.config.api_for_pods,
-    })
+    }
 }
 
 /// Lets packets from and to the loopback range cross the bridge, only while a host port needs it and the rules guard it.

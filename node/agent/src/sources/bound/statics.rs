@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use super::Bound;
 use crate::pod::actor::PodUpdate;
-use crate::sources::static_pods::{is_static, mirror};
+use crate::sources::static_pods::{DesiredPods, is_static, mirror};
 
 impl Bound {
     pub(super) async fn mirrored(&mut self, pod: Pod, exists: bool) {
@@ -25,16 +25,10 @@ impl Bound {
 
     /// Begins and ends actors as the manifests say. Waits for the first list, so that the API's pods count for the room.
     pub(super) async fn follow_statics(&mut self) {
-        let wanted = self.statics.borrow_and_update().clone();
         let Some(mirrors) = self.mirrors.borrow().clone() else {
             return;
         };
-        for (uid, actor) in &self.actors {
-            if is_static(uid) && !wanted.pods.contains_key(uid) {
-                actor.send_if_modified(|handed| !std::mem::replace(&mut handed.gone, true));
-            }
-        }
-        self.end_orphans(|uid| is_static(uid) && wanted.lacks(uid));
+        let wanted = self.end_removed_statics();
         for (uid, pod) in &wanted.pods {
             if self.has_ending(pod) {
                 continue;
@@ -42,12 +36,26 @@ impl Bound {
             let mut pod = (**pod).clone();
             let mirror = mirrors.values().find(|one| mirror::shows(one) == Some(uid));
             pod.status = mirror.and_then(|mirror| remembered(mirror));
+            pod.metadata.resource_version =
+                mirror.and_then(|mirror| mirror.metadata.resource_version.clone());
             self.apply(pod).await;
         }
     }
 
+    /// Stops the pods whose manifests are gone, and returns the others.
+    pub(super) fn end_removed_statics(&mut self) -> DesiredPods {
+        let wanted = self.statics.borrow_and_update().clone();
+        for (uid, actor) in &self.actors {
+            if is_static(uid) && !wanted.pods.contains_key(uid) {
+                actor.send_if_modified(|handed| !std::mem::replace(&mut handed.gone, true));
+            }
+        }
+        self.end_orphans(|uid| is_static(uid) && wanted.lacks(uid));
+        wanted
+    }
+
     /// An earlier pod of the same name ends first: it may hold the same ports and files.
-    fn has_ending(&self, pod: &Pod) -> bool {
+    pub(super) fn has_ending(&self, pod: &Pod) -> bool {
         let is_namesake = |handed: &PodUpdate| {
             let other = &handed.pod.metadata;
             (&other.namespace, &other.name) == (&pod.metadata.namespace, &pod.metadata.name)
