@@ -4,7 +4,7 @@
 //! but earlier releases accepted it.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::encoding::decode;
 use crate::error::Error;
@@ -33,40 +33,6 @@ pub fn documents_to_json(yaml: &[u8], is_string: IsString<'_>) -> Result<Vec<Vec
     let text = decode(yaml)?;
     let mut tree = Tree::new(&text)?;
     std::iter::from_fn(|| next(&mut tree, is_string).transpose()).collect()
-}
-
-/// The keys that a mapping of the first document sets twice, as `line 9: key "foo" already set in map`; at most 100.
-/// Overriding a merged key is not a duplicate. Syntax errors are left to [`to_json`].
-pub fn duplicate_keys(yaml: &[u8]) -> Vec<String> {
-    let search = || {
-        let text = decode(yaml).ok()?;
-        let mut tree = Tree::new(&text).ok()?;
-        let (mut open, mut found) = (vec![tree.next_document().ok()??], BTreeSet::new());
-        while let Some(node) = open.pop().filter(|_| found.len() < 100) {
-            match node.kind {
-                Kind::Sequence => open.extend(tree.children(node)),
-                Kind::Mapping => {
-                    let mut seen = BTreeSet::new();
-                    for &[name, value] in tree.children(node).as_chunks::<2>().0 {
-                        let text = key(&tree, name);
-                        if text != "<<" && !seen.insert(text.clone()) && found.len() < 100 {
-                            found.insert((
-                                name.position.line,
-                                text.chars().take(256).collect::<String>(),
-                            ));
-                        }
-                        open.push(value);
-                    }
-                }
-                Kind::Plain | Kind::String => {}
-            }
-        }
-        Some(found)
-    };
-    let found = search().into_iter().flatten();
-    found
-        .map(|(line, key)| format!("line {line}: key {key:?} already set in map"))
-        .collect()
 }
 
 fn next(tree: &mut Tree<'_>, is_string: IsString<'_>) -> Result<Option<Vec<u8>>, Error> {
@@ -159,7 +125,7 @@ impl<'a> Writer<'a, '_> {
 }
 
 /// A key that is not a string becomes one: `8080`, `true` for `yes`, `8` for `010`.
-fn key<'a>(tree: &'a Tree<'_>, node: Node) -> Cow<'a, str> {
+pub(crate) fn key<'a>(tree: &'a Tree<'_>, node: Node) -> Cow<'a, str> {
     match tree.value(node) {
         Some(Scalar::Bool(value)) => value.to_string().into(),
         Some(Scalar::Int(value)) => value.to_string().into(),

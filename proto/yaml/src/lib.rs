@@ -9,6 +9,7 @@ mod encoding;
 mod error;
 mod events;
 mod json;
+mod keys;
 mod scalar;
 mod settings;
 mod tree;
@@ -17,7 +18,8 @@ mod write;
 
 pub use encoding::{decode, read_file};
 pub use error::Error;
-pub use json::{Step, documents_to_json, duplicate_keys, to_json};
+pub use json::{Step, documents_to_json, to_json};
+pub use keys::{KeyWarnings, check_keys, check_keys_of_documents, duplicate_keys};
 pub use scalar::boolean;
 pub use settings::{Setting, settings};
 pub use typed::{Entries, from_str};

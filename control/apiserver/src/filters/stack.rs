@@ -165,6 +165,13 @@ fn deadline(context: &RequestContext) -> Result<Duration, ApiError> {
         return Ok(DEADLINE);
     };
     let Ok(asked) = caravel_api::duration::parse(text) else {
+        // Release 0.2.0 ignored the parameter, so its clients may send `30` or `1d`.
+        if text.starts_with(|first: char| first.is_ascii_digit()) {
+            context
+                .annotations
+                .warn("the timeout in the request URL is ignored: use a duration such as 30s");
+            return Ok(DEADLINE);
+        }
         let text = caravel_api::field::abbreviated(text);
         return Err(ApiError::bad_request(format!(
             "invalid timeout specified in the request URL - time: invalid duration {text:?}"

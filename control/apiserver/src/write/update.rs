@@ -180,7 +180,7 @@ impl Writer<'_> {
                 let mut new = new.clone_object();
                 lists::reserve(admission, Some(&mut *new), Some(&*old))?;
                 let errors = match part {
-                    Part::Main => resource.validate_update(&*new, &*old),
+                    Part::Main => validate_update(target, &*new, &*old),
                     Part::Status => resource.validate_status(&*new, &*old),
                     Part::Ephemeral => match new.typed().zip(old.typed()) {
                         Some((new, old)) => ephemeral::validate(new, old),
@@ -240,6 +240,22 @@ impl Writer<'_> {
             warnings,
         }))
     }
+}
+
+/// A default that the stored object lacks is not a change: it may be from an earlier release, or from a CRD of a now built-in kind.
+fn validate_update(
+    target: &Target,
+    new: &dyn Object,
+    old: &dyn Object,
+) -> caravel_api::FieldErrors {
+    let resource = target.resource();
+    let errors = resource.validate_update(new, old);
+    if errors.is_empty() || target.resource_type.made.is_some() {
+        return errors;
+    }
+    let mut old = old.clone_object();
+    resource.apply_defaults(&mut *old);
+    resource.validate_update(new, &*old)
 }
 
 /// Checks that `new` is the object that the request names, and fills in what identifies it.

@@ -5,6 +5,7 @@ mod aggregation;
 mod ask;
 mod audit;
 mod computed;
+mod earlier_releases;
 mod faults;
 mod go_keys;
 mod indexes;

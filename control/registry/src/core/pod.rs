@@ -119,16 +119,6 @@ impl Strategy for Pod {
             errors.forbidden(&at.child("ephemeralContainers"), "cannot be set on create");
         }
         references::validate(&mut errors, spec, &at);
-        // Only here: earlier releases stored such pods and templates, and they must stay writable.
-        for (name, value) in [
-            ("setHostnameAsFQDN", spec.set_hostname_as_fqdn),
-            ("hostNetwork", spec.host_network),
-        ] {
-            if value == Some(true) && text(&spec.hostname_override).is_some() {
-                let why = format!("may not be specified when {name} is true");
-                errors.forbidden(&at.child("hostnameOverride"), why);
-            }
-        }
         if text(&spec.node_name).is_some()
             && spec
                 .scheduling_gates

@@ -27,6 +27,11 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Pod>, String> {
             _ => return Err("kind must be Pod or PodList".into()),
         }
     }
+    let keys = caravel_yaml::check_keys_of_documents(bytes);
+    for warning in keys.duplicate.iter().chain(&keys.converted) {
+        let pod = pods.first().and_then(|pod| pod.metadata.name.as_deref());
+        tracing::warn!(pod, "static pod manifest: {warning}");
+    }
     Ok(pods)
 }
 

@@ -74,8 +74,16 @@ impl Direction {
         fn list<T>(list: &Option<Vec<T>>) -> &[T] {
             list.as_deref().unwrap_or_default()
         }
-        let mut types = spec.policy_types.iter().flatten();
-        types.find(|it| it.eq_ignore_ascii_case(self.name()))?;
+        let isolates = match list(&spec.policy_types) {
+            // A policy that was stored under a CRD lacks the API's default.
+            [] => matches!(self, Self::Ingress) || !list(&spec.egress).is_empty(),
+            types => types
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(self.name())),
+        };
+        if !isolates {
+            return None;
+        }
         Some(match self {
             Self::Ingress => (list(&spec.ingress).iter())
                 .map(|rule| (list(&rule.from), list(&rule.ports)))

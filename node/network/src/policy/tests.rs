@@ -96,6 +96,20 @@ fn allowed(compiled: &State, pod: &str) -> Option<Vec<String>> {
 }
 
 #[test]
+fn a_policy_without_types_has_the_default_ones() {
+    for (spec, expected) in [
+        (json!({}), [true, false]),
+        (json!({"egress": [{}]}), [true, true]),
+    ] {
+        let (objects, machine) = cluster(spec);
+        let compiled = compile(&objects, &machine);
+        let isolated = ["10.42.0.2/ingress", "10.42.0.2/egress"]
+            .map(|chain| allowed(&compiled, chain).is_some());
+        assert_eq!(isolated, expected);
+    }
+}
+
+#[test]
 fn rules_allow_their_peers_and_ports() {
     let (web, b) = (
         json!({"matchLabels": {"app": "web"}}),

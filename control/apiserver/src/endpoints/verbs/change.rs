@@ -6,7 +6,7 @@ use crate::conversion;
 use crate::encoding::respond;
 use crate::encoding::shape;
 use crate::endpoints::verbs::list;
-use crate::endpoints::verbs::patch::duplicate_keys;
+use crate::endpoints::verbs::patch::check_keys;
 use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::request::decoding::MAX_PRICED;
@@ -41,7 +41,7 @@ async fn object(
     ) {
         let yaml = read(body).await?;
         super::reserve_for_aliases(&yaml).await;
-        warnings = duplicate_keys(&yaml, validation)?;
+        warnings = check_keys(&yaml, validation)?;
         body = full(yaml);
     }
     let json = json_body(context, body, caravel_registry::types(resource_type)).await?;

@@ -79,7 +79,7 @@ impl Patch {
         if form == Form::Apply {
             super::reserve_for_aliases(&bytes).await;
             let validation = WriteOptions::parse(&context.query, None, "PatchOptions")?.validation;
-            duplicate_keys(&bytes, validation)?
+            check_keys(&bytes, validation)?
                 .iter()
                 .for_each(|text| context.annotations.warn(text));
             bytes = yaml_to_json(&bytes, caravel_registry::types(resource_type))?;
@@ -115,19 +115,19 @@ impl Patch {
     }
 }
 
-/// Keys that a YAML body sets twice: an error, or what to warn about.
-pub(super) fn duplicate_keys(yaml: &[u8], validation: Validation) -> Result<Vec<String>, ApiError> {
+/// Keys that a YAML body sets twice or that change in JSON: an error, or what to warn about.
+pub(super) fn check_keys(yaml: &[u8], validation: Validation) -> Result<Vec<String>, ApiError> {
     if validation == Validation::Ignore {
         return Ok(Vec::new());
     }
-    let found = caravel_yaml::duplicate_keys(yaml);
-    if validation == Validation::Strict && !found.is_empty() {
-        let found = found.join("\n  ");
+    let found = caravel_yaml::check_keys(yaml);
+    if validation == Validation::Strict && !found.duplicate.is_empty() {
+        let found = [found.duplicate, found.converted].concat().join("\n  ");
         return Err(ApiError::bad_request(format!(
             "error strict decoding YAML: yaml: unmarshal errors:\n  {found}"
         )));
     }
-    Ok(found)
+    Ok([found.duplicate, found.converted].concat())
 }
 
 /// Unknown fields in an applied configuration, in the words of Kubernetes' field manager.

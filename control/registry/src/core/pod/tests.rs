@@ -54,7 +54,7 @@ fn new_pods() {
         (json!({}), "[]"),
         (
             json!({"spec": {"hostnameOverride": "a", "setHostnameAsFQDN": true}}),
-            "spec.hostnameOverride: Forbidden: may not be specified when setHostnameAsFQDN is true",
+            "[]",
         ),
         (
             json!({"spec": {"securityContext": {"windowsOptions": {"runAsUserName": "a"}}}}),
@@ -66,7 +66,7 @@ fn new_pods() {
         ),
         (
             json!({"spec": {"hostnameOverride": "a", "hostNetwork": true}}),
-            "spec.hostnameOverride: Forbidden: may not be specified when hostNetwork is true",
+            "[]",
         ),
         (
             json!({"spec": {"containers": []}}),
