@@ -37,4 +37,5 @@ pub use filters::audit::policy::AuditPolicy;
 pub use proxy::kubelet::{Endpoint, KubeletError, endpoint};
 pub use server::ApiServer;
 pub use write::internal::Internal;
+pub use write::offline::OfflineServer;
 pub use write::{DeleteOptions, Propagation, Written};

@@ -8,6 +8,7 @@
 mod create;
 mod delete;
 pub(crate) mod internal;
+pub(crate) mod offline;
 mod retry;
 mod review;
 pub(crate) mod service_range;

@@ -1,10 +1,12 @@
 //! Checks whether this release can take over a running cluster, and lists what would change. It only reads.
 
+mod changes;
 mod cluster;
 mod discovery;
 mod objects;
 mod release;
 mod report;
+mod templates;
 
 use caravel_client::{Kubeconfig, connect, grpc};
 pub use report::{Report, Severity};
@@ -28,5 +30,6 @@ pub async fn check(kubeconfig: &Kubeconfig, report: &mut Report) -> anyhow::Resu
         report.add(Severity::Warning, "earlier-build", "cluster", why);
     }
     discovery::removed(&client, &served, report).await?;
-    objects::check(&client, &served, &releases, report).await
+    objects::check(&client, &served, &releases, report).await?;
+    Box::pin(templates::check(&client, &served, report)).await
 }

@@ -69,6 +69,29 @@ assert ("no-recent-backup", "cluster") not in found, found
 END
 echo "ok   a node of an older release makes a workload's new behaviour known"
 
+template() { # KIND NAMESPACE NAME FIELDS-OF-THE-POD [OF-THE-CONTAINER] [OF-THE-WORKLOAD]
+  echo "---
+{apiVersion: apps/v1, kind: $1, metadata: {namespace: $2, name: $3}, spec: {replicas: 0, selector: {matchLabels: {app: $3}},
+  template: {metadata: {labels: {app: $3}}, spec: {containers: [{name: a, image: a, ${5:-}}], $4}}, ${6:-}}}"
+}
+inside kubectl label namespace kube-public pod-security.kubernetes.io/enforce=baseline > /dev/null
+{
+  template Deployment default overhead 'overhead: {cpu: 1}'
+  template Deployment kube-public host 'hostPID: true'
+  # shellcheck disable=SC2016 # for the probe's shell
+  template Deployment default probed '' 'livenessProbe: {exec: {command: [sh, -c, "test -d /proc/$$"]}}'
+  template Deployment default fine-name 'hostNetwork: true, hostnameOverride: a, priorityClassName: system-node-critical'
+  template StatefulSet default fine-claim '' 'volumeMounts: [{name: v, mountPath: /v}]' \
+    'volumeClaimTemplates: [{metadata: {name: v}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1}}}}]'
+} | inside kubectl create -f - > "$work/said" 2>&1
+says 'Warning: spec.template.spec.hostnameOverride: ignored'
+check 0
+says 'pod-refused +Deployment default/overhead .*Overhead set without'
+says 'pod-refused +Deployment kube-public/host .*PodSecurity'
+says 'behaviour +Deployment default/probed .*exec probes'
+never 'fine-|ReplicaSet'
+echo "ok   a pod of each template goes through admission"
+
 for line in 'tls-sann: a' 'peer-port: many' 'max-pods: -' '[a'; do
   echo "$line" > "$work/bad.yaml"
   check 1 --config "$work/bad.yaml"

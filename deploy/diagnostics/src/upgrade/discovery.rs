@@ -58,22 +58,44 @@ pub async fn each(
     resource_type: &ResourceType,
     mut visit: impl FnMut(Value),
 ) -> anyhow::Result<()> {
-    let first = format!(
-        "{}/{}?limit={PAGE}",
-        root(&resource_type.api_version()),
-        resource_type.plural
-    );
-    let mut path = first.clone();
-    loop {
-        let mut list = get(client, &path).await?;
-        let page = list.get_mut("items").and_then(Value::as_array_mut);
-        page.into_iter().flatten().for_each(|it| visit(it.take()));
-        let token = text(&list, "/metadata/continue");
-        if token.is_empty() {
-            return Ok(());
+    let mut pages = Pages::of(resource_type);
+    while let Some(page) = pages.next(client).await? {
+        page.into_iter().for_each(&mut visit);
+    }
+    Ok(())
+}
+
+/// A list of all objects of a kind.
+pub struct Pages {
+    first: String,
+    next: Option<String>,
+}
+
+impl Pages {
+    pub fn of(resource_type: &ResourceType) -> Self {
+        let first = format!(
+            "{}/{}?limit={PAGE}",
+            root(&resource_type.api_version()),
+            resource_type.plural
+        );
+        Self {
+            next: Some(first.clone()),
+            first,
         }
-        let token = String::from_iter(url::form_urlencoded::byte_serialize(token.as_bytes()));
-        path = format!("{first}&continue={token}");
+    }
+
+    pub async fn next(&mut self, client: &kube::Client) -> anyhow::Result<Option<Vec<Value>>> {
+        let Some(path) = self.next.take() else {
+            return Ok(None);
+        };
+        let mut list = get(client, &path).await?;
+        let token = text(&list, "/metadata/continue");
+        if !token.is_empty() {
+            let token = String::from_iter(url::form_urlencoded::byte_serialize(token.as_bytes()));
+            self.next = Some(format!("{}&continue={token}", self.first));
+        }
+        let page = list.get_mut("items").and_then(Value::as_array_mut);
+        Ok(Some(page.map(std::mem::take).unwrap_or_default()))
     }
 }
 

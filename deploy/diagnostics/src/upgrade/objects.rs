@@ -1,82 +1,20 @@
 //! Stored objects under this program: those that it would refuse to update, and those that would behave differently.
 
+use super::changes::CHANGES;
 use super::discovery::{Served, each, items, text};
 use super::release::Version;
 use super::report::{Report, Severity};
 use caravel_api::kinds::{self, KINDS};
 use caravel_api::{ApiError, Kind as _, ResourceType};
+use caravel_net::Cidrs;
 use caravel_registry::support::{self, NewlyEnforced};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::Value;
 
-/// A change that no single field of a pod or a Service shows: the release, the kind, which objects, and the new behaviour. The
-/// kind `Pod` includes templates.
-type Change = (&'static str, &'static str, fn(&Value) -> bool, &'static str);
+/// The default of `--terminated-pod-gc-threshold`.
+const TERMINATED_PODS: usize = 12_500;
 
-const CHANGES: &[Change] = &[
-    (
-        "0.2.0",
-        "Namespace",
-        |it| has_key(&it["metadata"]["labels"], "pod-security.kubernetes.io/"),
-        "its Pod Security labels apply to new pods",
-    ),
-    (
-        "0.2.0",
-        "Pod",
-        |it| has_annotation(it, "kubernetes.io/config.mirror"),
-        "its node deletes it unless it has that static pod",
-    ),
-    (
-        "0.2.0",
-        "Pod",
-        |it| has_limit(it, "ephemeral-storage"),
-        "a pod above its ephemeral-storage limit is evicted",
-    ),
-    (
-        "0.3.0",
-        "Pod",
-        |it| has_limit(it, "hugepages-"),
-        "the pod can use only the huge pages that it requests",
-    ),
-    (
-        "0.3.0",
-        "Pod",
-        |it| has_annotation(it, "container.apparmor.security.beta.kubernetes.io/"),
-        "its AppArmor annotations apply when it next starts, and cannot be changed",
-    ),
-    (
-        "0.3.0",
-        "ServiceAccount",
-        |it| it["metadata"]["annotations"]["kubernetes.io/enforce-mountable-secrets"] == "true",
-        "its pods may use only the Secrets that it lists",
-    ),
-    (
-        "0.3.0",
-        "Service",
-        |it| {
-            it["spec"]["type"] == "LoadBalancer"
-                && it["spec"]["loadBalancerClass"].is_null()
-                && it["status"]["loadBalancer"]["ingress"][0].is_null()
-        },
-        "it gets the nodes' addresses, which opens its ports there, unless the servers have --disable load-balancer",
-    ),
-];
-
-fn has_key(map: &Value, prefix: &str) -> bool {
-    let map = map.as_object();
-    map.is_some_and(|it| it.keys().any(|key| key.starts_with(prefix)))
-}
-
-fn has_annotation(object: &Value, prefix: &str) -> bool {
-    has_key(&object["metadata"]["annotations"], prefix)
-}
-
-fn has_limit(pod: &Value, prefix: &str) -> bool {
-    let mut all = items(&pod["spec"]["containers"]).chain(items(&pod["spec"]["initContainers"]));
-    all.any(|container| has_key(&container["resources"]["limits"], prefix))
-}
-
-fn subject(resource_type: &ResourceType, object: &Value) -> String {
+pub fn subject(resource_type: &ResourceType, object: &Value) -> String {
     let name = text(object, "/metadata/name");
     match text(object, "/metadata/namespace") {
         "" => format!("{} {name}", resource_type.kind),
@@ -115,6 +53,8 @@ pub async fn check(
     report: &mut Report,
 ) -> anyhow::Result<()> {
     let fields = NewlyEnforced::by(releases);
+    let mut terminated_pods = 0;
+    let mut pod_cidrs = Vec::new();
     let stored = KINDS.iter().copied().filter(|resource_type| {
         resource_type.is_stored()
             && resource_type.is_storage_version()
@@ -125,6 +65,15 @@ pub async fn check(
         let visit = |object: Value| {
             report.objects += 1;
             let subject = subject(resource_type, &object);
+            match (resource_type.kind.as_str(), text(&object, "/status/phase")) {
+                ("Pod", "Succeeded" | "Failed") => terminated_pods += 1,
+                ("Node", _) => {
+                    let ranges = items(&object["spec"]["podCIDRs"])
+                        .filter_map(|range| range.as_str()?.parse::<Cidrs>().ok());
+                    pod_cidrs.extend(ranges.map(|range| (range, subject.clone())));
+                }
+                _ => {}
+            }
             for change in changes(resource_type, &object, releases, &fields) {
                 report.add(Severity::Change, "behaviour", &subject, change);
             }
@@ -135,7 +84,28 @@ pub async fn check(
         };
         each(client, resource_type, visit).await?;
     }
+    if releases.contains(&"0.3.0") && terminated_pods > TERMINATED_PODS {
+        let why = format!(
+            "of {terminated_pods} terminated pods, those above --terminated-pod-gc-threshold ({TERMINATED_PODS}) are deleted"
+        );
+        report.add(Severity::Change, "behaviour", "cluster", why);
+    }
+    if releases.contains(&"0.4.0") {
+        report_nested(pod_cidrs, report);
+    }
     Ok(())
+}
+
+fn report_nested(mut pod_cidrs: Vec<(Cidrs, String)>, report: &mut Report) {
+    pod_cidrs.sort_by_key(|(range, _)| range.primary().trunc());
+    pod_cidrs.dedup_by(|(inner, node), (outer, owner)| {
+        let is_nested = outer.primary().contains(&inner.primary());
+        if is_nested {
+            let why = format!("its pod CIDR {inner} is inside that of {owner}, and is not routed if that Node is older");
+            report.add(Severity::Change, "behaviour", node, why);
+        }
+        is_nested
+    });
 }
 
 fn changes(
@@ -163,7 +133,7 @@ fn changes(
 }
 
 /// Such an object is reported at its controller's template.
-fn is_from_template(object: &Value) -> bool {
+pub fn is_from_template(object: &Value) -> bool {
     items(&object["metadata"]["ownerReferences"]).any(|owner| {
         let resource_type = kinds::by_api_version(text(owner, "/apiVersion"), text(owner, "/kind"));
         owner["controller"] == true && resource_type.and_then(support::pod_in).is_some()
@@ -218,6 +188,24 @@ mod tests {
             );
             assert_eq!(found.len(), count, "{object} {found:?}");
         }
+    }
+
+    #[test]
+    fn nested_pod_cidrs_are_found() {
+        let ranges = [
+            "10.42.1.128/25",
+            "10.42.2.0/24",
+            "10.42.1.0/26",
+            "10.42.1.0/24",
+        ];
+        let mut report = Report::default();
+        report_nested(
+            ranges
+                .map(|range| (range.parse().unwrap(), range.into()))
+                .into(),
+            &mut report,
+        );
+        assert_eq!(report.findings.len(), 2);
     }
 
     #[test]
