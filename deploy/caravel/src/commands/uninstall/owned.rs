@@ -12,12 +12,15 @@ pub(super) const NODE: &[&str] = &[
     "image-store",
     "images/caravel-lab-*",
     "network/<id>",
+    "pod-network.json",
+    "pod-network.new",
     "pods/<id>",
     "pods/<id>.termination",
     "tls/identity.json",
     "tls/identity.part",
     "tls/servers.json",
     "tls/servers.new",
+    "volumes/.moved-from",
 ];
 /// Below `node-data-dir`.
 pub(super) const VOLUMES: &[&str] = &["volumes/pvc-<id>_*", "volumes/.going/pvc-<id>_*"];
