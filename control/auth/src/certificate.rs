@@ -4,7 +4,6 @@
 //! only the public key is believed. Validity begins in the past: see [`NotBefore`].
 
 mod approved;
-mod validity;
 
 pub use approved::Approved;
 use rcgen::{
@@ -14,7 +13,6 @@ use rcgen::{
 use rustls_pki_types::CertificateDer;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
-pub use validity::{NotBefore, Validity};
 
 /// kubeadm's: ten years for authorities, one for what they sign.
 pub const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
@@ -45,6 +43,15 @@ fn while_(what: &'static str) -> impl FnOnce(rcgen::Error) -> CertificateError {
 pub struct Issued {
     pub cert_pem: String,
     pub key_pem: String,
+}
+
+/// When a new certificate becomes valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotBefore {
+    /// In 1970, so that no clock is too far behind for it.
+    Epoch,
+    /// Five minutes ago, for holders that renew at a share of the period.
+    Recent,
 }
 
 /// What a leaf certificate says.

@@ -27,6 +27,7 @@ pub mod tls;
 pub mod token;
 pub mod user;
 pub mod user_request;
+pub mod validity;
 
 pub use attributes::Attributes;
 pub use authn::{Authenticator, AuthnError, IdentityView, Method};

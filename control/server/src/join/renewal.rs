@@ -2,7 +2,8 @@
 //!
 //! An expired certificate is accepted here and nowhere else, and only the last one that its Node used.
 
-use caravel_auth::certificate::{CERTIFICATE_EXPIRY, Validity};
+use caravel_auth::certificate::CERTIFICATE_EXPIRY;
+use caravel_auth::validity::Validity;
 use caravel_net::node::{is_alive, other_machine};
 use k8s_openapi::api::core::v1::Node;
 use std::net::IpAddr;

@@ -4,7 +4,7 @@ use super::Renewal;
 use super::clock::{Sample, tls_remedy};
 use crate::joining::Identity;
 use caravel_agent::rotation;
-use caravel_auth::certificate::Validity;
+use caravel_auth::validity::Validity;
 use caravel_exporter::warnings::Warning;
 use std::time::{Duration, Instant, SystemTime};
 

@@ -4,9 +4,10 @@
 
 use crate::joining::Identity;
 use caravel_auth::certificate::{
-    CERTIFICATE_EXPIRY, SERVING_SIGNER, TRUSTED_CAS, Validity, hashes, parse_pem,
+    CERTIFICATE_EXPIRY, SERVING_SIGNER, TRUSTED_CAS, hashes, parse_pem,
 };
 use caravel_auth::token::KEY_ID;
+use caravel_auth::validity::Validity;
 use caravel_client::Api;
 use futures::StreamExt as _;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;

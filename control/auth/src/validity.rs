@@ -1,17 +1,8 @@
 //! A certificate's period of validity, and when a node renews it. Pure.
 
-use super::{LEAF_VALIDITY, parse_pem};
+use crate::certificate::{LEAF_VALIDITY, parse_pem};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use std::time::{Duration, SystemTime};
-
-/// When a new certificate becomes valid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotBefore {
-    /// In 1970, so that no clock is too far behind for it.
-    Epoch,
-    /// Five minutes ago, for holders that renew at a share of the period.
-    Recent,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
