@@ -12,13 +12,15 @@ use crate::server::ApiServer;
 use caravel_api::ApiError;
 use http::{Request, header};
 use serde::de::IgnoredAny;
+use std::time::Duration;
 
-/// The body of a write must be in memory.
+/// Waits for a quarter of `deadline`, as upstream's queues do, so that the client has time to retry.
 pub(crate) async fn reserve(
     api: &ApiServer,
     context: &RequestContext,
     holder: &Holder,
     request: &mut Request<Body>,
+    deadline: Duration,
 ) -> Result<Option<Reservation>, ApiError> {
     let info = &context.info;
     let Route::Kind(resource_type, subresource) = &info.place else {
@@ -58,7 +60,11 @@ pub(crate) async fn reserve(
     // Bounds the number of requests that wait, including those without a body.
     let waiting = api.inbox.open(holder.clone(), &context.headers);
     let waiting = waiting.map_err(|_| too_many_requests(1))?;
-    let reservation = async { Ok(api.decoding.reserve(account, &info.namespace, bytes).await) };
+    let reservation = async {
+        let reservation = api.decoding.reserve(account, &info.namespace, bytes);
+        let reservation = tokio::time::timeout(deadline / 4, reservation).await;
+        reservation.map_err(|_| too_many_requests(1))
+    };
     super::pools::unless_revoked(Some(&waiting), reservation).await
 }
 

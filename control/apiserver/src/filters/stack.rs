@@ -21,7 +21,6 @@ use crate::request::context::RequestContext;
 use crate::request::info::Route;
 use crate::request::negotiate::{self};
 use crate::request::offload;
-use crate::request::retry_after::too_many_requests;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::impersonation::{self, ImpersonationError};
@@ -133,11 +132,8 @@ async fn run(
         pools::read_body(api, context, holder.clone(), &mut request),
     );
     let charge = charge.await.map_err(timed_out)??;
-    let reservation = decoding::reserve(api, context, &holder, &mut request);
-    let reservation = pools::unless_revoked(charge.as_ref(), reservation);
-    // A quarter, as in upstream's queues, so that the client has time to retry.
-    let reservation = tokio::time::timeout(deadline / 4, reservation).await;
-    let _reservation = reservation.map_err(|_| too_many_requests(1))??;
+    let reservation = decoding::reserve(api, context, &holder, &mut request, deadline);
+    let _reservation = pools::unless_revoked(charge.as_ref(), reservation).await?;
     let seat = api
         .flow
         .enter(schema, &context.user, &context.info, continues);
