@@ -290,7 +290,8 @@ fn subject(name: &str, group: Option<&str>) -> DistinguishedName {
 fn validity(params: &mut CertificateParams, start: NotBefore, now: SystemTime, ttl: Duration) {
     params.not_before = match start {
         NotBefore::Epoch => SystemTime::UNIX_EPOCH.into(),
-        NotBefore::Recent => (now - SKEW).into(),
+        // The signing time stays ahead for a while after a clock was set back.
+        NotBefore::Recent => (now.min(caravel_api::clock::system()) - SKEW).into(),
     };
     params.not_after = (now + ttl).into();
     let mut serial: [u8; 16] = rand::random();

@@ -110,10 +110,7 @@ impl Renewal<'_> {
             }
         };
         let (outdated, signal) = watch::channel(false);
-        let report = async {
-            trust::report(client.clone(), old, self.address).await;
-            std::future::pending().await
-        };
+        let report = trust::report(client.clone(), old, self.address);
         let compare = async {
             trust::compare(client.clone(), old, &outdated).await;
             tokio::time::sleep(spread(old)).await;

@@ -22,8 +22,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const RETRY: Duration = Duration::from_secs(1);
-/// During a rotation the report is repeated, in case the Node was deleted and registered again.
+/// The report is repeated, in case the Node was deleted and registered again: this often during a rotation, and rarely otherwise.
 const REPEAT: Duration = Duration::from_secs(30);
+const REPEAT_RARELY: Duration = Duration::from_secs(900);
 
 /// Keeps `outdated` true while the cluster publishes bundles and none of them equals the node's. Returns when the token key changes.
 pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch::Sender<bool>) {
@@ -62,7 +63,7 @@ pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch
 }
 
 /// Annotates the Node with its certificate's expiry and, if the CA was ever replaced, with the CAs that it trusts.
-pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) {
+pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) -> ! {
     let trusted = hashes(&identity.ca);
     let expiry = Validity::of_pem(&identity.client_cert).map(|it| it.expiry().to_string());
     let mut annotations = json!({CERTIFICATE_EXPIRY: expiry});
@@ -75,7 +76,7 @@ pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) 
     loop {
         let patched = Box::pin(patch_own(&nodes, &identity.node, address, &patch));
         let wait = match tokio::time::timeout(REPEAT, patched).await {
-            Ok(Ok(())) if trusted.len() == 1 => return,
+            Ok(Ok(())) if trusted.len() == 1 => REPEAT_RARELY,
             Ok(Ok(())) => REPEAT,
             Ok(Err(error)) => {
                 tracing::debug!(%error, "report the node's certificates");
