@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use caravel_runtime::{Container as RuntimeContainer, ContainerState, Exit, Sandbox};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, Probe};
 
 use super::observed::{Attempt, Observed, Probes, Stage, label};
 use super::resize::cpu_and_memory;
@@ -57,16 +57,27 @@ pub(super) fn recover(
         };
         let attempt = recorded(container, now);
         let status = statuses(pod).find(|it| id_of(&it.container_id) == Some(&attempt.id));
+        let mut all = pod.spec.iter().flat_map(caravel_pod::spec::containers);
+        let spec = all.find(|it| it.name == *name);
+        let started = match (status, &container.state) {
+            (Some(status), _) => status.started.unwrap_or(false),
+            // A static pod has no status without a server.
+            (None, ContainerState::Running(run)) => spec
+                .and_then(|it| it.startup_probe.as_ref())
+                .is_some_and(|probe| {
+                    has_outlived(probe, now.as_second() - run.started_at.as_second())
+                }),
+            (None, _) => false,
+        };
         let probes = Probes {
             hooked: true,
-            started: status.and_then(|it| it.started).unwrap_or(false),
+            started,
             ready: status.is_some_and(|it| it.ready),
         };
         seen.probes.insert(attempt.id.clone(), probes);
         // Without a status of its own, a container counts as started with what is allocated now.
-        let mut all = pod.spec.iter().flat_map(caravel_pod::spec::containers);
-        let resources = (status.and_then(|it| it.resources.clone()))
-            .or_else(|| all.find(|it| it.name == *name)?.resources.clone());
+        let resources =
+            (status.and_then(|it| it.resources.clone())).or_else(|| spec?.resources.clone());
         let resources = inherited(resources.as_ref(), seen.resize.pod_level.as_ref());
         (seen.resize.containers).insert(attempt.id.clone(), resources.unwrap_or_default());
         seen.attempts.entry(name.clone()).or_default().push(attempt);
@@ -87,6 +98,13 @@ pub(super) fn recover(
         attempts.sort_by_key(|attempt| attempt.restart);
     }
     seen
+}
+
+/// Whether a container that had not passed this startup probe would have been killed after `seconds`.
+fn has_outlived(probe: &Probe, seconds: i64) -> bool {
+    let field = |value: Option<i32>, default| i64::from(value.unwrap_or(default));
+    let period = field(probe.period_seconds, 10).max(field(probe.timeout_seconds, 1));
+    seconds > field(probe.initial_delay_seconds, 0) + period * field(probe.failure_threshold, 3)
 }
 
 fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
@@ -191,4 +209,21 @@ fn reported(
     let previous = last_id.zip(restart.checked_sub(1));
     let previous = previous.map(|(id, restart)| run(id, restart, last));
     previous.into_iter().chain([current]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_has_started_once_its_startup_probe_would_have_killed_it() {
+        let probe = Probe {
+            initial_delay_seconds: Some(5),
+            failure_threshold: Some(30),
+            ..Probe::default()
+        };
+        for (seconds, expected) in [(-1000, false), (305, false), (306, true)] {
+            assert_eq!(has_outlived(&probe, seconds), expected, "{seconds}");
+        }
+    }
 }

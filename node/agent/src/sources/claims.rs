@@ -66,9 +66,17 @@ pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: 
             && annotation(&volume.metadata, NODE_PATH).is_none()
             && let Some(local) = volume.spec.as_mut().and_then(|spec| spec.local.as_mut())
             && !Path::new(&local.path).starts_with(&root)
-            && let Some(moved) = local_path::moved::find(&root, Path::new(&local.path))
         {
-            local.path = moved.to_string_lossy().into_owned();
+            let path = Path::new(&local.path);
+            if let Some(moved) = local_path::moved::find(&root, path) {
+                local.path = moved.to_string_lossy().into_owned();
+            } else if let Some(copy) = local_path::moved::stale_copy(&root, path) {
+                tracing::warn!(
+                    "pods write to {}, so its copy {} is stale: stop them and move it there before you delete the old data directory",
+                    path.display(),
+                    copy.display()
+                );
+            }
         }
     }
 }

@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::{is_marked, place};
@@ -15,6 +16,13 @@ const MOVED_FROM: &str = ".moved-from";
 pub fn find(root: &Path, path: &Path) -> Option<PathBuf> {
     let moved = place(root, path.file_name()?.to_str()?).ok()?;
     (moved.is_dir() && is_missing(path)).then_some(moved)
+}
+
+/// The copy in `root` of a volume that is still at `path`. A link or a bind mount is not a copy.
+pub fn stale_copy(root: &Path, path: &Path) -> Option<PathBuf> {
+    let copy = place(root, path.file_name()?.to_str()?).ok()?;
+    let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    (inode(&copy)? != inode(path)?).then_some(copy)
 }
 
 /// Whether the volume `name` of the root `former` now belongs to `root`. The move is recorded, so that a repeated deletion is not
@@ -70,6 +78,10 @@ mod tests {
             assert_eq!(
                 find(&new, &old.join("pvc-1")),
                 is_moved.then(|| new.join("pvc-1"))
+            );
+            assert_eq!(
+                stale_copy(&new, &old.join("pvc-1")).is_some(),
+                in_old && in_new
             );
             assert_eq!(belongs_to(&new, &old, "pvc-1").unwrap(), is_moved);
             assert_eq!(belongs_to(&new, &old, "pvc-deleted").unwrap(), is_moved);
