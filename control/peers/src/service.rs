@@ -7,7 +7,7 @@ use crate::incoming::{Incoming, PartError, Transfer};
 use crate::leader_stream::LeaderStreams;
 use crate::membership::{Membership, MembershipError};
 use crate::reports::REMOVED;
-use crate::roster::Member;
+use crate::roster::{self, Member};
 use caravel_rpc::peer::v1::change_request::Change;
 use caravel_rpc::peer::v1::peer_server::{Peer as PeerRpc, PeerServer};
 use caravel_rpc::peer::v1::{
@@ -47,6 +47,28 @@ impl PeerService {
         Caller::check(request, self.membership.store()).inspect_err(|status| {
             tracing::debug!(%status, "a call of another server was refused");
         })
+    }
+
+    /// As `check`, for a caller that replicates to this server.
+    ///
+    /// A disk that was rolled back to before the second server joined elects itself. Its log has then diverged from the cluster's.
+    fn check_leader<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
+        let caller = self.check(request)?;
+        let store = self.membership.store();
+        let leads = store.leadership().borrow().is_some();
+        if leads
+            && store.members().list().len() == 1
+            && matches!(roster::find(&store.snapshot(), caller.from), Ok(None))
+        {
+            let id = store.identity().node;
+            let why = format!(
+                "the disk of server {id} was rolled back to before other servers joined. Run `caravel member remove {id}` on another \
+                 server, move the data directory away, and join again with --join URL --token TOKEN"
+            );
+            self.peer.stop(why.clone());
+            return Err(Status::failed_precondition(why));
+        }
+        Ok(caller)
     }
 
     /// Reads a message of a caller that may speak.
@@ -140,7 +162,7 @@ fn changed(error: &MembershipError) -> Status {
 #[tonic::async_trait]
 impl PeerRpc for PeerService {
     async fn append(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        self.check(&request)?;
+        self.check_leader(&request)?;
         let request = followed(&self.peer, &request.into_inner().body);
         let request = request.map_err(|error| malformed(&error))?;
         let answer = self.peer.append(request).await;
@@ -153,7 +175,7 @@ impl PeerRpc for PeerService {
         &self,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<Self::AppendsStream>, Status> {
-        let caller = self.check(&request)?;
+        let caller = self.check_leader(&request)?;
         let peer = self.peer.clone();
         let line = Arc::new(self.lines.from(caller.from));
         let ended = line.clone();
@@ -215,7 +237,7 @@ impl PeerRpc for PeerService {
         &self,
         request: Request<Streaming<SnapshotPart>>,
     ) -> Result<Response<Frame>, Status> {
-        let caller = self.check(&request)?;
+        let caller = self.check_leader(&request)?;
         let line = self.lines.from(caller.from);
         let mut parts = request.into_inner();
         let Some(SnapshotPart {

@@ -25,6 +25,7 @@ use crate::raft::machine::{Raft, SharedState};
 use crate::replication::members::Members;
 use crate::replication::peer::LastHeard;
 use crate::replication::propose::{self, Route, Waiting};
+use crate::replication::survey::Survey;
 use crate::snapshot::Snapshot;
 use crate::txn::Epoch;
 
@@ -121,6 +122,15 @@ pub(crate) fn start_proposer(
     let (sender, queue) = mpsc::channel(config.limits.proposals);
     owned.spawn(propose::run(route, config.limits.entry_bytes, queue));
     sender
+}
+
+pub(crate) async fn start_survey(owned: &Owned, survey: Survey) {
+    let voters = survey.voters().await;
+    if voters.is_empty() {
+        survey.guard.open();
+    } else {
+        owned.spawn(survey.run(voters));
+    }
 }
 
 /// Keeps `leadership` true: this replica leads, and has applied an entry of its own reign.

@@ -18,13 +18,18 @@ use tokio::sync::oneshot;
 use crate::config::StoreConfig;
 use crate::disk::encryption::{EncryptionError, Encryptor};
 use crate::disk::io::Job;
-use crate::disk::open::{OpenError, is_begun, open};
+use crate::disk::open::{OpenError, Recovered, is_begun, open};
 use crate::disk::record::Applied;
+use crate::generation;
 use crate::keys::{KeyError, KeyRing};
 use crate::raft::{LogId, Membership, Vote};
 use crate::replication::level::{self, LevelError};
 use crate::replication::transfer::{Assembly, TransferError};
 use crate::state::Image;
+
+mod survivor;
+
+pub use survivor::Survivor;
 
 const MAGIC: &[u8; 8] = b"CRVBACK\x01";
 const TREE: &str = "backup";
@@ -64,6 +69,8 @@ pub enum BackupError {
     Content(#[from] TransferError),
     #[error("{0} holds a store already. Move it away first")]
     Begun(std::path::PathBuf),
+    #[error("{0} holds no cluster data")]
+    Empty(std::path::PathBuf),
     #[error(transparent)]
     Level(#[from] LevelError),
     #[error(transparent)]
@@ -152,6 +159,8 @@ fn exact(from: &mut impl Read, into: &mut [u8], sum: &mut Sha256) -> Result<(), 
 /// A backup that was read whole.
 pub struct Backup {
     pub head: BackupHead,
+    /// The lowest generation that the restored cluster may get. It is always above the backup's.
+    pub min_generation: u64,
     image: Image,
 }
 
@@ -193,7 +202,11 @@ pub fn read(mut from: impl Read, keys: &Path) -> Result<Backup, BackupError> {
     if image.0.count() as u64 != head.objects || image.0.revision().0 != head.revision {
         return Err(BackupError::Damaged("its head belongs to another state"));
     }
-    Ok(Backup { head, image })
+    Ok(Backup {
+        head,
+        image,
+        min_generation: 0,
+    })
 }
 
 /// Begins a new cluster of one server in `config.dir` from a backup, without what lies in `leave_out` (what concerns the
@@ -210,13 +223,26 @@ pub fn restore(
     if is_begun(&config.dir) {
         return Err(BackupError::Begun(config.dir.clone()));
     }
+    level::holdable(backup.image.0.level(), config.supports)?;
+    write(open(config)?, config, backup, leave_out, told)
+}
+
+/// Fills the empty store `found`.
+pub(crate) fn write(
+    found: Recovered,
+    config: &StoreConfig,
+    backup: Backup,
+    leave_out: &[KeyRange],
+    told: &mut dyn FnMut(u64),
+) -> Result<(), BackupError> {
     let mut state = (*backup.image.0).clone();
-    level::holdable(state.level(), config.supports)?;
+    let next = generation::of(&state, &backup.head.cluster).saturating_add(1);
+    let cluster = format!("{:032x}", found.identity.cluster);
+    generation::set(&mut state, &cluster, next.max(backup.min_generation));
     for range in leave_out {
         state.forget(range);
     }
     state.set_revision(Revision(backup.head.revision + REVISIONS_APART));
-    let found = open(config)?;
     let mut writer = found.writer;
     let me = found.identity.node;
     let leader_id = LeaderId {
@@ -341,7 +367,8 @@ mod tests {
         let left_out = [servers.clone()];
         let (backup, mut written) = (read(&bytes[..], &keys).unwrap(), Vec::new());
         restore(&config, backup, &left_out, &mut |now| written.push(now)).unwrap();
-        assert_eq!(written.iter().max(), Some(&(expected.len() as u64)));
+        // With the record of the generation.
+        assert_eq!(written.iter().max(), Some(&(expected.len() as u64 + 1)));
         let again = read(&bytes[..], &keys).unwrap();
         assert!(matches!(
             restore(&config, again, &left_out, &mut |_| ()),
@@ -351,6 +378,7 @@ mod tests {
         assert_eq!(contents(&restored, &kept), expected);
         assert!(contents(&restored, &servers).is_empty());
         assert_ne!(restored.identity().cluster, identity.cluster);
+        assert_eq!((store.generation(), restored.generation()), (0, 1));
         assert!(restored.snapshot().revision().0 >= old.0 + REVISIONS_APART);
         assert!(matches!(
             restored.watch(kept, old).await,

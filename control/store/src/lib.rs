@@ -12,6 +12,7 @@ mod config;
 mod disk;
 mod entry;
 mod event;
+mod generation;
 pub mod keys;
 pub mod latency;
 mod query;

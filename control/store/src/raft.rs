@@ -5,6 +5,7 @@
 
 pub(crate) mod log;
 pub(crate) mod machine;
+pub(crate) mod rollback;
 #[cfg(test)]
 mod suite;
 pub mod transport;

@@ -8,4 +8,5 @@ pub(crate) mod peer;
 pub(crate) mod propose;
 pub(crate) mod required_level;
 pub(crate) mod splice;
+pub(crate) mod survey;
 pub(crate) mod transfer;

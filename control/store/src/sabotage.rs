@@ -15,6 +15,8 @@ pub(crate) enum Sabotage {
     DropEvent,
     /// A loop's write whose leader was deposed goes to the next one.
     ForwardLoop,
+    /// A replica votes by its own log alone, although its disk may have been rolled back.
+    TrustDisk,
 }
 
 /// Is this what `CARAVEL_SABOTAGE` names?
@@ -30,6 +32,7 @@ pub(crate) fn on(what: Sabotage) -> bool {
             "stale-read" => Sabotage::StaleRead,
             "drop-event" => Sabotage::DropEvent,
             "forward-loop" => Sabotage::ForwardLoop,
+            "trust-disk" => Sabotage::TrustDisk,
             _ => return None,
         };
         tracing::error!(?chosen, "this program is broken on purpose");

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use openraft::alias::EntryPayloadOf;
 
 pub use self::disk::Disk;
+use crate::backup::{self, BackupError, Survivor};
 use crate::config::StoreConfig;
 use crate::disk::encryption::KeyRing;
 pub use crate::disk::io::simulated::Latency;
@@ -32,6 +33,16 @@ pub struct LogPosition {
     pub last: Option<LogId>,
     /// What its state is of.
     pub applied: Option<LogId>,
+}
+
+/// Writes the data of a stopped replica to the empty disk `new`, as a cluster of one.
+///
+/// # Errors
+/// As [`Survivor::read`] and [`backup::restore`].
+pub fn reset(config: &StoreConfig, old: &Disk, new: &Disk) -> Result<(), BackupError> {
+    let open = |disk: &Disk| open_disk(config, Box::new(disk.powered()), KeyRing::fixed());
+    let survivor = Survivor::of(open(old)?, config)?;
+    backup::write(open(new)?, config, survivor.backup, &[], &mut |_| ())
 }
 
 impl Store {

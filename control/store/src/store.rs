@@ -30,11 +30,13 @@ use crate::latency::Durations;
 use crate::raft::Proposal;
 use crate::raft::log::LogStore;
 use crate::raft::machine::{Machine, Raft, SharedState};
+use crate::raft::rollback::RollbackGuard;
 use crate::raft::transport::{Addresses, Factory, NoPeers, Transport};
 use crate::replication::level::Halt;
 use crate::replication::members::{Members, founders};
 use crate::replication::peer::LastHeard;
 use crate::replication::propose::{Route, Waiting};
+use crate::replication::survey::{self, Survey};
 use crate::snapshot::Snapshot;
 use crate::state::Image;
 use crate::txn::{Change, CommitError, Committed, Conflict, Epoch, MAX_CHANGES, MAX_OBJECT, Txn};
@@ -94,6 +96,7 @@ struct Inner {
     disk_ended: Mutex<Option<oneshot::Receiver<()>>>,
     alarm: Option<Alarm>,
     halt: Halt,
+    guard: Arc<RollbackGuard>,
     /// Held while the level rises and while a member is added, so that neither goes by what the other changes.
     level_gate: tokio::sync::Mutex<()>,
 }
@@ -189,16 +192,24 @@ impl Store {
         let settings =
             raft_config(&config).map_err(|error| OpenError::Config(error.to_string()))?;
         let addresses = Addresses::default();
+        let survey_lifetime = config.timing.election_max * survey::ELECTIONS;
+        let guard = Arc::new(RollbackGuard::new(survey_lifetime));
         let raft = Raft::new(
             identity.node,
             Arc::new(settings),
-            Factory(transport.clone(), addresses.clone()),
+            Factory(transport.clone(), addresses.clone(), guard.clone()),
             log.clone(),
             machine,
         )
         .await
         .map_err(|error| OpenError::Raft(error.to_string()))?;
         addresses.get_or_init(|| raft.metrics());
+        let survey = Survey {
+            raft: raft.clone(),
+            transport: transport.clone(),
+            guard: guard.clone(),
+        };
+        background::start_survey(&tasks, survey).await;
         let leadership = watch::Sender::new(None);
         let (heard, contact) = (Arc::new(LastHeard::default()), watch::Sender::new(true));
         let leaders = Arc::new(AtomicU64::new(0));
@@ -259,6 +270,7 @@ impl Store {
             disk_ended,
             alarm,
             halt: Halt::default(),
+            guard,
             level_gate: tokio::sync::Mutex::default(),
         };
         let store = Store {
@@ -479,14 +491,14 @@ impl Store {
 
     /// What a transport hands other replicas' requests to.
     pub fn peer(&self) -> crate::Peer {
-        let Inner {
-            raft,
-            heard,
-            alarm,
-            halt,
-            ..
-        } = &*self.inner;
-        crate::Peer::new(raft.clone(), heard.clone(), alarm.clone(), halt.clone())
+        let inner = &*self.inner;
+        crate::Peer::new(
+            inner.raft.clone(),
+            inner.heard.clone(),
+            inner.alarm.clone(),
+            inner.halt.clone(),
+            inner.guard.clone(),
+        )
     }
 
     /// The whole state now, as the pieces of a backup; `created` is in seconds since 1970. Current when this returns.
@@ -559,6 +571,8 @@ fn raft_config(config: &StoreConfig) -> Result<Config, openraft::ConfigError> {
         // A leader sends entries before its own disk has them. Killed and back under the same reign it would give their
         // numbers to other entries, which no follower could tell apart.
         enable_leader_restore: Some(false),
+        // A follower whose disk was rolled back gets its entries again. `RollbackGuard` restricts its vote until then.
+        allow_log_reversion: Some(true),
         ..Config::default()
     }
     .validate()

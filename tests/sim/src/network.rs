@@ -171,6 +171,10 @@ impl Way {
     {
         let (world, from, life) = (&self.world, self.from, self.life);
         if !world.lives(from, life) {
+            // A replica sends its first requests while it is still being opened.
+            sleep(REFUSED).await;
+        }
+        if !world.lives(from, life) {
             return pending().await;
         }
         let bytes: Arc<[u8]> = wire::encode(question).into();

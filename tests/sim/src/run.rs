@@ -1,9 +1,11 @@
 //! One seed, from the first start to the last check.
 
+mod recovery;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use caravel_store::Level;
+use caravel_store::{Level, Store};
 use caravel_support::history::Operation;
 use caravel_support::linear::{self, Violation};
 use rand::Rng as _;
@@ -118,7 +120,11 @@ async fn whole(world: World, seconds: u64) {
         history.extend(done.unwrap_or_default());
     }
     while others.join_next().await.is_some() {}
-    let last = last_write(&world).await;
+    let mut tries = 0;
+    last_write(&world, &mut tries).await;
+    recovery::roll_back(&world, &mut random, &mut tries).await;
+    settle(&world).await;
+    let last = last_write(&world, &mut tries).await;
     ending.send_replace(last);
     let followed = timeout(RECOVERY, async {
         while watchers.join_next().await.is_some() {}
@@ -130,6 +136,8 @@ async fn whole(world: World, seconds: u64) {
     let settled = world.model().settled();
     world.require(settled);
     world.require(linearizable(history));
+    let reset = Box::pin(recovery::reset(&world, &mut tries)).await;
+    world.require(reset.map_err(|error| format!("reset: {error:#}")));
 }
 
 fn any(random: &mut StdRng, of: &[u64]) -> Option<u64> {
@@ -420,23 +428,27 @@ async fn settle(world: &World) {
     back(world.clone(), Duration::ZERO).await;
 }
 
-/// A last write that all members come to have.
-async fn last_write(world: &World) -> Option<u64> {
+/// Retries a write until it is acknowledged. Returns the leader and the revision.
+async fn write(world: &World, tries: &mut u32) -> Option<(Store, u64)> {
     let deadline = Instant::now() + RECOVERY;
-    let mut written = None;
-    let mut tries = 0;
-    while written.is_none() {
-        if Instant::now() > deadline {
-            world.fail("no write was accepted after everything was whole again".into());
-            return None;
-        }
-        tries += 1;
-        if let Some((_, store)) = world.leader() {
-            written = load::last(world, &store, tries).await;
+    while Instant::now() <= deadline {
+        *tries += 1;
+        if let Some((_, store)) = world.leader()
+            && let Some(revision) = load::last(world, &store, *tries).await
+        {
+            return Some((store, revision));
         }
         sleep(Duration::from_millis(100)).await;
     }
-    let revision = written?;
+    None
+}
+
+/// A last write that all members come to have.
+async fn last_write(world: &World, tries: &mut u32) -> Option<u64> {
+    let Some((_, revision)) = write(world, tries).await else {
+        world.fail("no write was accepted after everything was whole again".into());
+        return None;
+    };
     let reached = || {
         let Some((_, leader)) = world.leader() else {
             return false;
@@ -451,7 +463,7 @@ async fn last_write(world: &World) -> Option<u64> {
     world
         .until("every member has the last write", RECOVERY, reached)
         .await;
-    written
+    Some(revision)
 }
 
 fn linearizable(history: Vec<Operation>) -> Result<(), String> {

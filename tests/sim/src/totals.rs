@@ -48,6 +48,8 @@ totals! {
     seconds,
     faults,
     crashes,
+    rollbacks,
+    resets,
     elections,
     log_truncations,
     snapshot_installs,

@@ -303,6 +303,18 @@ impl World {
         self.0.machines.lock().get(&id).map(|one| one.disk.clone())
     }
 
+    /// Gives a stopped machine an older disk, which lacks what the machine has promised since.
+    pub fn replace_disk(&self, id: u64, disk: Disk) {
+        if let Some(machine) = self.0.machines.lock().get_mut(&id) {
+            (machine.disk, machine.vote, machine.log) = (disk, None, None);
+        }
+    }
+
+    /// The last entry that a machine has acknowledged to a leader.
+    pub fn acknowledged(&self, id: u64) -> Option<LogId> {
+        self.0.machines.lock().get(&id)?.log.map(|(_, last)| last)
+    }
+
     pub fn slow_disk(&self, id: u64, times: u32) {
         if let Some(machine) = self.0.machines.lock().get(&id) {
             *machine.slow.lock() = times;
@@ -526,7 +538,7 @@ fn look(
     Ok(news)
 }
 
-fn config(id: u64) -> StoreConfig {
+pub fn config(id: u64) -> StoreConfig {
     StoreConfig {
         node_id: id,
         cluster: Some(1),

@@ -5,12 +5,13 @@
 use std::process::Command;
 
 /// What is broken, and how the checks put it.
-const SABOTAGES: [(&str, &str); 5] = [
+const SABOTAGES: [(&str, &str); 6] = [
     ("skip-flush", "its log lacks entry"),
     ("early-vote", "granted"),
     ("stale-read", "a consistent read"),
     ("drop-event", "watch contract"),
     ("forward-loop", "a loop's write"),
+    ("trust-disk", "state machine safety"),
 ];
 
 /// Seeds within which it must be noticed.
@@ -56,6 +57,11 @@ fn a_watch_event_dropped() {
 #[test]
 fn a_loops_write_forwarded() {
     noticed(4);
+}
+
+#[test]
+fn a_vote_by_a_rolled_back_log() {
+    noticed(5);
 }
 
 #[test]

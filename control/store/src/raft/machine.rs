@@ -196,6 +196,31 @@ impl Machine {
     }
 }
 
+/// Applies an entry to a state that no replica serves.
+pub(crate) fn replay(
+    state: &mut State,
+    entry: &super::LogEntry,
+    supports: Level,
+) -> io::Result<()> {
+    let under = epoch(&entry.log_id);
+    required_level::applicable(entry, state.level(), supports)?;
+    match &entry.payload {
+        EntryPayload::Normal(Command::Batch(batch)) => {
+            for proposal in batch.0.iter() {
+                // No client waits for the outcome.
+                let _ = judge(state, proposal, under, &mut Vec::new()).map_err(io::Error::other)?;
+            }
+        }
+        EntryPayload::Normal(Command::Raise(raise)) if raise.epoch == under => {
+            state.raise(raise.to)
+        }
+        EntryPayload::Normal(Command::Raise(_))
+        | EntryPayload::Blank
+        | EntryPayload::Membership(_) => {}
+    }
+    Ok(())
+}
+
 /// About how many bytes applying the entry handles.
 fn cost(entry: &super::LogEntry) -> usize {
     match &entry.payload {

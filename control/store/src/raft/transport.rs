@@ -23,6 +23,7 @@ use openraft::raft::{
 use openraft::{AnyError, BasicNode, RaftMetrics};
 use parking_lot::Mutex;
 
+use super::rollback::RollbackGuard;
 use super::{Batch, LogId, Outcomes, TypeConfig};
 use crate::state::Image;
 
@@ -223,7 +224,11 @@ pub(crate) type Addresses = Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics
 
 /// openraft's view of a transport.
 #[derive(Clone)]
-pub(crate) struct Factory(pub Arc<dyn Transport>, pub Addresses);
+pub(crate) struct Factory(
+    pub Arc<dyn Transport>,
+    pub Addresses,
+    pub Arc<RollbackGuard>,
+);
 
 impl RaftNetworkFactory<TypeConfig> for Factory {
     type Network = Link;
@@ -232,6 +237,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
         Link {
             transport: self.0.clone(),
             addresses: self.1.clone(),
+            guard: self.2.clone(),
             to: Target {
                 id: target,
                 address: node.addr.clone(),
@@ -244,10 +250,23 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 pub(crate) struct Link {
     transport: Arc<dyn Transport>,
     addresses: Addresses,
+    guard: Arc<RollbackGuard>,
     to: Target,
 }
 
 impl Link {
+    /// A candidate votes for itself, so the guard applies to it too.
+    fn may_campaign(
+        &self,
+        request: &VoteRequest<TypeConfig>,
+    ) -> Result<(), Unreachable<TypeConfig>> {
+        if self.guard.allows(request.last_log_id) {
+            return Ok(());
+        }
+        let why = "this server requests no votes while another one may have newer entries";
+        Err(Unreachable::new(&AnyError::error(why)))
+    }
+
     /// openraft keeps a member's link when its address changes, so the address is looked up for each request.
     fn target(&self) -> Target {
         let current = self.addresses.get().and_then(|metrics| {
@@ -319,6 +338,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.may_campaign(&rpc)?;
         self.transport.vote(&self.target(), rpc, option).await
     }
 
@@ -327,6 +347,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.may_campaign(&rpc)?;
         self.transport.pre_vote(&self.target(), rpc, option).await
     }
 

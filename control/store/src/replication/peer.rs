@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::disk::disk_space::Alarm;
 use crate::raft::machine::Raft;
+use crate::raft::rollback::RollbackGuard;
 use crate::raft::transport::{ForwardError, Target, Transport};
 use crate::raft::{Batch, Command, LogId, Outcomes, TypeConfig};
 use crate::replication::level::Halt;
@@ -41,6 +42,7 @@ pub struct Peer {
     heard: Arc<LastHeard>,
     alarm: Option<Alarm>,
     halt: Halt,
+    guard: Arc<RollbackGuard>,
 }
 
 /// When a leader was last heard, by any of its messages.
@@ -59,12 +61,19 @@ impl LastHeard {
 }
 
 impl Peer {
-    pub(crate) fn new(raft: Raft, heard: Arc<LastHeard>, alarm: Option<Alarm>, halt: Halt) -> Self {
+    pub(crate) fn new(
+        raft: Raft,
+        heard: Arc<LastHeard>,
+        alarm: Option<Alarm>,
+        halt: Halt,
+        guard: Arc<RollbackGuard>,
+    ) -> Self {
         Peer {
             raft,
             heard,
             alarm,
             halt,
+            guard,
         }
     }
 
@@ -76,10 +85,17 @@ impl Peer {
         ));
     }
 
+    /// Stops this replica (`Store::failure`).
+    pub fn stop(&self, why: String) {
+        self.halt.now(why);
+    }
+
     pub async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, Fatal> {
+        self.guard.record_committed(request.leader_commit);
+        self.guard.opened().await;
         let answer = self.raft.append_entries(request).await;
         // A leader of the past is told of a newer one; it is not what this replica follows.
         if !matches!(answer, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) {
@@ -94,6 +110,15 @@ impl Peer {
         requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
     ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, Fatal>> + Send + 'static {
         let heard = self.heard.clone();
+        let guard = self.guard.clone();
+        let requests = requests.then(move |request| {
+            let guard = guard.clone();
+            async move {
+                guard.record_committed(request.leader_commit);
+                guard.opened().await;
+                request
+            }
+        });
         self.raft.stream_append(requests).inspect(move |answer| {
             if !matches!(answer, Ok(Err(StreamAppendError::HigherVote(_))) | Err(_)) {
                 heard.now();
@@ -105,6 +130,14 @@ impl Peer {
         &self,
         request: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, Fatal> {
+        if !self.guard.allows(request.last_log_id) {
+            // A refusal carries this replica's vote and log, which a pre-vote returns without changing them.
+            let response = self.pre_vote(request).await?;
+            return Ok(VoteResponse {
+                vote_granted: false,
+                ..response
+            });
+        }
         self.raft
             .vote(request)
             .await
@@ -115,10 +148,11 @@ impl Peer {
         &self,
         request: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, Fatal> {
-        self.raft
-            .pre_vote(request)
-            .await
-            .map_err(RaftError::unwrap_fatal)
+        let is_allowed = self.guard.allows(request.last_log_id);
+        let response = self.raft.pre_vote(request).await;
+        let mut response = response.map_err(RaftError::unwrap_fatal)?;
+        response.vote_granted &= is_allowed;
+        Ok(response)
     }
 
     pub async fn snapshot(
@@ -126,6 +160,8 @@ impl Peer {
         vote: VoteOf<TypeConfig>,
         snapshot: SnapshotOf<TypeConfig, Image>,
     ) -> Result<SnapshotResponse<TypeConfig>, Fatal> {
+        self.guard.record_committed(snapshot.meta.last_log_id);
+        self.guard.opened().await;
         let answer = self.raft.install_full_snapshot(vote, snapshot).await;
         self.heard.now();
         answer

@@ -147,6 +147,18 @@ impl Disk {
         lost
     }
 
+    /// Another disk with the flushed contents of this one, like a snapshot of a virtual machine.
+    #[must_use]
+    pub fn copy(&self) -> Disk {
+        let platter = self.0.lock();
+        Disk(Arc::new(Mutex::new(Platter {
+            durable: platter.durable.clone(),
+            written: platter.durable.clone(),
+            truncations: platter.truncations,
+            ..Platter::default()
+        })))
+    }
+
     /// Writes that no flush has made durable.
     #[must_use]
     pub fn unflushed(&self) -> usize {

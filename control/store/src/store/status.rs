@@ -62,6 +62,12 @@ impl Store {
         entry::held().saturating_sub(known)
     }
 
+    /// 0 for a new cluster. Each restore or reset raises it.
+    pub fn generation(&self) -> u64 {
+        let cluster = format!("{:032x}", self.inner.identity.cluster);
+        crate::generation::of(self.snapshot().state(), &cluster)
+    }
+
     pub fn status(&self) -> Status {
         let snapshot = self.snapshot();
         let metrics = self.inner.raft.metrics();

@@ -1,0 +1,60 @@
+//! A cluster's generation, which orders it after the cluster that it was restored or reset from (ADR 52).
+
+use caravel_api::{Encoded, Key};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::state::State;
+use crate::txn::{Change, Expect, Txn};
+
+/// No kind is stored under this prefix, so no API request reads it.
+const KEY: &str = "/registry/caravel/generation/current";
+
+#[derive(Deserialize)]
+struct Record {
+    cluster: String,
+    generation: u64,
+}
+
+/// The generation of `cluster` (32 hexadecimal digits), whose state this is. 0 if it was never restored.
+pub(crate) fn of(state: &State, cluster: &str) -> u64 {
+    let entry = state.get(&Key::from(KEY));
+    match entry.and_then(|entry| serde_json::from_slice::<Record>(&entry.json).ok()) {
+        None => 0,
+        Some(record) if record.cluster == cluster => record.generation,
+        // An earlier release restored it, and copied the record.
+        Some(record) => record.generation.saturating_add(1),
+    }
+}
+
+pub(crate) fn set(state: &mut State, cluster: &str, generation: u64) {
+    let record =
+        json!({"metadata": {"name": "current"}, "cluster": cluster, "generation": generation});
+    let txn = Txn::new().with(Change::Put {
+        key: Key::from(KEY),
+        expect: Expect::Any,
+        object: Encoded::new(record.to_string()).expect("the record has metadata"),
+    });
+    state
+        .apply(&txn, &mut Vec::new())
+        .expect("an unconditional put has no conflict");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_record_gives_the_generation() {
+        let cluster = "5c1d0e6f7a8b49c2b3d4e5f60718293a";
+        let mut state = State::default();
+        assert_eq!(of(&state, cluster), 0);
+        let stored = include_str!("../../../tests/upgrade/generation/record.json");
+        let txn = Txn::create(Key::from(KEY), Encoded::new(stored.trim()).unwrap());
+        state.apply(&txn, &mut Vec::new()).unwrap();
+        assert_eq!(of(&state, cluster), 1_798_500_000);
+        assert_eq!(of(&state, "another"), 1_798_500_001);
+        set(&mut state, "another", 7);
+        assert_eq!(of(&state, "another"), 7);
+    }
+}

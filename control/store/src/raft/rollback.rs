@@ -1,0 +1,95 @@
+//! Keeps a replica whose disk was rolled back from electing a leader that lacks acknowledged writes (ADR 51).
+//!
+//! A replica cannot tell a rollback from a restart. So in elections, its own included, it does not rely on its log alone: a candidate
+//! must also have what the other replicas have reported. The guard only withholds votes, so it cannot make Raft unsafe.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::LogId;
+use crate::sabotage::{self, Sabotage};
+
+pub(crate) struct RollbackGuard {
+    /// False from the start until the other voters have responded, or have had time to.
+    is_open: watch::Sender<bool>,
+    /// The newest entry that a leader has reported as committed.
+    committed: Mutex<Option<LogId>>,
+    /// The newest entry that another voter had at the start.
+    surveyed: Mutex<Option<LogId>>,
+    /// `surveyed` expires, because it may be uncommitted and its only holder may be gone.
+    pub survey_expires: Instant,
+}
+
+impl RollbackGuard {
+    pub fn new(survey_lifetime: Duration) -> Self {
+        RollbackGuard {
+            is_open: watch::Sender::new(false),
+            committed: Mutex::default(),
+            surveyed: Mutex::default(),
+            survey_expires: Instant::now() + survey_lifetime,
+        }
+    }
+
+    pub fn open(&self) {
+        self.is_open.send_replace(true);
+    }
+
+    /// Until then, this replica could follow a leader that it has helped to depose.
+    pub async fn opened(&self) {
+        // `self` holds the sender, so this cannot fail.
+        let _ = self.is_open.subscribe().wait_for(|is_open| *is_open).await;
+    }
+
+    pub fn record_committed(&self, id: Option<LogId>) {
+        let mut committed = self.committed.lock();
+        *committed = id.max(*committed);
+    }
+
+    pub fn record_surveyed(&self, id: Option<LogId>) {
+        let mut surveyed = self.surveyed.lock();
+        *surveyed = id.max(*surveyed);
+    }
+
+    /// Whether this replica may support a candidate whose log ends at `last`.
+    pub fn allows(&self, last: Option<LogId>) -> bool {
+        if sabotage::on(Sabotage::TrustDisk) {
+            return true;
+        }
+        *self.is_open.borrow()
+            && last >= *self.committed.lock()
+            && (last >= *self.surveyed.lock() || Instant::now() >= self.survey_expires)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::Vote;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_candidate_needs_the_entries_that_others_reported() {
+        let id = |term, index| Some(LogId::new(Vote::new(term, 1).leader_id, index));
+        let guard = RollbackGuard::new(Duration::from_secs(10));
+        let allowed = || {
+            [id(1, 99), id(2, 9), id(2, 10), id(2, 20), id(3, 11)].map(|last| guard.allows(last))
+        };
+        assert_eq!(allowed(), [false; 5], "before the survey");
+        guard.open();
+        assert_eq!(allowed(), [true; 5]);
+        guard.record_committed(id(2, 10));
+        guard.record_committed(None);
+        assert_eq!(allowed(), [false, false, true, true, true]);
+        guard.record_surveyed(id(2, 20));
+        guard.record_surveyed(id(1, 99));
+        assert_eq!(allowed(), [false, false, false, true, true]);
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert_eq!(
+            allowed(),
+            [false, false, true, true, true],
+            "a commit does not expire"
+        );
+    }
+}

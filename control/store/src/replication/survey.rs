@@ -1,0 +1,99 @@
+//! At each start, asks the other voters for their votes and logs, which a rolled-back disk has forgotten (ADR 51).
+//!
+//! The request is a pre-vote for term 0: it changes nothing, and every release responds with both values.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use openraft::network::RPCOption;
+use openraft::raft::VoteRequest;
+use tokio::time::{sleep, timeout, timeout_at};
+
+use crate::raft::machine::Raft;
+use crate::raft::rollback::RollbackGuard;
+use crate::raft::transport::{Target, Transport};
+use crate::raft::{LogId, Vote};
+
+/// How long a start waits for a voter that does not respond.
+const GRACE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+const RETRY: Duration = Duration::from_millis(100);
+/// How many election timeouts the voter with the longest log has to get elected.
+pub(crate) const ELECTIONS: u32 = 20;
+
+pub(crate) struct Survey {
+    pub raft: Raft,
+    pub transport: Arc<dyn Transport>,
+    pub guard: Arc<RollbackGuard>,
+}
+
+impl Survey {
+    /// The other voters. None if Raft has stopped.
+    pub async fn voters(&self) -> Vec<Target> {
+        let me = *self.raft.node_id();
+        let voters = self.raft.with_raft_state(move |state| {
+            let members = state.membership_state.effective().membership();
+            let target = |id| {
+                Some(Target {
+                    id,
+                    address: members.get_node(&id)?.addr.clone(),
+                })
+            };
+            members
+                .voter_ids()
+                .filter(|id| *id != me)
+                .filter_map(target)
+                .collect::<Vec<_>>()
+        });
+        voters.await.unwrap_or_default()
+    }
+
+    pub async fn run(self, voters: Vec<Target>) {
+        let mut all = join_all(voters.iter().map(|voter| self.query(voter)));
+        let is_complete = timeout(GRACE, &mut all).await.is_ok();
+        self.guard.open();
+        if !is_complete && timeout_at(self.guard.survey_expires, all).await.is_err() {
+            tracing::debug!("not every voter responded at the start");
+        }
+    }
+
+    async fn query(&self, voter: &Target) {
+        let response = loop {
+            let request = VoteRequest::new(Vote::new(0, *self.raft.node_id()), None);
+            match self
+                .transport
+                .pre_vote(voter, request, RPCOption::new(REQUEST_TIMEOUT))
+                .await
+            {
+                Ok(response) => break response,
+                Err(_) => sleep(RETRY).await,
+            }
+        };
+        self.guard.record_surveyed(response.last_log_id);
+        self.adopt(response.vote).await;
+    }
+
+    /// Raises the own vote, as openraft does after a rejected pre-vote. No candidate gets the response, so nothing is granted.
+    async fn adopt(&self, seen: Vote) {
+        let vote = Vote {
+            committed: false,
+            ..seen
+        };
+        let is_newer = self
+            .raft
+            .with_raft_state(move |state| vote > *state.vote_ref());
+        if !is_newer.await.unwrap_or(false) {
+            return;
+        }
+        let request = VoteRequest {
+            vote,
+            // These two skip the checks of the log and of the lease.
+            last_log_id: Some(LogId::new(vote.leader_id, u64::MAX)),
+            leadership_transfer: true,
+        };
+        if let Err(error) = self.raft.vote(request).await {
+            tracing::debug!(%error, "another server's term was not adopted");
+        }
+    }
+}

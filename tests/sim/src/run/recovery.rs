@@ -1,0 +1,133 @@
+//! The last two faults of each seed: a rolled-back disk, and a reset after all other servers are lost.
+//!
+//! They follow the random faults, because a rollback is safe only while a server with the forgotten entries can be reached (ADR 51).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use caravel_api::{KeyRange, Revision};
+use caravel_store::simulation::{self, Disk};
+use caravel_store::{Links, Store, StoreConfig};
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use tokio::time::{Instant, sleep};
+
+use super::{RECOVERY, apart, write};
+use crate::network::Weather;
+use crate::world::{World, config};
+
+/// A voter forgets writes that only a bare majority has. With the minority that missed them, it could then elect a leader.
+pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u32) -> Option<()> {
+    let mut voters = world.leader()?.1.status().voters;
+    if voters.len() < 2 {
+        return None;
+    }
+    voters.shuffle(random);
+    let victim = voters.pop()?;
+    let lagging = &voters[..voters.len() / 2];
+    let mut holders = world.all();
+    holders.retain(|id| *id != victim && !lagging.contains(id));
+    world.trace(format_args!(
+        "fault: {victim} is rolled back while {lagging:?} lag"
+    ));
+    let copy = world.disk(victim)?.copy();
+    apart(world, lagging, &world.all());
+    // So many writes purge the log, and the victim needs a snapshot.
+    let writes = if random.random_bool(0.2) { 300 } else { 3 };
+    for _ in 0..writes {
+        // An unfinished membership change may leave no quorum.
+        write(world, tries).await?;
+    }
+    world.crash(victim);
+    world.replace_disk(victim, copy);
+    world.count(|totals| totals.rollbacks += 1);
+    sleep(Duration::from_millis(random.random_range(200..2_000))).await;
+
+    // The victim hears the minority first.
+    world.network().weather = Weather {
+        lost: 0,
+        ..Weather::FAIR
+    };
+    world.network().heal();
+    apart(world, &holders, &world.all());
+    world.start(victim).await;
+    sleep(Duration::from_millis(random.random_range(0..1_000))).await;
+    world.network().heal();
+    apart(world, &holders, lagging);
+    sleep(Duration::from_secs(1)).await;
+    if random.random_bool(0.5) {
+        holders.iter().for_each(|id| world.crash(*id));
+    }
+    sleep(Duration::from_secs(3)).await;
+    Some(())
+}
+
+/// All servers lose power as a write is acknowledged. A follower that has the write, and may not know that it is committed, is reset.
+pub(super) async fn reset(world: &World, tries: &mut u32) -> anyhow::Result<()> {
+    let (leader, revision) = write(world, tries).await.context("no write was accepted")?;
+    let expected = objects(&leader);
+    let applied = leader.place().applied;
+    let all = world.all();
+    let follower = all.iter().find(|id| world.acknowledged(**id) >= applied);
+    let survivor = follower.copied().unwrap_or(leader.identity().node);
+    all.iter().for_each(|id| world.crash(*id));
+    world.trace(format_args!("fault: only {survivor} is left, and is reset"));
+
+    let old = world.disk(survivor).context("the survivor has no disk")?;
+    let disk = Disk::new();
+    let of_any_cluster = |id| StoreConfig {
+        cluster: None,
+        ..config(id)
+    };
+    simulation::reset(&of_any_cluster(1), &old, &disk)?;
+    // A power failure right after the command.
+    disk.restore(0);
+    let links = Links::default();
+    let open = async |id, disk: &Disk| {
+        let latency = Arc::new(|| Duration::from_millis(1));
+        let store =
+            Store::open_simulated(of_any_cluster(id), links.transport(id), disk, latency).await?;
+        links.join(id, store.peer());
+        anyhow::Ok(store)
+    };
+    let first = open(1, &disk).await?;
+    ensure!(
+        first.identity().cluster != leader.identity().cluster,
+        "the cluster ID is the old one"
+    );
+    ensure!(
+        first.generation() > leader.generation(),
+        "the generation is the old one"
+    );
+    let second = open(2, &Disk::new()).await?;
+    first.members().add(2, "server-2").await?;
+    first
+        .members()
+        .promote(2, Instant::now() + RECOVERY)
+        .await?;
+    for store in [first, second] {
+        ensure!(
+            store.fresh_snapshot().await?.revision().0 > revision,
+            "revisions are reused"
+        );
+        ensure!(
+            objects(&store) == expected,
+            "lost write: the objects differ from those of revision {revision}"
+        );
+        ensure!(store.level() == leader.level(), "the level has changed");
+    }
+    world.count(|totals| totals.resets += 1);
+    Ok(())
+}
+
+fn objects(store: &Store) -> BTreeMap<Revision, Vec<u8>> {
+    let snapshot = store.snapshot();
+    let range = KeyRange::prefix("/registry/core/");
+    snapshot
+        .list(&range)
+        .map(|entry| (entry.revision, entry.json.to_vec()))
+        .collect()
+}
