@@ -4,6 +4,7 @@
 pub mod address;
 pub mod control_plane_label;
 pub mod joining;
+pub mod pinned_cluster;
 pub mod renewal;
 pub mod resident;
 pub mod servers;

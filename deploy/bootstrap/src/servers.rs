@@ -4,6 +4,7 @@
 //! has just joined or restarted is not among those yet, so previously known servers stay at the end of the list: one that is not
 //! ready costs nothing. As k3s's agent load balancer.
 
+use crate::pinned_cluster;
 use anyhow::Context as _;
 use caravel_client::Api;
 use caravel_client::{Config, connect};
@@ -63,9 +64,16 @@ impl Servers {
         }
     }
 
-    /// Keeps the list true until `shutdown`, by way of any server.
-    pub async fn keep(mut self, config: &Config, shutdown: CancellationToken) {
-        shutdown.run_until_cancelled(self.follow(config)).await;
+    /// The file with the node's cluster ID and generation.
+    pub fn cluster_file(&self) -> PathBuf {
+        self.file.with_file_name(pinned_cluster::FILE)
+    }
+
+    /// Keeps both files up to date until `shutdown`. `status` has the load balancer's report.
+    pub async fn keep(mut self, config: &Config, status: PathBuf, shutdown: CancellationToken) {
+        let pinning = pinned_cluster::store(status, self.cluster_file());
+        let both = futures::future::join(self.follow(config), pinning);
+        shutdown.run_until_cancelled(Box::pin(both)).await;
     }
 
     /// Follows the endpoints of the API.

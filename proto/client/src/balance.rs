@@ -8,8 +8,11 @@
 //!
 //! Whoever leads is taken last of those that are ready: it has the most to do, and when it dies the others' clients only see a
 //! write that takes a little longer. Among the others chance decides, so that load spreads.
+//!
+//! A server that the [`Fence`] refuses gets no connection, even if no other is left.
 
 use crate::connect::{self, Config, Credential};
+use crate::fence::{Cluster, Fence};
 use crate::spawn;
 use caravel_threads::shares::Pool;
 use futures::FutureExt as _;
@@ -42,6 +45,20 @@ const LAST_WORDS: Duration = Duration::from_secs(10);
 struct KnownServer {
     address: String,
     state: Arc<watch::Sender<State>>,
+    /// Shared by all servers.
+    fence: watch::Sender<Fence>,
+}
+
+impl KnownServer {
+    fn is_admitted(&self) -> bool {
+        self.fence.borrow().admits(&self.address)
+    }
+
+    async fn fenced_off(&self) {
+        let mut fence = self.fence.subscribe();
+        // `self` holds the sender, so this cannot fail.
+        let _ = fence.wait_for(|fence| !fence.admits(&self.address)).await;
+    }
 }
 
 /// In the order in which they are tried.
@@ -73,14 +90,22 @@ pub async fn run(
     ca: String,
     end: CancellationToken,
 ) {
-    run_with_changing_ca(listeners, servers, watch::channel(ca).1, end).await;
+    run_with_changing_ca(
+        listeners,
+        servers,
+        watch::channel(ca).1,
+        watch::Sender::default(),
+        end,
+    )
+    .await;
 }
 
-/// As [`run`], across CA rotations.
+/// As [`run`], across CA rotations, and with a fence that the caller can restore and observe.
 pub async fn run_with_changing_ca(
     listeners: Vec<TcpListener>,
     servers: watch::Receiver<Vec<String>>,
     ca: watch::Receiver<String>,
+    fence: watch::Sender<Fence>,
     end: CancellationToken,
 ) {
     let places: ServerList = Arc::new(watch::Sender::new(Vec::new()));
@@ -88,7 +113,7 @@ pub async fn run_with_changing_ca(
         .into_iter()
         .map(|listener| accept(listener, MAX_CONNECTIONS, places.clone(), &end));
     tokio::select! {
-        () = probe_all(servers, ca, places.clone()) => {}
+        () = probe_all(servers, ca, fence, places.clone()) => {}
         _ = join_all(accepting) => {}
     }
 }
@@ -97,12 +122,15 @@ pub async fn run_with_changing_ca(
 async fn probe_all(
     mut servers: watch::Receiver<Vec<String>>,
     ca: watch::Receiver<String>,
+    fence: watch::Sender<Fence>,
     places: ServerList,
 ) {
     let mut probers: BTreeMap<String, (KnownServer, JoinSet<()>)> = BTreeMap::new();
     loop {
         let urls = servers.borrow_and_update().clone();
         probers.retain(|url, _| urls.contains(url));
+        let is_listed = |address: &str| probers.values().any(|(it, _)| it.address == address);
+        fence.send_modify(|fence| fence.retain(is_listed));
         for url in &urls {
             if probers.contains_key(url) {
                 continue;
@@ -114,8 +142,9 @@ async fn probe_all(
             let place = KnownServer {
                 address,
                 state: Arc::new(watch::Sender::new(State::Unknown)),
+                fence: fence.clone(),
             };
-            let probing = probe(url.clone(), ca.clone(), place.state.clone());
+            let probing = probe(url.clone(), ca.clone(), place.clone());
             probers.insert(url.clone(), (place, spawn::owned(probing)));
         }
         let now = urls
@@ -129,17 +158,22 @@ async fn probe_all(
     }
 }
 
-async fn probe(url: String, mut ca: watch::Receiver<String>, state: Arc<watch::Sender<State>>) {
+async fn probe(url: String, mut ca: watch::Receiver<String>, server: KnownServer) {
     loop {
         let current = ca.borrow_and_update().clone();
         tokio::select! {
-            () = probe_with(url.clone(), current, &state) => return,
+            () = probe_with(url.clone(), current, &server) => return,
             Ok(()) = ca.changed() => {}
         }
     }
 }
 
-async fn probe_with(url: String, ca: String, state: &watch::Sender<State>) {
+async fn probe_with(url: String, ca: String, server: &KnownServer) {
+    let KnownServer {
+        address,
+        state,
+        fence,
+    } = server;
     let config = Config {
         servers: vec![url.clone()],
         ca,
@@ -152,13 +186,17 @@ async fn probe_with(url: String, ca: String, state: &watch::Sender<State>) {
     };
     let mut missed = 0;
     loop {
-        let answer = timeout(ANSWER, ask(&client)).await;
+        let answer = timeout(ANSWER, ask(&client, server)).await;
         missed = if matches!(answer, Ok(Ok(_))) {
             0
         } else {
             missed + 1
         };
+        if matches!(answer, Ok(Ok(State::Refuses)) | Err(_)) {
+            fence.send_if_modified(|fence| fence.failed(address));
+        }
         let is = match answer {
+            _ if !server.is_admitted() => State::Gone,
             Ok(Ok(answer)) => answer,
             Ok(Err(NotReady)) | Err(_) if missed >= MISSED => State::Gone,
             // As it was, until it is sure.
@@ -174,7 +212,7 @@ async fn probe_with(url: String, ca: String, state: &watch::Sender<State>) {
 struct NotReady;
 
 /// How it is ready, or that it refuses to be asked.
-async fn ask(client: &kube::Client) -> Result<State, NotReady> {
+async fn ask(client: &kube::Client, server: &KnownServer) -> Result<State, NotReady> {
     let request = http::Request::get("/readyz")
         .body(kube::client::Body::empty())
         .map_err(|_| NotReady)?;
@@ -182,8 +220,21 @@ async fn ask(client: &kube::Client) -> Result<State, NotReady> {
     let (answer, body) = match answer {
         Ok(answer) => answer.into_parts(),
         Err(error) if refused(&error) => return Ok(State::Refuses),
-        Err(_) => return Err(NotReady),
+        Err(_) => {
+            server
+                .fence
+                .send_if_modified(|fence| fence.failed(&server.address));
+            return Err(NotReady);
+        }
     };
+    let header = answer.headers.get(caravel_rpc::CLUSTER);
+    let cluster = header.and_then(|header| Cluster::parse(header.to_str().ok()?));
+    // An error such as 429 has no header, whatever the server's release.
+    if cluster.is_some() || answer.status.is_success() {
+        server
+            .fence
+            .send_if_modified(|fence| fence.responded(&server.address, cluster));
+    }
     // Read to its end, so that the connection serves the next question, too.
     let whole = body.collect_bytes().await;
     match (whole, answer.headers.contains_key(caravel_rpc::LEADS)) {
@@ -254,12 +305,13 @@ async fn serve(mut client: TcpStream, places: watch::Receiver<Vec<KnownServer>>)
         // Either end may close or break; that is their affair.
         _ = copy_bidirectional(&mut client, &mut server) => {}
         () = to_be_left(&place, places) => {}
+        () = place.fenced_off() => {}
     }
 }
 
 /// The first server that takes a connection, of those that are ready if one of them does.
 async fn reach(places: &[KnownServer]) -> Option<(TcpStream, KnownServer)> {
-    let mut places: Vec<_> = places.iter().collect();
+    let mut places: Vec<_> = places.iter().filter(|it| it.is_admitted()).collect();
     places.sort_by_cached_key(|place| (*place.state.borrow(), rand::random::<u32>()));
     for place in places {
         if let Ok(Ok(stream)) = timeout(CONNECT, TcpStream::connect(&place.address)).await {
@@ -320,6 +372,7 @@ mod tests {
         let place = KnownServer {
             address,
             state: Arc::new(watch::Sender::new(State::Ready)),
+            fence: watch::Sender::default(),
         };
         (place, listener)
     }

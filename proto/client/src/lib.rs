@@ -5,6 +5,7 @@
 mod api;
 pub mod balance;
 pub mod connect;
+pub mod fence;
 pub mod grpc;
 pub mod join;
 pub mod kubeconfig;

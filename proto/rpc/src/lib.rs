@@ -3,6 +3,9 @@
 /// A header of `/readyz`'s answer: there ("true") where the server leads, so that balancers can spare it.
 pub const LEADS: &str = "caravel-leads";
 
+/// A header of `/readyz`'s response: the cluster's ID and generation, as `ID/GENERATION`.
+pub const CLUSTER: &str = "caravel-cluster";
+
 pub mod cluster {
     pub mod v1 {
         #![allow(clippy::all, clippy::pedantic)]

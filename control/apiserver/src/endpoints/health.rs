@@ -114,18 +114,23 @@ pub(crate) fn check(
     if !found {
         return Err(ApiError::no_such_resource());
     }
-    if failed {
-        return Ok(text(
+    let mut response = if failed {
+        text(
             StatusCode::INTERNAL_SERVER_ERROR,
             format!("{lines}{kind} check failed\n"),
-        ));
-    }
-    let mut response = if context.query.get("verbose").is_some() && only.is_none() {
+        )
+    } else if context.query.get("verbose").is_some() && only.is_none() {
         text(StatusCode::OK, format!("{lines}{kind} check passed\n"))
     } else {
         text(StatusCode::OK, "ok")
     };
-    if kind == "readyz" && api.store.leadership().borrow().is_some() {
+    if kind == "readyz" {
+        let id = api.store.identity().cluster;
+        if let Ok(cluster) = format!("{id:032x}/{}", api.store.generation()).parse() {
+            response.headers_mut().insert(caravel_rpc::CLUSTER, cluster);
+        }
+    }
+    if kind == "readyz" && !failed && api.store.leadership().borrow().is_some() {
         let headers = response.headers_mut();
         headers.insert(caravel_rpc::LEADS, HeaderValue::from_static("true"));
     }

@@ -5,7 +5,9 @@
 
 use crate::cli::BalancerArgs;
 use anyhow::Context as _;
-use caravel_bootstrap::servers;
+use caravel_bootstrap::resident::OwnFiles;
+use caravel_bootstrap::{pinned_cluster, servers};
+use caravel_client::fence::Fence;
 use caravel_client::{Kubeconfig, balance};
 use caravel_lab::process::Process;
 use std::io::ErrorKind;
@@ -28,6 +30,10 @@ pub const MEMORY_LIMIT: u64 = 512 << 20;
 pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     let ca = watch::Sender::new(read_ca(&args.kubeconfig)?);
     let list = watch::Sender::new(servers::read(&args.servers)?);
+    let pinned = args.servers.with_file_name(pinned_cluster::FILE);
+    let status = OwnFiles(&args.kubeconfig).status();
+    let fence = watch::Sender::new(Fence::default());
+    fence.send_modify(|fence| fence.own = pinned_cluster::load(&pinned, &ca.borrow()));
     let listen = |address| {
         caravel_dns::listener(address).with_context(|| {
             format!("listen on {address} for the API server load balancer (--balancer-port)")
@@ -38,7 +44,8 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     let end = CancellationToken::new();
     caravel_bootstrap::signals::cancel_after(caravel_bootstrap::signals::terminated(), end.clone());
     tokio::select! {
-        () = balance::run_with_changing_ca(listeners, list.subscribe(), ca.subscribe(), end.clone()) => {}
+        () = balance::run_with_changing_ca(listeners, list.subscribe(), ca.subscribe(), fence.clone(), end.clone()) => {}
+        () = pinned_cluster::report(&fence, &pinned, &status, ca.subscribe()) => {}
         () = follow(|| servers::read(&args.servers), &list, LOOK) => {}
         () = follow(|| read_ca(&args.kubeconfig), &ca, CA_PERIOD) => {}
         () = async { end.cancelled().await; tokio::time::sleep(DRAIN).await } => {}

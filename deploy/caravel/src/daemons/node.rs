@@ -8,6 +8,7 @@ use caravel_agent::{Drain, ImageThresholds, NodeConfig, Sysctls};
 use caravel_auth::join::JoinToken;
 use caravel_bootstrap::address::{lasting, own_address};
 use caravel_bootstrap::joining::{Identity, Joining, identity};
+use caravel_bootstrap::pinned_cluster;
 use caravel_bootstrap::renewal::Renewal;
 use caravel_bootstrap::resident::Resident;
 use caravel_bootstrap::resident::confinement::Confinement;
@@ -165,6 +166,7 @@ async fn run_as(
     let direct = std::mem::replace(&mut config.client.servers, vec![format!("https://{way}")]);
     let client = config.client.clone();
     let balancer = balancer(&config, way, &servers);
+    let balancer_status = config.run_dir.join("balancer.status");
     let [dns_client, ingress_client] = match services {
         Some(own) => [own.dns, own.ingress].map(|pair| Config {
             credential: pair.credential(),
@@ -191,7 +193,7 @@ async fn run_as(
         balancer.keep(shutdown.clone()),
         dns,
         ingress,
-        servers.keep(&client, shutdown.clone()),
+        servers.keep(&client, balancer_status, shutdown.clone()),
     );
     result
 }
@@ -213,7 +215,10 @@ fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident
             ..config.client.clone()
         },
         confinement: Confinement {
-            inputs: vec![(servers.file().to_owned(), SERVERS)],
+            inputs: vec![
+                (servers.file().to_owned(), SERVERS),
+                (servers.cluster_file(), pinned_cluster::FILE),
+            ],
             ..Confinement::new(Service::Balancer, &config.cgroup_parent, MEMORY_LIMIT)
         },
         reloads_ca: true,

@@ -1,0 +1,156 @@
+//! Stores the cluster ID and generation that a node belongs to, so that they outlast a reboot (ADR 52).
+//!
+//! The load balancer learns them from the servers and reports them. It is unprivileged, so the daemon writes the file.
+
+use caravel_auth::certificate;
+use caravel_client::fence::{Cluster, Fence};
+use caravel_exporter::warnings::Warning;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Beside the list of servers.
+pub const FILE: &str = "cluster.json";
+const PERIOD: Duration = Duration::from_secs(1);
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct PinnedCluster {
+    #[serde(flatten)]
+    cluster: Cluster,
+    /// The CA's hash. The record does not apply after the machine has joined an unrelated cluster.
+    ca: String,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct Report {
+    /// Only while it differs from the file, so that a deleted file does not come back with its old content.
+    own: Option<PinnedCluster>,
+    refused: Vec<String>,
+}
+
+/// The stored cluster, if it belongs to one of the CAs in `ca` (PEM).
+pub fn load(file: &Path, ca: &str) -> Option<Cluster> {
+    let pinned: PinnedCluster = read(file)?;
+    certificate::hashes(ca)
+        .contains(&pinned.ca)
+        .then_some(pinned.cluster)
+}
+
+/// The balancer's part: reports changes of `fence` in `status`, and resets it when `file` is deleted. Never returns.
+pub async fn report(
+    fence: &watch::Sender<Fence>,
+    file: &Path,
+    status: &Path,
+    ca: watch::Receiver<String>,
+) {
+    let mut was_stored = false;
+    let mut had_news = true;
+    loop {
+        let ca = ca.borrow().clone();
+        let stored = load(file, &ca);
+        let is_deleted = std::mem::replace(&mut was_stored, stored.is_some()) && stored.is_none();
+        let generation = |cluster: &Option<Cluster>| cluster.as_ref().map(|it| it.generation);
+        if is_deleted || generation(&stored) > generation(&fence.borrow().own) {
+            fence.send_modify(|fence| fence.own = stored);
+        }
+        let current = fence.borrow().clone();
+        let refused = current.refused();
+        let own = current.own.zip(certificate::hash_of_first(&ca));
+        let own = own
+            .map(|(cluster, ca)| PinnedCluster { cluster, ca })
+            .filter(|own| read(file).as_ref() != Some(own));
+        let report = Report { own, refused };
+        let has_news = report != Report::default();
+        // One empty report ends the daemon's warning.
+        if (std::mem::replace(&mut had_news, has_news) || has_news)
+            && let Err(error) = send(status, &report)
+        {
+            tracing::debug!(%error, "the cluster's ID was not reported");
+        }
+        tokio::time::sleep(PERIOD).await;
+    }
+}
+
+/// The daemon's part: stores the reported cluster in `file`, and warns of refused servers. Never returns.
+pub async fn store(status: PathBuf, file: PathBuf) {
+    let mut refused = Vec::new();
+    let mut _warning = None;
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let Some(report) = read::<Report>(&status) else {
+            continue;
+        };
+        drop(fs::remove_file(&status));
+        if report.refused != refused {
+            refused = report.refused;
+            _warning = (!refused.is_empty()).then(|| warning(&refused, &file));
+        }
+        if let Some(own) = &report.own
+            && read(&file).as_ref() != Some(own)
+            && let Err(error) = write(&file, own).await
+        {
+            tracing::warn!(file = %file.display(), %error, "the cluster's ID was not stored");
+            tokio::time::sleep(30 * PERIOD).await;
+        }
+    }
+}
+
+fn warning(refused: &[String], file: &Path) -> Warning {
+    let message = format!(
+        "servers from before a restore or reset are running, and this node refuses them: {}",
+        refused.join(", ")
+    );
+    let remedy = format!(
+        "stop them, move their data directories away and join them again. To use them instead, stop the newer cluster and delete {}",
+        file.display()
+    );
+    tracing::warn!("{message}: {remedy}");
+    Warning::problem(message, remedy)
+}
+
+fn read<T: DeserializeOwned>(file: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(file).ok()?).ok()
+}
+
+/// Without fsync, which the balancer's seccomp filter denies.
+fn send(status: &Path, report: &Report) -> io::Result<()> {
+    let part = status.with_extension("new");
+    fs::write(&part, serde_json::to_vec(report)?)?;
+    fs::rename(part, status)
+}
+
+/// Atomic and durable.
+async fn write(file: &Path, value: &PinnedCluster) -> io::Result<()> {
+    let content = serde_json::to_vec(value)?;
+    let file = file.to_owned();
+    let written = tokio::task::spawn_blocking(move || {
+        let part = file.with_extension("new");
+        let mut out = File::create(&part)?;
+        out.write_all(&content)?;
+        out.sync_all()?;
+        fs::rename(part, &file)?;
+        File::open(file.with_file_name("."))?.sync_all()
+    });
+    written.await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_cluster_applies_only_under_its_ca() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../../tests/upgrade/generation/cluster.json");
+        let pem =
+            |body| format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
+        let generation = |ca: String| load(&file, &ca).map(|cluster| cluster.generation);
+        assert_eq!(generation(pem("AAAA")), Some(1_798_500_000));
+        assert_eq!(generation(pem("BBBB") + &pem("AAAA")), Some(1_798_500_000));
+        assert_eq!(generation(pem("BBBB")), None);
+    }
+}

@@ -1,0 +1,106 @@
+//! Keeps a load balancer from the servers of a cluster that was replaced by a restore or a reset (ADR 52).
+//!
+//! Both clusters have the same CA, so TLS does not tell them apart. The highest generation wins.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A cluster, as its servers report it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cluster {
+    pub id: String,
+    pub generation: u64,
+}
+
+impl Cluster {
+    /// Parses the header [`caravel_rpc::CLUSTER`].
+    pub(crate) fn parse(header: &str) -> Option<Self> {
+        let (id, generation) = header.split_once('/')?;
+        Some(Self {
+            id: id.to_owned(),
+            generation: generation.parse().ok()?,
+        })
+    }
+}
+
+/// The own cluster, and that of each server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fence {
+    pub own: Option<Cluster>,
+    /// By address. `None` is a server of an earlier release, which reports no cluster.
+    servers: BTreeMap<String, Option<Cluster>>,
+}
+
+impl Fence {
+    /// The addresses of running servers that belong to a replaced cluster.
+    pub fn refused(&self) -> Vec<String> {
+        self.servers
+            .keys()
+            .filter(|address| !self.admits(address))
+            .cloned()
+            .collect()
+    }
+
+    pub(crate) fn admits(&self, address: &str) -> bool {
+        // Earlier releases restore without a generation, so clusters of generation 0 have no order.
+        let Some(own) = self.own.as_ref().filter(|own| own.generation > 0) else {
+            return true;
+        };
+        match self.servers.get(address) {
+            Some(Some(cluster)) => cluster == own,
+            Some(None) => true,
+            None => false,
+        }
+    }
+
+    /// Records a server's response. True if that changed anything.
+    pub(crate) fn responded(&mut self, address: &str, cluster: Option<Cluster>) -> bool {
+        let generation = |cluster: &Option<Cluster>| cluster.as_ref().map(|it| it.generation);
+        let is_newer = generation(&cluster) > generation(&self.own);
+        if is_newer {
+            self.own.clone_from(&cluster);
+        }
+        self.servers.insert(address.to_owned(), cluster.clone()) != Some(cluster) || is_newer
+    }
+
+    /// Records that a server is down. An admitted one stays so, so that clients need not wait for a probe after its restart.
+    pub(crate) fn failed(&mut self, address: &str) -> bool {
+        !self.admits(address) && self.servers.remove(address).is_some()
+    }
+
+    pub(crate) fn retain(&mut self, is_listed: impl Fn(&str) -> bool) {
+        self.servers.retain(|address, _| is_listed(address));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_newest_generation_is_admitted() {
+        // The headers of a and b, and whether a, b and a server that never responded are admitted.
+        for (a, b, expected) in [
+            ("x/0", "x/0", [true, true, true]),
+            ("x/0", "y/0", [true, true, true]),
+            ("x/0", "y/5", [false, true, false]),
+            ("y/5", "x/0", [true, false, false]),
+            ("y/5", "z/6", [false, true, false]),
+            ("y/5", "y/5", [true, true, false]),
+            ("y/5", "z/5", [true, false, false]),
+            ("y/5", "", [true, true, false]),
+        ] {
+            let mut fence = Fence::default();
+            assert!(fence.responded("a", Cluster::parse(a)));
+            assert!(fence.responded("b", Cluster::parse(b)));
+            assert!(!fence.responded("a", Cluster::parse(a)));
+            let admitted = |fence: &Fence| ["a", "b", "c"].map(|address| fence.admits(address));
+            assert_eq!(admitted(&fence), expected, "{a} {b}");
+            assert_eq!(fence.refused().is_empty(), expected[0] && expected[1]);
+            fence.failed("a");
+            fence.failed("b");
+            assert_eq!(admitted(&fence), expected, "{a} {b}, both down");
+            assert!(fence.refused().is_empty());
+        }
+    }
+}
