@@ -6,15 +6,15 @@ mod upload;
 pub use s3::S3Config;
 
 use crate::config::ServerConfig;
-use crate::enrollment::{self, Enrollment};
+use crate::datastore::Datastore;
 use crate::event::Recorder;
-use crate::{last_backup, rotation};
+use crate::last_backup;
 use anyhow::{Context, Result, ensure};
 use caravel_apiserver::ApiServer;
 use caravel_exporter::warnings::Warning;
+use caravel_store::Store;
 use caravel_store::backup::{self, Backup, BackupError, BackupHead};
 use caravel_store::keys::{self, KeyRing};
-use caravel_store::{Store, StoreConfig};
 use std::fs;
 use std::io::{Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -250,32 +250,6 @@ fn adopt(from: &Path, own: &Path) -> Result<()> {
         .with_context(|| format!("copy the keys in {} to {}", from.display(), own.display()))
 }
 
-/// Moves a store aside; the path that it has then.
-fn put_aside(config: &ServerConfig, db: &Path) -> Result<PathBuf> {
-    let runs = || {
-        format!(
-            "a server runs on {}, and what it acknowledges from now on would be lost: stop it first, by its unit if it has one \
-             (`systemctl stop caravel-server`, or caravel), as one that only ends is started again",
-            db.display()
-        )
-    };
-    ensure!(!caravel_store::is_open(db), runs());
-    let now = caravel_api::time::now().as_second();
-    let to = config.data_dir.join(format!("db.before-{now}"));
-    ensure!(
-        !to.exists(),
-        "{} is in the way: move it elsewhere, or try again",
-        to.display()
-    );
-    fs::rename(db, &to).with_context(|| format!("move {} aside", db.display()))?;
-    // One that was started a moment ago gets its store back.
-    if caravel_store::is_open(&to) {
-        fs::rename(&to, db).with_context(|| format!("move {} back", to.display()))?;
-        anyhow::bail!(runs());
-    }
-    Ok(to)
-}
-
 /// What a restore is told.
 #[derive(Clone, Copy, Debug)]
 pub struct Restore<'a> {
@@ -299,7 +273,8 @@ pub fn restore(
     let keys = config.etc_dir.join("keys");
     let read = read(asked.file, asked.keys.unwrap_or(&keys), told)?;
     let head = read.head.clone();
-    let db = config.data_dir.join("db");
+    let datastore = Datastore::lock(config)?;
+    let db = datastore.current().dir;
     let begun = caravel_store::is_begun(&db);
     ensure!(
         asked.replace || !begun,
@@ -309,31 +284,16 @@ pub fn restore(
     if let Some(from) = asked.keys {
         adopt(from, &keys)?;
     }
-    let aside = begun.then(|| put_aside(config, &db)).transpose()?;
     let of = head.objects;
     told(Stage::Write { objects: 0, of });
-    let mut store = StoreConfig::single(&db, keys);
-    store.address = config.peer_address();
-    // Who belonged to the old cluster, and what it was about to do with its keys.
-    let left_out = [caravel_peers::roster::range(), rotation::range()];
-    backup::restore(&store, read, &left_out, &mut |objects| {
-        told(Stage::Write { objects, of });
-    })?;
-    enrollment::forget(&config.etc_dir)?;
-    let place = Enrollment {
-        cluster: caravel_store::cluster_of(&store)?,
-        id: store.node_id,
-        founder: true,
-        admitted: true,
-        peers: Vec::new(),
-    };
-    place.save(&config.etc_dir)?;
+    let aside = datastore.replace(read, &mut |objects| told(Stage::Write { objects, of }))?;
     Ok((head, aside))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use caravel_store::StoreConfig;
     use std::collections::BTreeSet;
 
     #[test]

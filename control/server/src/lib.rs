@@ -10,6 +10,7 @@ mod cluster;
 mod components;
 mod config;
 mod contact;
+mod datastore;
 mod enrollment;
 mod event;
 mod executor;
@@ -23,6 +24,7 @@ mod manifests;
 mod metrics;
 mod node_token;
 mod quorum;
+pub mod reset;
 mod rotation;
 mod start;
 #[cfg(test)]

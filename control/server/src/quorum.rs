@@ -5,6 +5,7 @@
 
 use crate::authority::{self, renewal::PeerCertificate};
 use crate::config::ServerConfig;
+use crate::datastore::Datastore;
 use crate::enrollment::{self, Enrollment};
 use anyhow::{Context, Result, bail, ensure};
 use caravel_auth::Authority;
@@ -86,7 +87,8 @@ pub(crate) struct Quorum {
 /// What cannot be mended by waiting: a damaged or foreign disk, a refused token, a server that was removed.
 pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result<Quorum> {
     let etc = &config.etc_dir;
-    let dir = config.data_dir.join("db");
+    let datastore = caravel_threads::blocking(|| Datastore::lock(config))?;
+    let dir = datastore.current().dir;
     let start = decide(
         caravel_store::is_begun(&dir),
         Enrollment::load(etc)?,
@@ -103,6 +105,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     // The store's tasks stay on the thread that opens it.
     let opening = open_store(config.clone(), place.clone(), transport.clone());
     let store = raft.run(opening.boxed()).await?;
+    drop(datastore);
     let tls = credentials(&config.etc_dir, &store, place.as_ref()).await?;
     transport.speak_as(store.identity(), tls.clone());
     let served = caravel_peers::serve(listener, &tls, &store, transport.clone())
@@ -468,7 +471,8 @@ async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
             tracing::warn!(
                 voters = ?status.voters,
                 leader = ?status.leader,
-                "waiting for a majority of the servers"
+                "waiting for a majority of the servers: start the others. If they are lost for good, stop this one and run \
+                 `caravel server --cluster-reset`"
             );
         });
     }

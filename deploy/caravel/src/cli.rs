@@ -265,6 +265,9 @@ pub struct ServerArgs {
     /// Create a new cluster. This is the default on the first start without --join.
     #[arg(long, env = "CARAVEL_CLUSTER_INIT", conflicts_with = "join")]
     pub cluster_init: bool,
+    /// After the loss of quorum: make this stopped server a cluster of one with all its data, and exit. Command line only.
+    #[arg(long)]
+    pub cluster_reset: bool,
     /// URL of a server whose cluster to join, as https://ADDRESS:6443. Several are tried in order. Used on the first start only.
     #[arg(long, env = "CARAVEL_JOIN", value_delimiter = ',', value_name = "URL")]
     pub join: Vec<String>,

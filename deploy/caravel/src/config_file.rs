@@ -33,6 +33,8 @@ pub enum FileError {
 
 pub const DEFAULT: &str = "/etc/caravel/config.yaml";
 const DAEMONS: [&str; 3] = ["server", "node", "up"];
+/// Flags that are not keys. In the file, `cluster-reset` would take effect at every start.
+const COMMAND_LINE_ONLY: [&str; 2] = ["config", "cluster-reset"];
 
 type Reader<'a> = &'a dyn Fn(&str) -> std::io::Result<String>;
 
@@ -219,7 +221,7 @@ fn daemons(cli: &Command) -> impl Iterator<Item = &Command> {
 fn flag<'a>(command: &'a Command, key: &str) -> Option<&'a Arg> {
     command
         .get_arguments()
-        .find(|arg| arg.get_long() == Some(key) && key != "config")
+        .find(|arg| arg.get_long() == Some(key) && !COMMAND_LINE_ONLY.contains(&key))
 }
 
 /// The position of a command that reads the file, and the daemon whose keys it takes. `snapshot restore` takes a server's: it

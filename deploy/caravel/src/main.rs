@@ -92,6 +92,10 @@ fn main() -> ExitCode {
 async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
     use cli::Command;
     match command {
+        Command::Server(args) if args.cluster_reset => commands::cluster_reset::run(*args).await,
+        Command::Up(args) if args.server.cluster_reset => {
+            commands::cluster_reset::run(args.server).await
+        }
         Command::Server(args) => {
             daemons::server::run(*args, caravel_bootstrap::signals::terminated())
                 .await

@@ -12,8 +12,8 @@ own_lab() { # OPTIONS OF `caravel lab up`
 leave_own_lab() { # EXIT-STATUS
   # Without a kubeconfig, as when the lab did not start, kubectl would try localhost.
   if (($1)) && [[ ${KUBECONFIG:-} == "$LAB"/* ]]; then
-    kubectl get nodes,pods --output wide --request-timeout=10s || true
-    kubectl get events --field-selector type=Warning --request-timeout=10s | tail -n 20 || true
+    timeout 20 kubectl get nodes,pods --output wide --request-timeout=10s || true
+    timeout 20 kubectl get events --field-selector type=Warning --request-timeout=10s | tail -n 20 || true
   fi
   if (($1)); then tail -n 20 "$LAB"/logs/*.log || true; fi
   lab down > /dev/null && rm -rf "$work"

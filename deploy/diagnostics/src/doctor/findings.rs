@@ -115,7 +115,7 @@ fn quorum(facts: &Facts, found: &mut Findings) {
             "no-quorum",
             "",
             format!("{living} of {voters} voters answer, {needed} must: nothing can be written"),
-            "start the servers that do not answer. If their disks are lost: restore a backup (`caravel snapshot restore`)",
+            "start the servers that do not answer. If their disks are lost: stop a remaining server and run `caravel server --cluster-reset` on it",
         );
     } else if leaders.is_empty() {
         found.problem(

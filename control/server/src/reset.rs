@@ -1,0 +1,35 @@
+//! Makes a stopped server a cluster of one with all its data, as k3s's `--cluster-reset` does (ADR 50).
+
+use crate::config::ServerConfig;
+use crate::datastore::Datastore;
+use anyhow::{Context as _, Result};
+use caravel_store::backup::{BackupHead, Survivor};
+use std::path::PathBuf;
+
+/// The outcome of a reset.
+#[derive(Debug)]
+pub enum Reset {
+    /// The server was the only member already, so repeating the command is harmless.
+    NotNeeded,
+    Done {
+        kept: BackupHead,
+        /// The new path of the old datastore.
+        old: Option<PathBuf>,
+    },
+}
+
+/// Blocks until the new datastore is on disk.
+///
+/// # Errors
+/// The server is running, or its datastore is absent or damaged.
+pub fn run(config: &ServerConfig) -> Result<Reset> {
+    let datastore = Datastore::lock(config)?;
+    datastore.ensure_stopped()?;
+    let survivor = Survivor::read(&datastore.current()).context("read the datastore")?;
+    if survivor.others.is_empty() {
+        return Ok(Reset::NotNeeded);
+    }
+    let kept = survivor.backup.head.clone();
+    let old = datastore.replace(survivor.backup, &mut |_| ())?;
+    Ok(Reset::Done { kept, old })
+}
