@@ -15,7 +15,10 @@ dpkg-deb --extract "$work"/package/caravel_*.deb "$work/package"
 (cd "$work/package" && ls lib/systemd/system/caravel{,-server,-node}.service usr/share/man/man1/caravel.1.gz usr/share/bash-completion/completions/caravel) > /dev/null
 dpkg-deb --info "$work"/package/caravel_*.deb postinst > /dev/null
 mv "$work/package/usr/bin/caravel" "$work/bin/caravel"
-grep -ohP '(`|^# )\K(caravel|kubectl) [^`]+' "$docs"/{install,operate}.md | sort -u > "$work/documented"
+{
+  grep -ohP '(`|^# )\K(caravel|kubectl) [^`]+' "$docs"/{install,operate}.md
+  grep -ohP '`\Kcaravel snapshot \w+ FILE[^`]*' "$docs/backups.md"
+} | sort -u > "$work/documented"
 lab up --isolated --servers 1 --nodes 2 --images "$work/no-images"
 eval "$(lab env)"
 first=server-1 second=node-1 node=node-2
