@@ -48,7 +48,8 @@ impl Fence {
         };
         match self.servers.get(address) {
             Some(Some(cluster)) => cluster == own,
-            Some(None) => true,
+            // An earlier release runs the replaced cluster, unless all servers were downgraded.
+            Some(None) => !self.servers.values().flatten().any(|it| it == own),
             None => false,
         }
     }
@@ -88,7 +89,8 @@ mod tests {
             ("y/5", "z/6", [false, true, false]),
             ("y/5", "y/5", [true, true, false]),
             ("y/5", "z/5", [true, false, false]),
-            ("y/5", "", [true, true, false]),
+            ("y/5", "", [true, false, false]),
+            ("x/0", "", [true, true, true]),
         ] {
             let mut fence = Fence::default();
             assert!(fence.responded("a", Cluster::parse(a)));
