@@ -103,7 +103,7 @@ may_start() { # JOB
 }
 
 run_jobs() {
-  local waiting=() i group
+  local waiting=() i group running
   ((${#job_queue[@]})) || return 0
   mapfile -t waiting < <(printf '%s\n' "${job_queue[@]}" | sort -k1,1nr -k2,2nr -k3,3n | cut -d' ' -f3)
   job_queue=()
@@ -113,9 +113,13 @@ run_jobs() {
       start_job "${waiting[i]}"
       unset "waiting[i]"
     done
-    # Not `wait -n`, which misses a job that ended before it was called.
-    sleep 0.3
-    for group in "${!job_running[@]}"; do kill -0 "$group" 2> /dev/null || finish_job "$group"; done
+    # No other job can start until one has ended.
+    running=${#job_running[@]}
+    while ((running && ${#job_running[@]} == running)); do
+      # Not `wait -n`, which misses a job that ended before it was called.
+      sleep 0.3
+      for group in "${!job_running[@]}"; do kill -0 "$group" 2> /dev/null || finish_job "$group"; done
+    done
   done
   sweep_idle
 }
