@@ -319,3 +319,17 @@ pub const TRUSTED_CAS: &str = "caravel.io/trusted-cas";
 pub const CERTIFICATE_EXPIRY: &str = "caravel.io/certificate-expiry";
 /// The signer of the ClusterTrustBundle with the cluster's CAs.
 pub const SERVING_SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signing_time_in_the_future_does_not_delay_the_start() {
+        let mut params = CertificateParams::default();
+        let ahead = SystemTime::now() + CA_VALIDITY;
+        validity(&mut params, NotBefore::Recent, ahead, LEAF_VALIDITY);
+        assert!(SystemTime::from(params.not_before) < SystemTime::now());
+        assert_eq!(SystemTime::from(params.not_after), ahead + LEAF_VALIDITY);
+    }
+}

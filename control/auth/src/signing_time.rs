@@ -31,6 +31,11 @@ pub fn observe(time: SystemTime) -> SystemTime {
     time
 }
 
+/// Forgets a later time, which a majority of the servers has never seen.
+pub fn reset(time: SystemTime) {
+    *LATEST.lock().unwrap_or_else(PoisonError::into_inner) = (time, Instant::now());
+}
+
 /// Whether the wall clock is more than a day behind the signing time.
 pub fn clock_is_behind() -> bool {
     now() > clock::system() + DAY

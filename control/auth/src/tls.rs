@@ -29,6 +29,22 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
+/// The time at which a server verifies certificates: that of its cluster, if its own clock is wrong.
+pub fn now() -> UnixTime {
+    let since = caravel_api::clock::system().duration_since(std::time::UNIX_EPOCH);
+    UnixTime::since_unix_epoch(since.unwrap_or_default())
+}
+
+/// Gives [`now`] to rustls.
+#[derive(Debug)]
+pub struct ClusterTime;
+
+impl rustls::time_provider::TimeProvider for ClusterTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(now())
+    }
+}
+
 /// TLS 1.2 and 1.3, HTTP/2 and HTTP/1.1, client certificates requested but not required.
 pub fn server_config(cert_pem: &str, key_pem: &str) -> Result<Arc<ServerConfig>, TlsError> {
     use rustls::pki_types::pem::PemObject as _;

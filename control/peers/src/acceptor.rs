@@ -2,12 +2,12 @@
 
 use crate::tls::{PeerTls, server_of};
 use caravel_auth::certificate::parse_pem;
-use caravel_auth::tls::{TlsError, chain_verifier, provider};
+use caravel_auth::tls::{ClusterTime, TlsError, chain_verifier, now, provider};
 use caravel_threads::shares::Pool;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
 use std::io;
 use std::net::IpAddr;
@@ -46,6 +46,7 @@ impl Acceptor {
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(clients.clone())
             .with_single_cert(parse_pem(&tls.certificate), key)?;
+        config.time_provider = Arc::new(ClusterTime);
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(Self {
             tls: Arc::new(config).into(),
@@ -55,7 +56,7 @@ impl Acceptor {
 
     fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
         chain.split_first().is_some_and(|(leaf, rest)| {
-            let verified = self.clients.verify_client_cert(leaf, rest, UnixTime::now());
+            let verified = self.clients.verify_client_cert(leaf, rest, now());
             verified.is_ok()
         })
     }

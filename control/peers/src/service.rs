@@ -374,6 +374,8 @@ impl PeerRpc for PeerService {
             level: status.level.0,
             trusted_cas: self.membership.transport().trusted_cas(),
             follows_token_key: true,
+            clock_ms: unix_ms(caravel_api::clock::machine()),
+            latest_ms: unix_ms(caravel_auth::signing_time::now()),
         }))
     }
 
@@ -420,6 +422,11 @@ impl PeerRpc for PeerService {
         let leader = done.map_err(|error| changed(&error))?;
         Ok(Response::new(ChangeResponse { leader }))
     }
+}
+
+fn unix_ms(time: std::time::SystemTime) -> Option<u64> {
+    let since = time.duration_since(std::time::UNIX_EPOCH);
+    since.unwrap_or_default().as_millis().try_into().ok()
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use caravel_auth::authority::{PEER_GROUP, PEER_PREFIX, peer_name};
 use caravel_auth::certificate::parse_pem;
-use caravel_auth::tls::provider;
+use caravel_auth::tls::{now, provider};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::{CertificateError, RootCertStore};
@@ -45,7 +45,7 @@ fn only_server(
     let trusted =
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build()?;
     Ok(caravel_tls::verifier(&provider(), move |presented| {
-        let verified = presented.verify(&*trusted)?;
+        let verified = presented.at(now()).verify(&*trusted)?;
         if server_of(presented.leaf) != Some(id) {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }

@@ -1,5 +1,6 @@
 //! The cluster's authority: made once, kept as one record in the (encrypted) state, and the certificates this server needs from it.
 
+pub(crate) mod clocks;
 mod live;
 pub(crate) mod renewal;
 pub(crate) mod rotation;

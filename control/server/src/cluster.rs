@@ -169,8 +169,9 @@ fn now() -> u64 {
     caravel_api::time::now().as_second().unsigned_abs()
 }
 
+/// By the machine's clock, which `doctor` checks.
 fn now_ms() -> u64 {
-    u64::try_from(caravel_api::time::now().as_millisecond()).unwrap_or(0)
+    u64::try_from(caravel_api::time::now_micro().as_millisecond()).unwrap_or(0)
 }
 
 fn latency(counted: &Counted) -> Latency {

@@ -136,6 +136,8 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
             Err(error) => return Err(error).context("write this server down"),
         }
     }
+    // Before anything is dated. A server that is off must not delay the start for long.
+    Box::pin(renewal.clocks().compare(AGAIN / 2)).await;
     // The replica is current now: the CA may have been rotated while this server was down.
     let authority = match authority::local(&store)? {
         Some(authority) => authority,
@@ -264,7 +266,7 @@ async fn mended(
                 Ok(received) => received,
                 Err(status) => {
                     said.now_and_then(|| {
-                        tracing::warn!(server = target.id, reason = %status.message(), "no objects from there");
+                        tracing::warn!(server = target.id, reason = %status.message(), "no objects from there: start that server, or restore a snapshot if no other has any");
                     });
                     continue;
                 }
@@ -329,7 +331,9 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<Enrollm
         match join_server(&target, request.clone()).await {
             Ok(answer) => break answer,
             Err(error) if error.is_temporary() => {
-                said.now_and_then(|| tracing::warn!("cannot join yet: {error}"));
+                said.now_and_then(|| {
+                    tracing::warn!("cannot join yet: {error}: {}", error.remedy())
+                });
                 sleep(AGAIN).await;
             }
             Err(error) => return Err(error).context("join the cluster"),
@@ -431,7 +435,7 @@ async fn take_part(
                     bail!("the cluster does not admit this server: {}", status.message())
                 }
                 Err(status) => said.now_and_then(|| {
-                    tracing::warn!(server = target.id, address = %target.address, reason = %status.message(), "not admitted yet")
+                    tracing::warn!(server = target.id, address = %target.address, reason = %status.message(), "not admitted yet: check that the other servers run, and that the peers' port is open both ways")
                 }),
             }
         }
@@ -471,7 +475,7 @@ async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
             tracing::warn!(
                 voters = ?status.voters,
                 leader = ?status.leader,
-                "waiting for a majority of the servers: start the others. If they are lost for good, stop this one and run \
+                "waiting for a majority of the servers: start the others, and open the peers' port to them. If they are lost for good, stop this one and run \
                  `caravel server --cluster-reset`"
             );
         });

@@ -1,13 +1,39 @@
 //! The wall clock: what this program takes for the time of day. Whoever decides by it reads it here.
 //!
 //! Only as good as the machine's: it may jump, and differ between machines. Nothing about consensus, leases or deadlines may
-//! rest on it. Tests move it by a file that `CARAVEL_TEST_CLOCK` names, with seconds to add; the machine's is never set.
+//! rest on it. A server overrules a wrong one with [`expect`] (docs/adr/058).
+//!
+//! Tests move it by a file that `CARAVEL_TEST_CLOCK` names, with seconds to add; the machine's is never set.
 
 use std::path::PathBuf;
-use std::sync::OnceLock;
-use std::time::{Duration, SystemTime};
+use std::sync::{OnceLock, PoisonError, RwLock};
+use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
+
+/// Clocks that differ by no more than this agree. It is also the leeway for a token's start.
+pub const TOLERANCE: Duration = Duration::from_secs(60);
+
+static EXPECTED: RwLock<Option<Reading>> = RwLock::new(None);
+
+/// A time of day, carried forward by the monotonic clock.
+#[derive(Clone, Copy, Debug)]
+pub struct Reading {
+    time: SystemTime,
+    at: Instant,
+}
+
+impl Reading {
+    pub fn new(time: SystemTime) -> Self {
+        let at = Instant::now();
+        Self { time, at }
+    }
+
+    /// What the clock would show now if nobody had set it.
+    pub fn now(&self) -> SystemTime {
+        self.time + self.at.elapsed()
+    }
+}
 
 /// The time of day.
 pub fn now() -> Timestamp {
@@ -16,7 +42,33 @@ pub fn now() -> Timestamp {
 
 /// The same for those that reckon in the system's type.
 pub fn system() -> SystemTime {
+    let expected = *EXPECTED.read().unwrap_or_else(PoisonError::into_inner);
+    checked(machine(), expected.map(|reading| reading.now()))
+}
+
+/// This machine's clock, even if it is known to be wrong.
+pub fn machine() -> SystemTime {
     moved(SystemTime::now(), offset())
+}
+
+/// Says that it is `time`. From now on, the machine's clock is used only while it agrees.
+pub fn expect(time: SystemTime) {
+    *EXPECTED.write().unwrap_or_else(PoisonError::into_inner) = Some(Reading::new(time));
+}
+
+pub fn distance(one: SystemTime, other: SystemTime) -> Duration {
+    let ahead = one.duration_since(other);
+    ahead.unwrap_or_else(|behind| behind.duration())
+}
+
+pub fn agree(one: SystemTime, other: SystemTime) -> bool {
+    distance(one, other) <= TOLERANCE
+}
+
+fn checked(machine: SystemTime, expected: Option<SystemTime>) -> SystemTime {
+    expected
+        .filter(|expected| !agree(*expected, machine))
+        .unwrap_or(machine)
 }
 
 fn moved(time: SystemTime, seconds: i64) -> SystemTime {
@@ -43,6 +95,20 @@ fn offset() -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_machine_is_overruled_only_if_it_disagrees() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        for (machine, expected, used) in [
+            (5, None, 5),
+            (1060, Some(1000), 1060),
+            (940, Some(1000), 940),
+            (1061, Some(1000), 1000),
+            (5, Some(1000), 1000),
+        ] {
+            assert_eq!(checked(at(machine), expected.map(at)), at(used));
+        }
+    }
 
     #[test]
     fn it_can_be_moved_either_way() {

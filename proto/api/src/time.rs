@@ -1,6 +1,7 @@
 //! Time as the API writes it: whole seconds (`metav1.Time`) or microseconds (`metav1.MicroTime`), always UTC.
 //!
-//! [`now`] and [`now_micro`] read the one [`clock`]; decisions take the time as a value.
+//! Decisions take the time as a value. Servers read [`now`], which they may correct by each other's [`clock`]s. Nodes read
+//! [`local`] and [`now_micro`], since they compare it with the times that their shims record, also in a server's process.
 
 use crate::clock;
 use jiff::{SignedDuration, Timestamp};
@@ -11,9 +12,14 @@ pub fn now() -> Timestamp {
     seconds(clock::now())
 }
 
-/// The present, cut to the microsecond, as a Lease's `renewTime` is.
+/// The present by this machine's clock, cut to the second.
+pub fn local() -> Timestamp {
+    seconds(now_micro())
+}
+
+/// The present by this machine's clock, cut to the microsecond, as a Lease's `renewTime` is.
 pub fn now_micro() -> Timestamp {
-    let now = clock::now();
+    let now = Timestamp::try_from(clock::machine()).unwrap_or(Timestamp::MAX);
     Timestamp::from_microsecond(now.as_microsecond()).unwrap_or(now)
 }
 

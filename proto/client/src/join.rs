@@ -31,6 +31,10 @@ pub enum JoinError {
         "{0} is not the cluster that the token names, or its certificate does not fit its address: {1}"
     )]
     WrongCluster(String, String),
+    #[error(
+        "the certificate of {0} is refused ({1}), so this machine's clock or that server's is wrong"
+    )]
+    Clock(String, String),
     #[error("{server} says: {message}")]
     Later { server: String, message: String },
     #[error("{server} refused: {message}")]
@@ -44,7 +48,33 @@ pub enum JoinError {
 impl JoinError {
     /// Whether trying again later may help.
     pub fn is_temporary(&self) -> bool {
-        matches!(self, JoinError::Unreachable(..) | JoinError::Later { .. })
+        matches!(
+            self,
+            JoinError::Unreachable(..) | JoinError::Clock(..) | JoinError::Later { .. }
+        )
+    }
+
+    /// What to do if a temporary error lasts.
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            JoinError::Clock(..) => "let a time service set both (systemd-timesyncd or chrony)",
+            JoinError::Unreachable(..) => {
+                "check the address, that the server runs, and that no firewall blocks its port"
+            }
+            _ => "`caravel doctor` on a server names what the cluster lacks",
+        }
+    }
+
+    fn of_handshake(server: &str, error: &std::io::Error) -> Self {
+        use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+        let variant = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+            Some(rustls::Error::InvalidCertificate(
+                Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. },
+            )) => JoinError::Clock,
+            Some(_) => JoinError::WrongCluster,
+            None => JoinError::Unreachable,
+        };
+        variant(server.to_owned(), error.to_string())
     }
 }
 
@@ -161,12 +191,8 @@ async fn join_at<A>(
         server: server.to_owned(),
         message: format!("the certificate to show cannot be used: {e}"),
     })?;
-    let tls = connector.connect(name, tcp).await.map_err(|error| {
-        match error.get_ref().is_some_and(|e| e.is::<rustls::Error>()) {
-            true => JoinError::WrongCluster(server.to_owned(), error.to_string()),
-            false => JoinError::Unreachable(server.to_owned(), error.to_string()),
-        }
-    })?;
+    let tls = connector.connect(name, tcp).await;
+    let tls = tls.map_err(|error| JoinError::of_handshake(server, &error))?;
     let refused = |message: String| JoinError::Refused {
         server: server.to_owned(),
         message,
@@ -242,4 +268,23 @@ fn pinned_ca(hash: String, provider: Arc<CryptoProvider>) -> Arc<dyn ServerCertV
                 .map_err(|error| rustls::Error::General(error.to_string()))?;
         presented.verify(&*trusted)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_date_is_retried_and_a_wrong_ca_is_not() {
+        for (cause, is_temporary, text) in [
+            (CertificateError::Expired, true, "clock"),
+            (CertificateError::NotValidYet, true, "clock"),
+            (CertificateError::UnknownIssuer, false, "not the cluster"),
+        ] {
+            let error = std::io::Error::other(rustls::Error::from(cause));
+            let error = JoinError::of_handshake("https://a", &error);
+            assert_eq!(error.is_temporary(), is_temporary, "{error}");
+            assert!(error.to_string().contains(text), "{error}");
+        }
+    }
 }

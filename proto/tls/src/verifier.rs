@@ -17,6 +17,12 @@ pub struct Presented<'a> {
 }
 
 impl Presented<'_> {
+    /// The same certificates, to be verified at another time than this machine's.
+    #[must_use]
+    pub fn at(&self, now: UnixTime) -> Self {
+        Self { now, ..*self }
+    }
+
     /// # Errors
     /// A chain or a name that `trusted` refuses.
     pub fn verify(&self, trusted: &dyn ServerCertVerifier) -> Result<ServerCertVerified, Error> {

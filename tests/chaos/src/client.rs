@@ -182,15 +182,13 @@ impl Client {
         drop(sent);
     }
 
-    /// When the server says that an object is made, in seconds since 1970. Nothing is stored.
-    pub async fn made_at(&self, namespace: &str) -> anyhow::Result<i64> {
-        let body = object(namespace, "clock", &[], None);
-        let path = format!("{}?dryRun=All", path(namespace, ""));
-        let made = self.must("POST", &path, Some(&body)).await?;
-        let time = made["metadata"]["creationTimestamp"]
-            .as_str()
-            .context("an object without a time")?;
-        let time: jiff::Timestamp = time.parse()?;
+    /// The clock of the server's machine, in seconds since 1970. Objects are dated by the cluster's time instead.
+    pub async fn clock(&self) -> anyhow::Result<i64> {
+        let request = Request::get("/livez").body(Body::empty())?;
+        let response = tokio::time::timeout(CONNECT * 5, self.http.send(request)).await??;
+        let date = response.headers().get(http::header::DATE);
+        let date = date.context("a response without a date")?;
+        let time = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date)?;
         Ok(time.as_second())
     }
 

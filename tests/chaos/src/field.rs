@@ -494,9 +494,9 @@ impl<'a> Field<'a> {
 
     /// How much later it is at a server than here, in seconds.
     async fn date(&self, name: &str) -> anyhow::Result<i64> {
-        let made = self.clients[name].made_at(self.load.namespace()).await?;
+        let shown = self.clients[name].clock().await?;
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
-        Ok(made - now.as_secs() as i64)
+        Ok(shown - now.as_secs() as i64)
     }
 
     /// A stopped server's files are damaged, and it is started. Whatever it does must be right; then it is as it was.

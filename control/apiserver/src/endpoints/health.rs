@@ -124,6 +124,16 @@ pub(crate) fn check(
     } else {
         text(StatusCode::OK, "ok")
     };
+    // Nodes renew by the cluster's time, and `doctor` looks for a machine whose clock is wrong.
+    let date = if kind == "readyz" {
+        caravel_api::time::now()
+    } else {
+        caravel_api::time::local()
+    };
+    let date = date.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
+    if let Ok(date) = date.parse() {
+        response.headers_mut().insert(http::header::DATE, date);
+    }
     if kind == "readyz" {
         let id = api.store.identity().cluster;
         if let Ok(cluster) = format!("{id:032x}/{}", api.store.generation()).parse() {

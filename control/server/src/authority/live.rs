@@ -93,7 +93,7 @@ pub(super) fn verifier(authority: &Arc<Authority>) -> Result<Arc<dyn ServerCertV
     };
     let trusted = Live::new(authority, Box::new(make))?;
     Ok(caravel_tls::verifier(&tls::provider(), move |presented| {
-        presented.verify(&*trusted.get())
+        presented.at(tls::now()).verify(&*trusted.get())
     }))
 }
 

@@ -1,8 +1,10 @@
 //! Renews the peer certificate and the CA, and reports a clock that is behind (docs/adr/048).
 
+use super::clocks::Clocks;
 use super::{local, peer, rotation, stored};
 use crate::enrollment;
 use anyhow::{Context as _, Result};
+use caravel_api::clock;
 use caravel_auth::authority::DEFAULT_ISSUER;
 use caravel_auth::certificate::CA_VALIDITY;
 use caravel_auth::validity::Validity;
@@ -22,6 +24,9 @@ pub(crate) fn recall_time(etc: &Path) {
         && let Some(validity) = Validity::of_pem(&tls.certificate)
     {
         signing_time::observe(validity.issued());
+    }
+    if signing_time::is_impossible(clock::machine()) {
+        clock::expect(signing_time::now());
     }
 }
 
@@ -67,17 +72,26 @@ impl PeerCertificate {
         tokio::task::spawn_blocking(move || enrollment::save_tls(&etc, &tls)).await?
     }
 
+    pub fn clocks(&self) -> Clocks {
+        Clocks::new(self.store.clone(), self.transport.clone())
+    }
+
     /// Keeps it valid while a starting server waits for the others. The clock may be set meanwhile.
     pub async fn during<T>(&self, waiting: impl Future<Output = T>) -> T {
         let mut waiting = Box::pin(waiting);
+        let mut clocks = Box::pin(self.clocks().follow());
         let mut clock_warning = None;
         loop {
-            if let Ok(done) = tokio::time::timeout(PERIOD, &mut waiting).await {
-                return done;
+            tokio::select! {
+                done = &mut waiting => return done,
+                never = &mut clocks => never,
+                () = tokio::time::sleep(PERIOD) => {}
             }
             check_clock(&mut clock_warning);
             if let Err(error) = self.renew_if_due().await {
-                tracing::warn!("renew the peer certificate: {error:#}");
+                tracing::warn!(
+                    "renew the peer certificate: {error:#}: check that etc-dir is writable"
+                );
             }
         }
     }

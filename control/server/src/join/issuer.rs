@@ -7,8 +7,8 @@ use super::JoinService;
 use super::claims::{self, Claim, InUse};
 use caravel_api::{clock, names};
 use caravel_apiserver::ApiServer;
+use caravel_auth::Attributes;
 use caravel_auth::certificate::Approved;
-use caravel_auth::{Attributes, signing_time};
 use caravel_controllers::certificates::Issuer;
 use caravel_registry::certificates::signers;
 use caravel_registry::certificates::x509::Request;
@@ -27,9 +27,6 @@ impl Issuer for ClusterIssuer {
         usages: &[String],
         lifetime: Duration,
     ) -> Result<String, String> {
-        if signing_time::is_impossible(clock::system()) {
-            return Err("the leader's clock is not set: set it, and create a new request".into());
-        }
         let has = |usage: &str| usages.iter().any(|given| given == usage);
         let approved = Approved {
             subject: &request.subject,

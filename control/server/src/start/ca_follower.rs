@@ -30,6 +30,14 @@ pub(crate) struct CaFollower {
 
 impl CaFollower {
     pub async fn run(self) {
+        let clocks = Box::pin(self.peer.clocks().follow());
+        tokio::select! {
+            never = clocks => never,
+            () = Box::pin(self.follow()) => {}
+        }
+    }
+
+    async fn follow(&self) {
         let (mut adopted, mut published) = (None, None);
         let mut clock_warning = None;
         loop {
@@ -41,8 +49,9 @@ impl CaFollower {
             let renewed = self.peer.renew_if_due().await;
             let _warning = followed.and(renewed).err().map(|error| {
                 let message = format!("the server's certificates cannot be updated: {error:#}");
-                tracing::warn!("{message}");
-                Warning::problem(message, "check that etc-dir is writable and that the cluster accepts writes; the server retries by itself")
+                let remedy = "check that etc-dir is writable and that the cluster accepts writes; the server retries by itself";
+                tracing::warn!("{message}: {remedy}");
+                Warning::problem(message, remedy)
             });
             // At once, because another server may already sign tokens with a new key.
             let _ = tokio::time::timeout(PERIOD, authority::changed(store, seen)).await;

@@ -152,7 +152,7 @@ impl Actor {
         let pod = handed.pod.clone();
         let (node_ip, now) = (
             (context.config.node_ip, context.config.second_ip),
-            caravel_api::time::now(),
+            caravel_api::time::local(),
         );
         let mut seen = Observed {
             gone: handed.gone,

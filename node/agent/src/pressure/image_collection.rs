@@ -209,10 +209,10 @@ async fn once(
     let used = |image: &Image| {
         named.contains(&image.id) || image.layers.first().is_some_and(|top| layers.contains(top))
     };
-    let seen = records.look(&found, &used, &pinned, caravel_api::time::now());
+    let seen = records.look(&found, &used, &pinned, caravel_api::time::local());
     let disk = caravel_threads::blocking(|| machine::disk(&context.config.data_dir))
         .ok_or("the image file system cannot be read")?;
-    let Some(plan) = plan(disk, limits, seen, caravel_api::time::now()) else {
+    let Some(plan) = plan(disk, limits, seen, caravel_api::time::local()) else {
         return Ok(None);
     };
     let references: Vec<String> = found

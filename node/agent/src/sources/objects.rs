@@ -87,7 +87,7 @@ impl ObjectCache {
                 source: Box::new(error),
             };
             objects.trust_bundles = all.map_err(failed)?.items;
-            let due = caravel_api::time::now() + BUNDLES_PERIOD;
+            let due = caravel_api::time::local() + BUNDLES_PERIOD;
             self.bundles_due.lock().insert(uid.to_owned(), due);
         }
         Ok(objects)
@@ -139,7 +139,7 @@ impl ObjectCache {
     ) -> (TokenRequest, Result<String, String>) {
         let uid = pod.metadata.uid().to_owned();
         let key = (uid.clone(), request.clone());
-        let now = caravel_api::time::now();
+        let now = caravel_api::time::local();
         if let Some(token) = self.tokens.lock().get(&key).filter(|t| t.renew > now) {
             return (request, Ok(token.text.clone()));
         }

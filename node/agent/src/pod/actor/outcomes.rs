@@ -73,7 +73,7 @@ impl Actor {
     pub(super) fn stop(&mut self, name: &str, id: String, grace: i64, message: String) {
         let grace = grace.clamp(0, plan::LONGEST_GRACE);
         let deadline = Instant::now() + Duration::from_secs(grace.unsigned_abs());
-        let until = caravel_api::time::now()
+        let until = caravel_api::time::local()
             .saturating_add(SignedDuration::from_secs(grace))
             .unwrap_or(Timestamp::MAX);
         let (sender, receiver) = watch::channel(deadline);
@@ -518,7 +518,7 @@ impl Actor {
         let relabelled = std::mem::take(&mut self.relabelled) && downward;
         let due = failed
             || relabelled
-            || renewal.is_some_and(|at| at <= caravel_api::time::now())
+            || renewal.is_some_and(|at| at <= caravel_api::time::local())
             || self.context.objects.stale(self.uid());
         if !due {
             return;

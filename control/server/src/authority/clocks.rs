@@ -1,0 +1,188 @@
+//! Compares this server's clock with the other servers', and overrules it while it is wrong (docs/adr/058).
+
+mod median;
+
+use caravel_api::clock::{self, Reading};
+use caravel_auth::signing_time;
+use caravel_exporter::warnings::Warning;
+use caravel_peers::{GrpcTransport, roster};
+use caravel_store::{Store, Target};
+use futures::future::join_all;
+use median::Clock;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+use tokio::time::{sleep, timeout};
+
+const TICK: Duration = Duration::from_secs(1);
+/// Between comparisons, while the own clock is right.
+const PERIOD: Duration = Duration::from_secs(10);
+/// A server that reaches no other for this long believes its own clock: they may refuse it because they have moved on.
+const ALONE: Duration = Duration::from_secs(15);
+const SET_CLOCK: &str = "let a time service set the clocks (systemd-timesyncd or chrony)";
+
+pub(crate) struct Clocks {
+    store: Store,
+    transport: Arc<GrpcTransport>,
+    last_response: Instant,
+    warnings: BTreeMap<String, Warning>,
+}
+
+impl Clocks {
+    pub fn new(store: Store, transport: Arc<GrpcTransport>) -> Self {
+        Self {
+            store,
+            transport,
+            last_response: Instant::now(),
+            warnings: BTreeMap::new(),
+        }
+    }
+
+    pub async fn follow(mut self) -> ! {
+        loop {
+            self.compare(PERIOD).await;
+            let compared = Instant::now();
+            sleep(TICK).await;
+            while compared.elapsed() < PERIOD && !is_overruled() {
+                sleep(TICK).await;
+            }
+        }
+    }
+
+    /// Compares once, with the servers that respond `within` that time.
+    pub async fn compare(&mut self, within: Duration) {
+        let me = self.store.identity().node;
+        let mut others = self.store.members().list();
+        others.retain(|member| member.id != me);
+        let targets = others.iter().map(|member| Target {
+            id: member.id,
+            address: member.address.clone(),
+        });
+        let requests = targets.map(|target| timeout(within, read(&self.transport, target)));
+        let responses = join_all(requests).await;
+        let (mut peers, mut problems) = (Vec::new(), Vec::new());
+        let before = self.last_response;
+        for (member, response) in others.iter().zip(responses) {
+            match response {
+                Ok(Ok(readings)) => {
+                    self.last_response = Instant::now();
+                    peers.extend(readings.map(|(machine, latest)| Clock {
+                        machine: machine.now(),
+                        latest: latest.now(),
+                    }));
+                }
+                Ok(Err(error)) => problems.extend(refusal(&self.name(member.id), &error)),
+                Err(_) => {}
+            }
+        }
+        if others.is_empty() || self.last_response > before || before.elapsed() > ALONE {
+            adopt(&peers, others.len() + 1);
+        }
+        problems.extend(own_problem(!peers.is_empty()).map(str::to_owned));
+        self.report(problems);
+    }
+
+    fn name(&self, id: u64) -> String {
+        let members = roster::living(&self.store.snapshot()).unwrap_or_default();
+        let member = members.into_iter().find(|member| member.id == id);
+        member.map_or_else(|| id.to_string(), |member| member.name)
+    }
+
+    fn report(&mut self, problems: Vec<String>) {
+        self.warnings
+            .retain(|message, _| problems.contains(message));
+        for message in problems {
+            self.warnings.entry(message).or_insert_with_key(|message| {
+                tracing::warn!("{message}: {SET_CLOCK}");
+                Warning::problem(message, SET_CLOCK)
+            });
+        }
+    }
+}
+
+/// A server's clock and the latest time that it has seen; `None` from an earlier release. An error is text, with all its causes.
+async fn read(
+    transport: &GrpcTransport,
+    target: Target,
+) -> Result<Option<(Reading, Reading)>, String> {
+    let response = transport.observe(&target).await;
+    let response = response.map_err(|status| format!("{:#}", anyhow::Error::new(status)))?;
+    let reading = |ms: Option<u64>| {
+        let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms?));
+        time.map(Reading::new)
+    };
+    Ok(reading(response.clock_ms).zip(reading(response.latest_ms)))
+}
+
+fn adopt(peers: &[Clock], servers: usize) {
+    let own = Clock {
+        machine: clock::machine(),
+        latest: signing_time::now(),
+    };
+    let time = median::time(own, peers, clock::system());
+    clock::expect(time);
+    if median::is_confirmed(time, peers, servers) {
+        signing_time::reset(time);
+    }
+}
+
+fn is_overruled() -> bool {
+    !clock::agree(clock::machine(), clock::system())
+}
+
+fn own_problem(has_peers: bool) -> Option<&'static str> {
+    if signing_time::is_impossible(clock::machine()) {
+        Some(
+            "the clock is not set, so this server uses the others' time, or else the latest that it knows of",
+        )
+    } else if has_peers && is_overruled() {
+        Some("the clock differs from the other servers', so this server uses their time")
+    } else {
+        None
+    }
+}
+
+/// The cause, if a date made the TLS handshake with a server fail. Only the text of rustls's errors gets here.
+fn refusal(name: &str, error: &str) -> Option<String> {
+    let (what, theirs, ours) = if error.contains("alert: CertificateExpired") {
+        ("refuses this server's certificate as", "ahead", "behind")
+    } else if error.contains("invalid peer certificate: certificate expired") {
+        ("presents a certificate that has", "behind", "ahead")
+    } else {
+        return None;
+    };
+    Some(format!(
+        "server {name} {what} expired: its clock is months {theirs}, or this server's is {ours}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustls::pki_types::UnixTime;
+    use rustls::{AlertDescription, CertificateError, Error};
+
+    #[test]
+    fn a_handshake_that_failed_by_a_date_names_the_clock() {
+        let expired = CertificateError::ExpiredContext {
+            time: UnixTime::now(),
+            not_after: UnixTime::since_unix_epoch(Duration::ZERO),
+        };
+        for (error, expected) in [
+            (expired.into(), Some("its clock is months behind")),
+            (
+                Error::AlertReceived(AlertDescription::CertificateExpired),
+                Some("its clock is months ahead"),
+            ),
+            (CertificateError::UnknownIssuer.into(), None),
+        ] {
+            let found = refusal("two", &format!("transport error: {error}"));
+            assert_eq!(found.is_some(), expected.is_some(), "{error}");
+            assert!(
+                found
+                    .zip(expected)
+                    .is_none_or(|(it, part)| it.contains(part))
+            );
+        }
+    }
+}

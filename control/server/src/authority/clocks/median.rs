@@ -1,0 +1,101 @@
+//! Decides what time it is from the servers' clocks. Pure.
+
+use caravel_api::clock::{agree, distance};
+use caravel_auth::signing_time::is_impossible;
+use std::time::SystemTime;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Clock {
+    /// What the server's machine shows.
+    pub machine: SystemTime,
+    /// The time that the server signs by: the latest that it has seen.
+    pub latest: SystemTime,
+}
+
+/// The median of the clocks that are set. Of two in the middle, it is the one nearer to the time `so_far`, so one jump moves nothing.
+/// If none is set, it is the latest time that any server has seen.
+pub(super) fn time(own: Clock, peers: &[Clock], so_far: SystemTime) -> SystemTime {
+    let all = || peers.iter().chain([&own]);
+    let mut set: Vec<SystemTime> = all().map(|clock| clock.machine).collect();
+    set.retain(|time| !is_impossible(*time));
+    set.sort();
+    let middle = set.get(set.len().saturating_sub(1) / 2..=set.len() / 2);
+    let nearest = middle.and_then(|times| times.iter().min_by_key(|it| distance(**it, so_far)));
+    match nearest {
+        Some(time) if agree(*time, own.machine) => own.machine,
+        Some(time) => *time,
+        // Only a real difference is adopted, or errors of measurement would add up.
+        None => all()
+            .map(|clock| clock.latest)
+            .filter(|latest| !agree(*latest, own.latest))
+            .fold(own.latest, SystemTime::max),
+    }
+}
+
+/// Whether the peers that show `time`, and have seen no later one, are a majority of all `servers`.
+pub(super) fn is_confirmed(time: SystemTime, peers: &[Clock], servers: usize) -> bool {
+    let confirms = |clock: &&Clock| agree(clock.machine, time) && agree(clock.latest, time);
+    peers.iter().filter(confirms).count() > servers / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    /// In 2031. Day 1 is a clock that is not set.
+    const TODAY: u64 = 22_500;
+
+    fn day(number: u64) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(number * 86_400)
+    }
+
+    fn clock((machine, latest): (u64, u64)) -> Clock {
+        let (machine, latest) = (day(machine), day(latest));
+        Clock { machine, latest }
+    }
+
+    #[test]
+    fn one_wrong_clock_is_overruled_and_a_step_of_all_is_followed() {
+        let (later, earlier) = (TODAY + 2000, TODAY - 3);
+        for (name, own, peers, expected) in [
+            ("alone", later, &[][..], later),
+            ("alone and not set", 1, &[], TODAY),
+            ("jumped ahead", later, &[TODAY, TODAY], TODAY),
+            ("went back", earlier, &[TODAY, TODAY], TODAY),
+            ("a peer jumped", TODAY, &[later, TODAY], TODAY),
+            ("all were set", later, &[later, later], later),
+            ("the others were set", TODAY, &[later, later], later),
+            ("all differ", later, &[earlier, TODAY], TODAY),
+            ("one of two jumped", later, &[TODAY], TODAY),
+            ("the other of two jumped", TODAY, &[later], TODAY),
+            ("both of two were set", later, &[later], later),
+            ("only one is set", 1, &[1, later], later),
+            ("two of five", later, &[later, TODAY, TODAY, TODAY], TODAY),
+        ] {
+            let peers = Vec::from_iter(peers.iter().map(|machine| clock((*machine, TODAY))));
+            let found = time(clock((own, TODAY)), &peers, day(TODAY));
+            assert_eq!(found, day(expected), "{name}");
+        }
+    }
+
+    #[test]
+    fn servers_without_a_date_agree_on_the_latest_that_one_has_seen() {
+        let peers = [(1, TODAY), (1, TODAY - 90)].map(clock);
+        let own = clock((1, TODAY - 30));
+        assert_eq!(time(own, &peers, own.latest), day(TODAY));
+    }
+
+    #[test]
+    fn a_later_time_is_forgotten_only_if_a_majority_never_saw_it() {
+        for (peers, confirmed) in [
+            (&[(TODAY, TODAY), (TODAY, TODAY)][..], true),
+            (&[(TODAY, TODAY), (TODAY, TODAY + 9)], false),
+            (&[(TODAY, TODAY), (1, TODAY)], false),
+            (&[(TODAY, TODAY)], false),
+        ] {
+            let clocks = Vec::from_iter(peers.iter().copied().map(clock));
+            assert_eq!(is_confirmed(day(TODAY), &clocks, 3), confirmed, "{peers:?}");
+        }
+    }
+}
