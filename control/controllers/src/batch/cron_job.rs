@@ -42,6 +42,8 @@ const IDENTITY: &str = "cronjob-controller";
 const DUE: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed runs than these are told of.
 const MISSED_MANY: i64 = 100;
+/// A time that is further ahead than these seconds was written by a wrong clock. Upstream runs nothing until then.
+const FUTURE: i64 = 86_400;
 
 /// A CronJob, its Jobs, and what is decided so far.
 struct Cron<'a> {
@@ -150,10 +152,16 @@ impl Cron<'_> {
     /// Brings the status in line with the Jobs that there are.
     fn notice(&mut self) {
         let (active, mut ended_jobs) = (self.listed(), BTreeSet::new());
+        let future = time::after(self.now, FUTURE);
+        let created = self.object.metadata.creation_timestamp.as_ref();
+        let last = self.status.last_schedule_time.as_ref().or(created);
+        if last.is_some_and(|last| last.0 > future) {
+            self.status.last_schedule_time = Some(time::time(self.now));
+        }
         let jobs = self.jobs.clone();
         for job in &jobs {
             let name = job.metadata.name().to_owned();
-            let due = due(job);
+            let due = due(job).filter(|due| *due <= future);
             // Said here and not when the Job is created: whoever takes over in between finds it too.
             if let Some(due) = due
                 && self

@@ -166,6 +166,13 @@ impl Queue {
         }
     }
 
+    /// Ends every delay.
+    pub fn wake_all(&mut self) {
+        if let Some((last, _)) = self.due.last() {
+            self.wake(*last);
+        }
+    }
+
     /// Tells how much there is to do.
     pub fn tell(&mut self, metric: &QueueMetric) {
         let (adds, retries) = (mem::take(&mut self.adds), mem::take(&mut self.retries));
@@ -201,6 +208,20 @@ mod tests {
         assert_eq!(queue.take(9), None);
         queue.wake(now + Duration::from_secs(9));
         assert_eq!(queue.take(9), Some(key("a")));
+    }
+
+    #[test]
+    fn all_delays_can_be_ended_at_once() {
+        let (mut queue, now) = (Queue::default(), Instant::now());
+        for (name, seconds) in [("a", 9), ("b", 9_000_000)] {
+            queue.add(key(name));
+            queue.take(9);
+            let again = now + Duration::from_secs(seconds);
+            queue.done(&key(name), true, Some(again), now);
+        }
+        queue.wake_all();
+        let taken = [queue.take(9), queue.take(9)];
+        assert_eq!(taken, [Some(key("a")), Some(key("b"))]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use caravel_api::{ObjectName, clock, time};
 use caravel_store::{Epoch, Store, Undecodable};
 use jiff::Timestamp;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -43,6 +43,8 @@ struct Leadership {
     sightings: RevisionClock,
     offload: Offload,
     events: mpsc::Sender<EventRecord>,
+    /// Signals that the clock was set, which moves every time that a key waits for.
+    clock_set: watch::Sender<()>,
 }
 
 /// Runs every controller while this replica leads, until `cancel`.
@@ -87,6 +89,7 @@ pub async fn run_controllers(
                 sightings: RevisionClock::new(settings.sight()),
                 offload: Offload::new(),
                 events,
+                clock_set: watch::Sender::new(()),
             });
             tasks.spawn(recorder::record(
                 store.clone(),
@@ -95,6 +98,7 @@ pub async fn run_controllers(
                 records,
             ));
             tasks.spawn(listen(leader.clone()));
+            tasks.spawn(watch_clock(leader.clone()));
             let mut wakes = Wakes::default();
             for controller in controllers {
                 tasks.spawn(control(
@@ -128,6 +132,16 @@ async fn listen(leader: Arc<Leadership>) {
             leader.sightings.forgive(now);
         }
         sleep(LISTEN).await;
+    }
+}
+
+async fn watch_clock(leader: Arc<Leadership>) {
+    loop {
+        let before = clock::Reading::new(clock::system());
+        sleep(LISTEN).await;
+        if !clock::agree(before.now(), clock::system()) {
+            leader.clock_set.send_replace(());
+        }
     }
 }
 
@@ -171,6 +185,7 @@ async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox
     let metric = leader.settings.queues.of(controller.name);
     let mut last: BTreeMap<ObjectName, Last> = BTreeMap::new();
     let mut workers: JoinSet<ReconcileResult> = JoinSet::new();
+    let mut clock_set = leader.clock_set.subscribe();
 
     loop {
         queue.wake(Instant::now());
@@ -199,6 +214,7 @@ async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox
                 }
                 Err(error) => tracing::error!(controller = controller.name, %error, "a worker ended badly"),
             },
+            Ok(()) = clock_set.changed() => queue.wake_all(),
             () = sleep_until(due) => {}
         }
     }
