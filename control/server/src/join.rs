@@ -76,7 +76,9 @@ impl JoinService {
             let message = format!("node {name}: {denial}: {}", denial.remedy());
             match denial {
                 Denial::Cloned(_) => Status::unavailable(message),
-                Denial::Deleted | Denial::Superseded => Status::unauthenticated(message),
+                Denial::Deleted | Denial::Superseded | Denial::InUse => {
+                    Status::unauthenticated(message)
+                }
             }
         })
     }

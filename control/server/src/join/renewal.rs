@@ -26,6 +26,8 @@ pub(super) enum Denial {
     Deleted,
     #[error("its certificate has expired, and the Node has used a newer one since")]
     Superseded,
+    #[error("its certificate has expired, and the Node is still running with a valid one")]
+    InUse,
     #[error("it is running at {0}, and another machine has a copy of its identity")]
     Cloned(IpAddr),
 }
@@ -36,6 +38,7 @@ impl Denial {
             Self::Deleted | Self::Superseded => {
                 "give the node a token from `caravel token create`, and restart it"
             }
+            Self::InUse => "if this machine is the node, it returns by itself within a minute",
             Self::Cloned(_) => {
                 "on the clone, delete tls in node-data-dir, and join with another node-name. A node that rebooted with a new address returns by itself"
             }
@@ -62,7 +65,9 @@ fn check_is_last(certificate: &Validity, node: &Node) -> Result<(), Denial> {
     match (reported, &node.metadata.creation_timestamp) {
         (Some(expiry), _) if certificate.expiry() >= expiry => Ok(()),
         (Some(_), _) => Err(Denial::Superseded),
-        // Nodes of earlier releases report nothing. A younger Node of this name is another machine's.
+        // Nodes of earlier releases report nothing, but heartbeats need a valid certificate.
+        (None, _) if is_alive(node) => Err(Denial::InUse),
+        // A younger Node of this name is another machine's.
         (None, Some(created))
             if SystemTime::from(created.0) <= certificate.issued() + REGISTRATION =>
         {
@@ -110,6 +115,8 @@ mod tests {
         };
         let expiry = LEAF_VALIDITY.as_secs();
         assert_eq!(check(&holder, None), Err(Denial::Deleted));
+        let running = node("True", 1970, None);
+        assert_eq!(check(&holder, Some(&running)), Err(Denial::InUse));
         for (created, reported, expected) in [
             (1970, Some(expiry), Ok(())),
             (1970, Some(expiry - 1), Ok(())),
