@@ -25,6 +25,8 @@ use tokio::sync::watch;
 
 /// How file names end.
 const SUFFIX: &str = ".snapshot";
+/// After a scheduled backup has failed.
+const RETRY: Duration = Duration::from_secs(300);
 
 /// A backup on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,21 +165,20 @@ async fn keep_saving(
     loop {
         let saved = save(&store, &dir, keep).await;
         let _warning = saved.as_ref().err().map(|error| {
-            Warning::problem(
-                format!("the last scheduled snapshot was not saved: {error:#}"),
-                "check snapshot-dir and its free space",
-            )
+            let message = format!("the last scheduled snapshot was not saved: {error:#}");
+            let remedy = "check snapshot-dir and its free space, and that the servers have a quorum; the server retries by itself";
+            tracing::error!("{message}: {remedy}");
+            Warning::problem(message, remedy)
         });
-        match saved {
-            Ok((head, path)) => {
-                tracing::info!(path = %path.display(), "a backup was saved");
-                if let Err(error) = last_backup::note(&store, &head).await {
-                    tracing::warn!("a backup was saved and not written down: {error:#}");
-                }
-                newest.send_replace(Some((head, path)));
-            }
-            Err(error) => tracing::error!("no backup was saved: {error:#}"),
+        let Ok((head, path)) = saved else {
+            tokio::time::sleep(every.min(RETRY)).await;
+            continue;
+        };
+        tracing::info!(path = %path.display(), "a backup was saved");
+        if let Err(error) = last_backup::note(&store, &head).await {
+            tracing::warn!("a backup was saved and not written down: {error:#}");
         }
+        newest.send_replace(Some((head, path)));
         tokio::time::sleep(every).await;
     }
 }

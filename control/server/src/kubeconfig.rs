@@ -92,11 +92,9 @@ pub(crate) async fn follow(mut written: Written, store: Store, authority: Arc<Au
                 drop(warning.take());
                 if let Err(error) = result {
                     let message = format!("the admin kubeconfig cannot be updated: {error:#}");
-                    tracing::warn!("{message}");
-                    warning = Some(Warning::problem(
-                        message,
-                        "make the file and its directory writable",
-                    ));
+                    let remedy = "make the file and its directory writable";
+                    tracing::warn!("{message}: {remedy}");
+                    warning = Some(Warning::problem(message, remedy));
                 }
             }
             Err(error) => {

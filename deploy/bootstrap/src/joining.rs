@@ -12,10 +12,11 @@ use std::io::Write as _;
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const FILE: &str = "identity.json";
 const RETRY: Duration = Duration::from_secs(1);
+const LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// All that a node has from its cluster. Everything is PEM text.
 #[derive(Clone, Serialize, Deserialize)]
@@ -131,11 +132,15 @@ async fn first_join(joining: Joining<'_>) -> anyhow::Result<Identity> {
         servers: joining.servers.to_vec(),
         ca_hash: token.ca_hash,
     };
+    let mut logged: Option<Instant> = None;
     let answer = loop {
         match join(&target, request.clone()).await {
             Ok(answer) => break answer,
             Err(error) if error.is_temporary() => {
-                tracing::warn!("cannot join yet: {error}");
+                if logged.is_none_or(|at| at.elapsed() > LOG_PERIOD) {
+                    logged = Some(Instant::now());
+                    tracing::warn!("cannot join yet: {error}: {}", error.remedy());
+                }
                 tokio::time::sleep(RETRY).await;
             }
             Err(error) => return Err(error).context("join the cluster"),

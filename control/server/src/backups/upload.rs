@@ -40,6 +40,9 @@ pub(super) async fn follow(
         if let Err(error) = sync(config, events, newest).await {
             let message = format!("{error:#}");
             let remedy = "check the s3-* settings and the credentials; `caravel snapshot list --s3` tries them. The server retries by itself";
+            if warning.is_none() {
+                tracing::warn!("snapshots cannot be uploaded to S3: {remedy}");
+            }
             warning = Some(Warning::problem(
                 format!("snapshots cannot be uploaded to S3: {message}"),
                 remedy,

@@ -1,9 +1,10 @@
 //! The loop that renews a running node's certificates by the servers' clock, and reports why it cannot.
 
 use super::Renewal;
-use super::clock::{Sample, tls_remedy};
+use super::clock::{Sample, sleep_unless_set, tls_remedy};
 use crate::joining::Identity;
 use caravel_agent::rotation;
+use caravel_api::clock::Reading;
 use caravel_auth::validity::Validity;
 use caravel_exporter::warnings::Warning;
 use std::time::{Duration, Instant, SystemTime};
@@ -35,8 +36,21 @@ impl Renewal<'_> {
     ) -> Identity {
         let mut previous = None;
         let mut logged: Option<Instant> = None;
+        let mut reached = Instant::now();
         loop {
+            let began = Reading::new(SystemTime::now());
             let sampled = Sample::take(client).await;
+            let cut_off = match &sampled {
+                Ok(_) => {
+                    reached = Instant::now();
+                    None
+                }
+                Err(error) if reached.elapsed() > PERIOD => {
+                    let servers = self.known_servers(old).join(", ");
+                    Some(format!("no server responds ({servers}): {error:#}"))
+                }
+                Err(_) => None,
+            };
             let sample = sampled.as_ref().ok().copied();
             let unauthorized = sample.is_some_and(|it| it.unauthorized);
             let mut failure = sampled
@@ -61,10 +75,7 @@ impl Renewal<'_> {
                 );
                 return old.clone();
             }
-            let _warning = failure.map(|error| {
-                let message = format!("the node's certificates cannot be renewed: {error:#}");
-                let remedy =
-                    tls_remedy(&message).unwrap_or("remove the cause; the node retries by itself");
+            let _warning = problem(failure, cut_off).map(|(message, remedy)| {
                 if logged.is_none_or(|at| at.elapsed() > LOG_PERIOD) {
                     logged = Some(Instant::now());
                     tracing::warn!("{message}: {remedy}");
@@ -72,7 +83,7 @@ impl Renewal<'_> {
                 Warning::problem(message, remedy)
             });
             let is_urgent = sample.is_none() || unauthorized || self.has_moved(old);
-            tokio::time::sleep(if is_urgent { RETRY } else { PERIOD }).await;
+            sleep_unless_set(if is_urgent { RETRY } else { PERIOD }, began).await;
         }
     }
 
@@ -91,11 +102,51 @@ impl Renewal<'_> {
     }
 }
 
+/// The message and its remedy, if a renewal has failed or no server has responded for a while.
+fn problem(
+    failure: Option<anyhow::Error>,
+    cut_off: Option<String>,
+) -> Option<(String, &'static str)> {
+    let remedy = if cut_off.is_some() {
+        "check that a majority of the servers runs, and that this machine reaches their port. If all have moved, correct `server` in its config.yaml and restart it"
+    } else {
+        "remove the cause; the node retries by itself"
+    };
+    let failure = failure.map(|it| format!("the node's certificates cannot be renewed: {it:#}"));
+    let message = failure.or(cut_off)?;
+    let remedy = tls_remedy(&message).unwrap_or(remedy);
+    Some((message, remedy))
+}
+
 fn outlasts(new: &str, old: &str) -> bool {
     match (Validity::of_pem(new), Validity::of_pem(old)) {
         (Some(new), Some(old)) => {
             new.not_after > old.not_after + MIN_GAIN || new.not_before < old.not_before
         }
         (new, _) => new.is_some(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_lasting_failure_has_its_remedy() {
+        let expired = "invalid peer certificate: certificate expired: verification time";
+        for (failure, cut_off, expected) in [
+            (None, Some("no server responds"), "majority"),
+            (
+                Some("cannot be reached"),
+                Some("no server responds"),
+                "majority",
+            ),
+            (Some(expired), Some("no server responds"), "clock"),
+            (Some("disk full"), None, "remove the cause"),
+        ] {
+            let found = problem(failure.map(anyhow::Error::msg), cut_off.map(str::to_owned));
+            assert!(found.unwrap().1.contains(expected), "{failure:?}");
+        }
+        assert_eq!(problem(None, None), None);
     }
 }

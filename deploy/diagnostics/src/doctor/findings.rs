@@ -98,7 +98,7 @@ fn quorum(facts: &Facts, found: &mut Findings) {
             "no-server",
             "",
             format!("no server tells of the cluster: {why}"),
-            "look at `systemctl status caravel-server` (caravel for `caravel up`) and its journal on the servers; check the address in the kubeconfig",
+            "check the address in the kubeconfig, and `systemctl status caravel-server` (caravel for `caravel up`) on the servers. One that has just started opens its port only when it reaches a majority: start the others, and check their clocks. Its journal names what it waits for",
         );
         return;
     }
