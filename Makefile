@@ -22,7 +22,7 @@ help:
 	@echo "make conformance  Kubernetes' own suite: E2E_TEST=program E2E_IMAGES=directory FOCUS=pattern"
 	@echo "make bench  speed beside a peer measured in the same run"
 	@echo "make chaos  every fault under load, at length; ARGS='--kills 1000' for more"
-	@echo "make soak   churn with kills and reboots for MINUTES=60; fails if anything leaks"
+	@echo "make soak   churn with kills and reboots for MINUTES=60; fails if anything leaks. YEARS=10 instead moves the daemons' clocks"
 	@echo "make vm     install, upgrade, systemd, NFS, quotas and AppArmor in a virtual machine; ONLY=nfs for one scenario, VM_ACCEL=tcg (emulation, default) or kvm"
 	@echo "make build  the release program: $(CARAVEL)"
 	@echo "make package  a static program, its Debian package and an air-gap archive (AIRGAP_IMAGES='a.tar b.tar'), in $(PACKAGE)"
@@ -98,7 +98,11 @@ chaos: build images
 MINUTES ?= 60
 soak: build images
 	@deploy/setup/install-packages test
+ifdef YEARS
+	@PYTHONPATH=tests/soak python3 -B -m years $(YEARS) $(ARGS)
+else
 	@python3 -B tests/soak/soak.py $(MINUTES)
+endif
 
 vm: build images
 	@deploy/vm/run

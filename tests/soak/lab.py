@@ -46,9 +46,11 @@ class Lab:
         # A copy: daemons run their own file again, which a later build would replace.
         self.program = Path(shutil.copy(program, work / "caravel"))
         self.plugins: dict[str, list[int]] = {}
+        # As NAME=VALUE, for `caravel lab` and the daemons that it starts.
+        self.environment: list[str] = []
 
     def command(self, verb: str, *arguments: str) -> str:
-        return run(self.program, "lab", verb, "--dir", self.dir, *arguments)
+        return run("env", *self.environment, self.program, "lab", verb, "--dir", self.dir, *arguments)
 
     def shell(self, host: str, script: str) -> str:
         return self.command("exec", host, "--", "sh", "-ec", script)

@@ -76,7 +76,7 @@ def processes(lab: Lab, host: str) -> Measures:
         namespaces.update(link for link in descriptors + link_targets(proc / "ns") if link.startswith("net:"))
         # Zombies are in no cgroup.
         children.update(child for task in entries(proc / "task") for child in read(task / "children").split())
-        if read(proc / "cmdline").startswith(str(lab.program)):
+        if read(proc / "cmdline").startswith(str(lab.work)):
             status = {key: int(value) for key, value in re.findall(r"^(\w+):\s+(\d+)", read(proc / "status"), re.MULTILINE)}
             found["daemon MiB" if proc == daemon else "helpers MiB"] += (status.get("RssAnon", 0) + status.get("VmSwap", 0)) / 1024
             found["threads"] += status.get("Threads", 0)
