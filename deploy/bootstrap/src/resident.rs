@@ -22,7 +22,7 @@ use failures::Failures;
 use nix::sys::signal::Signal;
 use own_files::{NEWEST, PREDECESSOR, STATUS};
 use std::hash::{Hash as _, Hasher as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -291,11 +291,11 @@ impl Resident {
         let ca = if self.reloads_ca { "" } else { ca };
         format!("{:?}", (servers, ca, credential)).hash(&mut hasher);
         let built = std::fs::metadata(&self.program)
-            .and_then(|m| m.modified())
+            // Not the path: an upgrade renames the program after its trial.
+            .and_then(|file| Ok((file.ino(), file.modified()?)))
             .with_context(|| format!("look at {}", self.program.display()))?;
         Ok(format!(
-            "{} {built:?} {} {:x}",
-            self.program.display(),
+            "{built:?} {} {:x}",
             self.arguments().join(" "),
             hasher.finish()
         ))
