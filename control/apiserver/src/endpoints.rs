@@ -13,4 +13,5 @@ pub(crate) mod reviews;
 pub(crate) mod router;
 pub(crate) mod subresource;
 pub mod ui;
+mod upgrade;
 pub(crate) mod verbs;

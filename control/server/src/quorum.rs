@@ -226,6 +226,9 @@ async fn open_store(
     let mut store = StoreConfig::single(&dir, config.etc_dir.join("keys"));
     store.address = config.peer_address();
     store.timing = config.timing();
+    if let Some(trial) = caravel_upgrade::trial::Trial::current() {
+        store.supports = store.supports.min(caravel_store::Level(trial.level));
+    }
     if let Some(place) = place {
         store.node_id = place.id;
         store.cluster = Some(place.cluster()?);

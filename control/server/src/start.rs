@@ -281,6 +281,10 @@ fn make_api(
         ui: crate::ui::new(config, store.clone(), gathering.timelines()),
         leader: Leader {
             who: leader(store.clone()),
+            address: {
+                let store = store.clone();
+                Arc::new(move |id| crate::liveness::address(&store, id))
+            },
             tls: authority::proxy_client(authority)?,
         },
     })?)

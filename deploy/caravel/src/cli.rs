@@ -27,9 +27,9 @@ pub use kubeconfig::KubeconfigArgs;
 pub use lab::{IpFamily, LabCommand, LabDir, LabImageCommand};
 pub use node::{NodeArgs, NodeSettings, Overlay};
 pub use quorum::{MemberCommand, SnapshotCommand, TokenCommand, TokenRole};
-pub use resident::{BalancerArgs, ConfinementArgs, DnsArgs, IngressArgs};
+pub use resident::{BalancerArgs, ConfinementArgs, DnsArgs, IngressArgs, MemoryLimitArgs};
 pub use ui::UiArgs;
-pub use upgrade::UpgradeCommand;
+pub use upgrade::{ApplyArgs, UpgradeCommand};
 
 use caravel_store::Timing;
 use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
@@ -112,7 +112,7 @@ pub enum Command {
     ExplainPending(ExplainPendingArgs),
     /// Print the admin kubeconfig, or create one for a user.
     Kubeconfig(KubeconfigArgs),
-    /// Prepare an upgrade to this version.
+    /// Check an upgrade, or apply it to the whole cluster.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
     /// Check that this machine has the kernel features and programs that Caravel needs.
@@ -268,6 +268,8 @@ pub struct ServerArgs {
     /// After the loss of quorum: make this stopped server a cluster of one with all its data, and exit. Command line only.
     #[arg(long)]
     pub cluster_reset: bool,
+    #[command(flatten)]
+    pub upgrade: upgrade::RemoteUpgradeArgs,
     /// URL of a server whose cluster to join, as https://ADDRESS:6443. Several are tried in order. Used on the first start only.
     #[arg(long, env = "CARAVEL_JOIN", value_delimiter = ',', value_name = "URL")]
     pub join: Vec<String>,

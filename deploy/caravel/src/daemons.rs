@@ -11,3 +11,4 @@ pub(crate) mod privileges;
 pub(crate) mod server;
 pub(crate) mod shutdown;
 pub(crate) mod up;
+pub(crate) mod upgrade;

@@ -11,6 +11,7 @@ mod nss;
 mod reference;
 mod workers;
 
+use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -29,6 +30,11 @@ fn main() -> ExitCode {
         Some("shim") => caravel_runtime::shim::main(args.into_iter().skip(2)),
         Some("exec-helper") => caravel_runtime::exec_helper::main(args.into_iter().skip(2)),
         _ => {}
+    }
+    caravel_upgrade::supervisor::restore_process_name();
+    if let Some(order) = caravel_upgrade::supervisor::Order::received() {
+        let supervised = order.supervise().context("go back to the old program");
+        return supervised.unwrap_or_else(|error| fail(&error));
     }
     let env = |name: &str| std::env::var_os(name).is_some();
     let mut file = match config_file::merge(args, &cli::Cli::command(), &env, &|path| {
@@ -80,7 +86,14 @@ fn main() -> ExitCode {
             );
         }
     }
-    let result = runtime.block_on(run(cli.command, &cli.config));
+    let result = runtime.block_on(async {
+        let installer = daemons::upgrade::start(&cli.command)?;
+        let command = Box::pin(run(cli.command, &cli.config));
+        match installer {
+            Some(installer) => daemons::upgrade::run(installer, command).await,
+            None => command.await,
+        }
+    });
     // What still blocks (a read from a terminal) is not waited for.
     runtime.shutdown_background();
     match result {
@@ -97,7 +110,7 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
             commands::cluster_reset::run(args.server).await
         }
         Command::Server(args) => {
-            daemons::server::run(*args, caravel_bootstrap::signals::terminated())
+            daemons::server::run(*args, daemons::upgrade::terminated_or_upgraded())
                 .await
                 .map(|()| ExitCode::SUCCESS)
         }
@@ -219,6 +232,9 @@ fn fail(error: &anyhow::Error) -> ExitCode {
     // Whoever closed it does not want to know.
     let said = format!("{error:#}");
     caravel_bootstrap::resident::failures::record(&said);
+    if let Some(trial) = caravel_upgrade::trial::Trial::current() {
+        trial.record_error(&said);
+    }
     let _ = writeln!(
         std::io::stderr(),
         "caravel: {}",

@@ -104,8 +104,18 @@ pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     if running(layout, host).is_some() || host.role == Role::Router {
         return Ok(());
     }
-    let mut command = enter::command(layout, &host.name, program()?.as_os_str())?;
+    let upgraded = layout.host_program(&host.name);
+    if let Some(directory) = upgraded.parent() {
+        fs::create_dir_all(directory)?;
+    }
+    let program = if upgraded.exists() {
+        upgraded.clone()
+    } else {
+        program()?
+    };
+    let mut command = enter::command(layout, &host.name, program.as_os_str())?;
     command.arg(host.role.command());
+    command.env(caravel_upgrade::installer::INSTALL_PATH, upgraded);
     spawn(layout, &host.name, command)
 }
 

@@ -83,6 +83,11 @@ impl Layout {
         self.host(host).join("boot_id")
     }
 
+    /// Exists once `caravel upgrade apply` has upgraded the host. Until then the host runs the program that starts it.
+    pub fn host_program(&self, host: &str) -> PathBuf {
+        self.host(host).join("bin").join("caravel")
+    }
+
     pub fn bin(&self) -> PathBuf {
         self.dir.join("bin")
     }

@@ -73,4 +73,13 @@ ready new
 kubectl delete pod new --timeout=120s
 is "$(container)" "$before" 'the container after the upgrade'
 say 'upgraded the server, then the node; the container kept running, and a new one starts'
+
+echo 'another build' >> caravel
+caravel upgrade apply ./caravel --timeout 10m
+runs ./caravel
+cmp ./caravel /usr/local/bin/caravel
+absent /usr/local/bin/.caravel-upgrade-*
+for unit in "${units[@]}"; do is "$(systemctl show -p NRestarts --value "$unit")" 0 "restarts of $unit"; done
+is "$(container)" "$before" 'the container after upgrade apply'
+say 'upgrade apply replaced the program under both units, which systemd did not have to restart'
 reboot_machine

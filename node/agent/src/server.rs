@@ -1,7 +1,7 @@
 //! The node's own HTTPS server, port 10250: logs, exec, attach, port-forward, statistics, health.
 //!
 //! Callers show a client certificate of the cluster's CA or a token; only the API server and whom it says may
-//! are answered. Answers about pods come from [`Pods`] and the runtime; nothing is changed here but the directories of volumes.
+//! are answered. Answers about pods come from [`Pods`] and the runtime; nothing is changed here but volumes and the program.
 //! Paths, parameters and sentences follow `pkg/kubelet/server`.
 
 pub(crate) mod service_health;
@@ -41,6 +41,7 @@ mod query;
 pub(crate) mod running;
 mod system_logs;
 mod tls;
+mod upgrade;
 mod volumes;
 
 pub(crate) use access::Access;
@@ -228,6 +229,7 @@ async fn handle(
         ["portForward", namespace, pod] | ["portForward", namespace, pod, _] => {
             forwarding::answer(&state, namespace, pod, &query, request).await
         }
+        ["upgrade", node, call] => upgrade::serve(&state, &caller, (node, call), request).await,
         ["volumes", name] => volumes::answer(&state, &method, name, &query).await,
         [
             "healthz" | "configz" | "flagz" | "statusz" | "runningpods" | "pods" | "metrics"

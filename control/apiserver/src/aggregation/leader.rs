@@ -18,6 +18,8 @@ pub enum LeaderLocation {
 #[derive(Clone)]
 pub struct Leader {
     pub who: Arc<dyn Fn() -> LeaderLocation + Send + Sync>,
+    /// The API address of the server with a member ID.
+    pub address: Arc<dyn Fn(u64) -> Option<SocketAddr> + Send + Sync>,
     /// Shows the front proxy's certificate.
     pub tls: Arc<rustls::ClientConfig>,
 }

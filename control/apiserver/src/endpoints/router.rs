@@ -17,6 +17,7 @@ use crate::endpoints::reports;
 use crate::endpoints::reviews;
 use crate::endpoints::subresource;
 use crate::endpoints::ui::Report;
+use crate::endpoints::upgrade;
 use crate::endpoints::verbs;
 use crate::endpoints::{certificate_feed, policy_feed};
 use crate::filters::authorization;
@@ -52,6 +53,9 @@ pub(crate) async fn route(
         .await?;
         Box::pin(aggregation::availability::discover(api, &remote)).await;
         return Ok(response);
+    }
+    if let Some(path) = (context.info.path).strip_prefix(caravel_upgrade::protocol::PATH) {
+        return Box::pin(upgrade::serve(api, context, path, request)).await;
     }
     match &context.info.place {
         Route::Kind(resource_type, part) => {

@@ -43,6 +43,7 @@ impl OfflineServer {
             ui: Default::default(),
             leader: Leader {
                 who: Arc::new(|| LeaderLocation::Here),
+                address: Arc::new(|_| None),
                 tls,
             },
         };

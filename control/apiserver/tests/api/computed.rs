@@ -103,6 +103,7 @@ fn server(
     config.computed = vec![Arc::new(Toys(name))];
     config.leader = Leader {
         who: Arc::new(move || leads),
+        address: Arc::new(|_| None),
         tls: proxy_tls(authority),
     };
     ApiServer::new(config).unwrap()

@@ -40,6 +40,7 @@ pub fn config(store: Store, authority: Arc<Authority>, audit: Option<AuditLog>) 
         ui: Default::default(),
         leader: Leader {
             who: Arc::new(|| LeaderLocation::Here),
+            address: Arc::new(|_| None),
             tls: kubelet_tls,
         },
     }

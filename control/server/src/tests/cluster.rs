@@ -47,6 +47,7 @@ impl Cluster {
             admission: config.admission,
             leader: Leader {
                 who: Arc::new(|| LeaderLocation::Here),
+                address: Arc::new(|_| None),
                 tls,
             },
         })

@@ -28,6 +28,8 @@ pub struct NodeArgs {
     )]
     pub token_file: Option<PathBuf>,
     #[command(flatten)]
+    pub upgrade: super::upgrade::RemoteUpgradeArgs,
+    #[command(flatten)]
     pub settings: NodeSettings,
 }
 

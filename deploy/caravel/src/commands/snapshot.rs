@@ -1,6 +1,6 @@
 //! `caravel snapshot`: save, list, verify and restore backups.
 
-use crate::cli::{Output, SnapshotCommand};
+use crate::cli::{AdminArgs, Output, SnapshotCommand};
 use crate::commands::progress::{self, Progress, mib};
 use crate::{commands::member, daemons::server};
 use anyhow::Context as _;
@@ -22,12 +22,7 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
             location,
         } => {
             let bucket = location.into_config()?;
-            let (_, mut client) = member::connect(&admin).await?;
-            let answer = client.save_snapshot(SaveSnapshotRequest {}).await;
-            let pieces = answer
-                .map_err(|status| member::refused(&status))?
-                .into_inner();
-            let (head, path) = save(pieces, file).await?;
+            let (head, path) = save_to(&admin, file).await?;
             println!("{}", path.display());
             if let Some(bucket) = bucket {
                 let name = Name::new(&head, None);
@@ -114,6 +109,17 @@ async fn fetch(
     };
     let remote = Remote::open(&bucket)?;
     Ok(Box::new(Box::pin(remote.download(&name)).await?))
+}
+
+/// Saves a snapshot to `file`, or under its usual name in the current directory.
+pub async fn save_to(
+    admin: &AdminArgs,
+    file: Option<PathBuf>,
+) -> anyhow::Result<(BackupHead, PathBuf)> {
+    let (_, mut client) = member::connect(admin).await?;
+    let response = client.save_snapshot(SaveSnapshotRequest {}).await;
+    let response = response.map_err(|status| member::refused(&status))?;
+    save(response.into_inner(), file).await
 }
 
 /// Writes what arrives into a file that is there only when it is whole.

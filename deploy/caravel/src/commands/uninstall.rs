@@ -149,6 +149,7 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         remove(Path::new(PROGRAM))?;
         remove(&config.with_file_name(COPIED))?;
     }
+    caravel_upgrade::installer::remove_uploads(Path::new(PROGRAM))?;
     let _ = fs::remove_dir(places.etc.join("static-pods"));
     for name in caravel_agent::PLUGIN_SOCKETS {
         let _ = fs::remove_file(Path::new(KUBELET).join(name));

@@ -1,17 +1,34 @@
-//! `caravel upgrade check`: whether this program can take over a running cluster, and what would change. It only reads, and uses
-//! only requests that every release serves.
+//! `caravel upgrade`: dispatches its commands, and runs the check.
 
+mod apply;
 pub mod configuration;
 
-use crate::cli::{Output, UpgradeCommand};
+use crate::cli::{AdminArgs, Output, UpgradeCommand};
 use crate::commands::member;
 use caravel_diagnostics::upgrade::{Report, Severity, check};
 use std::path::Path;
 use std::process::ExitCode;
 
 pub async fn run(command: UpgradeCommand, config_file: &Path) -> anyhow::Result<ExitCode> {
-    let UpgradeCommand::Check { admin, output } = command;
-    let kubeconfig = member::kubeconfig(&admin)?;
+    match command {
+        UpgradeCommand::Check { admin, output } => run_check(&admin, output, config_file).await,
+        UpgradeCommand::Apply(args) => Box::pin(apply::run(args)).await,
+        UpgradeCommand::Preflight { arguments } => {
+            configuration::of_daemon(arguments)?;
+            println!("{}", env!("CARGO_PKG_VERSION"));
+            Ok(ExitCode::SUCCESS)
+        }
+    }
+}
+
+/// Whether this program can take over a running cluster, and what would change. It only reads, and uses only requests that every
+/// release serves.
+async fn run_check(
+    admin: &AdminArgs,
+    output: Output,
+    config_file: &Path,
+) -> anyhow::Result<ExitCode> {
+    let kubeconfig = member::kubeconfig(admin)?;
     let mut report = Report::default();
     if let Err(why) = configuration::check(config_file) {
         let subject = config_file.display();

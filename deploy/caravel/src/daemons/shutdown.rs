@@ -24,6 +24,7 @@ pub async fn requested(drain: Drain) {
     let machine_stops = tokio::select! {
         () = signals::terminated() => systemd_is_stopping().await,
         Some(()) = power => true,
+        () = caravel_upgrade::installer::restart_requested() => false,
     };
     if machine_stops {
         tracing::info!("the machine is shutting down");

@@ -221,6 +221,7 @@ pub(crate) async fn report(context: Arc<NodeContext>, mut node: Node, nodes: Sto
                     told_devices = counts;
                     due = Instant::now() + context.config.status_report;
                     context.reported_health.send_replace(health.clone());
+                    caravel_upgrade::readiness::reported_ready(health.is_ready());
                     last = Some((health, images, machine.size()));
                     if became_ready {
                         context.events.node(

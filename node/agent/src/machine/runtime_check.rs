@@ -53,16 +53,15 @@ pub(crate) async fn start(context: Arc<NodeContext>) -> impl Future<Output = ()>
 }
 
 async fn problem(context: &NodeContext) -> Option<String> {
-    match context
-        .runtime
-        .trial(caravel_threads::blocking(handler::default).is_some())
-        .await
-    {
+    let is_external = caravel_threads::blocking(handler::default).is_some();
+    let problem = match context.runtime.trial(is_external).await {
         // A full disk is DiskPressure. NotReady would also take the running pods out of their Services.
         Ok(()) | Err(TrialError::DiskFull(_)) => None,
         Err(error) => Some(format!(
             "container runtime is down: {error}; {}",
             error.remedy()
         )),
-    }
+    };
+    caravel_upgrade::readiness::runs_containers(problem.is_none());
+    problem
 }

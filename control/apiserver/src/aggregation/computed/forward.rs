@@ -25,6 +25,10 @@ const WITHIN: Duration = Duration::from_secs(20);
 /// The longest answer: some 100,000 pods.
 const MOST: usize = 64 * 1024 * 1024;
 
+pub(crate) fn is_forwarded(context: &RequestContext) -> bool {
+    context.headers.contains_key(HANDED)
+}
+
 /// The leader's answer; none where this server leads.
 pub(crate) async fn to_leader(
     api: &ApiServer,
@@ -33,7 +37,7 @@ pub(crate) async fn to_leader(
 ) -> Result<Option<Response<Body>>, ApiError> {
     let address = match (api.leader.who)() {
         LeaderLocation::Here => return Ok(None),
-        LeaderLocation::At(address) if !context.headers.contains_key(HANDED) => address,
+        LeaderLocation::At(address) if !is_forwarded(context) => address,
         LeaderLocation::At(_) | LeaderLocation::Nobody => {
             return Err(ApiError::unavailable(
                 "the servers are agreeing on a leader, which alone knows this; try again in a moment",

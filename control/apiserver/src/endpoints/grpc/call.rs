@@ -154,7 +154,7 @@ pub(super) async fn whole(body: Body) -> Result<Bytes, Status> {
 }
 
 /// The message of a `Status` object.
-pub(super) fn message(said: &[u8]) -> String {
+pub(crate) fn message(said: &[u8]) -> String {
     #[derive(Deserialize)]
     struct StatusBody {
         message: String,

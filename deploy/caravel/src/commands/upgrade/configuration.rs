@@ -1,6 +1,6 @@
 //! Checks that this program's daemons accept the machine's configuration file, and the files that it names.
 
-use crate::cli::{Cli, Command, ServerArgs};
+use crate::cli::{Cli, Command, NodeSettings, ServerArgs};
 use crate::config_file;
 use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
@@ -44,16 +44,37 @@ pub fn mistakes(path: &Path) -> Result<(), String> {
     verdict
 }
 
+/// Checks a running daemon's arguments, with its environment and its configuration file.
+pub fn of_daemon(arguments: Vec<OsString>) -> anyhow::Result<()> {
+    let arguments = std::iter::once("caravel".into()).chain(arguments);
+    let is_set = |name: &str| std::env::var_os(name).is_some();
+    let read = |name: &str| caravel_yaml::read_file(name);
+    let merged = match config_file::merge(arguments.collect(), &Cli::command(), &is_set, &read) {
+        Err(config_file::FileError::Mistakes(mistakes)) => anyhow::bail!(mistakes.join("; ")),
+        merged => merged?,
+    };
+    let cli = Cli::try_parse_from(&merged.args);
+    let cli = cli.map_err(|error| anyhow::anyhow!(merged.explain(&error)))?;
+    let loaded = load_files(cli.command);
+    loaded.map_err(|error| anyhow::anyhow!(merged.locate(&format!("{error:#}"))))
+}
+
 /// The files that a daemon reads at its start.
 fn load_files(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Server(args) => load_server_files(*args),
-        Command::Node(args) => {
-            args.settings.images.settings()?;
-            Ok(caravel_images::Registries::load(&args.settings.registries).map(drop)?)
+        Command::Node(args) => load_node_files(&args.settings),
+        Command::Up(args) => {
+            load_server_files(args.server)?;
+            load_node_files(&args.node)
         }
         _ => Ok(()),
     }
+}
+
+fn load_node_files(settings: &NodeSettings) -> anyhow::Result<()> {
+    settings.images.settings()?;
+    Ok(caravel_images::Registries::load(&settings.registries).map(drop)?)
 }
 
 fn load_server_files(args: ServerArgs) -> anyhow::Result<()> {

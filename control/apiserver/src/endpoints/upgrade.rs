@@ -1,0 +1,116 @@
+//! `/caravel/upgrade/`: passes the calls of `caravel upgrade apply` to this server, another one or a node (ADR 57).
+//!
+//! They run a program as root, so the caller must be allowed everything, not only this path.
+
+use crate::aggregation::computed::forward;
+use crate::connection::body::{self, Body};
+use crate::encoding::respond;
+use crate::filters::authorization;
+use crate::proxy::kubelet::{self, Endpoint};
+use crate::proxy::node_proxy;
+use crate::request::context::RequestContext;
+use crate::request::freshness;
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::ApiError;
+use caravel_auth::Attributes;
+use caravel_upgrade::protocol::{Call, CallError, MAX_RESPONSE, ON_BEHALF_OF, PATH};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt as _, Limited};
+use std::sync::Arc;
+
+/// `path` is what follows [`PATH`].
+pub(crate) async fn serve(
+    api: &ApiServer,
+    context: &RequestContext,
+    path: &str,
+    request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    let everything = Attributes::resource(&context.user, "*", "*", "*", "");
+    authorization::allowed(&everything, &authorization::decide(api, &everything))?;
+    let [kind, machine, name] = path.split('/').collect::<Vec<_>>()[..] else {
+        return Err(ApiError::no_such_resource());
+    };
+    let query = request.uri().query().unwrap_or_default();
+    let call = Call::parse(&context.method, name, query).map_err(refused)?;
+    let body = body::read(request.into_body()).await?;
+    let status = match (kind, machine.parse::<u64>()) {
+        ("servers", Ok(id)) if id == api.store.identity().node => {
+            // A response then also shows that this server is in the quorum, and has caught up.
+            freshness::current(&api.store).await?;
+            let served = caravel_upgrade::installer::serve(&call, &body, &context.user.name);
+            served.await.map_err(refused)?.into()
+        }
+        ("servers", Ok(id)) => {
+            let address = (api.leader.address)(id).filter(|_| !forward::is_forwarded(context));
+            let unknown = || ApiError::unavailable(format!("server {id} has no known address"));
+            let address = address.ok_or_else(unknown)?;
+            let relay = Relay {
+                tls: api.leader.tls.clone(),
+                endpoint: Endpoint {
+                    host: address.ip().to_string(),
+                    port: address.port(),
+                },
+                prefix: format!("{PATH}servers/{id}/"),
+                headers: forward::of_user(&context.user).map_err(ApiError::internal)?,
+            };
+            relay.send(&call, body).await?
+        }
+        ("nodes", _) => {
+            let user = HeaderValue::from_bytes(context.user.name.as_bytes());
+            let mut headers = HeaderMap::new();
+            headers.insert(ON_BEHALF_OF, user.map_err(ApiError::internal)?);
+            let relay = Relay {
+                tls: api.kubelet_tls.clone(),
+                endpoint: node_proxy::node(api, machine)?,
+                // A node that has taken over an absent one's address refuses that one's calls.
+                prefix: format!("/upgrade/{machine}/"),
+                headers,
+            };
+            relay.send(&call, body).await?
+        }
+        _ => return Err(ApiError::no_such_resource()),
+    };
+    Ok(respond::plain(StatusCode::OK, "application/json", status))
+}
+
+fn refused(error: CallError) -> ApiError {
+    ApiError::new(error.code(), "UpgradeRefused", error.to_string())
+}
+
+struct Relay {
+    tls: Arc<rustls::ClientConfig>,
+    endpoint: Endpoint,
+    prefix: String,
+    headers: HeaderMap,
+}
+
+impl Relay {
+    async fn send(self, call: &Call, body: Bytes) -> Result<Bytes, ApiError> {
+        let unreachable = |why: &dyn std::fmt::Display| ApiError::unavailable(why.to_string());
+        let host = caravel_net::host_port(&self.endpoint.host, self.endpoint.port);
+        let mut request = Request::builder()
+            .method(call.method())
+            .uri(self.prefix + &call.target())
+            .header(header::HOST, host)
+            .body(body::full(body))
+            .map_err(ApiError::internal)?;
+        request.headers_mut().extend(self.headers);
+        let response = kubelet::send(self.tls, &self.endpoint, request).await;
+        let (head, body) = response.map_err(|it| unreachable(&it))?.into_parts();
+        let body = Limited::new(body, MAX_RESPONSE).collect().await;
+        let body = body.map_err(|it| unreachable(&it))?.to_bytes();
+        match head.status.as_u16() {
+            200 => Ok(body),
+            404 | 405 => Err(ApiError::not_implemented(
+                "its release is too old for this command: upgrade it by hand",
+            )),
+            code => {
+                // The client must not take a machine's other codes for this server's.
+                let code = if code == 409 { code } else { 503 };
+                let message = crate::endpoints::grpc::call::message(&body);
+                Err(ApiError::new(code, "UpgradeRefused", message))
+            }
+        }
+    }
+}

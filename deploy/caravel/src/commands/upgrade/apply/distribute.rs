@@ -1,0 +1,96 @@
+//! Uploads the program to the machines, and has each verify it, before any of them restarts.
+
+use super::Upgrade;
+use super::client::Failure;
+use super::plan::Machine;
+use crate::commands::progress;
+use anyhow::Context as _;
+use caravel_diagnostics::plain::plain;
+use caravel_upgrade::protocol::{CHUNK, Call, Status};
+use futures::{StreamExt as _, TryStreamExt as _};
+use std::cell::Cell;
+use std::os::unix::fs::FileExt as _;
+use std::time::Duration;
+
+const CONCURRENCY: usize = 4;
+const ATTEMPTS: u32 = 5;
+const BACKOFF: Duration = Duration::from_secs(1);
+
+pub async fn to_all(upgrade: &Upgrade, machines: &[&Machine]) -> anyhow::Result<()> {
+    let mut total = 0;
+    for machine in machines {
+        let program = upgrade.programs.for_architecture(machine.architecture())?;
+        total += program.size;
+    }
+    let sent = Cell::new(0);
+    let advance = |bytes| {
+        sent.set(sent.get() + bytes);
+        let text = || format!("uploading: {}", progress::of(sent.get(), total));
+        upgrade.progress.borrow_mut().at(text);
+    };
+    let uploads = futures::stream::iter(machines).map(Ok);
+    let uploads = uploads.try_for_each_concurrent(CONCURRENCY, async |machine| {
+        let uploaded = to_one(upgrade, machine, &advance).await;
+        uploaded.with_context(|| machine.to_string())
+    });
+    uploads.await?;
+    upgrade.report("Each machine has verified the program's checksum, and its own configuration");
+    Ok(())
+}
+
+/// Sends only what the machine lacks. `advance` is told the bytes that it has got.
+pub async fn to_one(
+    upgrade: &Upgrade,
+    machine: &Machine,
+    advance: &dyn Fn(u64),
+) -> anyhow::Result<()> {
+    let program = upgrade.programs.for_architecture(machine.architecture())?;
+    let (checksum, size) = (&program.checksum, program.size);
+    let status = call(upgrade, machine, Call::Status, &[]).await?;
+    if status.sha256 == checksum.as_str() {
+        advance(size);
+        return Ok(());
+    }
+    let mut upload = status.upload.filter(|it| it.sha256 == checksum.as_str());
+    let present = upload.as_ref().map_or(0, |it| it.bytes.min(size));
+    advance(present);
+    for offset in (present..size).step_by(CHUNK) {
+        let mut chunk = vec![0; CHUNK.min(usize::try_from(size - offset)?)];
+        let read = program.file.read_exact_at(&mut chunk, offset);
+        read.context("read the program")?;
+        let part = Call::Upload {
+            checksum: checksum.clone(),
+            offset,
+            size,
+        };
+        call(upgrade, machine, part, &chunk).await?;
+        advance(chunk.len() as u64);
+    }
+    if upload.as_ref().is_none_or(|it| it.version.is_none()) {
+        let verify = Call::Verify(checksum.clone());
+        upload = call(upgrade, machine, verify, &[]).await?.upload;
+    }
+    let version = upload.and_then(|it| it.version).unwrap_or_default();
+    anyhow::ensure!(
+        version == upgrade.programs.version,
+        "the file for its architecture is of release {}, not {}",
+        plain(&version),
+        upgrade.programs.version
+    );
+    Ok(())
+}
+
+async fn call(
+    upgrade: &Upgrade,
+    machine: &Machine,
+    call: Call,
+    body: &[u8],
+) -> Result<Status, Failure> {
+    for attempt in 1..ATTEMPTS {
+        match upgrade.client.call(machine.daemon(), &call, body).await {
+            Err(Failure::Unreachable(_)) => tokio::time::sleep(BACKOFF * attempt).await,
+            result => return result,
+        }
+    }
+    upgrade.client.call(machine.daemon(), &call, body).await
+}

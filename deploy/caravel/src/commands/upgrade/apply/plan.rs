@@ -1,0 +1,264 @@
+//! Decides what an upgrade does with each machine. Pure.
+
+use super::client::Daemon;
+use caravel_diagnostics::plain::plain;
+use caravel_upgrade::protocol::Status;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+pub struct Target {
+    pub version: String,
+    /// By architecture.
+    pub checksums: BTreeMap<&'static str, String>,
+}
+
+#[derive(Debug)]
+pub struct Machine {
+    pub name: String,
+    /// Its member ID.
+    pub server: Option<u64>,
+    pub node: Option<String>,
+    /// A node that was not Ready need not be afterwards: the upgrade may be the repair.
+    pub was_ready: bool,
+    /// Or why it is not known.
+    pub status: Result<Status, String>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Action {
+    Upgrade,
+    Current,
+    Skip(String),
+    /// A node must not be newer than a server.
+    Wait,
+    /// Nothing is upgraded while any machine has this.
+    Blocked(String),
+}
+
+pub struct Plan {
+    version: String,
+    machines: Vec<(Machine, Action)>,
+}
+
+impl Default for Machine {
+    fn default() -> Self {
+        Self {
+            name: String::new(),
+            server: None,
+            node: None,
+            was_ready: false,
+            status: Ok(Status::default()),
+        }
+    }
+}
+
+impl Machine {
+    pub fn daemon(&self) -> Daemon<'_> {
+        self.server.map_or(Daemon::Node(&self.name), Daemon::Server)
+    }
+
+    pub fn is_named(&self, name: &str) -> bool {
+        self.name == name || self.node.as_deref() == Some(name)
+    }
+
+    pub fn architecture(&self) -> &str {
+        self.status.as_ref().map_or("", |it| &it.architecture)
+    }
+
+    pub fn is_on_trial(&self) -> bool {
+        self.status.as_ref().is_ok_and(|it| it.on_trial)
+    }
+
+    fn runs(&self, version: &str) -> bool {
+        self.status.as_ref().is_ok_and(|it| it.version == version)
+    }
+
+    fn role(&self) -> &'static str {
+        match (self.server, &self.node) {
+            (Some(_), Some(_)) => "server and node",
+            (Some(_), None) => "server",
+            (None, _) => "node",
+        }
+    }
+}
+
+impl std::fmt::Display for Machine {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{} {}", self.role(), plain(&self.name))
+    }
+}
+
+fn decide(machine: &Machine, target: &Target, skipped: &[String]) -> Action {
+    if skipped.iter().any(|name| machine.is_named(name)) {
+        return Action::Skip("--skip".to_owned());
+    }
+    let status = match &machine.status {
+        Ok(status) => status,
+        Err(why) => return Action::Blocked(why.clone()),
+    };
+    let checksum = target.checksums.get(status.architecture.as_str());
+    match (checksum == Some(&status.sha256), &status.obstacle) {
+        (true, _) if status.on_trial => Action::Upgrade,
+        (true, _) => Action::Current,
+        _ if status.on_trial => Action::Blocked("it has another program on trial".to_owned()),
+        (_, Some(obstacle)) if obstacle.intended => Action::Skip(obstacle.message.clone()),
+        (_, Some(obstacle)) => Action::Blocked(obstacle.message.clone()),
+        _ if checksum.is_none() => {
+            Action::Blocked(format!("no file is for {}", status.architecture))
+        }
+        _ => Action::Upgrade,
+    }
+}
+
+impl Plan {
+    pub fn new(machines: Vec<Machine>, target: &Target, skipped: &[String]) -> Self {
+        let decided = machines.into_iter().map(|machine| {
+            let action = decide(&machine, target, skipped);
+            (machine, action)
+        });
+        let mut plan = Self {
+            version: target.version.clone(),
+            machines: decided.collect(),
+        };
+        if plan.old_server().is_some() {
+            for (machine, action) in &mut plan.machines {
+                if machine.server.is_none() && *action == Action::Upgrade {
+                    *action = Action::Wait;
+                }
+            }
+        }
+        plan
+    }
+
+    /// A server that stays on an earlier release.
+    fn old_server(&self) -> Option<&Machine> {
+        let mut skipped = self.with(|action| matches!(action, Action::Skip(_)));
+        skipped.find(|machine| machine.server.is_some() && !machine.runs(&self.version))
+    }
+
+    fn with(&self, matches: fn(&Action) -> bool) -> impl Iterator<Item = &Machine> {
+        let found = self.machines.iter().filter(move |it| matches(&it.1));
+        found.map(|(machine, _)| machine)
+    }
+
+    /// A trial that an interrupted run has left comes first, as its time is running out.
+    pub fn pending(&self) -> Vec<&Machine> {
+        let mut pending = Vec::from_iter(self.with(|action| *action == Action::Upgrade));
+        pending.sort_by_key(|machine| !machine.is_on_trial());
+        pending
+    }
+
+    pub fn refuse_if_blocked(&self) -> anyhow::Result<()> {
+        let blocked = self.with(|action| matches!(action, Action::Blocked(_)));
+        let names = Vec::from_iter(blocked.map(|machine| plain(&machine.name)));
+        anyhow::ensure!(
+            names.is_empty(),
+            "nothing was changed. Fix what the table says, or leave those machines out with --skip {}",
+            names.join(",")
+        );
+        Ok(())
+    }
+
+    pub fn table(&self) -> String {
+        let names = self.machines.iter().map(|(it, _)| it.name.len());
+        let width = names.max().unwrap_or(0).clamp(7, 64);
+        let mut text = format!("{:<width$}  {:<15}  VERSION   PLAN\n", "MACHINE", "ROLE");
+        for (machine, action) in &self.machines {
+            let version = machine.status.as_ref().map_or("-", |it| &it.version);
+            let version: String = plain(version).chars().take(32).collect();
+            let action = match action {
+                Action::Upgrade => "upgrade".to_owned(),
+                Action::Current => "up to date".to_owned(),
+                Action::Wait => "wait for the servers".to_owned(),
+                Action::Skip(why) => format!("skip: {why}"),
+                Action::Blocked(why) => format!("blocked: {why}"),
+            };
+            let action: String = plain(&action).chars().take(500).collect();
+            let (name, role) = (plain(&machine.name), machine.role());
+            _ = writeln!(text, "{name:<width$}  {role:<15}  {version:<8}  {action}");
+        }
+        text
+    }
+
+    /// The last line, once the pending machines are upgraded. An error if the upgrade needs another step.
+    pub fn summary(&self) -> anyhow::Result<String> {
+        let version = &self.version;
+        if let Some(server) = self.old_server()
+            && self.with(|action| *action == Action::Wait).next().is_some()
+        {
+            anyhow::bail!(
+                "the nodes wait for {server}: upgrade it to {version} on that machine, and run this command again"
+            );
+        }
+        let skipped = self.with(|it| matches!(it, Action::Skip(_))).count();
+        match self.machines.len() - skipped {
+            0 => anyhow::bail!("every machine is skipped: upgrade each one on that machine"),
+            _ if skipped == 0 => Ok(format!("All machines run this build of {version}.")),
+            done => Ok(format!(
+                "Machines that run this build of {version}: {done}. Skipped: {skipped}."
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_upgrade::protocol::Obstacle;
+
+    fn machine(server: Option<u64>, traits: &str) -> Machine {
+        let has = |word| traits.split('+').any(|it| it == word);
+        let pick = |word, yes: &str, no: &str| if has(word) { yes } else { no }.to_owned();
+        let status = Status {
+            version: pick("2.0", "2.0", "1.0"),
+            architecture: pick("arm", "aarch64", "x86_64"),
+            sha256: pick("new", "new", "old"),
+            on_trial: has("trial"),
+            obstacle: (has("packaged") || has("read-only")).then(|| Obstacle {
+                intended: has("packaged"),
+                message: "\u{1b}[2J".to_owned(),
+            }),
+            ..Status::default()
+        };
+        Machine {
+            name: pick("skipped", "skipped", "other"),
+            server,
+            status: Some(status)
+                .filter(|_| !has("down"))
+                .ok_or_else(String::new),
+            ..Machine::default()
+        }
+    }
+
+    #[test]
+    fn each_machine_gets_its_action() {
+        let target = Target {
+            version: "2.0".to_owned(),
+            checksums: [("x86_64", "new".to_owned())].into(),
+        };
+        #[rustfmt::skip]
+        let cases = [
+            ("", "", "Upgrade Upgrade", true),
+            ("new", "new+trial", "Current Upgrade", true),
+            ("new+packaged", "packaged", "Current Skip", true),
+            ("", "down+skipped", "Upgrade Skip", true),
+            ("packaged+2.0", "", "Skip Upgrade", true),
+            ("packaged", "", "Skip Wait", false),
+            ("down+skipped", "", "Skip Wait", false),
+            ("packaged", "packaged", "Skip Skip", false),
+            ("", "down", "Upgrade Blocked", false),
+            ("read-only", "arm", "Blocked Blocked", false),
+            ("trial", "arm+packaged", "Blocked Skip", false),
+        ];
+        for (server, node, expected, succeeds) in cases {
+            let machines = vec![machine(Some(1), server), machine(None, node)];
+            let plan = Plan::new(machines, &target, &["skipped".to_owned()]);
+            let actions = plan.machines.iter().map(|(_, it)| format!("{it:?}"));
+            let actions = actions.map(|it| it.split('(').next().unwrap().to_owned());
+            let found = Vec::from_iter(actions).join(" ");
+            let is_ok = plan.refuse_if_blocked().is_ok() && plan.summary().is_ok();
+            assert_eq!((&*found, is_ok), (expected, succeeds), "{server} {node}");
+            assert!(!plan.table().contains('\u{1b}'));
+        }
+    }
+}

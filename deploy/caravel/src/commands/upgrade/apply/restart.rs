@@ -1,0 +1,183 @@
+//! Takes one machine through its trial: start, wait until it works, confirm, and wait for it to return as installed.
+
+use super::client::{Daemon, Failure};
+use super::plan::Machine;
+use super::{Upgrade, distribute};
+use caravel_diagnostics::plain::plain;
+use caravel_rpc::cluster::v1::member::Role;
+use caravel_upgrade::protocol::{Call, Status};
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(250);
+/// How long the new program must work before it is confirmed. A node replaces DNS and the Ingress proxy in that time.
+const SETTLE: Duration = Duration::from_secs(5);
+/// Beyond the timeout of a trial: two shutdowns, and the old program's start.
+const ROLLBACK: Duration = Duration::from_secs(120);
+
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    Start,
+    Wait,
+    Confirm,
+    Done,
+    RolledBack,
+}
+
+/// `old` is the instance that was told to restart. `working` is how long the current one has worked.
+fn next(status: &Status, checksum: &str, old: &str, working: Option<Duration>) -> Step {
+    match working {
+        _ if status.sha256 != checksum && status.instance == old => Step::Start,
+        _ if status.sha256 != checksum => Step::RolledBack,
+        Some(_) if !status.on_trial => Step::Done,
+        Some(time) if time >= SETTLE => Step::Confirm,
+        _ => Step::Wait,
+    }
+}
+
+/// `position` starts the progress line.
+pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow::Result<()> {
+    let program = upgrade.programs.for_architecture(machine.architecture())?;
+    let (checksum, timeout) = (&program.checksum, upgrade.args.timeout);
+    // It may have restarted since the upload, and lost it.
+    distribute::to_one(upgrade, machine, &|_| ()).await?;
+    let call = async |call| upgrade.client.call(machine.daemon(), &call, &[]).await;
+    let mut deadline = Instant::now() + timeout + ROLLBACK;
+    let (mut old, mut working_since, mut is_confirmed) = (None, None, false);
+    let mut state = "restarting".to_owned();
+    // Why the new program was last seen not to work.
+    let mut complaint = None;
+    while Instant::now() < deadline {
+        let text = || format!("{position} {machine}: {state}");
+        upgrade.progress.borrow_mut().at(text);
+        tokio::time::sleep(POLL).await;
+        let status = match call(Call::Status).await {
+            Ok(status) => status,
+            Err(failure) => {
+                (working_since, complaint) = (None, Some(failure.to_string()));
+                continue;
+            }
+        };
+        let old = old.get_or_insert_with(|| status.instance.clone());
+        let problem = node_problem(upgrade, machine, &status).await;
+        working_since = match problem {
+            None if status.sha256 == checksum.as_str() => working_since.or(Some(Instant::now())),
+            _ => None,
+        };
+        let working = working_since.map(|since| since.elapsed());
+        let sent = match next(&status, checksum.as_str(), old, working) {
+            Step::Done => return Ok(()),
+            Step::RolledBack => anyhow::bail!(rolled_back(&status, &state)),
+            Step::Start => call(Call::Start(checksum.clone(), timeout)).await,
+            Step::Confirm => {
+                if !std::mem::replace(&mut is_confirmed, true) {
+                    deadline = Instant::now() + timeout + ROLLBACK;
+                }
+                "installing".clone_into(&mut state);
+                call(Call::Confirm(checksum.clone())).await
+            }
+            Step::Wait => {
+                if status.on_trial {
+                    state = problem.clone().unwrap_or_else(|| "on trial".to_owned());
+                }
+                complaint = problem;
+                continue;
+            }
+        };
+        // A daemon that obeys may exit before it responds.
+        if let Err(failure @ (Failure::Refused(_) | Failure::Forbidden(_))) = sent {
+            return Err(failure.into());
+        }
+    }
+    let outlook = if is_confirmed {
+        "It passed its trial, so it may have installed the new program"
+    } else {
+        "It goes back to its old program by itself"
+    };
+    let complaint = complaint.unwrap_or(state);
+    anyhow::bail!("it did not return: {complaint}. {outlook}")
+}
+
+fn rolled_back(status: &Status, state: &str) -> String {
+    let reason = status.rollback.as_deref();
+    let reason = reason.unwrap_or("the daemon was restarted during the trial");
+    let reason: String = plain(reason).chars().take(1200).collect();
+    format!("{reason}. It runs its old program again (last state: {state})")
+}
+
+/// A server that responds works. A node must also run containers, and report that it is Ready.
+async fn node_problem(upgrade: &Upgrade, machine: &Machine, status: &Status) -> Option<String> {
+    let node = machine.node.as_deref()?;
+    if machine.was_ready && !status.node_ready {
+        return Some("not Ready".to_owned());
+    }
+    machine.server?;
+    let status = upgrade.client.call(Daemon::Node(node), &Call::Status, &[]);
+    status.await.err().map(|failure| failure.to_string())
+}
+
+/// Waits until all voters are up to date, so that the quorum survives a restart. Returns the index of a follower, if one is left.
+pub async fn next_server(upgrade: &Upgrade, servers: &[&Machine]) -> anyhow::Result<usize> {
+    if let Some(index) = servers.iter().position(|server| server.is_on_trial()) {
+        return Ok(index);
+    }
+    let deadline = Instant::now() + upgrade.args.timeout;
+    loop {
+        match leader_of_whole_quorum(upgrade).await {
+            Ok(leader) => {
+                let follower = servers.iter().position(|it| it.server != Some(leader));
+                return Ok(follower.unwrap_or(0));
+            }
+            Err(error) if Instant::now() >= deadline => {
+                return Err(error.context("restarting a server would endanger the quorum"));
+            }
+            Err(error) => {
+                let text = || format!("waiting for the quorum: {error:#}");
+                upgrade.progress.borrow_mut().at(text);
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn leader_of_whole_quorum(upgrade: &Upgrade) -> anyhow::Result<u64> {
+    let members = upgrade.client.members().await?;
+    anyhow::ensure!(members.leader != 0, "there is no leader");
+    for voter in members.members.iter().filter(|it| it.role() == Role::Voter) {
+        let name = plain(&voter.name);
+        let server = Daemon::Server(voter.id);
+        match upgrade.client.call(server, &Call::Status, &[]).await {
+            Ok(status) => anyhow::ensure!(!status.on_trial, "server {name} is on trial"),
+            // It responded, but only to say so.
+            Err(Failure::TooOld) => {}
+            Err(failure) => anyhow::bail!("server {name}: {failure}"),
+        }
+    }
+    Ok(members.leader)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_is_confirmed_only_after_it_has_worked_for_a_while() {
+        for (program, instance, on_trial, working, expected) in [
+            ("old", "first", false, None, Step::Start),
+            ("new", "second", true, None, Step::Wait),
+            ("new", "second", true, Some(SETTLE / 2), Step::Wait),
+            ("new", "second", true, Some(SETTLE), Step::Confirm),
+            ("new", "first", true, Some(SETTLE), Step::Confirm),
+            ("new", "third", false, None, Step::Wait),
+            ("new", "third", false, Some(Duration::ZERO), Step::Done),
+            ("old", "third", false, None, Step::RolledBack),
+        ] {
+            let status = Status {
+                sha256: program.to_owned(),
+                instance: instance.to_owned(),
+                on_trial,
+                ..Status::default()
+            };
+            assert_eq!(next(&status, "new", "first", working), expected);
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Asks every server and node which program it runs, and whether it accepts another.
+
+use super::client::{Client, Daemon, Failure};
+use super::plan::Machine;
+use crate::commands::progress::Progress;
+use anyhow::Context as _;
+use caravel_diagnostics::member::is_there;
+use caravel_upgrade::protocol::{Call, Status};
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::Node;
+use kube::api::ListParams;
+
+const CONCURRENCY: usize = 32;
+const PAGE: u32 = 500;
+
+/// Followers, the leader, and the nodes by name. A process that is a server and a node is one machine.
+pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec<Machine>> {
+    let mut members = client.members().await?;
+    members.members.retain(is_there);
+    members.members.sort_by_key(|it| it.id == members.leader);
+    let mut machines = Vec::new();
+    for member in members.members {
+        machines.push(Machine {
+            status: inspect(client, Daemon::Server(member.id)).await?,
+            name: member.name,
+            server: Some(member.id),
+            ..Machine::default()
+        });
+    }
+    let servers = machines.len();
+    let nodes = nodes(client).await.context("list the nodes")?;
+    let (total, mut progress) = (nodes.len(), Progress::begin());
+    let inspected = nodes.into_iter().map(async |(name, is_ready)| {
+        let status = if skipped.contains(&name) {
+            Err(String::new())
+        } else {
+            inspect(client, Daemon::Node(&name)).await?
+        };
+        anyhow::Ok(Machine {
+            status,
+            node: Some(name.clone()),
+            name,
+            server: None,
+            was_ready: is_ready,
+        })
+    });
+    let mut inspected = futures::stream::iter(inspected).buffered(CONCURRENCY);
+    while let Some(node) = inspected.next().await.transpose()? {
+        let instance = |it: &Machine| it.status.as_ref().ok().map(|it| it.instance.clone());
+        let same = machines[..servers]
+            .iter_mut()
+            .find(|server| instance(server).is_some() && instance(server) == instance(&node));
+        match same {
+            Some(server) => (server.node, server.was_ready) = (node.node, node.was_ready),
+            None => machines.push(node),
+        }
+        progress.at(|| format!("reached {} of {total} nodes", machines.len() - servers));
+    }
+    if let Some(unknown) = skipped
+        .iter()
+        .find(|name| !machines.iter().any(|it| it.is_named(name)))
+    {
+        anyhow::bail!("--skip: no server or node is named {unknown:?}");
+    }
+    Ok(machines)
+}
+
+async fn inspect(client: &Client, daemon: Daemon<'_>) -> anyhow::Result<Result<Status, String>> {
+    match client.call(daemon, &Call::Inspect, &[]).await {
+        Err(failure @ Failure::Forbidden(_)) => Err(failure.into()),
+        result => Ok(result.map_err(|failure| failure.to_string())),
+    }
+}
+
+/// Their names, and whether they are Ready.
+async fn nodes(client: &Client) -> kube::Result<Vec<(String, bool)>> {
+    let api = caravel_client::Api::<Node>::all(client.api());
+    let mut parameters = ListParams::default().limit(PAGE);
+    let mut nodes = Vec::new();
+    loop {
+        let page = api.list(&parameters).await?;
+        for node in page.items {
+            let is_ready = caravel_net::node::is_ready(&node);
+            nodes.push((node.metadata.name.unwrap_or_default(), is_ready));
+        }
+        parameters.continue_token = page.metadata.continue_.filter(|it| !it.is_empty());
+        if parameters.continue_token.is_none() {
+            return Ok(nodes);
+        }
+    }
+}

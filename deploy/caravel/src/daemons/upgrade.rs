@@ -1,0 +1,73 @@
+//! Connects a server's or node's process to `caravel upgrade apply`: it accepts a program, and shuts down to run it on trial.
+
+use crate::cli::Command;
+use anyhow::Context as _;
+use caravel_bootstrap::signals;
+use caravel_exporter::warnings::Warning;
+use caravel_upgrade::installer::{self, INSTALL_PATH, Installer, Settings};
+use std::process::ExitCode;
+
+/// `None` for commands other than those daemons.
+pub fn start(command: &Command) -> anyhow::Result<Option<&'static Installer>> {
+    let (daemon, flags) = match command {
+        Command::Server(args) if !args.cluster_reset => ("server", &args.upgrade),
+        Command::Up(args) if !args.server.cluster_reset => ("up", &args.server.upgrade),
+        Command::Node(args) => ("node", &args.upgrade),
+        _ => return Ok(None),
+    };
+    let installed = match std::env::var_os(INSTALL_PATH) {
+        Some(path) => path.into(),
+        None => caravel_lab::daemon::program()?,
+    };
+    if let Some(reason) = installer::rollback() {
+        let message = format!("an upgrade was rolled back: {reason}");
+        let remedy = "the new program's log precedes this start; run `caravel upgrade apply` again";
+        Warning::notice(message, remedy).until_restart();
+    }
+    Ok(Some(installer::start(Settings {
+        daemon,
+        installed,
+        disabled: flags.disable_remote_upgrade,
+        level: caravel_store::Level::HIGHEST.0,
+    })))
+}
+
+/// Runs a daemon, which shuts down on [`installer::restart_requested`]. It then becomes the new program's supervisor, unless it
+/// was also terminated.
+pub async fn run(
+    installer: &Installer,
+    daemon: impl Future<Output = anyhow::Result<ExitCode>>,
+) -> anyhow::Result<ExitCode> {
+    let inherited = caravel_upgrade::children::inherited();
+    let daemon = async {
+        let reap = async {
+            caravel_upgrade::children::reap(inherited).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = daemon => result,
+            never = reap => never,
+        }
+    };
+    let mut daemon = Box::pin(daemon);
+    let result = tokio::select! {
+        result = &mut daemon => result,
+        () = signals::terminated() => return daemon.await,
+    };
+    let Some(order) = installer.order() else {
+        return result;
+    };
+    if let Err(error) = result {
+        tracing::warn!("shutting down for an upgrade: {error:#}");
+    }
+    tracing::info!("starting the new program on trial");
+    Err(order.execute()).context("start the new program's supervisor")
+}
+
+/// Completes when a server is to shut down.
+pub async fn terminated_or_upgraded() {
+    tokio::select! {
+        () = signals::terminated() => {}
+        () = installer::restart_requested() => {}
+    }
+}

@@ -1,0 +1,34 @@
+//! Lets a new program read this daemon's flags and configuration before anything is stopped. This also shows that it can run here.
+
+use crate::protocol::CallError;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::process::Command;
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Characters that are kept of its output.
+const MAX_TEXT: usize = 1000;
+
+/// Returns the program's version.
+pub(super) async fn run(program: &Path) -> Result<String, CallError> {
+    let mut command = Command::new(program);
+    command.args(["upgrade", "preflight", "--"]);
+    command.args(std::env::args_os().skip(1));
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(TIMEOUT, command.output()).await;
+    let output = output.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let output = output.map_err(|error| CallError::Io("run the new program".to_owned(), error))?;
+    let text = |bytes: &[u8]| -> String {
+        let text = String::from_utf8_lossy(bytes);
+        text.trim().chars().take(MAX_TEXT).collect()
+    };
+    if output.status.success() {
+        return Ok(text(&output.stdout));
+    }
+    Err(CallError::Refused(format!(
+        "the new program cannot start on this machine ({}): {}",
+        output.status,
+        text(&output.stderr)
+    )))
+}

@@ -1,0 +1,87 @@
+//! Facts about a program's file: its checksum and its architecture.
+
+use sha2::{Digest as _, Sha256};
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+/// The running program, even if its file was replaced or deleted.
+pub(crate) const RUNNING: &str = "/proc/self/exe";
+
+/// SHA-256, in lower-case hexadecimal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Checksum(String);
+
+impl Checksum {
+    /// # Errors
+    /// The file cannot be read.
+    pub fn of(path: &Path) -> io::Result<Self> {
+        let mut hasher = Sha256::new();
+        io::copy(&mut File::open(path)?, &mut hasher)?;
+        Ok(Self(hex::encode(hasher.finalize())))
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl std::str::FromStr for Checksum {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            Ok(Self(text.to_ascii_lowercase()))
+        } else {
+            Err("expected 64 hexadecimal digits")
+        }
+    }
+}
+
+impl std::fmt::Display for Checksum {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+/// The architecture of a file that starts with `head`, as [`std::env::consts::ARCH`] names it.
+///
+/// # Errors
+/// What the file is instead, and what to do.
+pub fn architecture(head: &[u8]) -> Result<&'static str, &'static str> {
+    const MACHINE: std::ops::Range<usize> = 18..20;
+    if head.starts_with(b"\x7fELF") {
+        return match head.get(MACHINE) {
+            Some([0x3e, 0]) => Ok("x86_64"),
+            Some([0xb7, 0]) => Ok("aarch64"),
+            _ => Err("is a program for an unsupported architecture"),
+        };
+    }
+    Err(match head {
+        [b'!', b'<', b'a', b'r', b'c', b'h', ..] | [0xed, 0xab, 0xee, 0xdb, ..] => {
+            "is a package: install it on each machine with the package manager"
+        }
+        [0x1f, 0x8b, ..] => "is a compressed archive: unpack it, and name the program in it",
+        _ => "is not a Linux program",
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_recognized_by_their_first_bytes() {
+        let own = std::fs::read(RUNNING).unwrap();
+        assert_eq!(architecture(&own), Ok(std::env::consts::ARCH));
+        for (head, expected) in [
+            (&b"\x7fELF"[..], "unsupported architecture"),
+            (b"!<arch>\ndebian-binary", "is a package"),
+            (b"\x1f\x8b\x08", "archive"),
+            (b"<!DOCTYPE html>", "not a Linux program"),
+            (b"", "not a Linux program"),
+        ] {
+            assert!(architecture(head).unwrap_err().contains(expected));
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The directory that receives a new program. It is beside the installed one, so that installing is one rename.
+
+use crate::program::Checksum;
+use crate::protocol::{CHUNK, CallError};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+/// Stays free after an upload.
+const RESERVE: u64 = 64 << 20;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Staging {
+    pub installed: PathBuf,
+    directory: PathBuf,
+}
+
+impl Staging {
+    /// A server and a node that share a program have a directory each.
+    pub fn new(installed: PathBuf, daemon: &str) -> Self {
+        let directory = installed.with_file_name(format!(".caravel-upgrade-{daemon}"));
+        Self {
+            installed,
+            directory,
+        }
+    }
+
+    pub fn parent(&self) -> &Path {
+        self.installed.parent().unwrap_or(Path::new("/"))
+    }
+
+    pub fn program(&self) -> PathBuf {
+        self.directory.join("caravel")
+    }
+
+    /// Where a program on trial writes why it exits.
+    pub fn error_file(&self) -> PathBuf {
+        self.directory.join("error")
+    }
+
+    pub fn clear(&self) -> io::Result<()> {
+        if self.directory.symlink_metadata().is_err() {
+            return Ok(());
+        }
+        fs::remove_dir_all(&self.directory)
+    }
+
+    /// Replaces any earlier upload with an empty one.
+    pub fn begin(&self, size: u64) -> Result<(), CallError> {
+        let free = || {
+            self.clear()?;
+            let space = nix::sys::statvfs::statvfs(self.parent())?;
+            Ok(space.blocks_available() * space.fragment_size())
+        };
+        let free = free().map_err(self.failed("prepare"))?;
+        if free < size + RESERVE {
+            return Err(CallError::Refused(format!(
+                "{} has {} MiB free, and the upgrade needs {}",
+                self.parent().display(),
+                free >> 20,
+                (size + RESERVE).div_ceil(1 << 20),
+            )));
+        }
+        let created = fs::DirBuilder::new().mode(0o700).create(&self.directory);
+        let created = created.and_then(|()| File::create_new(self.program()));
+        created.map(drop).map_err(self.failed("create"))
+    }
+
+    pub fn write(&self, offset: u64, size: u64, chunk: &[u8]) -> Result<(), CallError> {
+        if chunk.len() > CHUNK || offset + chunk.len() as u64 > size {
+            let why = "the part is too large, or ends after the program";
+            return Err(CallError::Invalid(why.to_owned()));
+        }
+        let file = File::options().write(true).open(self.program());
+        let written = file.and_then(|file| {
+            file.write_all_at(chunk, offset)?;
+            // In small steps: one large flush would delay Raft's on the same disk.
+            file.sync_data()
+        });
+        written.map_err(self.failed("write"))
+    }
+
+    /// Makes the upload executable, if it is intact.
+    pub fn verify(&self, expected: &Checksum) -> Result<(), CallError> {
+        let found = Checksum::of(&self.program()).map_err(self.failed("read"))?;
+        if found != *expected {
+            let why = format!("the upload has the SHA-256 {found} instead of {expected}");
+            return Err(CallError::Refused(why));
+        }
+        let mode = fs::metadata(&self.installed).map_or(0o755, |old| old.mode() & 0o777);
+        let prepared = File::open(self.program()).and_then(|file| {
+            file.set_permissions(fs::Permissions::from_mode(mode))?;
+            file.sync_all()
+        });
+        prepared.map_err(self.failed("prepare"))
+    }
+
+    /// The commit point of an upgrade.
+    pub fn install(&self) -> io::Result<()> {
+        fs::rename(self.program(), &self.installed)?;
+        if let Err(error) = File::open(self.parent()).and_then(|parent| parent.sync_all()) {
+            tracing::warn!(%error, "a power failure may bring the old program back");
+        }
+        Ok(())
+    }
+
+    fn failed(&self, verb: &str) -> impl FnOnce(io::Error) -> CallError {
+        let operation = format!("{verb} {}", self.program().display());
+        move |error| CallError::Io(operation, error)
+    }
+}

@@ -1,0 +1,168 @@
+//! Runs a new program on trial, as a child of the old one. The installed file changes only after a confirmation, so a crash, a kill
+//! or a power failure before that leaves the old program.
+//!
+//! The daemon's process becomes the supervisor, and then the new or the old daemon. The init system sees one process throughout.
+
+use crate::program::RUNNING;
+use crate::staging::Staging;
+use crate::trial::{self, Trial};
+use nix::sys::prctl;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+use std::io::{self, Read as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+use tokio::process::Child;
+use tokio::signal::unix::{SignalKind, signal};
+
+const ORDER: &str = "CARAVEL_UPGRADE_ORDER";
+/// Why the process that has this variable runs the old program again.
+pub(crate) const ROLLBACK: &str = "CARAVEL_UPGRADE_ROLLBACK";
+/// For a daemon to exit after SIGTERM.
+const GRACE: Duration = Duration::from_secs(20);
+const MAX_ERROR: u64 = 1024;
+
+/// Passed from a daemon to the supervisor, which is the same program.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Order {
+    pub(crate) staging: Staging,
+    pub(crate) timeout: Duration,
+    pub(crate) level: u32,
+}
+
+enum Outcome {
+    Confirmed,
+    Failed(String),
+    /// The init system has stopped the daemon.
+    Terminated,
+}
+
+impl Order {
+    /// The order that this process was started with.
+    pub fn received() -> Option<Self> {
+        serde_json::from_str(&std::env::var(ORDER).ok()?).ok()
+    }
+
+    /// Replaces this process with the supervisor, which releases the daemon's ports, locks and memory.
+    pub fn execute(&self) -> io::Error {
+        match serde_json::to_string(self) {
+            Ok(order) => daemon(RUNNING.as_ref()).env(ORDER, order).exec(),
+            Err(error) => error.into(),
+        }
+    }
+
+    /// Returns only if the daemon was terminated.
+    ///
+    /// # Errors
+    /// Not even the old program can be executed.
+    pub fn supervise(&self) -> io::Result<ExitCode> {
+        let outcome = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .and_then(|runtime| runtime.block_on(self.run_trial()));
+        let reason = match outcome {
+            Ok(Outcome::Terminated) => return Ok(ExitCode::SUCCESS),
+            Ok(Outcome::Confirmed) => {
+                let error = match self.staging.install() {
+                    Ok(()) => daemon(&self.staging.installed).exec(),
+                    Err(error) => error,
+                };
+                format!("install {}: {error}", self.staging.installed.display())
+            }
+            Ok(Outcome::Failed(reason)) => reason,
+            Err(error) => format!("start the new program: {error}"),
+        };
+        let reason = reason.replace('\0', "");
+        Err(daemon(RUNNING.as_ref()).env(ROLLBACK, reason).exec())
+    }
+
+    async fn run_trial(&self) -> io::Result<Outcome> {
+        let listen = |which: Signal| signal(SignalKind::from_raw(which as i32));
+        let mut confirmed = listen(trial::CONFIRMED)?;
+        let mut terminate = listen(Signal::SIGTERM)?;
+        let mut interrupt = listen(Signal::SIGINT)?;
+        let mut power = listen(Signal::SIGPWR)?;
+        let mut terminated = async || {
+            tokio::select! {
+                _ = terminate.recv() => Signal::SIGTERM,
+                _ = interrupt.recv() => Signal::SIGINT,
+                _ = power.recv() => Signal::SIGPWR,
+            }
+        };
+        let mut child = self.start()?;
+        let outcome = tokio::select! {
+            biased;
+            received = terminated() => {
+                // The init system sets the deadline: a node may be stopping its pods.
+                send(&child, received);
+                child.wait().await?;
+                return Ok(Outcome::Terminated);
+            }
+            status = child.wait() => {
+                Outcome::Failed(format!("the new program exited ({}){}", status?, self.last_error()))
+            }
+            _ = confirmed.recv() => Outcome::Confirmed,
+            () = tokio::time::sleep(self.timeout) => {
+                Outcome::Failed(format!("the new program was not confirmed within {} s", self.timeout.as_secs()))
+            }
+        };
+        send(&child, Signal::SIGTERM);
+        if tokio::time::timeout(GRACE, child.wait()).await.is_err() {
+            child.kill().await?;
+        }
+        Ok(tokio::select! {
+            biased;
+            _ = terminated() => Outcome::Terminated,
+            () = std::future::ready(()) => outcome,
+        })
+    }
+
+    #[allow(unsafe_code)]
+    fn start(&self) -> io::Result<Child> {
+        let trial = Trial {
+            supervisor: nix::unistd::getpid().as_raw(),
+            level: self.level,
+            error_file: self.staging.error_file(),
+        };
+        let mut command = daemon(&self.staging.program());
+        command.env(trial::VARIABLE, serde_json::to_string(&trial)?);
+        // SAFETY: the closure makes one system call, and does not allocate.
+        unsafe { command.pre_exec(|| Ok(prctl::set_pdeathsig(Signal::SIGKILL)?)) };
+        tokio::process::Command::from(command).spawn()
+    }
+
+    fn last_error(&self) -> String {
+        let mut text = Vec::new();
+        let file = std::fs::File::open(self.staging.error_file());
+        match file.and_then(|file| file.take(MAX_ERROR).read_to_end(&mut text)) {
+            Ok(1..) => format!(": {}", String::from_utf8_lossy(&text)),
+            _ => String::new(),
+        }
+    }
+}
+
+/// `program` with this process's command line.
+fn daemon(program: &Path) -> Command {
+    let mut arguments = std::env::args_os();
+    let mut command = Command::new(program);
+    command.arg0(arguments.next().unwrap_or_default());
+    command.args(arguments);
+    command.env_remove(ORDER).env_remove(ROLLBACK);
+    command
+}
+
+fn send(child: &Child, signal: Signal) {
+    if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()) {
+        _ = kill(Pid::from_raw(pid), signal);
+    }
+}
+
+/// A process that was executed as `/proc/self/exe` is called `exe`, and `pgrep caravel` would miss it.
+pub fn restore_process_name() {
+    if prctl::get_name().is_ok_and(|name| name.as_c_str() == c"exe") {
+        _ = prctl::set_name(c"caravel");
+    }
+}

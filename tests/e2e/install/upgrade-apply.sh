@@ -1,0 +1,117 @@
+#!/usr/bin/env bash
+# `caravel upgrade apply` on three servers and two nodes under traffic: refusals, a rollback of each kind, and an interrupted run.
+# seconds: 200
+# tags: own-lab heavy
+# shellcheck disable=SC2154 # own-lab.bash sets $work
+source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
+own_lab --servers 3 --nodes 2 --server-config 'election-timeout: 2000' --server-config 'heartbeat-interval: 200'
+new=$work/caravel faulty=$work/faulty hosts=(server-{1,2,3} node-{1,2})
+strip -o "$new" "$CARAVEL" && echo 'another build' >> "$new"
+cc -DPROGRAM="\"$CARAVEL\"" -o "$faulty" "$(dirname "${BASH_SOURCE[0]}")/faulty_release.c"
+apply() { (cd "$work" && exec "$CARAVEL" upgrade apply "$@" < /dev/null); }
+fails() { # TEXT ARGUMENTS OF APPLY
+  ! apply "${@:2}" > "$work/failed" 2>&1 || die "it succeeded: $(< "$work/failed")"
+  has "$(< "$work/failed")" "$1"
+}
+pid() { cut -d' ' -f1 "$LAB/pids/$1"; }
+runs() { [[ /proc/$(pid "$1")/exe -ef $2 ]] || die "$1 runs $(readlink "/proc/$(pid "$1")/exe"), not $2"; } # HOST PROGRAM
+containers() { kubectl get pods --output 'jsonpath={..containerID} {..restartCount}'; }
+
+echo 'disable-remote-upgrade: true' >> "$LAB/hosts/node-2/etc/config.yaml"
+lab stop node-2 && lab start node-2
+# A pod on each node serves a page, and requests it by the Service's name and through its node's Ingress proxy.
+kubectl apply -f - > /dev/null << 'END'
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      containers:
+      - name: web
+        image: busybox:1.36
+        env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}]
+        readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 2, timeoutSeconds: 10}
+        command:
+        - sh
+        - -c
+        - |
+          mkdir /www && echo served > /www/index.html && httpd -h /www
+          until wget -qO- web > /dev/null 2>&1 && wget -qO- $NODE > /dev/null 2>&1; do sleep 1; done
+          while true; do for host in web $NODE; do timeout 20 wget -qO- $host || echo failed $host $(date +%T); done; sleep 0.2; done
+---
+{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{port: 80}]}}
+---
+{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web}, spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}}
+END
+kubectl rollout status daemonset web --timeout=120s > /dev/null
+for pod in $(kubectl get pods --output name); do eventually 60 shows served kubectl logs "$pod"; done
+before=$(containers) pids=$(cat "$LAB"/pids/{server,node}-*)
+
+printf '!<arch>\n' > "$work/caravel.deb"
+fails 'it is a package' "$work/caravel.deb"
+fails 'which --sha256 does not name' "$faulty" --sha256 "$(printf %064d 0)"
+fails 'no server or node is named "node-3"' "$faulty" --skip node-3
+kubectl create clusterrole operator --verb='*' --resource=nodes,nodes/proxy > /dev/null
+kubectl create clusterrole paths --verb=get,post --non-resource-url='*' > /dev/null
+for role in operator paths; do kubectl create clusterrolebinding $role --clusterrole $role --user olga > /dev/null; done
+shows 'cannot * resource "*"' kubectl --as olga get --raw /caravel/upgrade/nodes/node-1/status
+shows 'only `caravel upgrade apply` may use this path' kubectl --as olga get --raw /api/v1/nodes/node-1/proxy/upgrade/node-1/status
+echo 'from-the-future: true' >> "$LAB/hosts/node-1/etc/config.yaml"
+fails 'unknown key "from-the-future"' "$faulty"
+has "$(< "$work/failed")" 'no machine was restarted: node node-1'
+sed -i '$d' "$LAB/hosts/node-1/etc/config.yaml"
+ok "a wrong file, a user who is not an administrator and a configuration that would not start are refused"
+
+fails 'the new program exited (exit status: 3). It runs its old program again' "$faulty"
+has "$(< "$work/failed")" 'Stopped after 0 of 4 machines'
+fails 'node node-1: the new program was not confirmed within 10 s' "$faulty" --timeout 10s --skip server-1,server-2,server-3
+for host in "${hosts[@]}"; do runs "$host" "$CARAVEL"; done
+shows 'an upgrade was rolled back' "$CARAVEL" doctor
+ok "a server that exits and a node that hangs go back to their old program, and stop the upgrade"
+
+(cd "$work" && exec "$CARAVEL" upgrade apply "$new" --snapshot "$work/before.snapshot" < /dev/null > "$work/first" 2>&1) &
+interrupted=$!
+on_trial() { pgrep --parent "$(for host in server-{1,2,3}; do pid "$host"; done | paste -sd,)" --full 'server$'; }
+eventually 300 grep -q '^\[1/4\] server' "$work/first" || die "$(< "$work/first")"
+eventually 60 on_trial
+kill $interrupted
+eventually 60 apply "$new" --dry-run
+apply "$new" --sha256 "$(sha256sum < "$new" | cut -d' ' -f1)" | tee "$work/second"
+has "$(< "$work/second")" 'up to date'
+has "$(< "$work/second")" 'skip: disable-remote-upgrade is set'
+has "$(< "$work/second")" '[3/3] node node-1 is upgraded'
+runs node-2 "$CARAVEL"
+has "$(lab exec server-1 -- "$CARAVEL" snapshot verify "$work/before.snapshot")" whole
+is "$(cat "$LAB"/pids/{server,node}-*)" "$pids" 'the daemons keep their process IDs'
+ok "an interrupted upgrade is resumed, and skips the machine that opted out"
+
+sed -i '$d' "$LAB/hosts/node-2/etc/config.yaml"
+lab stop node-2
+fails 'leave those machines out with --skip node-2' "$new"
+lab start node-2
+eventually 60 apply "$new" --dry-run
+has "$(apply "$new")" 'All machines run this build'
+for host in "${hosts[@]}"; do
+  runs "$host" "$LAB/hosts/$host/bin/caravel"
+  cmp "$new" "$LAB/hosts/$host/bin/caravel"
+  is "$(ls -A "$LAB/hosts/$host/bin")" caravel
+done
+only_new_services() { # NODE: DNS, the Ingress proxy and the API load balancer are replaced, and the old ones reaped
+  local service
+  for service in dns ingress balancer; do
+    [[ /proc/$(lab exec "$1" -- cut -d' ' -f1 /run/caravel/$service.pid)/exe -ef $LAB/hosts/$1/bin/caravel ]] || return
+  done
+  ! pgrep --parent "$(pid "$1")" --runstates Z
+}
+for node in node-{1,2}; do eventually 60 only_new_services "$node"; done
+is "$(containers)" "$before" containers
+kubectl logs --selector app=web --tail=-1 > "$work/requests"
+! grep -v '^served$' "$work/requests" || die 'requests failed'
+kubectl run after --image=busybox:1.36 --restart=Never -- wget -qO- web > /dev/null
+eventually 60 gives served kubectl logs after
+ok "all five machines are upgraded; no container restarted, and all $(wc -l < "$work/requests") requests were served"
