@@ -129,6 +129,21 @@ impl Collector for StoreMetrics {
                 status.object_bytes as f64,
             ),
             gauge(
+                "caravel_store_db_size_bytes",
+                "Disk space of this server's datastore, with its reserve.",
+                status.disk.allocated as f64,
+            ),
+            gauge(
+                "caravel_store_db_size_in_use_bytes",
+                "Estimated bytes of the objects and log entries in it.",
+                status.disk.in_use as f64,
+            ),
+            counter(
+                "caravel_store_defragmentations_total",
+                "How often this server has defragmented its datastore since it started.",
+                status.disk.defragmentations as f64,
+            ),
+            gauge(
                 "caravel_watch_ring_bytes",
                 "Bytes of past changes kept for watchers.",
                 status.ring_bytes as f64,

@@ -12,12 +12,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::config::Limits;
-use crate::config::StoreConfig;
-use crate::disk::disk_space::Alarm;
+use crate::config::{Limits, Reclaim, StoreConfig};
+use crate::disk::disk_space::{Alarm, InUse};
 use crate::disk::encryption::Encryptor;
 use crate::disk::io::simulated::{self, Latency};
-use crate::disk::io::{self as disk, IoHandle, Writer};
+use crate::disk::io::{self as disk, IoHandle, Job, Writer};
 use crate::disk::open::{OpenError, Recovered, open, open_with_received};
 use crate::disk::repair::Received;
 use crate::raft::log::Tail;
@@ -38,6 +37,11 @@ const EXPIRE: u64 = 60;
 const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
 /// How often it is looked whether a leader is there.
 const CONTACT: Duration = Duration::from_millis(500);
+
+/// An object's key and the headers of its record, roughly.
+const OBJECT_OVERHEAD: u64 = 200;
+/// Age never purges the log below this many bytes.
+const SHORTEST_LOG: u64 = 2 << 20;
 
 const MAINTAIN_VIEWS: Duration = Duration::from_secs(10);
 /// A view that nobody reads for an hour of changes is dropped.
@@ -274,16 +278,63 @@ pub(crate) fn start_housekeeping(
                 .old_log_below
                 .load(Ordering::Relaxed)
                 .checked_sub(1);
-            if let Some(index) = over.max(old) {
-                // A snapshot is free; the purge needs one that covers it.
-                let purged = match raft.trigger().snapshot().await {
-                    Ok(_) => raft.trigger().purge_log(index).await,
-                    Err(error) => Err(error),
-                };
-                if purged.is_err() {
-                    break;
-                }
+            if let Some(index) = over.max(old)
+                && !purge(&raft, index).await
+            {
+                break;
             }
+        }
+    });
+}
+
+/// False if Raft has stopped. A snapshot is free; the purge needs one that covers it.
+async fn purge(raft: &Raft, index: u64) -> bool {
+    raft.trigger().snapshot().await.is_ok() && raft.trigger().purge_log(index).await.is_ok()
+}
+
+/// Has the disk thread check for unused space, and purges old log entries that a snapshot would replace more cheaply.
+pub(crate) fn start_reclaim(
+    owned: &Owned,
+    raft: Raft,
+    served: &Arc<SharedState>,
+    tail: &Arc<Mutex<Tail>>,
+    io: &IoHandle,
+    limits: Reclaim,
+) {
+    let (served, tail, io) = (served.clone(), tail.clone(), io.clone());
+    owned.spawn(async move {
+        // The log's last index at two moments, `log_age` apart.
+        let (mut old, mut recent) = (None, None);
+        let mut next_mark = Instant::now();
+        loop {
+            let state = served.state.read().clone();
+            let objects = state.bytes() + state.count() as u64 * OBJECT_OVERHEAD;
+            drop(state);
+            let (log, surplus) = {
+                let tail = tail.lock();
+                if next_mark <= Instant::now() {
+                    next_mark = Instant::now() + limits.log_age;
+                    old = std::mem::replace(&mut recent, tail.last.map(|id| id.index));
+                }
+                let kept = objects.max(SHORTEST_LOG);
+                let is_long = tail.total > 2 * kept;
+                let point = tail.purge_point(kept).min(old);
+                let is_new = point > tail.purged.map(|id| id.index);
+                (tail.total, point.filter(|_| is_long && is_new))
+            };
+            let check = Job::Reclaim {
+                in_use: InUse { objects, log },
+                min_waste: limits.min_waste,
+            };
+            if io.send(check).is_err() {
+                break;
+            }
+            if let Some(index) = surplus
+                && !purge(&raft, index).await
+            {
+                break;
+            }
+            tokio::time::sleep(limits.every).await;
         }
     });
 }

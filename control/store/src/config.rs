@@ -160,6 +160,28 @@ pub struct Limits {
     /// Entries between two (free) snapshots; what lets the log be purged.
     pub snapshot_every: u64,
     pub behind: WriteBehind,
+    pub reclaim: Reclaim,
+}
+
+/// When disk space is returned (ADR 56).
+#[derive(Clone, Copy, Debug)]
+pub struct Reclaim {
+    /// Between two checks.
+    pub every: Duration,
+    /// Fewer unused bytes are not worth a defragmentation. A journal may have twice as many.
+    pub min_waste: u64,
+    /// Log entries are kept for lagging replicas at least this long, within `log_entries` and `log_bytes`.
+    pub log_age: Duration,
+}
+
+impl Default for Reclaim {
+    fn default() -> Self {
+        Reclaim {
+            every: Duration::from_secs(5),
+            min_waste: 16 << 20,
+            log_age: Duration::from_secs(300),
+        }
+    }
 }
 
 /// When objects are written, whose changes the log has already. The longer it takes, the more changes of one object are
@@ -199,6 +221,7 @@ impl Default for Limits {
             cache_bytes: 32 << 20,
             snapshot_every: 5_000,
             behind: WriteBehind::default(),
+            reclaim: Reclaim::default(),
         }
     }
 }

@@ -27,7 +27,8 @@ mod txn;
 mod watch;
 pub mod wire;
 
-pub use config::{BackendKind, Limits, StoreConfig, Timing, WriteBehind};
+pub use config::{BackendKind, Limits, Reclaim, StoreConfig, Timing, WriteBehind};
+pub use disk::disk_space::DiskUsage;
 pub use disk::encryption::EncryptionStatus;
 pub use disk::open::{OpenError, cluster_of, is_begun, is_open};
 pub use disk::record::{Identity, RecordError};

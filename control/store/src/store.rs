@@ -234,6 +234,8 @@ impl Store {
         if let Some(alarm) = &alarm {
             alarm.hear(transport.clone());
             background::start_hand_over(&tasks, raft.clone(), alarm.clone());
+            let reclaim = config.limits.reclaim;
+            background::start_reclaim(&tasks, raft.clone(), &served, &log.tail, &io, reclaim);
         }
         let route = Route {
             raft: raft.clone(),

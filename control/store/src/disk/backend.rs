@@ -14,7 +14,7 @@ use std::io;
 
 use caravel_api::Key;
 
-use crate::disk::disk_space::DiskSpace;
+use crate::disk::disk_space::{DiskSpace, DiskUsage, InUse};
 
 /// One object's record, or none to remove it.
 pub(crate) type StateOp = (Key, Option<Vec<u8>>);
@@ -83,6 +83,18 @@ pub(crate) trait Backend: Send + 'static {
     }
     /// Does a little of that.
     fn step_late(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Starts to return disk space if more than `min_waste` bytes of it are unused. Called periodically.
+    fn reclaim(&mut self, _in_use: InUse, _min_waste: u64) -> DiskUsage {
+        DiskUsage::default()
+    }
+    fn is_reclaiming(&self) -> bool {
+        false
+    }
+    /// Does a little of that. No record changes.
+    fn step_reclaim(&mut self) -> io::Result<()> {
         Ok(())
     }
 

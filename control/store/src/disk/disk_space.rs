@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftStateMachine;
+use parking_lot::Mutex;
 
 use crate::raft::TypeConfig;
 use crate::raft::transport::Transport;
@@ -35,6 +36,24 @@ pub(crate) enum DiskSpace {
     /// What is under way fits; more should not begin.
     Little,
     None,
+}
+
+/// Estimated bytes of the records that a store needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InUse {
+    pub objects: u64,
+    pub log: u64,
+}
+
+/// A store's disk space at the last check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Bytes of its files, with their reserves.
+    pub allocated: u64,
+    /// Estimated bytes of its objects and its log.
+    pub in_use: u64,
+    /// Since the start.
+    pub defragmentations: u64,
 }
 
 /// With `left` bytes of the runway, and whether there is more where that came from.
@@ -74,6 +93,7 @@ pub(crate) struct Alarm(Arc<Shared>);
 
 struct Shared {
     short: AtomicBool,
+    usage: Mutex<DiskUsage>,
     dir: PathBuf,
     /// Who tells of the others.
     others: OnceLock<Arc<dyn Transport>>,
@@ -83,6 +103,7 @@ impl Alarm {
     pub fn new(dir: PathBuf) -> Self {
         Alarm(Arc::new(Shared {
             short: AtomicBool::new(false),
+            usage: Mutex::default(),
             dir,
             others: OnceLock::new(),
         }))
@@ -121,6 +142,14 @@ impl Alarm {
                 RUNWAY >> 20
             )
         })
+    }
+
+    pub fn usage(&self) -> DiskUsage {
+        *self.0.usage.lock()
+    }
+
+    pub fn set_usage(&self, usage: DiskUsage) {
+        *self.0.usage.lock() = usage;
     }
 
     pub fn set(&self, room: DiskSpace) {

@@ -3,7 +3,7 @@
 //!
 //! The log is written before `committed`, and that before anything that relies on it. Nothing is
 //! reported as durable before `flush`, which ends in fdatasync. After a failed write nothing more
-//! is attempted, least of all an fsync. Long work (write-behind, purging, installing a snapshot)
+//! is attempted, least of all an fsync. Long work (write-behind, purging, installing a snapshot, reclaiming space)
 //! runs in small steps between jobs.
 
 use std::io;
@@ -31,6 +31,7 @@ mod behind;
 mod handle;
 mod install;
 mod queue;
+mod reclaim;
 pub(crate) mod reencrypt;
 pub(crate) mod simulated;
 
@@ -115,6 +116,7 @@ pub(crate) struct Writer {
     flushes: Arc<Durations>,
     appends: Arc<Durations>,
     alarm: Option<Alarm>,
+    reclaim_at: Instant,
 }
 
 impl Writer {
@@ -145,6 +147,7 @@ impl Writer {
             flushes: Arc::default(),
             appends: Arc::default(),
             alarm: None,
+            reclaim_at: Instant::now(),
         };
         writer.tell_old();
         writer
@@ -217,7 +220,8 @@ impl Writer {
             return Wait::AtMost(Duration::ZERO);
         }
         let guard = self.guard.as_ref().and_then(Guard::due_in);
-        match self.behind.wait().into_iter().chain(guard).min() {
+        let due = [self.behind.wait(), guard, self.reclaim_in()];
+        match due.into_iter().flatten().min() {
             // What nobody waits for comes without a word meanwhile, and has waits of its own that begin when it is taken.
             Some(time) => Wait::AtMost(time.min(COMMITTED_AFTER)),
             None => Wait::ForJob,
@@ -375,6 +379,7 @@ impl Writer {
                 *flush = Some(Flush::All);
                 self.choose_key(id, reply, done)?;
             }
+            Job::Reclaim { in_use, min_waste } => self.check_waste(in_use, min_waste),
             Job::Shutdown { reply } => {
                 done.push(Done::Reply(reply));
                 *flush = Some(Flush::All);
@@ -431,6 +436,7 @@ impl Writer {
         {
             self.stale.pop();
         }
+        self.step_reclaim()?;
         // A burst syncs it now and then; this is for the end of one.
         if let Some(guard) = self.guard.as_mut().filter(|guard| guard.is_due()) {
             guard.sync()?;
@@ -551,6 +557,10 @@ fn refuse(job: Job, done: &mut Vec<Done>) {
         | Job::Install { reply, .. }
         | Job::Shutdown { reply } => done.push(Done::Reply(reply)),
         // The receiver sees the dropped reply.
-        Job::ReadLog { .. } | Job::ChooseKey { .. } | Job::Committed(_) | Job::State { .. } => {}
+        Job::ReadLog { .. }
+        | Job::ChooseKey { .. }
+        | Job::Committed(_)
+        | Job::State { .. }
+        | Job::Reclaim { .. } => {}
     }
 }

@@ -15,7 +15,7 @@ use rand::RngCore;
 use crate::config::{BackendKind, StoreConfig};
 use crate::disk::backend::Backend;
 use crate::disk::backend::memory::MemoryDisk;
-use crate::disk::backend::sled::SledBackend;
+use crate::disk::backend::sled::{self, SledBackend};
 use crate::disk::durable::make_dir;
 use crate::disk::encryption::{EncryptionError, Encryptor};
 use crate::disk::guard::Guard;
@@ -196,7 +196,11 @@ fn open_found(config: &StoreConfig) -> Result<Recovered, OpenError> {
     };
     let backend = SledBackend::open(&database, config.limits.cache_bytes)
         .map_err(|cause| from_disk(&database, cause))?;
-    open_backend(config, Box::new(backend), keys, guard)
+    let unused = backend.unused_dir();
+    let found = open_backend(config, Box::new(backend), keys, guard)?;
+    // Left by an interrupted defragmentation or repair.
+    sled::remove_unused(&unused);
+    Ok(found)
 }
 
 fn open_directory(config: &StoreConfig) -> Result<Recovered, OpenError> {

@@ -8,7 +8,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Store;
-use crate::disk::disk_space::Alarm;
+use crate::disk::disk_space::{Alarm, DiskUsage};
 use crate::entry;
 use crate::latency::Counted;
 use crate::replication::level::Level;
@@ -52,6 +52,7 @@ pub struct Status {
     pub healthy: bool,
     /// Why writes are refused here while this replica leads: its disk is full.
     pub full: Option<String>,
+    pub disk: DiskUsage,
 }
 
 impl Store {
@@ -99,6 +100,12 @@ impl Store {
             purged: metrics.purged.map_or(0, |purged| purged.index),
             healthy: metrics.running_state.is_ok() && !self.inner.halt.is_halted(),
             full: self.inner.alarm.as_ref().and_then(Alarm::text),
+            disk: self
+                .inner
+                .alarm
+                .as_ref()
+                .map(Alarm::usage)
+                .unwrap_or_default(),
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! `disk` syncs sled's file, and `pieces` keeps all data in that one file. New log records are
 //! written to journals beside it (`log`), which takes a third of the time. sled panics on some
-//! corruption when it opens; the panic is caught and reported as corruption.
+//! corruption when it opens; the panic is caught and reported as corruption. `reclaim` returns unused space.
 
 use std::collections::{BTreeMap, HashMap, btree_map};
 use std::fs::File;
@@ -11,25 +11,35 @@ use std::mem::take;
 use std::ops::Bound;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use caravel_api::Key;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use rustix::io::Errno;
-use sled::{Batch, Config, Db, Tree};
+use sled::Batch;
 
 use super::{Backend, StateOp};
-use crate::disk::disk_space::{self, DiskSpace, RUNWAY};
+use crate::disk::disk_space::{self, DiskSpace, DiskUsage, InUse, RUNWAY};
 use crate::disk::durable::make_dir;
+use defragment::Defragmentation;
 use disk::Disk;
 use log::Log;
 use pieces::{Joiner, damaged, first, pieces};
+use policy::Policy;
+use spawn::Disposal;
+pub(crate) use spawn::remove_unused;
+use tree::Tree;
 
+mod defragment;
 mod disk;
 mod journal;
 mod log;
 mod pieces;
+mod policy;
+mod reclaim;
+mod spawn;
+mod tree;
 
 /// Objects' keys begin with this in a state tree; the applied record is `a`.
 const OBJECT: u8 = b'k';
@@ -46,13 +56,20 @@ const STEPS: usize = 4 << 20;
 const JOURNAL: usize = 128 << 20;
 
 pub(crate) struct SledBackend {
-    db: Db,
-    disk: Disk,
+    dir: PathBuf,
+    cache_bytes: u64,
     log: Log,
     meta: Tree,
     states: BTreeMap<u64, State>,
     room: DiskSpace,
     looked: Option<Instant>,
+    policy: Policy,
+    /// Set while the journals are being shrunk: the unused bytes that each may keep.
+    journal_slack: Option<usize>,
+    defragmentation: Option<Defragmentation>,
+    disposal: Disposal,
+    /// Dropped last: it has the directory's lock and descriptor.
+    disk: Disk,
 }
 
 struct State {
@@ -64,31 +81,12 @@ struct State {
 impl SledBackend {
     pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         make_dir(dir)?;
-        let open = || {
-            Config::new()
-                .path(dir)
-                .cache_capacity(cache_bytes)
-                .flush_every_ms(Some(500))
-                .open()
-        };
-        let db = catch_unwind(AssertUnwindSafe(open))
-            .map_err(|panic| damaged(format!("sled could not read it: {}", panic_text(&*panic))))?
-            .map_err(|error| match error {
-                // Its settings, which are never changed, are read as others; sled blames another version of itself.
-                sled::Error::Unsupported(why) => {
-                    damaged(format!("its file conf is not as it was written: {why}"))
-                }
-                other => failed(other),
-            })?;
-        let tree = |name: &str| {
-            catch_unwind(AssertUnwindSafe(|| db.open_tree(name)))
-                .map_err(|panic| damaged(panic_text(&*panic)))?
-                .map_err(failed)
-        };
+        let disk = Disk::open(dir, cache_bytes)?;
+        let tree = |name: &str| disk.open_tree(name);
         let (log, meta) = (tree("log")?, tree("meta")?);
         let log = caught(|| Log::open(log, dir, JOURNAL))?;
         let mut states = BTreeMap::new();
-        for name in db.tree_names() {
+        for name in disk.db.tree_names() {
             let generation = std::str::from_utf8(&name)
                 .ok()
                 .and_then(|name| name.strip_prefix("state-")?.parse().ok());
@@ -104,13 +102,18 @@ impl SledBackend {
             }
         }
         let backend = SledBackend {
-            disk: Disk::open(db.clone(), dir)?,
+            dir: dir.to_owned(),
+            cache_bytes,
             log,
             meta,
             states,
-            db,
             room: DiskSpace::Enough,
             looked: None,
+            policy: Policy::default(),
+            journal_slack: None,
+            defragmentation: None,
+            disposal: Disposal::default(),
+            disk,
         };
         // The names of all these files.
         File::open(dir)?.sync_all()?;
@@ -184,7 +187,7 @@ fn each_object(
 }
 
 /// Removes up to `limit` keys that `rows` yields; returns how many there were.
-fn remove_some(tree: &Tree, rows: sled::Iter, limit: usize) -> io::Result<usize> {
+fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<usize> {
     let mut batch = Batch::default();
     let mut count = 0;
     for key in rows.keys().take(limit) {
@@ -192,7 +195,7 @@ fn remove_some(tree: &Tree, rows: sled::Iter, limit: usize) -> io::Result<usize>
         count += 1;
     }
     if count > 0 {
-        tree.apply_batch(batch).map_err(failed)?;
+        tree.apply_batch(batch)?;
     }
     Ok(count)
 }
@@ -254,8 +257,7 @@ impl Backend for SledBackend {
     }
 
     fn put_meta(&mut self, name: &str, record: &[u8]) -> io::Result<()> {
-        self.meta.insert(name, record).map_err(failed)?;
-        Ok(())
+        self.meta.insert(name, record)
     }
 
     fn meta(&mut self) -> io::Result<BTreeMap<String, Vec<u8>>> {
@@ -279,7 +281,7 @@ impl Backend for SledBackend {
         let state = match self.states.entry(generation) {
             btree_map::Entry::Occupied(known) => known.into_mut(),
             btree_map::Entry::Vacant(new) => new.insert(State {
-                tree: self.db.open_tree(state_name(generation)).map_err(failed)?,
+                tree: self.disk.open_tree(&state_name(generation))?,
                 pieces: HashMap::new(),
             }),
         };
@@ -295,11 +297,10 @@ impl Backend for SledBackend {
             };
             // A batch is three writes more, and holds up all others.
             if !together && old.max(new) == 1 {
-                let done = match record {
-                    Some(record) => state.tree.insert(row, first(1, &record)),
-                    None => state.tree.remove(row),
-                };
-                done.map_err(failed)?;
+                match record {
+                    Some(record) => state.tree.insert(row, first(1, &record))?,
+                    None => state.tree.remove(row)?,
+                }
                 self.disk.gave(take(&mut bytes))?;
                 continue;
             }
@@ -319,16 +320,16 @@ impl Backend for SledBackend {
                 state.pieces.insert(key, new);
             }
             if !together {
-                state.tree.apply_batch(take(&mut batch)).map_err(failed)?;
+                state.tree.apply_batch(take(&mut batch))?;
                 self.disk.gave(take(&mut bytes))?;
             }
         }
         match applied {
             Some(applied) if together => {
                 batch.insert(APPLIED, applied);
-                state.tree.apply_batch(batch).map_err(failed)?;
+                state.tree.apply_batch(batch)?;
             }
-            Some(applied) => drop(state.tree.insert(APPLIED, applied).map_err(failed)?),
+            Some(applied) => state.tree.insert(APPLIED, applied)?,
             None => {}
         }
         self.disk.gave(bytes)
@@ -338,13 +339,7 @@ impl Backend for SledBackend {
         let Some(state) = self.states.get(&generation) else {
             return Ok(None);
         };
-        caught(|| {
-            Ok(state
-                .tree
-                .get(APPLIED)
-                .map_err(failed)?
-                .map(|record| record.to_vec()))
-        })
+        caught(|| Ok(state.tree.get(APPLIED)?.map(|record| record.to_vec())))
     }
 
     fn scan_state(
@@ -396,13 +391,17 @@ impl Backend for SledBackend {
     }
 
     fn drop_state(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
-        let Some(state) = self.states.get(&generation) else {
+        if self.defragmentation.is_some() {
+            self.discard_copy();
+        }
+        let Some(state) = self.states.get_mut(&generation) else {
             return Ok(true);
         };
-        let done = remove_some(&state.tree, state.tree.iter(), limit)? < limit;
+        let done = remove_some(state.tree.iter(), &mut state.tree, limit)? < limit;
         if done {
             self.states.remove(&generation);
-            self.db.drop_tree(state_name(generation)).map_err(failed)?;
+            let name = state_name(generation);
+            self.disk.db.drop_tree(name).map_err(failed)?;
         }
         self.sync()?;
         Ok(done)
@@ -450,6 +449,18 @@ impl Backend for SledBackend {
         Ok(())
     }
 
+    fn reclaim(&mut self, in_use: InUse, min_waste: u64) -> DiskUsage {
+        self.check_waste(in_use, min_waste)
+    }
+
+    fn is_reclaiming(&self) -> bool {
+        self.journal_slack.is_some() || self.defragmentation.is_some()
+    }
+
+    fn step_reclaim(&mut self) -> io::Result<()> {
+        self.reclaim_some()
+    }
+
     fn room(&mut self) -> DiskSpace {
         if self.looked.is_none_or(|at| at.elapsed() >= LOOK) {
             self.looked = Some(Instant::now());
@@ -461,6 +472,9 @@ impl Backend for SledBackend {
                 })
             });
             self.room = rooms.max().unwrap_or(DiskSpace::Enough);
+            if self.room != DiskSpace::Enough && self.defragmentation.is_some() {
+                self.abandon_defragmentation(&io::ErrorKind::StorageFull.into());
+            }
         }
         self.room
     }

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 
 use super::Writer;
 use super::queue::{Receiver, Sender};
+use crate::disk::disk_space::InUse;
 use crate::disk::record::Applied;
 use crate::entry::Entry;
 use crate::keys::KeyError;
@@ -57,6 +58,11 @@ pub(crate) enum Job {
     ChooseKey {
         id: u32,
         reply: Reply<Result<(), KeyError>>,
+    },
+    /// Check for unused disk space.
+    Reclaim {
+        in_use: InUse,
+        min_waste: u64,
     },
     Shutdown {
         reply: Reply<()>,
@@ -111,6 +117,8 @@ pub(crate) fn run(mut writer: Writer, jobs: Receiver) {
     while let Some(come) = jobs.take(&writer.wait(), TURN) {
         waiting.extend(come);
         if !writer.has_room(&waiting) {
+            // They would pile up for as long as the disk is full.
+            waiting.retain(|job| !matches!(job, Job::Reclaim { .. }));
             continue;
         }
         writer.turn(std::mem::take(&mut waiting));

@@ -1,31 +1,67 @@
-//! Makes sled's files durable.
+//! Opens a sled database, and makes its files durable.
 //!
 //! sled's `flush` writes to `db` without syncing it, so each flush is followed by `fdatasync`. sled
 //! does not sync `conf` either, which is written once and is needed to read everything else.
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::path::Path;
+use std::os::fd::AsRawFd as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
 
-use sled::Db;
+use rustix::fs::fstatvfs;
+use sled::{Config, Db};
 
-use super::failed;
+use super::pieces::damaged;
+use super::tree::Tree;
+use super::{caught, failed, panic_text};
 
 /// The most bytes given to sled between two syncs. It makes some three of each, and may write over what it copied
 /// elsewhere as soon as another of its segments of 512 KiB is full: by then the copy must be durable.
 const SYNC_EVERY: usize = 64 << 10;
 
 pub struct Disk {
-    db: Db,
+    pub db: Db,
     /// Opened again to be synced, and to be given room beyond its end.
     pub file: File,
     /// Bytes given to sled since the last sync.
     unsynced: usize,
+    /// sled opens files by path while it runs, and a defragmentation renames the directory. So its path is this descriptor's.
+    directory: File,
+}
+
+/// `None` without `/proc`.
+fn path_of(directory: &File) -> Option<PathBuf> {
+    let path = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+    path.is_dir().then_some(path)
 }
 
 impl Disk {
     /// All that was found in `dir` is durable when this returns.
-    pub fn open(db: Db, dir: &Path) -> io::Result<Self> {
+    pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
+        let directory = File::open(dir)?;
+        let path = path_of(&directory).unwrap_or_else(|| dir.to_owned());
+        let open = || {
+            Config::new()
+                .path(&path)
+                .cache_capacity(cache_bytes)
+                .flush_every_ms(Some(500))
+                .open()
+        };
+        let db = catch_unwind(AssertUnwindSafe(open))
+            .map_err(|panic| damaged(format!("sled could not read it: {}", panic_text(&*panic))))?
+            .map_err(|error| match error {
+                // Its settings, which are never changed, are read as others; sled blames another version of itself.
+                sled::Error::Unsupported(why) => {
+                    damaged(format!("its file conf is not as it was written: {why}"))
+                }
+                // It names the file that it cannot lock.
+                sled::Error::Io(error) if error.raw_os_error().is_none() => {
+                    let (path, dir) = (path.to_string_lossy(), dir.to_string_lossy());
+                    io::Error::new(error.kind(), error.to_string().replace(&*path, &dir))
+                }
+                other => failed(other),
+            })?;
         db.flush().map_err(failed)?;
         let file = OpenOptions::new()
             .read(true)
@@ -38,6 +74,29 @@ impl Disk {
             db,
             file,
             unsynced: 0,
+            directory,
+        })
+    }
+
+    pub fn open_tree(&self, name: &str) -> io::Result<Tree> {
+        caught(|| self.db.open_tree(name).map(Tree::from).map_err(failed))
+    }
+
+    pub fn can_be_renamed(&self) -> bool {
+        path_of(&self.directory).is_some()
+    }
+
+    /// Of sled's file, without the reserve.
+    pub fn length(&self) -> u64 {
+        self.file.metadata().map_or(0, |known| known.len())
+    }
+
+    /// Unlimited if the file system does not tell.
+    pub fn free_bytes(&self) -> io::Result<u64> {
+        let whole = fstatvfs(&self.file)?;
+        Ok(match whole.f_blocks {
+            0 => u64::MAX,
+            _ => whole.f_bavail * whole.f_frsize,
         })
     }
 

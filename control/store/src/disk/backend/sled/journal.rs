@@ -36,6 +36,17 @@ pub struct Extent {
     before: u32,
 }
 
+impl Extent {
+    /// The offset of its header.
+    pub fn start(&self) -> usize {
+        self.at - HEADER
+    }
+
+    pub fn length(&self) -> usize {
+        self.length
+    }
+}
+
 impl Journal {
     /// Opens or makes the file; with it come the places of its records by index, up to the first that is not whole.
     pub fn open(path: &Path, size: usize) -> io::Result<(Self, Vec<(u64, Extent)>)> {
@@ -122,6 +133,27 @@ impl Journal {
         Ok(places)
     }
 
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Of the file.
+    pub fn length(&self) -> usize {
+        self.length
+    }
+
+    /// Where the next record goes.
+    pub fn end(&self) -> usize {
+        self.end
+    }
+
+    /// Shortens the file, but not below its records.
+    pub fn trim(&mut self, length: usize) -> io::Result<()> {
+        self.length = length.clamp(self.end, self.length);
+        self.file.set_len(self.length as u64)?;
+        self.file.sync_data()
+    }
+
     /// The file, if it is still to grow: it needs room on the disk.
     pub fn growing(&self) -> Option<&File> {
         (self.length < self.size).then_some(&self.file)
@@ -140,7 +172,7 @@ impl Journal {
 
     /// Forgets the record at `place` and all after it: they are never read back.
     pub fn cut(&mut self, place: &Extent) -> io::Result<()> {
-        (self.end, self.last) = (place.at - HEADER, place.before);
+        (self.end, self.last) = (place.start(), place.before);
         self.forget()
     }
 

@@ -12,17 +12,18 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use sled::Tree;
-
 use super::disk::Disk;
 use super::journal::{Extent, Journal};
 use super::pieces::{Joiner, damaged, first, pieces};
+use super::tree::Tree;
 use super::{failed, remove_some};
+
+mod shrink;
 
 type Record = (u64, Vec<u8>);
 
 /// The files, in the database's directory.
-const JOURNALS: [&str; 2] = ["journal-0", "journal-1"];
+pub const JOURNALS: [&str; 2] = ["journal-0", "journal-1"];
 /// Bytes given to sled for each that is written to the second half of a journal: then the other one is free when this is full.
 const PACE: usize = 3;
 
@@ -34,7 +35,7 @@ struct Late {
 }
 
 pub struct Log {
-    tree: Tree,
+    pub tree: Tree,
     journals: [Journal; 2],
     /// Which of them is written.
     active: usize,
@@ -48,14 +49,16 @@ pub struct Log {
     owed: usize,
     /// sled has, or no longer needs, records of the other journal, and was not synced since.
     given: bool,
+    /// Bytes, since they were last read.
+    written: usize,
 }
 
 impl Log {
     /// With journals of at most `size` bytes.
-    pub fn open(tree: Tree, dir: &Path, size: usize) -> io::Result<Self> {
-        remove_torn(&tree)?;
-        let last = tree.last().map_err(failed)?;
-        let end = last.map_or(Ok(0), |(key, _)| index_of(&key).map(|last| last + 1))?;
+    pub fn open(mut tree: Tree, dir: &Path, size: usize) -> io::Result<Self> {
+        remove_torn(&mut tree)?;
+        let last = tree.last_key()?;
+        let end = last.map_or(Ok(0), |key| index_of(&key).map(|last| last + 1))?;
         let (first, of_first) = Journal::open(&dir.join(JOURNALS[0]), size)?;
         let (second, of_second) = Journal::open(&dir.join(JOURNALS[1]), size)?;
         let found = [of_first, of_second].into_iter().enumerate();
@@ -79,6 +82,7 @@ impl Log {
             ahead: false,
             owed: 0,
             given: false,
+            written: 0,
         })
     }
 
@@ -96,13 +100,10 @@ impl Log {
         }
         let places = self.journals[self.active].write(&self.new)?;
         let journal = self.active;
+        let bytes: usize = places.iter().map(Extent::length).sum();
+        self.written += bytes;
         if self.is_late() {
-            self.owed += PACE
-                * self
-                    .new
-                    .iter()
-                    .map(|(_, record)| record.len())
-                    .sum::<usize>();
+            self.owed += PACE * bytes;
         }
         let written = self.new.drain(..).zip(places);
         self.late.extend(written.map(|((index, _), place)| Late {
@@ -121,9 +122,13 @@ impl Log {
         if self.given || self.has_older() {
             return false;
         }
+        self.switch();
+        self.journals[self.active].fits(&self.new)
+    }
+
+    fn switch(&mut self) {
         self.active = 1 - self.active;
         self.journals[self.active].restart();
-        self.journals[self.active].fits(&self.new)
     }
 
     /// Is something only in the journal that is written next?
@@ -152,7 +157,7 @@ impl Log {
         {
             let record = self.journals[late.journal].read(&late.place)?;
             self.given = true;
-            insert(&self.tree, late.index, &record, disk)?;
+            insert(&mut self.tree, late.index, &record, disk)?;
             given += record.len();
         }
         Ok(given)
@@ -163,7 +168,7 @@ impl Log {
         self.give(usize::MAX, disk)?;
         for (index, record) in self.new.drain(..) {
             self.ahead = true;
-            insert(&self.tree, index, &record, disk)?;
+            insert(&mut self.tree, index, &record, disk)?;
         }
         Ok(())
     }
@@ -193,15 +198,15 @@ impl Log {
         self.late.truncate(kept);
         // From the end backwards, so that an interruption leaves no hole; of each record the first piece first, because the
         // others are none without it.
-        while let Some((key, _)) = self.tree.last().map_err(failed)? {
+        while let Some(key) = self.tree.last_key()? {
             let index = index_of(&key)?;
             if index < from {
                 break;
             }
             let first = index.to_be_bytes();
-            self.tree.remove(first).map_err(failed)?;
+            self.tree.remove(first)?;
             for key in self.tree.range(first..).keys() {
-                self.tree.remove(key.map_err(failed)?).map_err(failed)?;
+                self.tree.remove(key.map_err(failed)?)?;
             }
         }
         self.ahead = true;
@@ -214,7 +219,8 @@ impl Log {
         self.late.drain(..gone);
         // Their journal is not written again before it is durable that they are not needed.
         self.given = true;
-        remove_some(&self.tree, self.tree.range(..below.to_be_bytes()), limit)
+        let rows = self.tree.range(..below.to_be_bytes());
+        remove_some(rows, &mut self.tree, limit)
     }
 
     /// Every record of `from..to`, in order.
@@ -273,27 +279,27 @@ impl Log {
 }
 
 /// A record may be longer than what is given between two syncs.
-fn insert(tree: &Tree, index: u64, record: &[u8], disk: &mut Disk) -> io::Result<()> {
+fn insert(tree: &mut Tree, index: u64, record: &[u8], disk: &mut Disk) -> io::Result<()> {
     let pieces = pieces(record);
     let count = pieces.len() as u32;
     for (at, piece) in (0..).zip(pieces).skip(1) {
-        tree.insert(log_piece(index, at), piece).map_err(failed)?;
+        tree.insert(log_piece(index, at), piece)?;
         disk.gave(piece.len())?;
     }
     let first = first(count, record);
     let length = first.len();
-    tree.insert(index.to_be_bytes(), first).map_err(failed)?;
+    tree.insert(index.to_be_bytes(), first)?;
     disk.gave(length)
 }
 
 /// Removes what was written of a record whose first piece was not.
-fn remove_torn(tree: &Tree) -> io::Result<()> {
-    while let Some((key, _)) = tree.last().map_err(failed)? {
+fn remove_torn(tree: &mut Tree) -> io::Result<()> {
+    while let Some(key) = tree.last_key()? {
         let head = index_of(&key)?.to_be_bytes();
-        if tree.contains_key(head).map_err(failed)? {
+        if tree.get(head)?.is_some() {
             break;
         }
-        tree.remove(key).map_err(failed)?;
+        tree.remove(key)?;
     }
     Ok(())
 }
@@ -319,7 +325,7 @@ mod tests {
     fn entries_taken_back_from_both_journals_leave_no_hole_when_interrupted() {
         let dir = tempfile::tempdir().unwrap();
         let db = sled::Config::new().temporary(true).open().unwrap();
-        let open = || Log::open(db.open_tree("log").unwrap(), dir.path(), 1 << 10).unwrap();
+        let open = || Log::open(db.open_tree("log").unwrap().into(), dir.path(), 1 << 10).unwrap();
         let mut log = open();
         let mut last = 5;
         while log.active == 0 {
@@ -367,6 +373,6 @@ mod tests {
         assert_eq!(found, [(2, 3 * PIECE), (3, PIECE + 1)]);
 
         backend.truncate(1).unwrap();
-        assert_eq!(backend.log.tree.len(), 0);
+        assert_eq!(backend.log.tree.iter().count(), 0);
     }
 }

@@ -1,0 +1,178 @@
+//! Copies the database to a new directory in small steps, and exchanges the two (ADR 56). sled reuses free space, but rarely returns it.
+//!
+//! The exchange is the commit point. Until then the copy counts for nothing, and any failure only discards it. The journals are
+//! not copied: both directories link to the same files.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+
+use super::disk::Disk;
+use super::log::JOURNALS;
+use super::spawn::{Disposal, remove_unused};
+use super::tree::Tree;
+use super::{SledBackend, caught, runway};
+use crate::disk::disk_space::{DiskSpace, RUNWAY};
+
+/// Bytes copied between two turns.
+const STEP: usize = 64 << 10;
+/// Free space that a copy leaves to the live database and to others.
+pub const HEADROOM: u64 = 2 * RUNWAY;
+
+/// A copy in progress.
+pub struct Defragmentation {
+    pub disk: Disk,
+    /// Bytes of rows.
+    copied: u64,
+}
+
+impl SledBackend {
+    /// Where the copy is made, and where the old database is after the exchange.
+    pub fn unused_dir(&self) -> PathBuf {
+        self.dir.with_extension("new")
+    }
+
+    fn trees(&mut self) -> impl Iterator<Item = &mut Tree> {
+        let states = self.states.values_mut().map(|state| &mut state.tree);
+        [&mut self.log.tree, &mut self.meta]
+            .into_iter()
+            .chain(states)
+    }
+
+    pub(super) fn begin_defragmentation(&mut self) {
+        if let Err(error) = caught(|| self.open_copy()) {
+            self.abandon_defragmentation(&error);
+        }
+    }
+
+    fn open_copy(&mut self) -> io::Result<()> {
+        let own = fs::symlink_metadata(&self.dir)?;
+        if !own.is_dir() || own.dev() != fs::metadata(self.dir.join(".."))?.dev() {
+            return Err(io::Error::other(
+                "its directory is a link or a mount point: link or mount the parent instead",
+            ));
+        }
+        if !self.disk.can_be_renamed() {
+            return Err(io::Error::other("/proc is not mounted"));
+        }
+        remove_unused(&self.unused_dir());
+        fs::create_dir(self.unused_dir())?;
+        fs::set_permissions(self.unused_dir(), own.permissions())?;
+        let disk = Disk::open(&self.unused_dir(), self.cache_bytes)?;
+        let db = disk.db.clone();
+        self.defragmentation = Some(Defragmentation { disk, copied: 0 });
+        self.trees().try_for_each(|tree| tree.begin_copy(&db))
+    }
+
+    /// An error is one of the live database.
+    pub(super) fn step_defragmentation(&mut self) -> io::Result<()> {
+        let is_complete = match caught(|| self.copy_some()) {
+            Ok(is_complete) => is_complete,
+            Err(error) => {
+                self.abandon_defragmentation(&error);
+                false
+            }
+        };
+        if !is_complete {
+            return Ok(());
+        }
+        match renameat_with(
+            CWD,
+            self.unused_dir(),
+            CWD,
+            &self.dir,
+            RenameFlags::EXCHANGE,
+        ) {
+            Ok(()) => self.adopt_copy(),
+            // It may have happened, so neither database may be written again.
+            Err(Errno::IO) => Err(Errno::IO.into()),
+            Err(error) => {
+                self.abandon_defragmentation(&error.into());
+                Ok(())
+            }
+        }
+    }
+
+    /// True once the copy is complete and durable.
+    fn copy_some(&mut self) -> io::Result<bool> {
+        let Some(copy) = &self.defragmentation else {
+            return Ok(false);
+        };
+        // sled cannot continue after ENOSPC, so the copy has a reserve too, if the file system can make one.
+        let space = runway(&copy.disk.file).unwrap_or(DiskSpace::Enough);
+        if space != DiskSpace::Enough || copy.disk.free_bytes()? < HEADROOM {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let mut copied = 0;
+        for tree in self.trees() {
+            if copied < STEP {
+                copied += tree.copy_some(STEP - copied)?;
+            }
+        }
+        if let Some(copy) = &mut self.defragmentation {
+            copy.copied += copied as u64;
+            copy.disk.sync()?;
+        }
+        if copied == 0 {
+            self.prepare_exchange()?;
+        }
+        Ok(copied == 0)
+    }
+
+    fn prepare_exchange(&self) -> io::Result<()> {
+        let new = self.unused_dir();
+        for journal in JOURNALS {
+            fs::hard_link(self.dir.join(journal), new.join(journal))?;
+        }
+        for dir in [new.join("blobs"), new] {
+            for entry in fs::read_dir(&dir)? {
+                File::open(entry?.path())?.sync_all()?;
+            }
+            File::open(dir)?.sync_all()?;
+        }
+        Ok(())
+    }
+
+    /// Nothing is written before the exchange is durable: the old database would lack it.
+    fn adopt_copy(&mut self) -> io::Result<()> {
+        File::open(self.dir.join(".."))?.sync_all()?;
+        let Some(Defragmentation { disk, copied }) = self.defragmentation.take() else {
+            return Ok(());
+        };
+        self.trees().for_each(Tree::adopt_copy);
+        let old = std::mem::replace(&mut self.disk, disk);
+        let (before, after) = (old.length(), self.disk.length());
+        self.disposal = Disposal::start(Some(old), self.unused_dir());
+        self.policy.completed(after, copied);
+        tracing::info!(before, after, "defragmented the datastore");
+        Ok(())
+    }
+
+    pub(super) fn abandon_defragmentation(&mut self, error: &io::Error) {
+        tracing::warn!(dir = %self.dir.display(), %error, "the datastore was not defragmented; this is retried later");
+        self.policy.failed();
+        self.discard_copy();
+    }
+
+    pub(super) fn discard_copy(&mut self) {
+        self.trees().for_each(Tree::discard_copy);
+        let disk = self.defragmentation.take().map(|copy| copy.disk);
+        self.disposal = Disposal::start(disk, self.unused_dir());
+    }
+}
+
+impl Drop for SledBackend {
+    fn drop(&mut self) {
+        if self.defragmentation.is_some() {
+            self.discard_copy();
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "defragment_tests.rs"]
+mod tests;

@@ -1,0 +1,226 @@
+//! Defragmentation and shrinking journals, beside random writes that also go to a model.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use caravel_api::Key;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::*;
+use crate::disk::backend::Backend;
+use crate::disk::backend::memory::MemoryDisk;
+
+const CACHE: u64 = 1 << 20;
+
+#[derive(Debug, Default, PartialEq)]
+struct Contents {
+    log: Vec<(u64, u32)>,
+    meta: BTreeMap<String, Vec<u8>>,
+    objects: Vec<(Key, u32)>,
+    applied: Option<Vec<u8>>,
+}
+
+fn contents(backend: &mut dyn Backend, log_from: u64) -> Contents {
+    let mut found = Contents {
+        meta: backend.meta().unwrap(),
+        applied: backend.applied(0).unwrap(),
+        ..Contents::default()
+    };
+    for (index, record) in backend.read_log(log_from, u64::MAX).unwrap() {
+        found.log.push((index, crc32fast::hash(&record)));
+    }
+    let each = &mut |key, record: Vec<u8>| {
+        found.objects.push((key, crc32fast::hash(&record)));
+        Ok(())
+    };
+    backend.scan_state(0, each).unwrap();
+    found
+}
+
+struct Bench {
+    backend: SledBackend,
+    model: MemoryDisk,
+    random: StdRng,
+    log: std::ops::Range<u64>,
+    dir: tempfile::TempDir,
+}
+
+impl Bench {
+    fn new(seed: u64) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut bench = Bench {
+            backend: SledBackend::open(&dir.path().join("sled"), CACHE).unwrap(),
+            model: MemoryDisk::default(),
+            random: StdRng::seed_from_u64(seed),
+            log: 0..0,
+            dir,
+        };
+        bench.write(150);
+        bench
+    }
+
+    fn both(&mut self, change: impl Fn(&mut dyn Backend) -> io::Result<()>) {
+        change(&mut self.backend).unwrap();
+        change(&mut self.model).unwrap();
+    }
+
+    fn write(&mut self, count: usize) {
+        for _ in 0..count {
+            let record = vec![self.random.random::<u8>(); self.random.random_range(1..12_000)];
+            let number = self.random.random_range(0..60);
+            let key = Key::from(format!("/registry/core/pods/a/{number}"));
+            let (start, end) = (self.log.start, self.log.end);
+            let put = || vec![(key.clone(), Some(record.clone()))];
+            match self.random.random_range(0..20) {
+                0..4 => self.both(|it| it.state(0, put(), None)),
+                4..7 => self.both(|it| it.state(0, put(), Some(&record[..1]))),
+                7..9 => self.both(|it| it.state(0, vec![(key.clone(), None)], None)),
+                9 => self.both(|it| it.put_meta("vote", &record[..1])),
+                10 if end > start + 1 => {
+                    self.log.end -= 1;
+                    self.both(|it| it.truncate(end - 1));
+                }
+                11..13 => {
+                    self.log.start = end.min(start + 3);
+                    let below = self.log.start;
+                    self.both(|it| it.purge(below, 1000).map(drop));
+                }
+                13 => {
+                    let SledBackend { log, disk, .. } = &mut self.backend;
+                    log.give(10_000, disk).unwrap();
+                }
+                _ => {
+                    self.log.end += 1;
+                    self.both(|it| it.append(vec![(end, record.clone())]));
+                    self.both(|it| it.flush_log());
+                }
+            }
+        }
+        self.both(|it| it.flush());
+    }
+
+    /// Compares the backend with the model, and also what a killed process would leave.
+    fn check(&mut self, when: &str) {
+        let expected = contents(&mut self.model, self.log.start);
+        let found = contents(&mut self.backend, self.log.start);
+        assert_eq!(found, expected, "{when}");
+        let left = tempfile::tempdir().unwrap();
+        for file in ["conf", "db", JOURNALS[0], JOURNALS[1]] {
+            fs::copy(self.backend.dir.join(file), left.path().join(file)).unwrap();
+        }
+        let mut reopened = SledBackend::open(left.path(), CACHE).unwrap();
+        let found = contents(&mut reopened, self.log.start);
+        assert_eq!(found, expected, "{when}, after a kill");
+    }
+
+    fn finish(&mut self) {
+        while self.backend.is_reclaiming() {
+            self.backend.step_reclaim().unwrap();
+        }
+        self.backend.disposal = Disposal::default();
+        assert!(!self.backend.unused_dir().exists());
+    }
+}
+
+fn inode(path: &Path) -> u64 {
+    fs::metadata(path).unwrap().ino()
+}
+
+#[test]
+fn writes_during_a_copy_are_kept_and_a_kill_at_any_step_loses_nothing() {
+    let mut bench = Bench::new(1);
+    for round in 1..=2 {
+        let old = inode(&bench.backend.dir);
+        bench.backend.begin_defragmentation();
+        let mut steps = 0;
+        while bench.backend.is_reclaiming() {
+            bench.write(10);
+            bench.backend.step_reclaim().unwrap();
+            steps += 1;
+            bench.check(&format!("round {round}, step {steps}"));
+        }
+        assert!(steps > 2);
+        assert_eq!(bench.backend.policy.completions, round);
+        assert_ne!(inode(&bench.backend.dir), old);
+        bench.finish();
+        bench.write(20);
+        bench.check("after the exchange");
+    }
+    assert!(SledBackend::open(&bench.backend.dir, CACHE).is_err());
+}
+
+#[test]
+fn a_failed_copy_is_deleted_and_changes_nothing() {
+    let disturbances: [fn(&mut SledBackend); 3] = [
+        |it| it.state(1, Vec::new(), Some(b"a snapshot")).unwrap(),
+        |it| fs::write(it.unused_dir().join(JOURNALS[1]), "in the way").unwrap(),
+        |it| fs::remove_dir_all(it.unused_dir()).unwrap(),
+    ];
+    let mut bench = Bench::new(2);
+    let old = inode(&bench.backend.dir);
+    for (case, disturb) in disturbances.iter().enumerate() {
+        bench.backend.begin_defragmentation();
+        bench.backend.step_reclaim().unwrap();
+        disturb(&mut bench.backend);
+        bench.finish();
+        bench.write(5);
+        bench.check(&format!("case {case}"));
+        assert_eq!(inode(&bench.backend.dir), old, "case {case}");
+    }
+    bench.backend.begin_defragmentation();
+    drop(bench.backend);
+    assert_eq!(fs::read_dir(bench.dir.path()).unwrap().count(), 1);
+}
+
+#[test]
+fn a_database_stays_on_the_disk_that_its_link_points_to() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let link = dir.path().join("sled");
+    std::os::unix::fs::symlink(other.path(), &link).unwrap();
+    let mut backend = SledBackend::open(&link, CACHE).unwrap();
+    backend.begin_defragmentation();
+    assert!(!backend.is_reclaiming());
+}
+
+#[test]
+fn a_large_value_is_found_after_the_directory_was_renamed() {
+    let mut bench = Bench::new(3);
+    bench.backend.begin_defragmentation();
+    bench.finish();
+    // sled keeps it in a file of its own, which it opens by path.
+    bench.both(|it| it.put_meta("large", &vec![7; 600_000]));
+    bench.both(|it| it.flush());
+    assert!(
+        fs::read_dir(bench.backend.dir.join("blobs"))
+            .unwrap()
+            .count()
+            > 0
+    );
+    drop(bench.backend);
+    let mut backend = SledBackend::open(&bench.dir.path().join("sled"), CACHE).unwrap();
+    assert_eq!(backend.meta().unwrap(), bench.model.meta().unwrap());
+}
+
+#[test]
+fn journals_shrink_and_a_kill_at_any_step_loses_nothing() {
+    const SLACK: usize = 300_000;
+    let mut bench = Bench::new(4);
+    for round in 0..3 {
+        let first = bench.log.end;
+        bench.log = first + 98..first + 100;
+        let records = (first..first + 100).map(|index| (index, vec![round; 10_000]));
+        bench.both(|it| it.append(records.clone().collect()));
+        bench.both(|it| it.flush());
+        bench.both(|it| it.purge(first + 98, 10_000).map(drop));
+        bench.backend.journal_slack = Some(SLACK);
+        while bench.backend.is_reclaiming() {
+            bench.backend.step_reclaim().unwrap();
+            bench.check(&format!("round {round}"));
+            bench.write(usize::from(round));
+        }
+        for journal in bench.backend.log.files() {
+            assert!(journal.metadata().unwrap().len() <= SLACK as u64);
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Shrinks the journals of a quiet store. Each step leaves the files as ordinary use could, only shorter.
+
+use std::fs::File;
+use std::io;
+
+use super::{Disk, Journal, Log};
+
+/// Records are moved to sled if they keep a journal that is this many times their size.
+const SPARSE: usize = 8;
+/// Bytes cut off at once, so that no commit waits long.
+const CUT: usize = 32 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shrink {
+    /// Cuts off a journal's unused end.
+    Trim { journal: usize, length: usize },
+    /// Moves the last records of the older journal to sled.
+    Drain,
+    /// Turns to the other journal early, because this one begins with purged records.
+    Switch,
+}
+
+impl Log {
+    /// The next step that frees at least `slack` bytes, now or later. `may_grow`: the disk has space for other files to grow first.
+    pub fn next_shrink(&self, slack: usize, may_grow: bool) -> Option<Shrink> {
+        let (active, other) = (self.active, 1 - self.active);
+        let trim = |journal: usize, used: usize| {
+            let length = self.journals[journal].length();
+            let unused = length - used;
+            let length = if unused >= 2 * CUT {
+                length - CUT
+            } else {
+                used
+            };
+            (unused > slack).then_some(Shrink::Trim { journal, length })
+        };
+        let end = self.journals[active].end();
+        let first_needed = self.late.front().map_or(end, |late| late.place.start());
+        let next = if self.has_older() {
+            let older = &self.journals[other];
+            let is_sparse = (older.end() - first_needed) * SPARSE <= older.length();
+            (may_grow && is_sparse && older.length() > slack).then_some(Shrink::Drain)
+        } else {
+            trim(other, 0).or((may_grow && first_needed > slack).then_some(Shrink::Switch))
+        };
+        next.or_else(|| trim(active, end))
+    }
+
+    /// sled was synced. It is given about `limit` bytes at most.
+    pub fn shrink(&mut self, shrink: Shrink, limit: usize, disk: &mut Disk) -> io::Result<()> {
+        match shrink {
+            Shrink::Trim { journal, length } => {
+                if journal != self.active {
+                    self.journals[journal].clear()?;
+                }
+                self.journals[journal].trim(length)
+            }
+            Shrink::Drain => self.give(limit, disk).map(drop),
+            Shrink::Switch => {
+                self.switch();
+                self.journals[self.active].clear()
+            }
+        }
+    }
+
+    /// Bytes written to the journals since the last call.
+    pub fn take_written(&mut self) -> usize {
+        std::mem::take(&mut self.written)
+    }
+
+    pub fn only_in_journals(&self) -> u64 {
+        let sizes = self.late.iter().map(|late| late.place.length() as u64);
+        sizes.sum()
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = &File> {
+        self.journals.iter().map(Journal::file)
+    }
+}

@@ -1,0 +1,65 @@
+//! Returns unused disk space: a periodic check starts to shrink the journals or to defragment the database, in small steps (ADR 56).
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+
+use super::defragment::HEADROOM;
+use super::policy::{Decision, Observed};
+use super::{STEP, SledBackend};
+use crate::disk::disk_space::{DiskUsage, InUse};
+
+/// A store is quiet if it logs less between two checks.
+const QUIET: usize = 2 << 20;
+
+impl SledBackend {
+    pub(super) fn check_waste(&mut self, in_use: InUse, min_waste: u64) -> DiskUsage {
+        let is_quiet = self.log.take_written() < QUIET;
+        // Under load a journal is soon full again, and growing it costs more than overwriting it.
+        self.journal_slack = is_quiet.then_some(2 * min_waste as usize);
+        if self.defragmentation.is_some() {
+            self.policy.still_running();
+        // With a second state, a snapshot is being installed or its predecessor removed.
+        } else if self.states.len() == 1 && !self.disposal.is_running() {
+            let seen = Observed {
+                file: self.disk.length(),
+                live: in_use.objects + in_use.log.saturating_sub(self.log.only_in_journals()),
+                free: self.disk.free_bytes().unwrap_or(0),
+                is_quiet,
+            };
+            match self.policy.check(seen, min_waste) {
+                Decision::Wait => {}
+                Decision::Start => self.begin_defragmentation(),
+                Decision::NoSpace(needed) => tracing::warn!(
+                    dir = %self.dir.display(),
+                    "defragmenting the datastore needs {} MiB of free space: remove files from that disk or enlarge it",
+                    needed >> 20
+                ),
+            }
+        }
+        let copy = self.defragmentation.iter().map(|copy| &copy.disk.file);
+        let files = self.log.files().chain(copy).chain([&self.disk.file]);
+        let sizes = files.filter_map(|file| Some(file.metadata().ok()?.blocks() * 512));
+        DiskUsage {
+            allocated: sizes.sum(),
+            in_use: in_use.objects + in_use.log,
+            defragmentations: self.policy.completions,
+        }
+    }
+
+    pub(super) fn reclaim_some(&mut self) -> io::Result<()> {
+        let Some(slack) = self.journal_slack else {
+            return self.step_defragmentation();
+        };
+        let may_grow = self.disk.free_bytes().is_ok_and(|free| free >= HEADROOM);
+        let Some(shrink) = self.log.next_shrink(slack, may_grow) else {
+            self.journal_slack = None;
+            return Ok(());
+        };
+        // A journal's records are given up only when it is durable that they are not needed.
+        self.sync()?;
+        self.log.shrink(shrink, STEP, &mut self.disk)?;
+        // Truncating a file also frees its reserve.
+        self.looked = None;
+        Ok(())
+    }
+}

@@ -1,0 +1,48 @@
+//! Closes and deletes a database on a thread of its own. For a large one that takes longer than a commit may wait.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::thread::{Builder, JoinHandle};
+
+use super::disk::Disk;
+
+/// Waits for the thread when dropped.
+#[derive(Default)]
+pub struct Disposal(Option<JoinHandle<()>>);
+
+impl Disposal {
+    /// `disk` is in `dir`, and none of its trees is open.
+    pub fn start(disk: Option<Disk>, dir: PathBuf) -> Self {
+        let dispose = move || {
+            // sled panics if its last sync fails.
+            drop(catch_unwind(AssertUnwindSafe(|| drop(disk))));
+            remove_unused(&dir);
+        };
+        let spawned = Builder::new().name("raft-io".into()).spawn(dispose);
+        if let Err(error) = &spawned {
+            tracing::warn!(%error, "an unused database stays on the disk until the next defragmentation");
+        }
+        Disposal(spawned.ok())
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.0.as_ref().is_some_and(|thread| !thread.is_finished())
+    }
+}
+
+impl Drop for Disposal {
+    fn drop(&mut self) {
+        drop(self.0.take().map(JoinHandle::join));
+    }
+}
+
+/// Deletes an unused database, if there is one.
+pub fn remove_unused(dir: &Path) {
+    if let Err(error) = fs::remove_dir_all(dir)
+        && error.kind() != ErrorKind::NotFound
+    {
+        tracing::warn!(dir = %dir.display(), %error, "an unused database cannot be deleted");
+    }
+}

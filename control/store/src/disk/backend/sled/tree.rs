@@ -1,0 +1,119 @@
+//! A sled tree that can be copied to another database while it is in use.
+//!
+//! During a copy every write goes to both trees, so they are equal once the rows from before have been copied. One thread does both.
+//! A failure of the copy never fails a write: it ends the copy.
+
+use std::io;
+use std::ops::{Bound, RangeBounds};
+
+use sled::{Batch, Db, IVec, Iter};
+
+use super::{caught, failed};
+
+pub struct Tree {
+    live: sled::Tree,
+    mirror: Option<Mirror>,
+}
+
+struct Mirror {
+    tree: sled::Tree,
+    /// The first and the last key of the rows that remain to be copied.
+    rest: Option<(Bound<IVec>, IVec)>,
+    error: Option<io::Error>,
+}
+
+impl From<sled::Tree> for Tree {
+    fn from(live: sled::Tree) -> Self {
+        Tree { live, mirror: None }
+    }
+}
+
+impl Tree {
+    pub fn get(&self, key: impl AsRef<[u8]>) -> io::Result<Option<IVec>> {
+        self.live.get(key).map_err(failed)
+    }
+
+    pub fn last_key(&self) -> io::Result<Option<IVec>> {
+        Ok(self.live.last().map_err(failed)?.map(|(key, _)| key))
+    }
+
+    pub fn iter(&self) -> Iter {
+        self.live.iter()
+    }
+
+    pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Iter {
+        self.live.range(range)
+    }
+
+    pub fn insert(&mut self, key: impl AsRef<[u8]>, value: impl Into<IVec>) -> io::Result<()> {
+        let value = value.into();
+        self.write(|tree| tree.insert(key.as_ref(), value.clone()).map(drop))
+    }
+
+    pub fn remove(&mut self, key: impl AsRef<[u8]>) -> io::Result<()> {
+        self.write(|tree| tree.remove(key.as_ref()).map(drop))
+    }
+
+    pub fn apply_batch(&mut self, batch: Batch) -> io::Result<()> {
+        if self.mirror.is_none() {
+            return self.live.apply_batch(batch).map_err(failed);
+        }
+        self.write(|tree| tree.apply_batch(batch.clone()))
+    }
+
+    fn write(&mut self, write: impl Fn(&sled::Tree) -> sled::Result<()>) -> io::Result<()> {
+        write(&self.live).map_err(failed)?;
+        if let Some(mirror) = self.mirror.as_mut().filter(|it| it.error.is_none()) {
+            mirror.error = caught(|| write(&mirror.tree).map_err(failed)).err();
+        }
+        Ok(())
+    }
+
+    /// Starts a copy to the tree of the same name in `db`.
+    pub fn begin_copy(&mut self, db: &Db) -> io::Result<()> {
+        self.mirror = Some(Mirror {
+            tree: db.open_tree(self.live.name()).map_err(failed)?,
+            rest: self.last_key()?.map(|last| (Bound::Unbounded, last)),
+            error: None,
+        });
+        Ok(())
+    }
+
+    /// Copies rows of about `limit` bytes, and returns their size. 0: the copy is complete.
+    pub fn copy_some(&mut self, limit: usize) -> io::Result<usize> {
+        let Some(mirror) = &mut self.mirror else {
+            return Err(io::Error::other("a tree was created during the copy"));
+        };
+        if let Some(error) = &mirror.error {
+            return Err(io::Error::new(error.kind(), error.to_string()));
+        }
+        let Some((from, last)) = mirror.rest.take() else {
+            return Ok(0);
+        };
+        let mut copied = 0;
+        for row in self.live.range((from, Bound::Unbounded)) {
+            let (key, value) = row.map_err(failed)?;
+            if key > last {
+                break;
+            }
+            copied += key.len() + value.len();
+            mirror.tree.insert(&key, value).map_err(failed)?;
+            if copied >= limit {
+                mirror.rest = Some((Bound::Excluded(key), last));
+                break;
+            }
+        }
+        Ok(copied)
+    }
+
+    /// The complete copy becomes the tree.
+    pub fn adopt_copy(&mut self) {
+        if let Some(mirror) = self.mirror.take() {
+            self.live = mirror.tree;
+        }
+    }
+
+    pub fn discard_copy(&mut self) {
+        self.mirror = None;
+    }
+}

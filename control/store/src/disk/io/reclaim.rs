@@ -1,0 +1,36 @@
+//! Paces the backend's steps that return disk space (ADR 56).
+
+use std::io;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Writer;
+use crate::disk::disk_space::InUse;
+
+/// The shortest pause after a step. On a slow disk it is as long as the step, so commits keep half of the disk's time.
+const PACE: Duration = Duration::from_millis(2);
+
+impl Writer {
+    pub(super) fn check_waste(&mut self, in_use: InUse, min_waste: u64) {
+        let usage = self.backend.reclaim(in_use, min_waste);
+        if let Some(alarm) = &self.alarm {
+            alarm.set_usage(usage);
+        }
+    }
+
+    /// The time until the next step, if there is one.
+    pub(super) fn reclaim_in(&self) -> Option<Duration> {
+        let wait = || self.reclaim_at.saturating_duration_since(Instant::now());
+        self.backend.is_reclaiming().then(wait)
+    }
+
+    pub(super) fn step_reclaim(&mut self) -> io::Result<()> {
+        if self.reclaim_in() == Some(Duration::ZERO) {
+            let begun = Instant::now();
+            self.backend.step_reclaim()?;
+            self.reclaim_at = Instant::now() + begun.elapsed().max(PACE);
+        }
+        Ok(())
+    }
+}
