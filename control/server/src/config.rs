@@ -13,7 +13,6 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 /// A server's configuration.
 #[derive(Clone, Debug)]
@@ -85,7 +84,7 @@ pub struct ServerConfig {
     /// The address that one of the servers holds (`--api-address`).
     pub api_address: Option<IpAddr>,
     /// With `api_address`, the server reports here when a quorum last confirmed it.
-    pub quorum_contact: watch::Sender<Option<Instant>>,
+    pub quorum_contact: watch::Sender<Option<crate::QuorumContact>>,
     /// Profiles and extenders (`--scheduler-config`).
     pub scheduler: Arc<caravel_scheduler::Config>,
 }

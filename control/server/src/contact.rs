@@ -10,13 +10,22 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// A read that waits for a dead leader must not delay the next one, which finds the new leader.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Never returns. `contact` gets the time at which the last successful read began.
-pub(crate) async fn follow(store: &Store, contact: &watch::Sender<Option<Instant>>) {
+/// The last successful read.
+#[derive(Clone, Copy, Debug)]
+pub struct QuorumContact {
+    pub began: Instant,
+    /// Of the cluster (ADR 52).
+    pub generation: u64,
+}
+
+/// Never returns.
+pub(crate) async fn follow(store: &Store, contact: &watch::Sender<Option<QuorumContact>>) {
     loop {
         let began = Instant::now();
         let read = timeout(PATIENCE, store.fresh_snapshot()).await;
         if read.is_ok_and(|read| read.is_ok()) {
-            contact.send_replace(Some(began));
+            let generation = store.generation();
+            contact.send_replace(Some(QuorumContact { began, generation }));
         }
         sleep_until(began + INTERVAL).await;
     }

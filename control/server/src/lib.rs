@@ -38,4 +38,5 @@ pub use caravel_apiserver::AuthenticationSettings;
 pub use caravel_apiserver::ui::File as UiFile;
 pub use caravel_controllers::autoscaling::Tuning as AutoscalerTuning;
 pub use config::{MetricsConfig, ServerConfig, ServerConfigError, UiConfig};
+pub use contact::QuorumContact;
 pub use start::run;

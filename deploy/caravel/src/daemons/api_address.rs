@@ -1,4 +1,4 @@
-//! `--api-address`: makes this server a candidate for the API's virtual IP while it can reach the quorum.
+//! `--api-address`: makes this server a candidate for the API's virtual IP while it can reach the quorum. The highest generation wins.
 
 use caravel_network::announce::{Announcements, Delivery, announce};
 use caravel_network::links::Links;
@@ -45,10 +45,12 @@ pub async fn run_server(config: ServerConfig, shutdown: CancellationToken) -> an
     let follow = async {
         let mut holds = false;
         loop {
-            let is_in_touch = contact.borrow().is_some_and(|at| at.elapsed() < longest);
+            let last = *contact.borrow();
+            let is_in_touch = last.is_some_and(|it| it.began.elapsed() < longest);
             let addresses = is_in_touch.then_some((address, None)).into_iter().collect();
             let new = Announcements {
                 addresses,
+                generation: last.map(|it| it.generation),
                 ..Announcements::default()
             };
             wanted.send_if_modified(|it| std::mem::replace(it, new.clone()) != new);

@@ -2,6 +2,7 @@
 //!
 //! An owner keeps its address while it is fit, so a machine that returns moves nothing.
 
+use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 
 /// Between an owner's advertisements.
@@ -87,7 +88,14 @@ impl Election {
         }
     }
 
-    pub fn hear(&mut self, sender: u64, claim: Claim, fitness: Fitness, now: Instant) {
+    /// `generation` compares the sender's cluster with this machine's. The newer one wins, whatever the claims are (ADR 52).
+    pub fn hear(
+        &mut self,
+        (sender, generation): (u64, Ordering),
+        claim: Claim,
+        fitness: Fitness,
+        now: Instant,
+    ) {
         self.doubt_after_pause(now);
         let soon = match fitness {
             Fitness::Poor => now + self.skew + Duration::from_millis(SKEW_MS),
@@ -95,10 +103,12 @@ impl Election {
         };
         let is_vacant =
             claim == Claim::Released || claim == Claim::Poor && fitness == Fitness::Good;
-        let own = self.claim(fitness);
+        let own = self.claim(fitness).map(|own| (own, self.id));
+        let wins =
+            claim != Claim::Released && generation.then(Some((claim, sender)).cmp(&own)).is_gt();
         match &mut self.state {
             State::Standby { until } if is_vacant => *until = soon.min(*until),
-            _ if Some((claim, sender)) > own.map(|own| (own, self.id)) => {
+            _ if wins => {
                 let until = soon + SILENCE;
                 self.state = State::Standby { until };
             }

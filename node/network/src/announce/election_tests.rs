@@ -16,6 +16,8 @@ struct Segment {
     now: Instant,
     steps: u32,
     machines: Vec<(Election, Condition)>,
+    /// By ID.
+    generations: [u64; 3],
 }
 
 impl Segment {
@@ -32,6 +34,7 @@ impl Segment {
             now,
             steps: 0,
             machines,
+            generations: [0; 3],
         }
     }
 
@@ -65,7 +68,9 @@ impl Segment {
             for (election, condition) in self.machines.iter_mut().filter(|it| is_online(it.1)) {
                 let id = election.id;
                 for (sender, claim) in sent.iter().filter(|it| it.0 != id) {
-                    election.hear(*sender, *claim, fitness(*condition), self.now);
+                    let generation = |id: u64| self.generations[id as usize];
+                    let sender = (*sender, generation(*sender).cmp(&generation(id)));
+                    election.hear(sender, *claim, fitness(*condition), self.now);
                 }
             }
             let all = self.machines.iter().enumerate();
@@ -102,6 +107,22 @@ fn an_address_has_one_owner_within_two_seconds_of_any_fault() {
             );
             assert_eq!(segment.run(5000), (third, 1), "seed {seed}");
         }
+    }
+}
+
+#[test]
+fn the_newer_generation_takes_the_address_and_keeps_it() {
+    for (seed, newer) in (0..200).zip((0..3).cycle()) {
+        let mut segment = Segment::new(seed);
+        segment.generations[newer] = 1;
+        segment.machines[newer].1 = Condition::Frozen;
+        assert_eq!(segment.run(2000).0.len(), 1, "seed {seed}");
+        segment.machines[newer] = (
+            Election::new(newer as u64, seed, segment.now),
+            Condition::Well,
+        );
+        assert_eq!(segment.run(2000), (vec![newer], 1), "seed {seed}");
+        assert_eq!(segment.run(5000), (vec![newer], 1), "seed {seed}");
     }
 }
 

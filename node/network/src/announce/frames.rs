@@ -27,6 +27,7 @@ pub(super) enum ReceivedFrame {
     Request { target: IpAddr, from: (Mac, IpAddr) },
     Claims {
         sender: u64,
+        generation: Option<u64>,
         claims: Vec<(IpAddr, Claim)>,
     },
 }
@@ -60,9 +61,13 @@ pub(super) fn parse(frame: &[u8]) -> Option<ReceivedFrame> {
                 let address = IpAddr::from(field::<16>(body, 10 + index * 17)?);
                 Some((address.to_canonical(), *code))
             };
+            let count = usize::from(*body.get(8)?);
+            // Stored plus one, so that padding means none.
+            let generation = field(body, 9 + count * 17).map(u64::from_be_bytes);
             Some(ReceivedFrame::Claims {
+                generation: generation.and_then(|it| it.checked_sub(1)),
                 sender: u64::from_be_bytes(field(body, 0)?),
-                claims: (0..usize::from(*body.get(8)?)).filter_map(claim).collect(),
+                claims: (0..count).filter_map(claim).collect(),
             })
         }
         _ => None,
@@ -76,7 +81,12 @@ fn frame(to: Mac, from: Mac, kind: u16, body: &[&[u8]]) -> Vec<u8> {
     frame
 }
 
-pub(super) fn claims(own: Mac, sender: u64, claims: &[(IpAddr, Claim)]) -> Vec<Vec<u8>> {
+pub(super) fn claims(
+    own: Mac,
+    sender: u64,
+    generation: Option<u64>,
+    claims: &[(IpAddr, Claim)],
+) -> Vec<Vec<u8>> {
     let entry = |(address, claim): &(IpAddr, Claim)| {
         let octets = match address {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
@@ -84,9 +94,18 @@ pub(super) fn claims(own: Mac, sender: u64, claims: &[(IpAddr, Claim)]) -> Vec<V
         };
         std::iter::once(*claim as u8).chain(octets)
     };
+    let generation = generation
+        .map_or(0, |it| it.saturating_add(1))
+        .to_be_bytes();
     let one = |some: &[(IpAddr, Claim)]| {
         let entries: Vec<u8> = some.iter().flat_map(entry).collect();
-        let body = [MAGIC, &sender.to_be_bytes(), &[some.len() as u8], &entries];
+        let body = [
+            MAGIC,
+            &sender.to_be_bytes(),
+            &[some.len() as u8],
+            &entries,
+            &generation,
+        ];
         frame(BROADCAST, own, ADVERTISEMENT, &body)
     };
     claims.chunks(CLAIMS).map(one).collect()
@@ -167,14 +186,37 @@ mod tests {
             .map(|n| (address(n), CLAIM_CODES[usize::from(n % 4)]))
             .collect();
         let mut received = Vec::new();
-        for frame in claims(OWN, 7, &sent) {
-            let Some(ReceivedFrame::Claims { sender: 7, claims }) = parse(&frame) else {
+        for frame in claims(OWN, 7, None, &sent) {
+            let Some(ReceivedFrame::Claims {
+                sender: 7,
+                generation: None,
+                claims,
+            }) = parse(&frame)
+            else {
                 panic!("{frame:?}")
             };
             received.extend(claims);
             (0..frame.len()).for_each(|length| drop(parse(&frame[..length])));
         }
         assert_eq!(received, sent);
+    }
+
+    #[test]
+    fn a_frame_of_an_earlier_release_has_no_generation() {
+        for (count, sent) in [(1, 0), (1, 1_798_500_000), (2, 7)] {
+            let held = vec![(IpAddr::from([192, 0, 2, 1]), Claim::Held); count];
+            let generation = |frame: &[u8]| match parse(frame) {
+                Some(ReceivedFrame::Claims {
+                    generation, claims, ..
+                }) if claims == held => generation,
+                other => panic!("{other:?}"),
+            };
+            let mut frame = claims(OWN, 7, Some(sent), &held).remove(0);
+            assert_eq!(generation(&frame), Some(sent));
+            frame.truncate(14 + 17 + count * 17);
+            frame.resize(frame.len().max(60), 0);
+            assert_eq!(generation(&frame), None);
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Runs the elections of this machine's addresses on their links, and answers for those that it owns.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, UdpSocket};
@@ -35,6 +36,8 @@ pub struct Announcements {
     /// What this machine stands for. An address that is on none of its segments goes to the link that has the second address.
     pub addresses: BTreeMap<IpAddr, Option<IpAddr>>,
     pub fitness: Fitness,
+    /// Of the cluster, if a replaced one must yield the addresses.
+    pub generation: Option<u64>,
 }
 
 struct Entry {
@@ -46,6 +49,7 @@ struct Entry {
 
 struct Speaker {
     id: u64,
+    generation: Option<u64>,
     delivery: Delivery,
     links: Links,
     entries: BTreeMap<IpAddr, Entry>,
@@ -67,6 +71,7 @@ pub async fn announce(
 ) -> Result<(), LinkError> {
     let mut speaker = Speaker {
         id: hash(name),
+        generation: None,
         delivery,
         links: Links::open()?,
         entries: BTreeMap::new(),
@@ -76,6 +81,7 @@ pub async fn announce(
     let (mut stop, mut monitor) = (std::pin::pin!(stop), None);
     let (mut survey_at, mut tick_at) = (Instant::now(), Instant::now());
     loop {
+        speaker.generation = wanted.borrow().generation.or(speaker.generation);
         if survey_at <= Instant::now() {
             let addresses = wanted.borrow_and_update().addresses.clone();
             let is_needed = !addresses.is_empty();
@@ -220,16 +226,25 @@ impl Speaker {
                             wire.send(&frames::location(entry.link.1, target, Some(from)));
                         }
                     }
-                    // A machine may have two links on one segment.
-                    ReceivedFrame::Claims { sender, .. } if sender == self.id => {}
-                    ReceivedFrame::Claims { sender, claims } => {
+                    ReceivedFrame::Claims {
+                        sender,
+                        generation,
+                        claims,
+                    } => {
+                        // An earlier release would not yield to a generation, so it counts as an equal.
+                        let both = generation.zip(self.generation);
+                        let order = both.map_or(Ordering::Equal, |(other, own)| other.cmp(&own));
+                        // A machine may have two links on one segment, and a replaced one the same name.
+                        if sender == self.id && order.is_eq() {
+                            continue;
+                        }
                         for (address, claim) in claims {
                             if let Some(entry) = self
                                 .entries
                                 .get_mut(&address)
                                 .filter(|it| it.link.0 == *link)
                             {
-                                entry.election.hear(sender, claim, fitness, now);
+                                entry.election.hear((sender, order), claim, fitness, now);
                             }
                         }
                     }
@@ -280,7 +295,7 @@ impl Speaker {
     fn advertise(&self, claims: BTreeMap<(u32, Mac), Vec<(IpAddr, Claim)>>) {
         for ((link, mac), claims) in claims {
             if let Some(wire) = self.wires.get(&(link, frames::ADVERTISEMENT)) {
-                frames::claims(mac, self.id, &claims)
+                frames::claims(mac, self.id, self.generation, &claims)
                     .iter()
                     .for_each(|frame| wire.send(frame));
             }
