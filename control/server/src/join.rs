@@ -43,6 +43,18 @@ pub(crate) struct JoinService {
 }
 
 impl JoinService {
+    /// With the cluster's ID and generation, which the caller checks (ADR 52).
+    fn response<T>(&self, message: T) -> Response<T> {
+        let mut response = Response::new(message);
+        let (id, generation) = (self.store.identity().cluster, self.store.generation());
+        if let Ok(cluster) = format!("{id:032x}/{generation}").parse() {
+            response
+                .metadata_mut()
+                .insert(caravel_rpc::CLUSTER, cluster);
+        }
+        response
+    }
+
     /// As routes for the API's port.
     pub(crate) fn routes(self) -> tonic::service::Routes {
         tonic::service::Routes::new(JoinServer::new(self).max_decoding_message_size(256 * 1024))
@@ -244,7 +256,7 @@ impl Join for JoinService {
         };
         self.refusals.clear(node);
         tracing::info!(node = %request.node_name, renews, expired = expired.is_some(), "signed the certificates of a node");
-        Ok(Response::new(answer))
+        Ok(self.response(answer))
     }
 
     async fn sign_server(
@@ -274,7 +286,7 @@ impl Join for JoinService {
             .sign_peer(id, &request.csr)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         tracing::info!(server = %request.name, id, "signed the certificate of a joining server");
-        Ok(Response::new(SignServerResponse {
+        Ok(self.response(SignServerResponse {
             id,
             cluster: self.store.identity().cluster.to_be_bytes().to_vec(),
             certificate,

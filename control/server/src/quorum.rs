@@ -322,6 +322,7 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<Enrollm
     let target = JoinTarget {
         servers: servers.clone(),
         ca_hash: token.ca_hash.clone(),
+        ..JoinTarget::default()
     };
     let request = SignServerRequest {
         token_id: token.id.clone(),

@@ -1,5 +1,6 @@
 //! Loads a node's identity from its data directory, or at the first start requests one from a server with the join token.
 
+use crate::pinned_cluster;
 use crate::service_credentials::{Keys, ServiceCredentials};
 use anyhow::Context as _;
 use caravel_auth::certificate;
@@ -77,7 +78,7 @@ pub async fn identity(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identi
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).with_context(|| format!("read {}", file.display())),
     }
-    let identity = first_join(joining).await?;
+    let identity = first_join(dir, joining).await?;
     keep(dir, &identity)?;
     Ok(identity)
 }
@@ -108,7 +109,7 @@ pub fn check_name(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn first_join(joining: Joining<'_>) -> anyhow::Result<Identity> {
+async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity> {
     check_name(joining.node)?;
     anyhow::ensure!(
         !joining.servers.is_empty(),
@@ -130,6 +131,7 @@ async fn first_join(joining: Joining<'_>) -> anyhow::Result<Identity> {
     let service_keys = Keys::request_with(&mut request)?;
     let target = JoinTarget {
         servers: joining.servers.to_vec(),
+        fence: pinned_cluster::fence(dir, std::slice::from_ref(&token.ca_hash)),
         ca_hash: token.ca_hash,
     };
     let mut logged: Option<Instant> = None;
@@ -146,6 +148,9 @@ async fn first_join(joining: Joining<'_>) -> anyhow::Result<Identity> {
             Err(error) => return Err(error).context("join the cluster"),
         }
     };
+    pinned_cluster::pin(dir, &target.fence, &answer.ca_certificates)
+        .await
+        .with_context(|| format!("write the cluster's ID to {}", dir.display()))?;
     tracing::info!(node = joining.node, "joined the cluster");
     let services = service_keys.signed(&answer);
     let ClusterConfig {

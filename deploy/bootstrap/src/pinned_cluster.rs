@@ -34,10 +34,27 @@ struct Report {
 
 /// The stored cluster, if it belongs to one of the CAs in `ca` (PEM).
 pub fn load(file: &Path, ca: &str) -> Option<Cluster> {
+    load_under(file, &certificate::hashes(ca))
+}
+
+fn load_under(file: &Path, ca_hashes: &[String]) -> Option<Cluster> {
     let pinned: PinnedCluster = read(file)?;
-    certificate::hashes(ca)
-        .contains(&pinned.ca)
-        .then_some(pinned.cluster)
+    ca_hashes.contains(&pinned.ca).then_some(pinned.cluster)
+}
+
+/// For a join or a renewal of the node whose identity is in `dir`.
+pub(crate) fn fence(dir: &Path, ca_hashes: &[String]) -> watch::Sender<Fence> {
+    watch::Sender::new(Fence::new(load_under(&dir.join(FILE), ca_hashes)))
+}
+
+/// Stores the cluster that a node has just joined, so that its load balancer never starts with an older one.
+pub(crate) async fn pin(dir: &Path, fence: &watch::Sender<Fence>, ca: &str) -> io::Result<()> {
+    let own = fence.borrow().own.clone();
+    let Some((cluster, ca)) = own.zip(certificate::hash_of_first(ca)) else {
+        return Ok(());
+    };
+    fs::create_dir_all(dir)?;
+    write(&dir.join(FILE), &PinnedCluster { cluster, ca }).await
 }
 
 /// The balancer's part: reports changes of `fence` in `status`, and resets it when `file` is deleted. Never returns.

@@ -6,6 +6,7 @@ mod due;
 mod trust;
 
 use crate::joining::{Identity, keep};
+use crate::pinned_cluster;
 use crate::service_credentials::Keys;
 use anyhow::Context as _;
 use caravel_agent::rotation;
@@ -177,12 +178,17 @@ impl Renewal<'_> {
         };
         let service_keys = with_services.then(|| Keys::request_with(&mut request));
         let service_keys = service_keys.transpose()?;
+        let target = JoinTarget {
+            servers,
+            fence: pinned_cluster::fence(self.dir, &certificate::hashes(&old.ca)),
+            ..JoinTarget::default()
+        };
         let response = match (
-            Box::pin(by_certificate(&servers, old, &request)).await?,
+            Box::pin(by_certificate(&target, old, &request)).await?,
             self.token,
         ) {
             (Err(refusal), Some(token)) if !refusal.is_temporary() => {
-                let joined = Box::pin(by_token(servers, old, request, token)).await;
+                let joined = Box::pin(by_token(target, old, request, token)).await;
                 joined.with_context(|| format!("{refusal}; with its token"))?
             }
             (response, _) => response?,
@@ -205,7 +211,7 @@ impl Renewal<'_> {
 }
 
 async fn by_certificate(
-    servers: &[String],
+    target: &JoinTarget,
     old: &Identity,
     request: &SignNodeRequest,
 ) -> anyhow::Result<Result<SignNodeResponse, JoinError>> {
@@ -213,8 +219,8 @@ async fn by_certificate(
     // During a rotation, a server may have either CA.
     for ca_hash in certificate::hashes(&old.ca) {
         let target = JoinTarget {
-            servers: servers.to_vec(),
             ca_hash,
+            ..target.clone()
         };
         let (cert, key) = (&old.client_cert, &old.client_key);
         response = Some(caravel_client::renew(&target, cert, key, request.clone()).await);
@@ -227,7 +233,7 @@ async fn by_certificate(
 
 /// A token never moves a node, with its pods and volumes, to another cluster.
 async fn by_token(
-    servers: Vec<String>,
+    target: JoinTarget,
     old: &Identity,
     mut request: SignNodeRequest,
     token: &JoinToken,
@@ -235,7 +241,7 @@ async fn by_token(
     request.token_id.clone_from(&token.id);
     request.token_secret.clone_from(&token.secret);
     let ca_hash = token.ca_hash.clone();
-    let response = caravel_client::join(&JoinTarget { servers, ca_hash }, request).await?;
+    let response = caravel_client::join(&JoinTarget { ca_hash, ..target }, request).await?;
     let chain = certificate::parse_pem(&response.client_certificate);
     anyhow::ensure!(
         Validity::of_signed(&chain, &old.ca).is_some(),

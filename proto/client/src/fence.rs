@@ -1,4 +1,4 @@
-//! Keeps a load balancer from the servers of a cluster that was replaced by a restore or a reset (ADR 52).
+//! Keeps a machine from the servers of a cluster that was replaced by a restore or a reset (ADR 52).
 //!
 //! Both clusters have the same CA, so TLS does not tell them apart. The highest generation wins.
 
@@ -32,6 +32,13 @@ pub struct Fence {
 }
 
 impl Fence {
+    pub fn new(own: Option<Cluster>) -> Self {
+        Self {
+            own,
+            servers: BTreeMap::new(),
+        }
+    }
+
     /// The addresses of running servers that belong to a replaced cluster.
     pub fn refused(&self) -> Vec<String> {
         self.servers

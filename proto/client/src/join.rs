@@ -3,7 +3,10 @@
 //! The server sends its CA at the end of its TLS chain. That certificate is trusted if and only if its SHA-256 is the
 //! expected one, and the chain and the server's name are then checked as always; the secret leaves only after that.
 
+mod survey;
+
 use crate::connect::authority;
+use crate::fence::Fence;
 use caravel_rpc::cluster::v1::join_client::JoinClient;
 use caravel_rpc::cluster::v1::{
     SignNodeRequest, SignNodeResponse, SignServerRequest, SignServerResponse,
@@ -18,6 +21,7 @@ use rustls::{CertificateError, ClientConfig, RootCertStore};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
 
@@ -37,6 +41,8 @@ pub enum JoinError {
     Clock(String, String),
     #[error("{server} says: {message}")]
     Later { server: String, message: String },
+    #[error("{0} belongs to a cluster that was replaced by a restore or reset")]
+    Replaced(String),
     #[error("{server} refused: {message}")]
     Refused { server: String, message: String },
     #[error("{0}; write it as https://ADDRESS:6443")]
@@ -50,7 +56,10 @@ impl JoinError {
     pub fn is_temporary(&self) -> bool {
         matches!(
             self,
-            JoinError::Unreachable(..) | JoinError::Clock(..) | JoinError::Later { .. }
+            JoinError::Unreachable(..)
+                | JoinError::Clock(..)
+                | JoinError::Later { .. }
+                | JoinError::Replaced(_)
         )
     }
 
@@ -61,6 +70,7 @@ impl JoinError {
             JoinError::Unreachable(..) => {
                 "check the address, that the server runs, and that no firewall blocks its port"
             }
+            JoinError::Replaced(_) => "stop that server, and name a running one of the new cluster",
             _ => "`caravel doctor` on a server names what the cluster lacks",
         }
     }
@@ -79,12 +89,14 @@ impl JoinError {
 }
 
 /// Where to join, and how to know that it is the right place.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct JoinTarget {
     /// `https://ADDRESS:PORT`, asked in order.
     pub servers: Vec<String>,
     /// SHA-256 of the cluster CA's certificate (DER), hex.
     pub ca_hash: String,
+    /// Has the cluster that the machine belongs to, if any, and learns a newer one from the servers.
+    pub fence: watch::Sender<Fence>,
 }
 
 /// Joins as a node.
@@ -150,8 +162,10 @@ async fn first_that_answers<A>(
 ) -> Result<A, JoinError> {
     check_servers(&target.servers)?;
     let mut last = JoinError::NoServers;
-    for server in &target.servers {
-        match tokio::time::timeout(DEADLINE, join_at(server, &target.ca_hash, shown, &ask)).await {
+    for candidate in Box::pin(survey::candidates(target)).await {
+        // Only such servers are left.
+        let server = candidate?;
+        match tokio::time::timeout(DEADLINE, join_at(server, target, shown, &ask)).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if error.is_temporary() => last = error,
             Ok(Err(error)) => return Err(error),
@@ -166,12 +180,11 @@ async fn first_that_answers<A>(
     Err(last)
 }
 
-async fn join_at<A>(
+async fn channel(
     server: &str,
     ca_hash: &str,
     shown: ClientCertificate<'_>,
-    ask: impl AsyncFn(JoinClient<Channel>) -> Result<tonic::Response<A>, tonic::Status>,
-) -> Result<A, JoinError> {
+) -> Result<Channel, JoinError> {
     let address =
         authority(server).map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))?;
     let uri: http::Uri = server
@@ -193,10 +206,6 @@ async fn join_at<A>(
     })?;
     let tls = connector.connect(name, tcp).await;
     let tls = tls.map_err(|error| JoinError::of_handshake(server, &error))?;
-    let refused = |message: String| JoinError::Refused {
-        server: server.to_owned(),
-        message,
-    };
     // The connection is made already; the connector hands it out once. The scheme is http because TLS is below it.
     let mut connection = Some(TokioIo::new(tls));
     let connector = tower::service_fn(move |_: http::Uri| {
@@ -206,11 +215,24 @@ async fn join_at<A>(
         async move { connection }
     });
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|e| refused(e.to_string()))?;
-    let channel = endpoint
+        .map_err(|e| JoinError::Address(e.to_string()))?;
+    endpoint
         .connect_with_connector(connector)
         .await
-        .map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))?;
+        .map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))
+}
+
+async fn join_at<A>(
+    server: &str,
+    target: &JoinTarget,
+    shown: ClientCertificate<'_>,
+    ask: impl AsyncFn(JoinClient<Channel>) -> Result<tonic::Response<A>, tonic::Status>,
+) -> Result<A, JoinError> {
+    let channel = channel(server, &target.ca_hash, shown).await?;
+    let refused = |message: String| JoinError::Refused {
+        server: server.to_owned(),
+        message,
+    };
     let answer = ask(JoinClient::new(channel))
         .await
         .map_err(|status| match status.code() {
@@ -226,7 +248,7 @@ async fn join_at<A>(
             }
             _ => refused(format!("{} ({:?})", status.message(), status.code())),
         })?;
-    Ok(answer.into_inner())
+    survey::verify(target, server, answer)
 }
 
 fn pinned(ca_hash: &str, shown: ClientCertificate<'_>) -> Result<TlsConnector, rustls::Error> {

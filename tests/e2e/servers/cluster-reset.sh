@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# A rolled-back server catches up. It then survives alone and is reset, and the node refuses the old servers when they return.
-# seconds: 50
+# A rolled-back server catches up. It then survives alone and is reset, and the old servers return: the node refuses
+# them, also for joining and renewal, and they yield the API's address.
+# seconds: 70
 # tags: own-lab sensitive
 # shellcheck disable=SC2154 # own-lab.bash sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
-own_lab --servers 3 --nodes 1 --server-config 'election-timeout: 1000' --server-config 'heartbeat-interval: 200'
+own_lab --servers 3 --nodes 1 --api-address --server-config 'election-timeout: 1000' --server-config 'heartbeat-interval: 200'
 on() { lab exec "$1" -- "${@:2}"; } # HOST COMMAND...
 IFS=, read -r first _ third <<< "$CARAVEL_SERVERS"
 old() { kubectl --server "$first" --request-timeout=10s "$@"; }
@@ -49,16 +50,40 @@ lab start server-1
 lab start server-2
 eventually 60 mark old stale
 eventually 60 shows 'from before a restore or reset' on server-3 env KUBECONFIG=/etc/caravel/kubeconfig.yaml "$CARAVEL" doctor
+
+identity=$LAB/hosts/node-1/lib/node/tls/identity.json
+lab stop node-1
+rm -r "$(dirname "$identity")"
+lab start node-1
+eventually 60 test -f "$identity"
+on node-1 grep '"generation":[1-9]' $pinned
+has "$(< "$identity")" "$third"
+if grep -F "$first" "$identity"; then die 'the node joined the old cluster'; fi
+ok "a node that names an old server first joins the new cluster"
+
 lab kill server-3
 lab reboot node-1 --no-start
+# A certificate without the node's address is due for renewal.
+python3 -c 'import json, sys; it = json.load(open(sys.argv[1])); json.dump(it | {"server_cert": it["client_cert"]}, open(sys.argv[1], "w"))' "$identity"
+cp "$identity" "$work/due.json"
 : > "$LAB/logs/node-1.log"
 lab start node-1
+eventually 60 grep -a 'not renewed yet.*replaced by a restore or reset' "$LAB/logs/node-1.log"
 eventually 60 grep -a 'this node refuses them' "$LAB/logs/node-1.log"
 balancer() { on node-1 curl -fsSk --max-time 10 --noproxy '*' https://127.0.0.1:6444/readyz; }
 if balancer 2> /dev/null; then die 'the node reaches the old cluster'; fi
-ok "doctor names the old servers, and the node refuses them even after a reboot"
+cmp "$identity" "$work/due.json"
+ok "doctor names the old servers, and the node refuses them even after a reboot, and does not renew there"
 
 on node-1 rm $pinned
 eventually 60 balancer
 eventually 60 on node-1 grep '"generation":0' $pinned
+eventually 60 grep -a "renewed the node's certificates" "$LAB/logs/node-1.log"
 ok "without its file, the node accepts the older generation"
+
+address=${first#https://} && address=${address%.*}.10
+owners() { python3 "$(dirname "${BASH_SOURCE[0]}")/../support/owners.py" "$LAB/lab.json" "$address"; }
+eventually 60 shows server- owners
+lab start server-3
+eventually 60 gives server-3 owners
+ok "the new cluster takes the API's address from the old one"

@@ -116,6 +116,7 @@ async fn join(cluster: &Cluster, name: &str, index: usize) -> Result<Target> {
     let target = JoinTarget {
         servers: vec![format!("https://{}", cluster.server)],
         ca_hash: cluster.token.ca_hash.clone(),
+        ..JoinTarget::default()
     };
     let request = SignNodeRequest {
         token_id: cluster.token.id.clone(),

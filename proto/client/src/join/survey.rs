@@ -1,0 +1,114 @@
+//! Keeps joining and renewal from the servers of a replaced cluster (ADR 52): all servers report their generation before any gets a request.
+
+use super::{JoinError, JoinTarget, channel};
+use crate::fence::{Cluster, Fence};
+use futures::future::join_all;
+use std::time::Duration;
+use tower::ServiceExt as _;
+
+const DEADLINE: Duration = Duration::from_secs(2);
+
+/// The servers to try, in order. `Err` is one of a replaced cluster.
+pub(super) async fn candidates(target: &JoinTarget) -> Vec<Result<&String, JoinError>> {
+    let probes = target.servers.iter().map(|server| async {
+        let probe = tokio::time::timeout(DEADLINE, probe(server, &target.ca_hash));
+        probe.await.ok().flatten()
+    });
+    let reports = join_all(probes).await;
+    let mut ordered = Vec::new();
+    target.fence.send_modify(|fence| {
+        ordered = order(fence, &target.servers, reports);
+    });
+    ordered
+}
+
+/// A server's cluster; `None` from an earlier release.
+type Report = Option<Cluster>;
+
+/// Without a client certificate, since an expired one would be refused.
+async fn probe(server: &str, ca_hash: &str) -> Option<Report> {
+    let channel = channel(server, ca_hash, None).await.ok()?;
+    let request = http::Request::get("/readyz").body(tonic::body::Body::empty());
+    let response = channel.oneshot(request.ok()?).await.ok()?;
+    let cluster = reported(response.headers());
+    // An error such as 429 has no header, whatever the server's release.
+    (cluster.is_some() || response.status().is_success()).then_some(cluster)
+}
+
+fn reported(headers: &http::HeaderMap) -> Report {
+    Cluster::parse(headers.get(caravel_rpc::CLUSTER)?.to_str().ok()?)
+}
+
+/// Admitted servers, then silent ones, then refused ones.
+fn order<'a>(
+    fence: &mut Fence,
+    servers: &'a [String],
+    reports: Vec<Option<Report>>,
+) -> Vec<Result<&'a String, JoinError>> {
+    let (mut responding, mut silent) = (Vec::new(), Vec::new());
+    for (server, report) in servers.iter().zip(reports) {
+        match report {
+            Some(cluster) => {
+                fence.responded(server, cluster);
+                responding.push(server);
+            }
+            None => silent.push(server),
+        }
+    }
+    let (admitted, refused): (Vec<_>, Vec<_>) =
+        responding.into_iter().partition(|it| fence.admits(it));
+    let refused = refused.into_iter().cloned().map(JoinError::Replaced);
+    let tried = admitted.into_iter().chain(silent);
+    tried.map(Ok).chain(refused.map(Err)).collect()
+}
+
+/// Checks the response itself: its server may have been silent, or its address may have moved since.
+pub(super) fn verify<A>(
+    target: &JoinTarget,
+    server: &str,
+    response: tonic::Response<A>,
+) -> Result<A, JoinError> {
+    let cluster = reported(response.metadata().as_ref());
+    let fence = &target.fence;
+    fence.send_if_modified(|fence| fence.responded(server, cluster));
+    if fence.borrow().admits(server) {
+        Ok(response.into_inner())
+    } else {
+        Err(JoinError::Replaced(server.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_generation_is_tried_first_and_older_ones_never() {
+        let servers = ["a", "b", "c"].map(String::from);
+        // The own cluster, each server's header ("-": silent), and the order ("!": refused).
+        for (own, headers, expected) in [
+            ("", ["x/0", "x/0", "x/0"], "abc"),
+            ("", ["-", "", "x/0"], "bca"),
+            ("", ["x/0", "", "y/5"], "c!!"),
+            ("y/5", ["x/0", "x/0", "-"], "c!!"),
+            ("y/5", ["y/5", "z/6", "-"], "bc!"),
+        ] {
+            let mut fence = Fence::new(Cluster::parse(own));
+            let reports = headers.map(|it| (it != "-").then(|| Cluster::parse(it)));
+            let ordered = order(&mut fence, &servers, reports.into()).into_iter();
+            let ordered: String = ordered.map(|it| it.map_or("!", String::as_str)).collect();
+            assert_eq!(ordered, expected, "{own} {headers:?}");
+        }
+    }
+
+    #[test]
+    fn a_response_of_an_older_generation_is_dropped() {
+        let target = JoinTarget::default();
+        for (header, is_accepted) in [("x/0", true), ("y/5", true), ("x/0", false), ("y/5", true)] {
+            let mut response = tonic::Response::new(());
+            let metadata = response.metadata_mut();
+            metadata.insert(caravel_rpc::CLUSTER, header.parse().unwrap());
+            assert_eq!(verify(&target, "a", response).is_ok(), is_accepted);
+        }
+    }
+}
