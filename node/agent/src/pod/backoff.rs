@@ -27,9 +27,10 @@ pub(crate) struct Next {
 }
 
 impl Next {
-    /// Without a delay nothing waits, even if the clock is now behind the last exit, as after a boot without a real-time clock.
+    /// Not if the clock was set back since the last exit, as after a boot without a real-time clock: that could take years.
     pub fn waits(&self, now: Timestamp) -> bool {
-        self.delay > 0 && self.at > now
+        let left = self.at.duration_since(now);
+        self.delay > 0 && left.is_positive() && left.as_secs() <= self.delay + LONGEST
     }
 }
 
@@ -64,6 +65,15 @@ pub(crate) fn shown(seconds: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_clock_that_went_back_does_not_prolong_the_wait() {
+        let at = |seconds: i64| Timestamp::from_second(1_000_000 + seconds).unwrap();
+        let next = next(1, at(0), at(0));
+        for (now, waits) in [(10, false), (9, true), (-1, true), (-900_000, false)] {
+            assert_eq!(next.waits(at(now)), waits, "{now}");
+        }
+    }
 
     #[test]
     fn doubles_to_five_minutes_and_forgets_after_a_long_run() {
