@@ -2,7 +2,9 @@
 
 use caravel_auth::authority::{PEER_GROUP, PEER_PREFIX, peer_name};
 use caravel_auth::certificate::parse_pem;
+use caravel_auth::signing_time;
 use caravel_auth::tls::{now, provider};
+use caravel_auth::validity::Validity;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::{CertificateError, RootCertStore};
@@ -49,8 +51,19 @@ fn only_server(
         if server_of(presented.leaf) != Some(id) {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
+        learn_time(presented.leaf);
         Ok(verified)
     }))
+}
+
+/// A server without the date may be refused for its old certificate. The other's proves a later time, by which it gets a new one.
+fn learn_time(verified: &[u8]) {
+    if signing_time::is_impossible(caravel_api::clock::machine())
+        && let Some(validity) = Validity::of_der(verified)
+        && validity.issued() > signing_time::now()
+    {
+        signing_time::observe(validity.issued());
+    }
 }
 
 /// The number of the server that a certificate (DER) was made for; none if it was made for somebody else.

@@ -25,6 +25,8 @@ pub(crate) struct Clocks {
     store: Store,
     transport: Arc<GrpcTransport>,
     last_response: Instant,
+    /// Servers whose port is open but whose last call failed, and the cause if it was a date. TLS tells that only at times.
+    failing: BTreeMap<u64, Option<String>>,
     warnings: BTreeMap<String, Warning>,
 }
 
@@ -34,6 +36,7 @@ impl Clocks {
             store,
             transport,
             last_response: Instant::now(),
+            failing: BTreeMap::new(),
             warnings: BTreeMap::new(),
         }
     }
@@ -43,7 +46,7 @@ impl Clocks {
             self.compare(PERIOD).await;
             let compared = Instant::now();
             sleep(TICK).await;
-            while compared.elapsed() < PERIOD && !is_overruled() {
+            while compared.elapsed() < PERIOD && !is_overruled() && !self.seeks_cause() {
                 sleep(TICK).await;
             }
         }
@@ -60,7 +63,8 @@ impl Clocks {
         });
         let requests = targets.map(|target| timeout(within, read(&self.transport, target)));
         let responses = join_all(requests).await;
-        let (mut peers, mut problems) = (Vec::new(), Vec::new());
+        let mut peers = Vec::new();
+        let mut failed_before = std::mem::take(&mut self.failing);
         let before = self.last_response;
         for (member, response) in others.iter().zip(responses) {
             match response {
@@ -71,15 +75,24 @@ impl Clocks {
                         latest: latest.now(),
                     }));
                 }
-                Ok(Err(error)) => problems.extend(refusal(&self.name(member.id), &error)),
-                Err(_) => {}
+                Ok(Err(error)) if !error.contains("tcp connect error") => {
+                    let cause = refusal(&self.name(member.id), &error);
+                    let known = failed_before.remove(&member.id).flatten();
+                    self.failing.insert(member.id, cause.or(known));
+                }
+                Ok(Err(_)) | Err(_) => {}
             }
         }
         if others.is_empty() || self.last_response > before || before.elapsed() > ALONE {
             adopt(&peers, others.len() + 1);
         }
+        let mut problems = Vec::from_iter(self.failing.values().flatten().cloned());
         problems.extend(own_problem(!peers.is_empty()).map(str::to_owned));
         self.report(problems);
+    }
+
+    fn seeks_cause(&self) -> bool {
+        self.failing.values().any(Option::is_none)
     }
 
     fn name(&self, id: u64) -> String {
