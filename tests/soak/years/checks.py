@@ -168,18 +168,19 @@ def check_all(cluster: Cluster, *, without: str = "") -> None:
 
 
 def doctor_names(cluster: Cluster, host: str, word: str) -> None:
-    """Waits for a problem whose message has the host's name and `word`."""
+    """Waits for a finding with a remedy, whose message has `word` and the host's name or address."""
+    name = re.compile(rf"\b({host}|{re.escape(cluster.lab.addresses[host])})\b")
 
     def check() -> None:
-        messages = [finding["message"] for finding in cluster.findings() if finding["remedy"]]
-        require(any(host in message and word in message for message in messages), f"it reports {messages}")
+        messages = [finding["message"] for finding in cluster.doctor() if finding["remedy"]]
+        require(any(name.search(message) and word in message for message in messages), f"it reports {messages}")
 
     eventually(f"doctor to name {host} and {word!r}", check)
 
 
 def doctor_is_clean(cluster: Cluster) -> None:
     def check() -> None:
-        messages = [finding["message"] for finding in cluster.findings()]
+        messages = [finding["message"] for finding in cluster.doctor() if finding["severity"] == "problem"]
         require(not messages, f"it reports {messages}")
 
     eventually("doctor to find nothing", check)

@@ -106,12 +106,11 @@ class Cluster:
         kubeconfig.write_text(re.sub("server: .*", f"server: https://{self.lab.addresses[server]}:6443", text))
         return ["env", *clocks.environment(self.clocks.admin), f"KUBECONFIG={kubeconfig}", self.lab.program, *arguments]
 
-    def findings(self) -> list[Object]:
-        """The problems that `caravel doctor` reports."""
+    def doctor(self) -> list[Object]:
         done = subprocess.run(self.admin("doctor", "--output=json"), capture_output=True, text=True, timeout=120, check=False)
         if not done.stdout:
             raise Failure(f"caravel doctor: {done.stderr[-500:]}")
-        return [finding for finding in json.loads(done.stdout)["findings"] if finding["severity"] == "problem"]
+        return list(json.loads(done.stdout)["findings"])
 
     def leader(self) -> str:
         def leads(server: str) -> bool:

@@ -58,13 +58,12 @@ def with_wrong_clocks(cluster: Cluster, *, cut_off: str = "") -> None:
     cluster.clocks.correct()
 
 
-def absence(cluster: Cluster, host: str, days: int) -> Iterator[None]:
-    until = cluster.clocks.now() + days * DAY
+def stays_off(cluster: Cluster, host: str, days: int) -> Iterator[None]:
+    until = cluster.clocks.offset + days * DAY
     cluster.power_off(host)
     doctor_names(cluster, host, "does not")
-    while cluster.clocks.now() < until:
+    while cluster.clocks.offset < until:
         yield
-    cluster.power_on(host)
 
 
 @event(disrupts=True)
@@ -110,12 +109,25 @@ def site_boots_in_1970(cluster: Cluster, rng: random.Random) -> Iterator[None]:
 
 @event(days=2 * 365, disrupts=True)
 def node_is_off_for_two_years(cluster: Cluster, _: random.Random) -> Iterator[None]:
-    yield from absence(cluster, AWAY_NODE, 2 * 365)
+    yield from stays_off(cluster, AWAY_NODE, 2 * 365)
+    cluster.power_on(AWAY_NODE)
 
 
 @event(days=400)
 def server_is_off_for_a_year(cluster: Cluster, rng: random.Random) -> Iterator[None]:
-    yield from absence(cluster, rng.choice(SERVERS), 400)
+    server = rng.choice(SERVERS)
+    yield from stays_off(cluster, server, 400)
+    cluster.power_on(server)
+
+
+@event(days=400)
+def server_returns_in_1970(cluster: Cluster, rng: random.Random) -> Iterator[None]:
+    """Its certificate for the other servers has expired, and it cannot know that."""
+    server = rng.choice(SERVERS)
+    yield from stays_off(cluster, server, 400)
+    cluster.clocks.unset(server)
+    cluster.power_on(server)
+    with_wrong_clocks(cluster)
 
 
 @event(disrupts=True)
@@ -194,6 +206,18 @@ def server_boots_years_ahead(cluster: Cluster, rng: random.Random) -> Iterator[N
     yield
 
 
+@event(disrupts=True)
+def node_boots_years_ahead(cluster: Cluster, rng: random.Random) -> Iterator[None]:
+    """It stays out until its clock is corrected."""
+    cluster.power_off(AWAY_NODE)
+    since = log_size(cluster, AWAY_NODE)
+    cluster.clocks.skew(AWAY_NODE, rng.randint(2, 30) * YEAR)
+    cluster.power_on(AWAY_NODE)
+    checks.log_names(cluster, AWAY_NODE, since, "let a time service set")
+    with_wrong_clocks(cluster, cut_off=AWAY_NODE)
+    yield
+
+
 def status_with(cluster: Cluster, token: str) -> int:
     with closing(Client(replace(cluster.server(), tls=cluster.lab.anonymous(), token=token))) as api:
         return api.request("GET", "/api")[0]
@@ -216,7 +240,7 @@ def upgrade(cluster: Cluster, _: random.Random) -> Iterator[None]:
     shutil.copy(cluster.lab.program, new)
     with new.open("ab") as file:
         file.write(b"next")
-    cluster.caravel("upgrade", "apply", new)
+    cluster.caravel("upgrade", "apply", "--yes", "--snapshot", cluster.lab.work / "before-upgrade.snapshot", new)
     cluster.check_daemons()
     for host, pid in cluster.daemons.items():
         with open(f"/proc/{pid}/exe", "rb") as program:

@@ -18,6 +18,10 @@ from years.events import EVENTS
 from years.history import History
 from years.plan import Episode
 
+# The average share of one core that the test and its lab may use. It rests after an event for as long as that takes.
+CPU_SHARE = 0.3
+# Seconds. An idle lab on a slow machine may use more than its share.
+MAX_REST = 30
 CA_EXPIRES = "the expiry of the first CA"
 
 
@@ -65,6 +69,7 @@ def run(lab: Lab, images: Path, years: int, episodes: list[Episode], rng: random
                 print(f"{time.monotonic() - began:4.0f} s")
             problems += found
             happened.add(episode.event)
+            INTERRUPTED.wait(min(MAX_REST, start + (cpu_seconds(lab) - start_cpu) / CPU_SHARE - time.monotonic()))
         history.record()
     if cluster.clocks.now() > first_ca:
         happened.add(CA_EXPIRES)

@@ -95,6 +95,7 @@ async fn sweep(api: Arc<ApiServer>, shutdown: CancellationToken) {
             () = shutdown.cancelled() => return,
             _ = ticks.tick() => {}
         }
+        super::wrong_clocks::expire(std::time::Instant::now());
         let ended = api.sweep();
         if ended > 0 {
             tracing::warn!(
@@ -203,7 +204,7 @@ async fn connection(
     let Some(stream) = client.end.run_until_cancelled(handshake).await else {
         return Ok(());
     };
-    let stream = stream??;
+    let stream = stream?.inspect_err(|error| super::wrong_clocks::note(address.ip(), error))?;
     let certificates = stream
         .get_ref()
         .1

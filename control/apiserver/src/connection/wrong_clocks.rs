@@ -1,0 +1,63 @@
+//! Warns of clients that refuse this server's certificate as expired. A node whose clock is far ahead can report nothing else.
+//!
+//! Anybody can send that TLS alert, so it is only a notice, for a few addresses.
+
+use caravel_exporter::warnings::Warning;
+use parking_lot::Mutex;
+use rustls::AlertDescription;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+const MAX_CLIENTS: usize = 8;
+/// Longer than a node waits between attempts.
+const LISTED_FOR: Duration = Duration::from_secs(40);
+const REMEDY: &str = "let a time service set its clock (systemd-timesyncd or chrony)";
+
+static LISTED: Mutex<BTreeMap<IpAddr, (Instant, Warning)>> = Mutex::new(BTreeMap::new());
+
+/// Takes the error of any failed handshake.
+pub(super) fn note(client: IpAddr, error: &std::io::Error) {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    if cause
+        != Some(&rustls::Error::AlertReceived(
+            AlertDescription::CertificateExpired,
+        ))
+    {
+        return;
+    }
+    let client = client.to_canonical();
+    let mut listed = LISTED.lock();
+    if let Some((at, _)) = listed.get_mut(&client) {
+        *at = Instant::now();
+    } else if listed.len() < MAX_CLIENTS {
+        let message = format!(
+            "the machine at {client} refuses the API's certificate as expired, so its clock is probably months ahead"
+        );
+        tracing::warn!("{message}: {REMEDY}");
+        listed.insert(client, (Instant::now(), Warning::notice(message, REMEDY)));
+    }
+}
+
+pub(super) fn expire(now: Instant) {
+    LISTED.lock().retain(|_, (at, _)| now < *at + LISTED_FOR);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_expiry_is_listed_for_a_few_clients_and_for_a_while() {
+        let alert = |alert| std::io::Error::other(rustls::Error::AlertReceived(alert));
+        note([192, 0, 2, 1].into(), &alert(AlertDescription::UnknownCA));
+        assert!(LISTED.lock().is_empty());
+        for host in 1..100 {
+            let expired = alert(AlertDescription::CertificateExpired);
+            note([192, 0, 2, host].into(), &expired);
+        }
+        assert_eq!(LISTED.lock().len(), MAX_CLIENTS);
+        expire(Instant::now() + LISTED_FOR);
+        assert!(LISTED.lock().is_empty());
+    }
+}
