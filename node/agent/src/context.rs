@@ -23,7 +23,7 @@ use crate::sources::objects::ObjectCache;
 use crate::sources::policy_feed::{Feed, InForce};
 use crate::status::events::Events;
 use crate::status::termination::Demand;
-use crate::{NodeConfig, Pods};
+use crate::{NodeConfig, OfflineMode, Pods};
 
 pub(crate) struct NodeContext {
     pub config: NodeConfig,
@@ -43,8 +43,6 @@ pub(crate) struct NodeContext {
     pub services: Store<Service>,
     /// True once all Services are known: before that a container would miss variables.
     pub services_known: watch::Receiver<bool>,
-    /// The pods that ran before this daemon began are in `pods`.
-    pub pods_known: std::sync::atomic::AtomicBool,
     /// No server has registered this node since the daemon started, and static pods no longer wait for that.
     pub standalone: watch::Sender<bool>,
     /// Host ports and the like are compiled from the pods: this asks for it.
@@ -73,6 +71,16 @@ impl NodeContext {
         *self.standalone.borrow()
     }
 
+    /// The API is the node's offline cache.
+    pub fn is_offline(&self) -> bool {
+        matches!(self.config.offline, OfflineMode::Active(_))
+    }
+
+    /// Whether there is a server to write to.
+    pub fn can_report(&self) -> bool {
+        !self.is_standalone() && !self.is_offline()
+    }
+
     pub async fn until_standalone_ends(&self) {
         let _ = self
             .standalone
@@ -87,8 +95,7 @@ impl NodeContext {
 
     /// `None` until the pods that ran before this daemon started are known.
     pub fn all_pods(&self) -> Option<Vec<Arc<crate::PodView>>> {
-        let known = self.pods_known.load(std::sync::atomic::Ordering::Acquire);
-        known.then(|| self.pods.list())
+        self.pods.are_known().then(|| self.pods.list())
     }
 
     pub fn demand(&self, uid: &str, demand: Demand) {

@@ -25,7 +25,7 @@ mod spawn;
 mod status;
 
 pub use admission::Sysctls;
-pub use config::{Manifests, NodeConfig};
+pub use config::{CachedObjects, Manifests, NodeConfig, OfflineMode};
 pub use machine::drain::Drain;
 pub use machine::permissions::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, close_directories};
 pub use machine::residents::Residents;

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::NodeConfig;
+use crate::OfflineMode;
 use crate::Pods;
 use crate::context::NodeContext;
 use crate::machine::Machine;
@@ -134,12 +135,14 @@ pub async fn run_with(
         api: api.clone(),
         events,
         objects: ObjectCache::default(),
-        pods: Pods::default(),
+        pods: match &config.offline {
+            OfflineMode::Active(pods) => pods.clone(),
+            OfflineMode::Disabled | OfflineMode::Standby(_) => Pods::default(),
+        },
         network,
         network_facts: Default::default(),
         services: services.clone(),
         services_known,
-        pods_known: false.into(),
         standalone: watch::Sender::default(),
         rules_changed: changed.clone(),
         policy_feed: Default::default(),
@@ -197,7 +200,9 @@ pub async fn run_with(
     let Some(registered) = Box::pin(bound.register(&uplink, &opened)).await else {
         return Ok(());
     };
-    tracing::info!(node = context.config.name, "node registered");
+    if !context.is_offline() {
+        tracing::info!(node = context.config.name, "node registered");
+    }
 
     // 4. Everything that runs until the end.
     let changes = network::rules::ClusterChanges::default();
@@ -244,22 +249,14 @@ pub async fn run_with(
                 told = queue.recv() => told,
             };
             let Some(told) = told else { return };
+            if context.is_offline() {
+                continue;
+            }
             recorder
                 .record(&context.api, &context.config.name, told)
                 .await;
         }
     });
-    let renewer = lease::Renewer {
-        node: context.config.name.clone(),
-        client: context.config.client.clone(),
-        period: context.config.lease_renew,
-        heartbeat: context.heartbeat.clone(),
-    };
-    tasks.start(
-        renewer
-            .start(shutdown.clone())
-            .context("start the Lease's thread")?,
-    );
     let following = context.clone();
     tasks.start(async move {
         let follow = following.policy_feed.follow(&following.api);
@@ -267,23 +264,10 @@ pub async fn run_with(
     });
     tasks.start(network::policies::keep(context.clone(), slices.clone()));
     let announced = watch::Sender::default();
-    tasks.start(network::announcements::keep(
-        context.clone(),
-        announced.clone(),
-        nodes.clone(),
-        slices.clone(),
-    ));
-    let annotating = crate::machine::annotations::keep(context.clone(), nodes.clone());
-    tasks.start(
-        shutdown
-            .clone()
-            .run_until_cancelled_owned(annotating)
-            .map(drop),
-    );
     let cluster = Cluster {
-        announced,
+        announced: announced.clone(),
         services,
-        slices,
+        slices: slices.clone(),
         ranges,
         nodes: nodes.clone(),
         changes,
@@ -298,34 +282,60 @@ pub async fn run_with(
         opened,
         uplink,
     ));
-    tasks.start(node::report(
-        context.clone(),
-        registered.clone(),
-        nodes.clone(),
-    ));
     let collector = Arc::new(image_collection::Collector::default());
     tasks.start(image_collection::keep(context.clone(), collector.clone()));
     let scraped = Arc::new(Scraped::new(&context.config.name, &context.config.run_dir));
-    tasks.start(scraping::keep(context.clone(), scraped.clone()));
 
     for work in [
         network::standalone::keep_saved(context.clone()).boxed(),
         plugins::registry::keep(context.clone()).boxed(),
-        csi::node_info::keep(context.clone(), nodes.clone()).boxed(),
         devices::plugin::keep(context.clone()).boxed(),
         devices::pod_resources::serve(context.clone()).boxed(),
-        dra::driver::delete_orphaned_slices(context.clone()).boxed(),
     ] {
         tasks.start(shutdown.clone().run_until_cancelled_owned(work).map(drop));
     }
 
-    // 5. The API's pods last.
-    tasks.start(static_pods::mirror::keep(
-        context.clone(),
-        nodes.clone(),
-        statics,
-        mirrors,
-    ));
+    // 5. Everything that needs a real server. Without one, another node may have taken over a load balancer's address.
+    if !context.is_offline() {
+        let renewer = lease::Renewer {
+            node: context.config.name.clone(),
+            client: context.config.client.clone(),
+            period: context.config.lease_renew,
+            heartbeat: context.heartbeat.clone(),
+        };
+        tasks.start(
+            renewer
+                .start(shutdown.clone())
+                .context("start the Lease's thread")?,
+        );
+        tasks.start(node::report(
+            context.clone(),
+            registered.clone(),
+            nodes.clone(),
+        ));
+        tasks.start(network::announcements::keep(
+            context.clone(),
+            announced,
+            nodes.clone(),
+            slices,
+        ));
+        tasks.start(scraping::keep(context.clone(), scraped.clone()));
+        tasks.start(static_pods::mirror::keep(
+            context.clone(),
+            nodes.clone(),
+            statics,
+            mirrors,
+        ));
+        for work in [
+            crate::machine::annotations::keep(context.clone(), nodes.clone()).boxed(),
+            csi::node_info::keep(context.clone(), nodes.clone()).boxed(),
+            dra::driver::delete_orphaned_slices(context.clone()).boxed(),
+        ] {
+            tasks.start(shutdown.clone().run_until_cancelled_owned(work).map(drop));
+        }
+    }
+
+    // 6. The API's pods last.
     tasks.start(eviction::keep(
         context.clone(),
         collector,
@@ -333,7 +343,7 @@ pub async fn run_with(
     ));
     tasks.start(bound.run());
 
-    // 6. The node's own server, here: if it cannot listen the daemon ends and says so.
+    // 7. The node's own server, here: if it cannot listen the daemon ends and says so.
     let certificates = Certificates {
         cert: &context.config.serving_cert,
         key: &context.config.serving_key,

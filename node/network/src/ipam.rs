@@ -146,6 +146,12 @@ pub fn holders(dir: &Path) -> std::collections::BTreeSet<String> {
     entries.filter_map(holder).collect()
 }
 
+/// The pod's address in the book in `dir`.
+pub fn stored(dir: &Path, uid: &str) -> Option<IpAddr> {
+    let text = std::fs::read_to_string(dir.join(uid)).ok()?;
+    text.trim().parse().ok()
+}
+
 /// The bridge's own address: the first of the range.
 pub fn gateway(range: IpNet) -> IpAddr {
     nth(range, 1)

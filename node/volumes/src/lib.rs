@@ -31,7 +31,7 @@ pub use deadline::{Operation, detached};
 pub use downward::Facts;
 pub use error::{Cause, VolumeError};
 pub use mounter::{FakeMounter, FileSystem, KernelMounter, Mounter};
-pub use needs::{Claimed, Needs, Objects, TokenRequest, needs};
+pub use needs::{Claimed, Needs, Objects, TokenRequest, env_needs, needs};
 pub use ownership::apply_fs_group;
 pub use persistent::source as bound_volume;
 pub use setup::{refresh, setup};

@@ -1,10 +1,12 @@
-//! Which objects a Pod's volumes are made from. Pure: the daemon fetches them.
+//! Which objects a Pod's volumes and environment are made from. Pure: the daemon fetches them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use caravel_api::storage::claims_of;
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Container, PersistentVolume, PersistentVolumeClaim, Pod, Secret,
+};
 
 /// A token that a projected volume asks for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +56,25 @@ pub struct Claimed {
     pub claim: Arc<PersistentVolumeClaim>,
     /// None where the claim has none yet.
     pub volume: Option<Arc<PersistentVolume>>,
+}
+
+/// ConfigMaps and Secrets that the container's environment is made from.
+pub fn env_needs(container: &Container) -> (BTreeSet<String>, BTreeSet<String>) {
+    let (mut maps, mut secrets) = (BTreeSet::new(), BTreeSet::new());
+    for source in container.env_from.iter().flatten() {
+        maps.extend(source.config_map_ref.as_ref().map(|r| r.name.clone()));
+        secrets.extend(source.secret_ref.as_ref().map(|r| r.name.clone()));
+    }
+    for source in container
+        .env
+        .iter()
+        .flatten()
+        .filter_map(|v| v.value_from.as_ref())
+    {
+        maps.extend(source.config_map_key_ref.as_ref().map(|r| r.name.clone()));
+        secrets.extend(source.secret_key_ref.as_ref().map(|r| r.name.clone()));
+    }
+    (maps, secrets)
 }
 
 /// What this Pod's volumes need.

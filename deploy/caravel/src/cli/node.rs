@@ -135,6 +135,10 @@ pub struct NodeSettings {
         hide_env_values = true
     )]
     pub manifest_url: Option<url::Url>,
+    /// Keep an encrypted copy of the API objects that this node's pods need, and run them from it when the node starts without a
+    /// server. Switching it off deletes the copy.
+    #[arg(long, env = "CARAVEL_OFFLINE_CACHE")]
+    pub offline_cache: bool,
     #[command(flatten)]
     pub eviction: crate::cli::eviction::EvictionArgs,
     /// Total time for pods to terminate when the machine shuts down. 0s disables graceful node shutdown.

@@ -72,6 +72,7 @@ impl InstallPaths {
         }
         all.extend(owned::below("/run", &["caravel"]));
         all.extend(owned::below(&self.node, owned::NODE));
+        all.extend(owned::below("/etc/caravel", owned::NODE_KEYS));
         all
     }
 

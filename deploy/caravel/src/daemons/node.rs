@@ -1,10 +1,12 @@
 //! `caravel node`: joins the cluster and runs the node agent with the configuration that the flags give.
 
-use crate::cli::{NodeArgs, NodeSettings, Overlay};
+mod offline;
+
+use crate::cli::{MemoryLimitArgs, NodeArgs, NodeSettings, Overlay};
 use crate::daemons::balancer::{DRAIN, MEMORY_LIMIT};
 use crate::daemons::server::host_name;
 use anyhow::Context as _;
-use caravel_agent::{Drain, ImageThresholds, NodeConfig, Sysctls};
+use caravel_agent::{Drain, ImageThresholds, NodeConfig, OfflineMode, Sysctls};
 use caravel_auth::join::JoinToken;
 use caravel_bootstrap::address::{lasting, own_address};
 use caravel_bootstrap::joining::{Identity, Joining, identity};
@@ -155,6 +157,7 @@ async fn run_as(
     let tls = settings.node_data_dir.join("tls");
     let way = SocketAddr::from(([127, 0, 0, 1], settings.balancer_port));
     let (services, limits) = (identity.services.clone(), &settings.memory_limits);
+    let has_offline_cache = settings.offline_cache;
     let (settings, name, identity) = (settings.clone(), name.to_owned(), identity.clone());
     let mut config = config(settings, name, address, identity, servers, drain.clone())?;
     config.second_ip = second_ip;
@@ -174,28 +177,61 @@ async fn run_as(
         }),
         None => [client.clone(), client.clone()],
     };
-    let (dns_limit, ingress_limit) = (limits.dns_memory_limit, limits.ingress_memory_limit);
-    let dns = crate::daemons::dns::keep(&config, dns_client, dns_limit, shutdown.clone());
-    let ingress =
-        crate::daemons::ingress::keep(&config, ingress_client, ingress_limit, shutdown.clone())?;
     if crate::daemons::balancer::is_port_taken(way, &config.run_dir) {
         // The node can then say why it is not Ready.
         config.client.servers = direct;
     }
-    // These processes go on without us; only their keepers end here.
-    let (result, (), (), (), ()) = tokio::join!(
+    if !has_offline_cache {
+        offline::delete_cache(&config.data_dir);
+    }
+    let parts = Parts {
+        agent: config,
+        dns: dns_client,
+        ingress: ingress_client,
+        limits: limits.clone(),
+    };
+    let pinned = servers.cluster_file();
+    // The balancer goes on without us; only its keeper ends here.
+    let (result, (), ()) = tokio::join!(
         async {
             until_open(way).await;
-            let result = Box::pin(caravel_agent::run(config, shutdown.clone())).await;
+            let result = if has_offline_cache {
+                Box::pin(offline::run(parts, pinned, shutdown.clone())).await
+            } else {
+                Box::pin(parts.run(shutdown.clone())).await
+            };
             shutdown.cancel();
             result
         },
         balancer.keep(shutdown.clone()),
-        dns,
-        ingress,
         servers.keep(&client, balancer_status, shutdown.clone()),
     );
     result
+}
+
+/// The clients of the API on a node: the agent, the DNS server and the Ingress proxy.
+#[derive(Clone)]
+struct Parts {
+    agent: NodeConfig,
+    dns: Config,
+    ingress: Config,
+    limits: MemoryLimitArgs,
+}
+
+impl Parts {
+    /// Until `stop`, which it also cancels if the agent fails. The DNS server and the proxy go on; only their keepers end.
+    async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
+        let (config, limits) = (self.agent, self.limits);
+        let dns = super::dns::keep(&config, self.dns, limits.dns_memory_limit, stop.clone());
+        let ingress_limit = limits.ingress_memory_limit;
+        let ingress = super::ingress::keep(&config, self.ingress, ingress_limit, stop.clone())?;
+        let agent = async {
+            let result = Box::pin(caravel_agent::run(config, stop.clone())).await;
+            stop.cancel();
+            result
+        };
+        tokio::join!(agent, dns, ingress).0
+    }
 }
 
 fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident {
@@ -286,6 +322,7 @@ fn config(
             },
             namespace: None,
         },
+        offline: OfflineMode::Disabled,
         labels: settings.node_label.iter().cloned().collect(),
         taints: settings.node_taint,
         data_dir: settings.node_data_dir,

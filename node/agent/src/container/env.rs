@@ -3,7 +3,7 @@
 //! Reads only the files of `fileKeyRef`: the objects have been fetched. Follows makeEnvironmentVariables of pkg/kubelet/kubelet_pods.go
 //! and pkg/kubelet/envvars.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use caravel_api::ObjectMetaExt;
@@ -20,25 +20,6 @@ pub(crate) type Environment = IndexMap<String, Vec<u8>>;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct EnvError(pub String);
-
-/// ConfigMaps and Secrets that the container's environment is made from.
-pub(crate) fn needs(container: &Container) -> (BTreeSet<String>, BTreeSet<String>) {
-    let (mut maps, mut secrets) = (BTreeSet::new(), BTreeSet::new());
-    for source in container.env_from.iter().flatten() {
-        maps.extend(source.config_map_ref.as_ref().map(|r| r.name.clone()));
-        secrets.extend(source.secret_ref.as_ref().map(|r| r.name.clone()));
-    }
-    for source in container
-        .env
-        .iter()
-        .flatten()
-        .filter_map(|v| v.value_from.as_ref())
-    {
-        maps.extend(source.config_map_key_ref.as_ref().map(|r| r.name.clone()));
-        secrets.extend(source.secret_key_ref.as_ref().map(|r| r.name.clone()));
-    }
-    (maps, secrets)
-}
 
 pub(crate) fn environment(
     pod: &Pod,

@@ -121,6 +121,9 @@ async fn register_once(
         }
         Err(error) => return Err(error),
     };
+    if context.is_offline() {
+        return Ok(node);
+    }
     Box::pin(super::clone_guard::check(context, &node)).await?;
     let known = node.metadata.labels.clone().unwrap_or_default();
     if labels

@@ -1,7 +1,8 @@
 //! Graceful node shutdown: stops pods in order of priority, lowest first, within one time budget.
 //!
 //! Upstream (`pkg/kubelet/nodeshutdown`) fails every pod. Here only pods that a built-in controller replaces, and pods that never
-//! restart, are failed. The others run again after the boot.
+//! restart, are failed. The others run again after the boot. With the offline cache, only the latter are: no controller may be
+//! reachable after the boot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use caravel_pod::spec::priority;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
+use crate::OfflineMode;
 use crate::admission::Refusal;
 use crate::context::NodeContext;
 use crate::machine::health::{self, Health, Part};
@@ -46,6 +48,7 @@ async fn stop_pods(context: &NodeContext, budget: Duration) {
     health::report(&context.health, Part::Shutdown, Some(problem));
     let deadline = Instant::now() + budget;
     let mut stopped = BTreeSet::new();
+    let has_cache = !matches!(context.config.offline, OfflineMode::Disabled);
     loop {
         let mut by_priority: BTreeMap<i32, Vec<Arc<PodView>>> = BTreeMap::new();
         for view in context.pods.list() {
@@ -63,7 +66,7 @@ async fn stop_pods(context: &NodeContext, budget: Duration) {
         tracing::info!(priority, pods = group.len(), grace, "stopping pods");
         for view in &group {
             stopped.insert(view.uid.clone());
-            context.demand(&view.uid, demand(&view.pod, grace));
+            context.demand(&view.uid, demand(&view.pod, grace, has_cache));
         }
         let until = Instant::now() + Duration::from_secs(grace.unsigned_abs());
         let has_stopped = |view: &PodView| !stopped.contains(&view.uid) || !view.runs;
@@ -72,6 +75,9 @@ async fn stop_pods(context: &NodeContext, budget: Duration) {
         let until = (Instant::now() + UNMOUNT).min(deadline + SLACK);
         let unmounted = futures::future::join_all(group.iter().map(|it| unmount(context, it)));
         let _ = tokio::time::timeout_at(until, unmounted).await;
+    }
+    if context.is_offline() {
+        return;
     }
     let is_reported = |view: &PodView| !view.runs && view.reported;
     let until = Instant::now() + REPORT;
@@ -109,13 +115,13 @@ fn share(left: i64, wanted: &[i64]) -> i64 {
     left.saturating_sub(reserved).max(equal).min(*first)
 }
 
-fn demand(pod: &Pod, grace: i64) -> Demand {
+fn demand(pod: &Pod, grace: i64, has_offline_cache: bool) -> Demand {
     let policy = pod
         .spec
         .as_ref()
         .and_then(|it| it.restart_policy.as_deref());
     let of_manifest = pod.metadata.uid.as_deref().is_some_and(is_static);
-    if of_manifest || !is_replaced(pod) && policy != Some("Never") {
+    if of_manifest || (has_offline_cache || !is_replaced(pod)) && policy != Some("Never") {
         return Demand::Suspend(grace);
     }
     Demand::Terminate(Termination {
@@ -181,12 +187,10 @@ mod tests {
                 json!({"apiVersion": version, "kind": kind, "name": "o", "uid": "o", "controller": true})
             }));
             let pod = json!({"metadata": {"uid": "u", "ownerReferences": owners}, "spec": {"restartPolicy": policy, "containers": []}});
-            let demand = demand(&serde_json::from_value(pod).unwrap(), 5);
-            assert_eq!(
-                matches!(demand, Demand::Terminate(_)),
-                fails,
-                "{owner:?} {policy}"
-            );
+            let pod = serde_json::from_value(pod).unwrap();
+            let is_failed = |has_cache| matches!(demand(&pod, 5, has_cache), Demand::Terminate(_));
+            assert_eq!(is_failed(false), fails, "{owner:?} {policy}");
+            assert_eq!(is_failed(true), policy == "Never", "{owner:?} {policy}");
         }
     }
 }

@@ -220,6 +220,7 @@ impl Actor {
         caravel_threads::blocking(|| {
             marker::create(&self.context.config.data_dir, &uid, &log_directory)
         });
+        self.adopt_address();
         self.adopt_probes();
         self.watch_limits();
         loop {
@@ -306,7 +307,7 @@ impl Actor {
         if let Some(at) = self.reported.trusted_at().filter(|at| *at > base) {
             wake = wake.min(at);
         }
-        if !self.seen.written && !self.seen.gone && !self.writing && !self.context.is_standalone() {
+        if !self.seen.written && !self.seen.gone && !self.writing && self.context.can_report() {
             wake = wake.min(self.token_at + WRITE_EVERY);
         }
         wake.max(base + Duration::from_millis(1))
@@ -335,7 +336,7 @@ impl Actor {
             .is_current(&new, is_node_ready, Instant::now());
         let held = (self.replaced_by).filter(|until| now < *until && !is_ready(Some(&new)));
         let is_due = !self.seen.written && !self.seen.gone && held.is_none();
-        if is_due && !self.writing && self.tokens > 0 && !self.context.is_standalone() {
+        if is_due && !self.writing && self.tokens > 0 && self.context.can_report() {
             self.tokens -= 1;
             self.writing = true;
             self.reported.begin_write();

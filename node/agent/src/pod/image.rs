@@ -68,7 +68,8 @@ pub(crate) async fn ensure(
         let _ = context.imported.clone().wait_for(|done| *done).await;
         found = find(context, image, &[]).await;
     }
-    let may_reuse = !matches!(policy, PullPolicy::Always);
+    // A site without its servers rarely has its registry.
+    let may_reuse = !matches!(policy, PullPolicy::Always) || context.is_offline();
     if may_reuse && let Some(found) = found.map_err(uninspected)? {
         return present(found);
     }

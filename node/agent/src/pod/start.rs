@@ -156,7 +156,7 @@ async fn build(
     }
     let objects = context
         .objects
-        .of_environment(&context.api, pod, container)
+        .of_environment(&context.api, pod, container, &context.config.offline)
         .await
         .map_err(|e| SpecError::config(e.to_string()))?;
     let facts = context.facts(&order.ips);

@@ -9,7 +9,6 @@ mod pressure;
 mod rank;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
@@ -59,7 +58,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, images: Arc<Collector>, node
 impl Manager {
     async fn synchronize(&mut self) {
         let mut due = self.observe();
-        if !self.context.pods_known.load(Ordering::Acquire) {
+        if !self.context.pods.are_known() {
             return;
         }
         let mut resources: Vec<_> = due.iter().map(|it| it.signal.resource()).collect();

@@ -3,6 +3,7 @@
 //! Keyed by UID: two pods of one name are two pods. A pod that the API server no longer knows is ended, never kept. One
 //! that is new is taken or refused here, one after the other, so that no two are counted against the same room.
 
+mod offline;
 mod resizes;
 mod standalone;
 mod statics;
@@ -10,7 +11,6 @@ mod statics;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use caravel_runtime::{Container, Sandbox};
@@ -320,6 +320,8 @@ impl Bound {
             }
         }
         let mut pods: Vec<Pod> = listed.into_values().collect();
+        let is_offline = self.context.is_offline();
+        pods.retain(|pod| !is_offline || self.may_resume(pod));
         let begun = |pod: &Pod| pod.status.as_ref().is_some_and(|s| s.start_time.is_some());
         let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|t| t.0);
         // Those that were taken before count before any new one is looked at.
@@ -327,9 +329,10 @@ impl Bound {
         for pod in pods {
             self.apply(pod).await;
         }
-        self.end_orphans(|uid| !is_static(uid));
+        // Only a server can say that a pod is gone.
+        self.end_orphans(|uid| !is_static(uid) && !is_offline);
         self.follow_statics().await;
-        self.context.pods_known.store(true, Ordering::Release);
+        self.context.pods.mark_known();
         self.context.rules_changed.notify_one();
         self.context.policy_feed.changed.notify_one();
     }

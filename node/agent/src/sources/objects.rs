@@ -17,9 +17,9 @@ use kube::api::PostParams;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::container::env;
 use crate::sources::api::{Api, code};
 use crate::sources::watch_manager::{self, Key, Kind, WatchManager};
+use crate::{CachedObjects, OfflineMode};
 
 /// In every namespace, and in every pod that has a token.
 const ROOT_CA: &str = "kube-root-ca.crt";
@@ -68,7 +68,7 @@ impl ObjectCache {
             .into_iter()
             .map(|request| self.token(api, pod, request));
         let (objects, tokens) = tokio::join!(
-            fetch(api, pod, needs.config_maps, needs.secrets),
+            fetch(api, None, pod, needs.config_maps, needs.secrets),
             futures::future::join_all(tokens)
         );
         let mut objects = objects?;
@@ -93,15 +93,20 @@ impl ObjectCache {
         Ok(objects)
     }
 
-    /// What a container's environment refers to: for most, nothing.
+    /// What a container's environment refers to: for most, nothing. With the offline cache, it can restart during an outage.
     pub async fn of_environment(
         &self,
         api: &Api,
         pod: &Pod,
         container: &Container,
+        offline: &OfflineMode,
     ) -> Result<Objects, FetchError> {
-        let (maps, secrets) = env::needs(container);
-        fetch(api, pod, maps, secrets).await
+        let (maps, secrets) = caravel_volumes::env_needs(container);
+        let cache = match offline {
+            OfflineMode::Standby(cache) => Some(cache),
+            OfflineMode::Disabled | OfflineMode::Active(_) => None,
+        };
+        fetch(api, cache, pod, maps, secrets).await
     }
 
     /// Whether the pod's volumes are behind the objects that they are made of.
@@ -219,6 +224,7 @@ fn version(objects: &Objects, key: &Key) -> Option<u64> {
 
 async fn fetch(
     api: &Api,
+    cache: Option<&CachedObjects>,
     pod: &Pod,
     maps: BTreeSet<String>,
     secrets: BTreeSet<String>,
@@ -226,10 +232,10 @@ async fn fetch(
     let namespace = pod.metadata.namespace();
     let maps = maps
         .into_iter()
-        .map(|name| get::<ConfigMap>(api, namespace, name, "configmap"));
+        .map(|name| get::<ConfigMap>(api, cache, namespace, name, "configmap"));
     let secrets = secrets
         .into_iter()
-        .map(|name| get::<Secret>(api, namespace, name, "secret"));
+        .map(|name| get::<Secret>(api, cache, namespace, name, "secret"));
     let (maps, secrets) = tokio::join!(
         futures::future::try_join_all(maps),
         futures::future::try_join_all(secrets)
@@ -250,8 +256,10 @@ async fn fetch(
 
 type Named<K> = (String, Option<Arc<K>>);
 
+/// `cache` is used if no server responds.
 async fn get<K>(
     api: &Api,
+    cache: Option<&CachedObjects>,
     namespace: &str,
     name: String,
     kind: &'static str,
@@ -262,10 +270,23 @@ where
     match api.request(api.namespaced::<K>(namespace).get(&name)).await {
         Ok(object) => Ok((name, Some(Arc::new(object)))),
         Err(error) if code(&error) == Some(404) => Ok((name, None)),
-        Err(error) => Err(FetchError {
-            kind,
-            name,
-            source: Box::new(error),
-        }),
+        Err(error) => {
+            let is_outage = code(&error).is_none_or(|code| code >= 500);
+            let cached = cache.filter(|_| is_outage).and_then(|cache| {
+                let json = cache.0(K::URL_PATH_SEGMENT, namespace, &name)?;
+                let decode = |json: String| caravel_codec::from_slice(json.as_bytes());
+                caravel_threads::blocking(|| json.map(decode))
+                    .transpose()
+                    .ok()
+            });
+            match cached {
+                Some(object) => Ok((name, object.map(Arc::new))),
+                None => Err(FetchError {
+                    kind,
+                    name,
+                    source: Box::new(error),
+                }),
+            }
+        }
     }
 }

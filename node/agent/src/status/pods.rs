@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::core::v1::Pod;
@@ -72,6 +73,7 @@ pub struct ContainerView {
 #[derive(Clone, Debug, Default)]
 pub struct Pods {
     views: Arc<RwLock<BTreeMap<String, Arc<PodView>>>>,
+    are_known: Arc<AtomicBool>,
     probes: Arc<RwLock<BTreeMap<String, BTreeMap<ProbeResult, u64>>>>,
     /// What CSI drivers report, by the volume's path.
     usage: Arc<RwLock<BTreeMap<PathBuf, VolumeUsage>>>,
@@ -84,6 +86,22 @@ pub(crate) type VolumeUsage = [Option<[u64; 3]>; 2];
 pub(crate) type ProbeResult = (String, &'static str, bool);
 
 impl Pods {
+    /// Whether the pods that ran before this daemon started are all here.
+    pub(crate) fn are_known(&self) -> bool {
+        self.are_known.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn mark_known(&self) {
+        self.are_known.store(true, Ordering::Release);
+    }
+
+    /// The pods with their current status. `None` until all are known and have one.
+    pub fn with_status(&self) -> Option<Vec<Arc<Pod>>> {
+        let views = self.are_known().then(|| self.list())?;
+        let pod = |view: &Arc<PodView>| view.pod.status.is_some().then(|| view.pod.clone());
+        views.iter().map(pod).collect()
+    }
+
     pub(crate) fn report_volume(&self, path: &std::path::Path, usage: Option<VolumeUsage>) {
         match usage {
             Some(usage) => self.usage.write().insert(path.to_owned(), usage),

@@ -12,6 +12,8 @@ pub(super) const NODE: &[&str] = &[
     "image-store",
     "images/caravel-lab-*",
     "network/<id>",
+    "offline-cache",
+    "offline-cache.new",
     "pod-network.json",
     "pod-network.new",
     "pods/<id>",
@@ -24,6 +26,8 @@ pub(super) const NODE: &[&str] = &[
     "tls/servers.new",
     "volumes/.moved-from",
 ];
+/// Below `/etc/caravel`, whatever `etc-dir` is.
+pub(super) const NODE_KEYS: &[&str] = &["offline-cache.key", "offline-cache.key.new"];
 /// Below `node-data-dir`.
 pub(super) const VOLUMES: &[&str] = &["volumes/pvc-<id>_*", "volumes/.going/pvc-<id>_*"];
 pub(super) const KUBELET: &[&str] = &["pods/<id>"];

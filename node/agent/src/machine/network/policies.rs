@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
@@ -195,7 +194,7 @@ async fn machine(
         api_aliases: Vec::new(),
     };
     if needs_rules {
-        if !context.pods_known.load(Ordering::Acquire) {
+        if !context.pods.are_known() {
             return None;
         }
         for (uid, it) in network.addresses().await {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use caravel_net::{Cidrs, Port, node};
@@ -219,7 +218,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, cluster: Cluster) {
 fn machine(context: &NodeContext, cluster: &Cluster) -> Option<Machine> {
     let has_slices = cluster.slices.wait_until_ready().now_or_never().is_some();
     cluster.nodes.wait_until_ready().now_or_never()?.ok()?;
-    let known = *context.services_known.borrow() && context.pods_known.load(Ordering::Acquire);
+    let known = *context.services_known.borrow() && context.pods.are_known();
     let own = cluster.nodes.get(&ObjectRef::new(&context.config.name));
     (known && has_slices).then(|| Machine {
         ranges: service_ranges(&cluster.ranges),

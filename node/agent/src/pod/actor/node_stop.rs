@@ -1,8 +1,9 @@
-//! Stops a pod's containers on the node's initiative: for an eviction, a shutdown, or a new pod CIDR.
+//! Stops a pod's containers on the node's initiative: for an eviction, a shutdown, or a new pod CIDR. Also recovers its address.
 
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
+use caravel_network::ipam;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
@@ -46,6 +47,19 @@ impl Actor {
         };
         for deadline in self.deadlines.values() {
             deadline.send_if_modified(|at| std::mem::replace(at, nearer.min(*at)) > nearer);
+        }
+    }
+
+    /// The status lacks the address of a pod that got it without a server, and the probes of its running containers need it now.
+    /// Creating the sandbox again finds the rest.
+    pub(super) fn adopt_address(&mut self) {
+        if self.netns.is_none() || !self.seen.runs() {
+            return;
+        }
+        let addresses = self.context.config.address_dir();
+        let stored = caravel_threads::blocking(|| ipam::stored(&addresses, self.uid()));
+        if stored.is_some() && stored != self.seen.ip {
+            (self.seen.sandbox, self.seen.ip, self.seen.second_ip) = (Stage::Absent, stored, None);
         }
     }
 

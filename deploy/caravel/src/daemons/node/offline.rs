@@ -1,0 +1,218 @@
+//! `--offline-cache`: runs the node against its cluster or against its cache, and reloads it to change between the two (ADR 55).
+//!
+//! A node that has synchronized with a server stays with it through a later outage, and so keeps the endpoints on other nodes.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use caravel_agent::{CachedObjects, NodeConfig, OfflineMode, Pods};
+use caravel_bootstrap::pinned_cluster;
+use caravel_client::fence::Cluster;
+use caravel_client::{Api, connect};
+use caravel_offline::{CacheFile, Consumer, LocalServer, Owner, Recorder, Snapshot};
+use caravel_threads::{DedicatedThread, spawn_blocking};
+use k8s_openapi::api::core::v1::Node;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::Parts;
+
+/// Less than static pods wait, so that they start with the variables of Services.
+const WAIT_AT_BOOT: Duration = Duration::from_secs(8);
+/// After a restart of the daemon alone. The previous one's rules still reach other nodes' pods, which the cache does not.
+const WAIT_AFTER_RESTART: Duration = Duration::from_secs(300);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
+const PROBE_PAUSE: Duration = Duration::from_secs(1);
+/// In the run directory, while the node's rules are from a server.
+const SYNCED: &str = "offline-cache.synced";
+
+fn cache_file(data_dir: &Path) -> CacheFile {
+    CacheFile {
+        path: data_dir.join(caravel_offline::FILE),
+        key: caravel_offline::KEY_FILE.into(),
+    }
+}
+
+/// For a node without the setting.
+pub(super) fn delete_cache(data_dir: &Path) {
+    if let Err(error) = cache_file(data_dir).delete() {
+        tracing::warn!(%error, "the offline cache is switched off, but could not be deleted");
+    }
+}
+
+struct Switch {
+    parts: Parts,
+    file: CacheFile,
+    cluster: Arc<dyn Fn() -> Option<Cluster> + Send + Sync>,
+    probe: kube::Client,
+    synced_marker: PathBuf,
+    /// For the recorder and the local server.
+    thread: DedicatedThread,
+    shutdown: CancellationToken,
+}
+
+/// As [`Parts::run`]. `pinned` is the file with the node's cluster.
+pub(super) async fn run(
+    parts: Parts,
+    pinned: PathBuf,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
+    let config = &parts.agent;
+    let ca = config.client.ca.clone();
+    let switch = Switch {
+        file: cache_file(&config.data_dir),
+        cluster: Arc::new(move || pinned_cluster::load(&pinned, &ca)),
+        probe: connect::client(&config.client, &config.client.servers[0])?,
+        synced_marker: config.run_dir.join(SYNCED),
+        thread: DedicatedThread::start("offline-cache").context("start a thread")?,
+        shutdown: shutdown.clone(),
+        parts,
+    };
+    let mut cache = None;
+    if !switch.synced_marker.exists() {
+        let waiting = switch.cache_unless_reachable(WAIT_AT_BOOT);
+        cache = shutdown.run_until_cancelled(waiting).await.flatten();
+    }
+    while !shutdown.is_cancelled() {
+        match cache.take() {
+            Some(snapshot) => Box::pin(switch.run_offline(snapshot)).await?,
+            None => cache = Box::pin(switch.run_online()).await?,
+        }
+    }
+    Ok(())
+}
+
+impl Switch {
+    fn config(&self) -> &NodeConfig {
+        &self.parts.agent
+    }
+
+    /// Returns the cache if the node is to run from it: the servers were lost before they had sent everything.
+    async fn run_online(&self) -> anyhow::Result<Option<Snapshot>> {
+        let stop = self.shutdown.child_token();
+        let (sender, mut synced) = watch::channel(None::<Snapshot>);
+        let recorded = synced.clone();
+        let lookup = move |resource: &str, namespace: &str, name: &str| {
+            recorded
+                .borrow()
+                .as_ref()?
+                .lookup(resource, namespace, name)
+        };
+        let recorder = Recorder {
+            file: self.file.clone(),
+            node: self.config().name.clone(),
+            cluster: self.cluster.clone(),
+            client: self.config().client.clone(),
+            ingress_client: self.parts.ingress.clone(),
+            synced: sender,
+        };
+        let recording = self.thread.run(recorder.run(stop.clone()));
+        let patience = if self.synced_marker.exists() {
+            WAIT_AFTER_RESTART
+        } else {
+            WAIT_AT_BOOT
+        };
+        let lost = async {
+            loop {
+                sleep(WAIT_AT_BOOT).await;
+                if timeout(patience, self.until_reachable()).await.is_err() {
+                    break;
+                }
+            }
+            match self.load().await {
+                Some(snapshot) => snapshot,
+                None => std::future::pending().await,
+            }
+        };
+        let fallback = async {
+            tokio::select! {
+                true = async { synced.wait_for(Option::is_some).await.is_ok() } => {
+                    drop(std::fs::write(&self.synced_marker, ""));
+                    None
+                }
+                snapshot = lost => {
+                    self.reload(&stop).await;
+                    Some(snapshot)
+                }
+            }
+        };
+        let mut parts = self.parts.clone();
+        parts.agent.offline = OfflineMode::Standby(CachedObjects(Arc::new(lookup)));
+        let (result, recorded, cache) = tokio::join!(
+            Box::pin(parts.run(stop.clone())),
+            recording,
+            stop.run_until_cancelled(fallback)
+        );
+        result.and(recorded).map(|()| cache.flatten())
+    }
+
+    /// Until a server is reachable.
+    async fn run_offline(&self, snapshot: Snapshot) -> anyhow::Result<()> {
+        tracing::warn!("no server is reachable: running this node from its offline cache");
+        drop(std::fs::remove_file(&self.synced_marker));
+        let server = LocalServer::bind(snapshot).context("serve the offline cache")?;
+        let pods = Pods::default();
+        let mut parts = self.parts.clone();
+        parts.agent.offline = OfflineMode::Active(pods.clone());
+        parts.agent.client = server.client(Consumer::Agent);
+        parts.dns = server.client(Consumer::Dns);
+        parts.ingress = server.client(Consumer::Ingress);
+        let serving = self.thread.run(server.run(move || pods.with_status()));
+        let stop = self.shutdown.child_token();
+        let until_online = async {
+            self.until_reachable().await;
+            tracing::info!("a server is reachable: leaving the offline cache");
+            self.reload(&stop).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = Box::pin(parts.run(stop.clone())) => result,
+            Err(error) = serving => Err(error).context("serve the offline cache"),
+            never = until_online => never,
+        }
+    }
+
+    /// A daemon that is stopping its pods is not interrupted.
+    async fn reload(&self, stop: &CancellationToken) {
+        if self.config().drain.is_requested() {
+            std::future::pending::<()>().await;
+        }
+        stop.cancel();
+    }
+
+    async fn cache_unless_reachable(&self, patience: Duration) -> Option<Snapshot> {
+        let snapshot = self.load().await?;
+        let is_reachable = timeout(patience, self.until_reachable()).await.is_ok();
+        (!is_reachable).then_some(snapshot)
+    }
+
+    async fn load(&self) -> Option<Snapshot> {
+        let (file, cluster) = (self.file.clone(), self.cluster.clone());
+        let node = self.config().name.clone();
+        let load = move || file.load(cluster().map(|cluster| Owner { node, cluster }).as_ref());
+        spawn_blocking(load).await.unwrap_or_else(|error| {
+            tracing::warn!(
+                "the offline cache {} is not used: {error}. Only static pods can start until a server is reachable, which also replaces the cache",
+                self.file.path.display()
+            );
+            None
+        })
+    }
+
+    /// A server that refuses the node counts: the cache must not overrule it.
+    async fn until_reachable(&self) {
+        let nodes = Api::<Node>::all(self.probe.clone());
+        loop {
+            match timeout(PROBE_TIMEOUT, nodes.get(&self.config().name)).await {
+                Ok(Ok(_)) => return,
+                Ok(Err(kube::Error::Api(status))) if matches!(status.code, 401 | 403 | 404) => {
+                    return;
+                }
+                _ => sleep(PROBE_PAUSE).await,
+            }
+        }
+    }
+}

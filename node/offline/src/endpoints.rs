@@ -1,0 +1,149 @@
+//! Corrects the cached EndpointSlices from the state of the node's pods, in place of the controller. Pure.
+//!
+//! A pod is identified by its UID, never by its address, which another pod may have by now.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use caravel_api::ObjectMetaExt;
+use caravel_pod::status::{is_ready, is_terminal};
+use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
+
+use crate::snapshot::{Json, Section, Snapshot};
+use crate::source::Source;
+use crate::trim::{static_uid, target_pod};
+
+#[derive(PartialEq)]
+pub(crate) struct LocalPod {
+    addresses: Vec<String>,
+    is_ready: bool,
+}
+
+/// By UID.
+pub(crate) type LocalPods = BTreeMap<String, LocalPod>;
+
+pub(crate) fn local_pods(pods: &[Arc<Pod>]) -> LocalPods {
+    let local = |pod: &Arc<Pod>| {
+        let ips = pod.status.as_ref()?.pod_ips.as_ref()?;
+        let local = LocalPod {
+            addresses: ips.iter().map(|it| it.ip.clone()).collect(),
+            is_ready: is_ready(pod),
+        };
+        (!is_terminal(pod)).then(|| (pod.metadata.uid().to_owned(), local))
+    };
+    pods.iter().filter_map(local).collect()
+}
+
+pub(crate) struct Endpoints {
+    slices: Vec<EndpointSlice>,
+    /// The namespaces and names of the Services with `publishNotReadyAddresses`.
+    always_ready: BTreeSet<(String, String)>,
+    /// Endpoints name mirror pods. From their UIDs to those of the static pods.
+    static_uids: BTreeMap<String, String>,
+}
+
+impl Endpoints {
+    pub fn new(snapshot: &Snapshot) -> Self {
+        let always_ready = |service: Service| {
+            let name = (service.metadata.namespace?, service.metadata.name?);
+            service.spec?.publish_not_ready_addresses?.then_some(name)
+        };
+        let uids = |pod: Pod| Some((pod.metadata.uid.clone()?, static_uid(&pod)?.clone()));
+        let services = snapshot.objects(&Source::Services.path());
+        let pods = snapshot.objects(&Source::Pods.path());
+        Self {
+            slices: snapshot.objects(&Source::EndpointSlices.path()).collect(),
+            always_ready: services.filter_map(always_ready).collect(),
+            static_uids: pods.filter_map(uids).collect(),
+        }
+    }
+
+    pub fn correct(&self, pods: &LocalPods) -> Section {
+        let mut section = Section::new();
+        for slice in &self.slices {
+            let mut corrected = slice.clone();
+            if let Some(endpoints) = &mut corrected.endpoints {
+                endpoints.retain_mut(|endpoint| self.update(endpoint, slice, pods).is_some());
+            }
+            let key = format!("{}/{}", slice.metadata.namespace(), slice.metadata.name());
+            section.insert(key, Json::of_object(&corrected));
+        }
+        section
+    }
+
+    /// `None` if the endpoint's pod does not run here with an address of the slice's family.
+    fn update(
+        &self,
+        endpoint: &mut Endpoint,
+        slice: &EndpointSlice,
+        pods: &LocalPods,
+    ) -> Option<()> {
+        let Some(target) = target_pod(endpoint) else {
+            return Some(());
+        };
+        let uid = target.uid.as_ref()?;
+        let pod = pods.get(self.static_uids.get(uid).unwrap_or(uid))?;
+        let is_ipv6 = slice.address_type == "IPv6";
+        let address = pod
+            .addresses
+            .iter()
+            .find(|it| it.contains(':') == is_ipv6)?;
+        let labels = slice.metadata.labels.as_ref()?;
+        let service = labels.get(caravel_net::SERVICE_NAME_LABEL)?.clone();
+        let service = (slice.metadata.namespace().to_owned(), service);
+        endpoint.addresses = vec![address.clone()];
+        endpoint.conditions = Some(EndpointConditions {
+            ready: Some(pod.is_ready || self.always_ready.contains(&service)),
+            serving: Some(pod.is_ready),
+            terminating: Some(false),
+        });
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, from_value, json};
+
+    #[test]
+    fn an_endpoint_follows_its_pod_and_not_its_address() {
+        let mirror = json!({"metadata": {"uid": "mirror", "annotations": {"kubernetes.io/config.mirror": "static"}}});
+        let eager = json!({"metadata": {"namespace": "a", "name": "eager"}, "spec": {"publishNotReadyAddresses": true}});
+        // The Service, the UID in its endpoint at 10.42.0.2, the pod that runs, and the endpoint's address and readiness.
+        #[rustfmt::skip]
+        let cases = [
+            ("web", Some("u"), ("u", "10.42.0.2", "Running", "True"), Some(("10.42.0.2", true))),
+            ("web", Some("u"), ("u", "10.42.0.9", "Running", "True"), Some(("10.42.0.9", true))),
+            ("web", Some("u"), ("u", "10.42.0.2", "Running", "False"), Some(("10.42.0.2", false))),
+            ("eager", Some("u"), ("u", "10.42.0.2", "Running", "False"), Some(("10.42.0.2", true))),
+            ("eager", Some("u"), ("u", "10.42.0.2", "Failed", "False"), None),
+            ("web", Some("u"), ("other", "10.42.0.2", "Running", "True"), None),
+            ("web", Some("u"), ("u", "fd00::2", "Running", "True"), None),
+            ("web", Some("mirror"), ("static", "10.42.0.3", "Running", "True"), Some(("10.42.0.3", true))),
+            ("web", None, ("u", "10.42.0.9", "Running", "False"), Some(("10.42.0.2", true))),
+        ];
+        for (service, target, (uid, ip, phase, ready), expected) in cases {
+            let target = target.map(|uid| json!({"kind": "Pod", "uid": uid}));
+            let slice = json!({
+                "metadata": {"namespace": "a", "name": "s", "labels": {caravel_net::SERVICE_NAME_LABEL: service}},
+                "addressType": "IPv4",
+                "endpoints": [{"addresses": ["10.42.0.2"], "targetRef": target}],
+            });
+            let snapshot = from_value(json!({
+                Source::Pods.path(): {"a/mirror": mirror},
+                Source::Services.path(): {"a/eager": eager},
+                Source::EndpointSlices.path(): {"a/s": slice},
+            }));
+            let status = json!({"phase": phase, "podIPs": [{"ip": ip}], "conditions": [{"type": "Ready", "status": ready}]});
+            let pod = from_value(json!({"metadata": {"uid": uid}, "status": status})).unwrap();
+            let section = Endpoints::new(&snapshot.unwrap()).correct(&local_pods(&[pod]));
+            let slice: Value = serde_json::from_str(section["a/s"].text()).unwrap();
+            let endpoint = &slice["endpoints"][0];
+            let is_ready = endpoint["conditions"]["ready"] != false;
+            let found = endpoint["addresses"][0].as_str().map(|ip| (ip, is_ready));
+            assert_eq!(found, expected, "{service} {target:?} {uid} {ip} {phase}");
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! Reads one source from the API, as an endless stream of changes. Failures are retried, and never taken for absence.
+
+use std::future::ready;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_client::Api;
+use caravel_codec::Codec;
+use caravel_ingress_rules::feed::Update as CertificateUpdate;
+use caravel_pod::policy_feed::{HEARTBEAT, Update as PolicyUpdate};
+use caravel_threads::blocking;
+use futures::stream::{self, BoxStream};
+use futures::{AsyncBufReadExt as _, StreamExt as _, TryStreamExt as _};
+use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
+use k8s_openapi::api::core::v1::{
+    ConfigMap, PersistentVolume, PersistentVolumeClaim, Secret, Service, ServiceAccount,
+};
+use k8s_openapi::api::networking::v1::{IngressClass, ServiceCIDR};
+use k8s_openapi::api::node::v1::RuntimeClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::{Metadata, Resource};
+use kube::Client;
+use kube::api::PostParams;
+use kube::runtime::WatchStreamExt as _;
+use kube::runtime::watcher::{Config, Event};
+use tokio::time::{sleep, timeout};
+
+use crate::snapshot::{Change, Json, Section};
+use crate::source::{PodRef, Source};
+use crate::trim::{self, Trim};
+
+const RETRY: Duration = Duration::from_secs(5);
+const DEADLINE: Duration = Duration::from_secs(65);
+/// For the kinds that a node may not watch. What it needs of them is immutable.
+const REREAD: Duration = Duration::from_secs(3600);
+/// Each renewal is a write. A fresh token would not outlast a long outage either.
+const TOKEN_RENEWAL: Duration = Duration::from_secs(12 * 3600);
+const PAGE_SIZE: u32 = 100;
+
+pub(crate) type Changes = BoxStream<'static, Change>;
+
+pub(crate) struct Clients {
+    pub node: String,
+    pub own: Client,
+    /// Only the proxy's credential may read the certificates of Ingresses.
+    pub ingress: Client,
+}
+
+impl Clients {
+    pub fn follow(&self, source: &Source) -> Changes {
+        let own = self.own.clone();
+        let paged = Config::default().page_size(PAGE_SIZE);
+        let named = |name: &str| Config::default().fields(&format!("metadata.name={name}"));
+        match source {
+            Source::Pods => {
+                let bound = paged.fields(&format!("spec.nodeName={}", self.node));
+                self.watch(Api::all(own), bound, trim::pod)
+            }
+            Source::Services => self.watch::<Service>(Api::all(own), paged, trim::last_applied),
+            Source::EndpointSlices => self.watch(Api::all(own), paged, trim::slice),
+            Source::Nodes => self.watch(Api::all(own), paged, trim::node),
+            Source::Ingresses => self.watch(Api::all(own), paged, trim::ingress),
+            Source::ServiceCidrs => {
+                self.watch::<ServiceCIDR>(Api::all(own), paged, trim::last_applied)
+            }
+            Source::IngressClasses => {
+                self.watch::<IngressClass>(Api::all(own), paged, trim::last_applied)
+            }
+            Source::TrustBundles => {
+                self.watch::<ClusterTrustBundle>(Api::all(own), paged, trim::last_applied)
+            }
+            Source::ConfigMap(namespace, name) => {
+                let api = Api::<ConfigMap>::namespaced(own, namespace);
+                self.watch(api, named(name), trim::last_applied)
+            }
+            Source::Secret(namespace, name) => {
+                let api = Api::<Secret>::namespaced(own, namespace);
+                self.watch(api, named(name), trim::last_applied)
+            }
+            Source::Claim(pod, name) => {
+                let is_bound = |claim: &PersistentVolumeClaim| {
+                    let phase = claim.status.as_ref().and_then(|it| it.phase.as_deref());
+                    phase == Some("Bound")
+                };
+                poll(Api::namespaced(own, &pod.namespace), name, is_bound)
+            }
+            Source::Volume(name) => poll::<PersistentVolume>(Api::all(own), name, |_| true),
+            Source::RuntimeClass(name) => poll::<RuntimeClass>(Api::all(own), name, |_| true),
+            Source::Token {
+                pod,
+                account,
+                audience,
+                seconds,
+            } => token(own, pod, account, audience, *seconds),
+            Source::Policies => feed(own, source.path(), policy_line),
+            Source::IngressCertificates => {
+                feed(self.ingress.clone(), source.path(), certificate_line)
+            }
+        }
+    }
+
+    fn watch<K>(&self, api: Api<K>, config: Config, trim: Trim<K>) -> Changes
+    where
+        K: Metadata<Ty = ObjectMeta> + Codec + Send + 'static,
+    {
+        let node = self.node.clone();
+        let entry = move |object: K| {
+            let key = key(object.metadata());
+            (key, blocking(|| trim(object, &node).map(encode)))
+        };
+        let mut listed = Section::new();
+        let events = api.watcher(config).default_backoff();
+        let changes = events.filter_map(move |event| {
+            ready(match event {
+                Ok(Event::Init) => {
+                    listed.clear();
+                    None
+                }
+                Ok(Event::InitApply(object)) => {
+                    let (key, json) = entry(object);
+                    listed.extend(json.map(|json| (key, json)));
+                    None
+                }
+                Ok(Event::InitDone) => Some(Change::Replace(std::mem::take(&mut listed))),
+                Ok(Event::Apply(object)) => {
+                    let (key, json) = entry(object);
+                    Some(Change::Set(key, json))
+                }
+                Ok(Event::Delete(object)) => Some(Change::Set(key(object.metadata()), None)),
+                Err(error) => {
+                    tracing::debug!(kind = K::KIND, %error, "the offline cache cannot watch");
+                    None
+                }
+            })
+        });
+        changes.boxed()
+    }
+}
+
+fn key(metadata: &ObjectMeta) -> String {
+    match metadata.namespace() {
+        "" => metadata.name().to_owned(),
+        namespace => format!("{namespace}/{}", metadata.name()),
+    }
+}
+
+fn encode<K: Metadata<Ty = ObjectMeta> + Codec>(mut object: K) -> Json {
+    trim::version(object.metadata_mut());
+    Json::of_object(&object)
+}
+
+/// Repeats `read`, which returns a section and the time until the next read.
+fn repeat<F>(read: impl Fn() -> F + Send + 'static) -> Changes
+where
+    F: Future<Output = kube::Result<(Section, Duration)>> + Send + 'static,
+{
+    let reads = stream::unfold(Duration::ZERO, move |pause| {
+        let reading = read();
+        async move {
+            sleep(pause).await;
+            let result = timeout(DEADLINE, reading).await.ok();
+            Some(match result.and_then(Result::ok) {
+                Some((section, pause)) => (Some(Change::Replace(section)), pause),
+                None => (None, RETRY),
+            })
+        }
+    });
+    reads.filter_map(ready).boxed()
+}
+
+fn poll<K>(api: Api<K>, name: &str, is_final: fn(&K) -> bool) -> Changes
+where
+    K: Resource + Metadata<Ty = ObjectMeta> + Codec + Send + 'static,
+{
+    let shared = std::sync::Arc::new((api, name.to_owned()));
+    repeat(move || {
+        let shared = shared.clone();
+        async move {
+            let (api, name) = &*shared;
+            let object = api.get_opt(name).await?;
+            let is_final = object.as_ref().is_some_and(is_final);
+            let section = object.map(|object| (key(object.metadata()), encode(object)));
+            let pause = if is_final { REREAD } else { RETRY };
+            Ok((Section::from_iter(section), pause))
+        }
+    })
+}
+
+fn token(client: Client, pod: &PodRef, account: &str, audience: &str, seconds: i64) -> Changes {
+    let audiences = (!audience.is_empty()).then(|| audience.to_owned());
+    let request = TokenRequest {
+        spec: Some(TokenRequestSpec {
+            audiences: Some(Vec::from_iter(audiences)),
+            expiration_seconds: Some(seconds),
+            bound_object_ref: Some(BoundObjectReference {
+                api_version: Some("v1".into()),
+                kind: Some("Pod".into()),
+                name: Some(pod.name.clone()),
+                uid: Some(pod.uid.clone()),
+            }),
+            ..TokenRequestSpec::default()
+        }),
+        ..TokenRequest::default()
+    };
+    let api = Api::<ServiceAccount>::namespaced(client, &pod.namespace);
+    let shared = std::sync::Arc::new((api, account.to_owned(), request));
+    repeat(move || {
+        let shared = shared.clone();
+        async move {
+            let (api, account, request) = &*shared;
+            let params = PostParams::default();
+            let response = api.create_subresource("token", account, &params, request);
+            let section = [(account.clone(), Json::of_object(&response.await?))];
+            Ok((section.into(), TOKEN_RENEWAL))
+        }
+    })
+}
+
+/// A line of the NetworkPolicy feed or the certificate feed. Lines are stored as they are.
+enum Line {
+    Set(String),
+    Remove(String),
+    Synced,
+    Ignored,
+}
+
+/// Pods are ignored: the node knows its own, and the others' addresses will be outdated.
+fn policy_line(line: &str) -> serde_json::Result<Line> {
+    let (key, exists) = match serde_json::from_str(line)? {
+        PolicyUpdate::Policy(key, policy) => (key, policy.is_some()),
+        PolicyUpdate::Namespace(name, labels) => (name, labels.is_some()),
+        PolicyUpdate::Pod(..) => return Ok(Line::Ignored),
+        PolicyUpdate::Synced(_) => return Ok(Line::Synced),
+    };
+    Ok(if exists {
+        Line::Set(key)
+    } else {
+        Line::Remove(key)
+    })
+}
+
+fn certificate_line(line: &str) -> serde_json::Result<Line> {
+    let key = |name: caravel_api::ObjectName| format!("{}/{}", name.namespace, name.name);
+    Ok(match serde_json::from_str(line)? {
+        CertificateUpdate::Secret { name, .. } => Line::Set(key(name)),
+        CertificateUpdate::Removed(name) => Line::Remove(key(name)),
+        CertificateUpdate::Synced => Line::Synced,
+    })
+}
+
+type Parse = fn(&str) -> serde_json::Result<Line>;
+
+fn feed(client: Client, path: String, parse: Parse) -> Changes {
+    let attempts = stream::repeat_with(move || {
+        let changes = stream::once(open_feed(client.clone(), path.clone(), parse)).try_flatten();
+        let until_error = changes.scan((), |(), change| {
+            let log = |error: &_| tracing::debug!(%error, "the offline cache cannot read a feed");
+            ready(change.inspect_err(log).ok())
+        });
+        let pause = stream::once(sleep(Duration::from_secs(1))).filter_map(|()| ready(None));
+        until_error.chain(pause)
+    });
+    attempts.flatten().boxed()
+}
+
+/// One request. Yields the whole section whenever it is complete and has changed.
+async fn open_feed(
+    client: Client,
+    path: String,
+    parse: Parse,
+) -> anyhow::Result<BoxStream<'static, anyhow::Result<Change>>> {
+    let request = http::Request::get(path).body(Vec::new())?;
+    let body = timeout(DEADLINE, client.request_stream(request)).await??;
+    let start = (body.lines().boxed(), Section::new(), true);
+    let changes = stream::try_unfold(start, move |state| async move {
+        let (mut lines, mut section, mut has_changed) = state;
+        while let Some(line) = timeout(HEARTBEAT * 3, lines.next()).await? {
+            let line = line?;
+            tokio::task::coop::consume_budget().await;
+            match caravel_threads::blocking_if_large(line.len(), || parse(&line))? {
+                Line::Set(key) => drop(section.insert(key, Json::parse(line)?)),
+                Line::Remove(key) => drop(section.remove(&key)),
+                Line::Synced if has_changed => {
+                    let change = Change::Replace(section.clone());
+                    return Ok(Some((change, (lines, section, false))));
+                }
+                Line::Synced | Line::Ignored => continue,
+            }
+            has_changed = true;
+        }
+        Ok(None)
+    });
+    Ok(changes.boxed())
+}

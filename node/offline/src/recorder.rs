@@ -1,0 +1,251 @@
+//! Keeps the cache file current while the node has a server. It writes only after a change, and at a limited rate.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_client::fence::Cluster;
+use caravel_client::{Config, connect};
+use caravel_exporter::warnings::Warning;
+use caravel_threads::blocking;
+use futures::StreamExt as _;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_stream::StreamMap;
+use tokio_util::sync::CancellationToken;
+
+use crate::file::{CacheFile, Owner};
+use crate::follow::{Changes, Clients};
+use crate::snapshot::{Change, Effect, Snapshot};
+use crate::source::{ESSENTIAL, Source, wanted};
+
+const TICK: Duration = Duration::from_millis(500);
+/// Lets a new pod's references and endpoints arrive, so that they share its write.
+const SETTLE: Duration = Duration::from_secs(2);
+const WRITE_EVERY: Duration = Duration::from_secs(10);
+/// When a pod was removed or a NetworkPolicy changed: the file then allows what the cluster no longer does.
+const URGENT_EVERY: Duration = Duration::from_secs(2);
+
+pub struct Recorder {
+    pub file: CacheFile,
+    pub node: String,
+    /// Reads the cluster that the node belongs to, which a restore or a reset changes. May block.
+    pub cluster: Arc<dyn Fn() -> Option<Cluster> + Send + Sync>,
+    pub client: Config,
+    pub ingress_client: Config,
+    /// What the file holds or is about to. `None` until a server has sent all that a node needs.
+    pub synced: watch::Sender<Option<Snapshot>>,
+}
+
+impl Recorder {
+    /// Until `shutdown`, when it writes what is pending.
+    pub async fn run(self, shutdown: CancellationToken) -> anyhow::Result<()> {
+        let client = |config: &Config| {
+            let server = config.servers.first().map_or("", String::as_str);
+            connect::multiplexed_client(config, server)
+        };
+        let clients = Clients {
+            node: self.node.clone(),
+            own: client(&self.client)?,
+            ingress: client(&self.ingress_client)?,
+        };
+        while !shutdown.is_cancelled() {
+            if let Some(cluster) = blocking(|| (self.cluster)()) {
+                let node = self.node.clone();
+                Box::pin(self.record(&clients, Owner { node, cluster }, &shutdown)).await;
+            }
+            shutdown.run_until_cancelled(tokio::time::sleep(TICK)).await;
+        }
+        Ok(())
+    }
+
+    /// Until `shutdown`, or until the node belongs to another cluster.
+    async fn record(&self, clients: &Clients, owner: Owner, shutdown: &CancellationToken) {
+        // The previous content stays until the API has replaced it, so that a restart loses nothing and rewrites little.
+        let previous = blocking(|| self.file.load(Some(&owner)));
+        let mut state = Recording::new(previous.unwrap_or_default().unwrap_or_default());
+        let mut streams = StreamMap::<Source, Changes>::new();
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut failure = None;
+        while !shutdown.is_cancelled() {
+            tokio::select! {
+                () = shutdown.cancelled() => {}
+                _ = ticks.tick() => {}
+                Some((source, change)) = streams.next() => {
+                    blocking(|| state.apply(source, change));
+                    continue;
+                }
+            }
+            let is_same_cluster = blocking(|| {
+                if (self.cluster)().as_ref() != Some(&owner.cluster) {
+                    return false;
+                }
+                state.follow_references(clients, &mut streams);
+                if !state.unread.is_empty() {
+                    return true;
+                }
+                let now = Instant::now();
+                if !self.file.exists() {
+                    state.schedule.changed(now, false);
+                }
+                let is_due = state.schedule.take_due(now, shutdown.is_cancelled());
+                if is_due || self.synced.borrow().is_none() {
+                    self.synced.send_replace(Some(state.snapshot.clone()));
+                }
+                if is_due {
+                    self.save(&owner, &state.snapshot, &mut failure);
+                }
+                true
+            });
+            if !is_same_cluster {
+                return;
+            }
+        }
+    }
+
+    fn save(&self, owner: &Owner, snapshot: &Snapshot, failure: &mut Option<Warning>) {
+        let error = self.file.save(owner, snapshot).err();
+        *failure = error.map(|error| {
+            let path = self.file.path.display();
+            let message = format!("the offline cache {path} is not saved: {error}");
+            if failure.is_none() {
+                tracing::warn!("{message}");
+            }
+            let remedy =
+                "correct that; the node retries. Until then, only static pods start without a server";
+            Warning::problem(message, remedy)
+        });
+    }
+}
+
+struct Recording {
+    snapshot: Snapshot,
+    /// The essential sources that no server has sent yet.
+    unread: BTreeSet<Source>,
+    has_new_references: bool,
+    schedule: Schedule,
+    over_budget: std::collections::BTreeMap<String, Warning>,
+}
+
+impl Recording {
+    fn new(snapshot: Snapshot) -> Self {
+        Self {
+            snapshot,
+            unread: ESSENTIAL.into(),
+            has_new_references: true,
+            schedule: Schedule::default(),
+            over_budget: Default::default(),
+        }
+    }
+
+    fn apply(&mut self, source: Source, change: Change) {
+        self.unread.remove(&source);
+        let path = source.path();
+        let effect = self.snapshot.apply(&path, change);
+        if effect == Effect::Unchanged {
+            return;
+        }
+        if effect == Effect::OverBudget {
+            let message = format!("the offline cache has no room for {path}");
+            let remedy = "the pods that use it will not start without a server: make their ConfigMaps and Secrets smaller";
+            self.over_budget
+                .insert(path, Warning::problem(message, remedy));
+        } else {
+            self.over_budget.remove(&path);
+        }
+        let is_urgent =
+            source == Source::Policies || source == Source::Pods && effect == Effect::Shrunk;
+        self.schedule.changed(Instant::now(), is_urgent);
+        self.has_new_references = true;
+    }
+
+    /// Opens and closes streams, and forgets what no pod refers to any more.
+    fn follow_references(&mut self, clients: &Clients, streams: &mut StreamMap<Source, Changes>) {
+        if !std::mem::take(&mut self.has_new_references) {
+            return;
+        }
+        let mut wanted = wanted(&self.snapshot, &clients.node);
+        let paths = BTreeSet::from_iter(wanted.iter().map(Source::path));
+        self.snapshot.0.retain(|path, _| paths.contains(path));
+        self.over_budget.retain(|path, _| paths.contains(path));
+        for source in Vec::from_iter(streams.keys().cloned()) {
+            if !wanted.remove(&source) {
+                streams.remove(&source);
+            }
+        }
+        for source in wanted {
+            let changes = clients.follow(&source);
+            streams.insert(source, changes);
+        }
+    }
+}
+
+/// Decides when to write. Pure.
+#[derive(Default)]
+struct Schedule {
+    changed_at: Option<Instant>,
+    is_urgent: bool,
+    written_at: Option<Instant>,
+}
+
+impl Schedule {
+    fn changed(&mut self, now: Instant, is_urgent: bool) {
+        self.changed_at.get_or_insert(now);
+        self.is_urgent |= is_urgent;
+    }
+
+    /// If it returns true, the changes count as written.
+    fn take_due(&mut self, now: Instant, is_exiting: bool) -> bool {
+        let Some(changed_at) = self.changed_at else {
+            return false;
+        };
+        let has_rested = |period| self.written_at.is_none_or(|at| now >= at + period);
+        let is_due = is_exiting
+            || self.is_urgent && has_rested(URGENT_EVERY)
+            || now >= changed_at + SETTLE && has_rested(WRITE_EVERY);
+        if is_due {
+            *self = Self {
+                written_at: Some(now),
+                ..Self::default()
+            };
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_of_the_offline_cache_are_debounced() {
+        // The seconds of the changes, whether they are urgent, and the seconds of the writes.
+        for (changes, is_urgent, expected) in [
+            (0..0, false, &[][..]),
+            (0..2, false, &[2]),
+            (0..20, false, &[2, 12, 22]),
+            (0..1, true, &[0]),
+            (0..6, true, &[0, 2, 4, 6]),
+        ] {
+            let start = Instant::now();
+            let mut schedule = Schedule::default();
+            let writes = (0..60).filter(|second| {
+                let now = start + Duration::from_secs(*second);
+                if changes.contains(second) {
+                    schedule.changed(now, is_urgent);
+                }
+                schedule.take_due(now, false)
+            });
+            assert_eq!(Vec::from_iter(writes), expected, "{changes:?}");
+        }
+    }
+
+    #[test]
+    fn a_pending_change_is_written_on_exit() {
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        assert!(!schedule.take_due(now, true));
+        schedule.changed(now, false);
+        assert!(!schedule.take_due(now, false) && schedule.take_due(now, true));
+    }
+}

@@ -1,0 +1,210 @@
+//! Decides the local server's response to a request. Pure.
+//!
+//! An object that the cache does not know is an error, never a 404: a pod would start without an optional Secret that exists.
+
+use std::time::Duration;
+
+use http::{Method, StatusCode, Uri};
+use k8s_openapi::api::authentication::v1::TokenRequest;
+
+use crate::snapshot::{Json, RESOURCE_VERSION, Section, Snapshot};
+use crate::source::{Source, requested_token};
+
+const LONGEST_WATCH: u64 = 600;
+
+/// A client of the local server. Each may read no more than from the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consumer {
+    Agent,
+    Dns,
+    Ingress,
+}
+
+impl Consumer {
+    fn may_read(self, section: &str) -> bool {
+        let own = match self {
+            Self::Agent => return section != Source::IngressCertificates.path(),
+            Self::Dns => vec![Source::Nodes, Source::dns_settings()],
+            Self::Ingress => vec![
+                Source::Ingresses,
+                Source::IngressClasses,
+                Source::IngressCertificates,
+            ],
+        };
+        let mut all = own
+            .iter()
+            .chain(&[Source::Services, Source::EndpointSlices]);
+        all.any(|source| source.path() == section)
+    }
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) enum Reply {
+    Json(String),
+    /// Only EndpointSlices have events.
+    Watch {
+        of_slices: bool,
+        duration: Duration,
+    },
+    /// The lines, and the one that marks them complete and is then the heartbeat.
+    Feed(Vec<Json>, String),
+    Failure(StatusCode, &'static str),
+}
+
+/// Clients retry a 503 at once, and a 504 never.
+const UNAVAILABLE: Reply = Reply::Failure(
+    StatusCode::GATEWAY_TIMEOUT,
+    "no API server is reachable, and the node's offline cache cannot serve this request",
+);
+const FORBIDDEN: Reply = Reply::Failure(StatusCode::FORBIDDEN, "not allowed for this client");
+const NOT_FOUND: Reply = Reply::Failure(StatusCode::NOT_FOUND, "not found");
+
+/// `slices` replaces the snapshot's EndpointSlices.
+pub(crate) fn route(
+    (snapshot, slices): (&Snapshot, &Section),
+    consumer: Consumer,
+    (method, uri, body): (&Method, &Uri, &[u8]),
+) -> Reply {
+    let parameter = |name: &str| {
+        let mut all = form_urlencoded::parse(uri.query()?.as_bytes());
+        Some(all.find(|(key, _)| key == name)?.1.into_owned())
+    };
+    let path = uri.path();
+    let is_list = is_collection(path);
+    // The section, and the key of one object in it.
+    let (name, key) = if method == Method::POST {
+        let request = caravel_codec::from_slice::<TokenRequest>(body).ok();
+        match request.and_then(|request| requested_token(path, &request.spec?)) {
+            Some(section) => (section, None),
+            None => return UNAVAILABLE,
+        }
+    } else if method != Method::GET {
+        return UNAVAILABLE;
+    } else if is_list {
+        let selector = parameter("fieldSelector").unwrap_or_default();
+        match selector.strip_prefix("metadata.name=") {
+            Some(name) => locate(snapshot, &format!("{path}/{name}")),
+            None => (path.to_owned(), None),
+        }
+    } else {
+        locate(snapshot, path)
+    };
+    if !consumer.may_read(&name) {
+        return FORBIDDEN;
+    }
+    let Some(section) = snapshot.0.get(&name) else {
+        return UNAVAILABLE;
+    };
+    let of_slices = name == Source::EndpointSlices.path();
+    let section = if of_slices { slices } else { section };
+    let is_selected = |own: &String| key.as_ref().is_none_or(|key| key == own);
+    let mut objects = section
+        .iter()
+        .filter(|(own, _)| is_selected(own))
+        .map(|(_, json)| json);
+    if name == Source::Policies.path() {
+        let synced = caravel_pod::policy_feed::Update::Synced(u64::MAX);
+        Reply::Feed(objects.cloned().collect(), line(&synced))
+    } else if name == Source::IngressCertificates.path() {
+        let synced = caravel_ingress_rules::feed::Update::Synced;
+        Reply::Feed(objects.cloned().collect(), line(&synced))
+    } else if !is_list {
+        let object = objects.next();
+        object.map_or(NOT_FOUND, |json| Reply::Json(json.text().to_owned()))
+    } else if parameter("watch").is_some() {
+        let seconds = parameter("timeoutSeconds").and_then(|text| text.parse().ok());
+        let duration = Duration::from_secs(seconds.unwrap_or(LONGEST_WATCH).min(LONGEST_WATCH));
+        Reply::Watch {
+            of_slices,
+            duration,
+        }
+    } else {
+        let items = Vec::from_iter(objects.map(Json::text)).join(",");
+        Reply::Json(format!(
+            r#"{{"apiVersion":"v1","kind":"List","metadata":{{"resourceVersion":"{RESOURCE_VERSION}"}},"items":[{items}]}}"#
+        ))
+    }
+}
+
+fn line(update: &impl serde::Serialize) -> String {
+    serde_json::to_string(update).expect("a marker has no content that could fail")
+}
+
+/// An object has a section of its own, or is in that of its list.
+fn locate(snapshot: &Snapshot, path: &str) -> (String, Option<String>) {
+    match path.rsplit_once('/') {
+        Some((list, name)) if snapshot.0.contains_key(list) => (list.into(), Some(name.into())),
+        _ => (path.to_owned(), None),
+    }
+}
+
+fn is_collection(path: &str) -> bool {
+    let segments = Vec::from_iter(path.split('/').skip(1));
+    let rest = match &segments[..] {
+        ["api", _, rest @ ..] | ["apis", _, _, rest @ ..] => rest,
+        _ => return false,
+    };
+    matches!(rest, [_] | ["namespaces", _, _])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Consumer::{Agent, Dns, Ingress};
+    use serde_json::{Value, from_value, json};
+
+    #[test]
+    fn each_client_reads_only_its_part_and_nobody_writes() {
+        let snapshot = from_value(json!({
+            "/api/v1/nodes": {"n": 1, "m": 2},
+            "/api/v1/namespaces/a/secrets/s": {"a/s": 3},
+            "/api/v1/namespaces/a/secrets/absent": {},
+            "/api/v1/namespaces/kube-system/configmaps/kube-dns": {},
+            "/api/v1/namespaces/a/serviceaccounts/default/token?pod=u&seconds=600&audience=": {"default": 4},
+            "/apis/discovery.k8s.io/v1/endpointslices": {"a/uncorrected": 5},
+            "/caravel/v1/ingress-certificates": {"a/tls": 6},
+        }));
+        let snapshot: Snapshot = snapshot.unwrap();
+        let slices: Section = from_value(json!({"a/corrected": 7})).unwrap();
+        let body = br#"{"spec": {"audiences": [], "expirationSeconds": 600, "boundObjectRef": {"uid": "u"}}}"#;
+        #[rustfmt::skip]
+        let cases = [
+            (Agent, "GET /api/v1/nodes?limit=500", "[2,1]"),
+            (Agent, "GET /api/v1/nodes?fieldSelector=metadata.name%3Dn", "[1]"),
+            (Agent, "GET /api/v1/nodes?&watch=true&timeoutSeconds=290", "watch"),
+            (Agent, "GET /api/v1/nodes/n", "1"),
+            (Agent, "GET /api/v1/nodes/x", "404"),
+            (Agent, "PATCH /api/v1/nodes/n", "504"),
+            (Agent, "POST /api/v1/nodes", "504"),
+            (Agent, "GET /api/v1/namespaces/a/secrets/s", "3"),
+            (Agent, "GET /api/v1/namespaces/a/secrets/absent", "404"),
+            (Agent, "GET /api/v1/namespaces/a/secrets/unknown", "504"),
+            (Agent, "POST /api/v1/namespaces/a/serviceaccounts/default/token", "4"),
+            (Agent, "POST /api/v1/namespaces/a/serviceaccounts/other/token", "504"),
+            (Agent, "GET /caravel/v1/network-policy", "504"),
+            (Agent, "GET /caravel/v1/ingress-certificates", "403"),
+            (Dns, "GET /apis/discovery.k8s.io/v1/endpointslices", "[7]"),
+            (Dns, "GET /api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3Dkube-dns", "[]"),
+            (Dns, "GET /api/v1/namespaces/a/secrets/s", "403"),
+            (Dns, "GET /api/v1/namespaces/a/secrets?fieldSelector=metadata.name%3Ds", "403"),
+            (Dns, "POST /api/v1/namespaces/a/serviceaccounts/default/token", "403"),
+            (Dns, "GET /caravel/v1/ingress-certificates", "403"),
+            (Ingress, "GET /caravel/v1/ingress-certificates", "1 and \"synced\""),
+            (Ingress, "GET /api/v1/namespaces/a/secrets/s", "403"),
+        ];
+        for (consumer, request, expected) in cases {
+            let (method, uri) = request.split_once(' ').unwrap();
+            let parts = (&method.parse().unwrap(), &uri.parse().unwrap(), &body[..]);
+            let found = match route((&snapshot, &slices), consumer, parts) {
+                Reply::Json(json) => {
+                    let json: Value = serde_json::from_str(&json).unwrap();
+                    json.get("items").unwrap_or(&json).to_string()
+                }
+                Reply::Watch { .. } => "watch".into(),
+                Reply::Feed(lines, synced) => format!("{} and {synced}", lines.len()),
+                Reply::Failure(status, _) => status.as_str().into(),
+            };
+            assert_eq!(found, expected, "{consumer:?} {request}");
+        }
+    }
+}

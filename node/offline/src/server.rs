@@ -1,0 +1,258 @@
+//! Serves a snapshot as a read-only API server on a loopback port.
+//!
+//! It has its own certificate and a token for each client, all new at each start, so that neither a wrong clock nor the expiry of the
+//! node's certificates matters.
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use caravel_client::{Config, Credential};
+use caravel_pod::policy_feed::HEARTBEAT;
+use caravel_threads::blocking;
+use futures::StreamExt as _;
+use futures::stream::{self, BoxStream, FuturesUnordered};
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderValue, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Limited, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use k8s_openapi::api::core::v1::Pod;
+use rustls::pki_types::PrivateKeyDer;
+use sha2::{Digest as _, Sha256};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_rustls::TlsAcceptor;
+use tokio_stream::wrappers::WatchStream;
+
+use crate::endpoints::{Endpoints, local_pods};
+use crate::routes::{Consumer, Reply, route};
+use crate::snapshot::{Section, Snapshot};
+use crate::source::Source;
+
+/// How often the pods' addresses and readiness are read.
+const PERIOD: Duration = Duration::from_millis(250);
+const MAX_CONNECTIONS: usize = 256;
+/// As the API server allows, which the clients' pools rely on.
+const MAX_STREAMS: u32 = 250;
+const MAX_BODY: usize = 64 << 10;
+/// Any local process can connect. One that sends no valid token in this time is disconnected.
+const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);
+
+type Body = StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
+
+pub struct LocalServer {
+    listener: std::net::TcpListener,
+    url: String,
+    certificate: String,
+    tls: TlsAcceptor,
+    state: Arc<State>,
+}
+
+struct State {
+    snapshot: Snapshot,
+    slices: watch::Sender<Arc<Section>>,
+    /// Until `slices` is first computed, requests for it wait: a restarted daemon must not drop the endpoints of running pods.
+    has_slices: watch::Sender<bool>,
+    tokens: [(Consumer, String); 3],
+}
+
+impl LocalServer {
+    pub fn bind(snapshot: Snapshot) -> anyhow::Result<Self> {
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
+        let listener = listener.context("listen on a loopback port")?;
+        listener.set_nonblocking(true)?;
+        let key = rcgen::KeyPair::generate()?;
+        let mut params = rcgen::CertificateParams::new([Ipv4Addr::LOCALHOST.to_string()])?;
+        params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+        params.not_after = rcgen::date_time_ymd(9999, 1, 1);
+        let certificate = params.self_signed(&key)?;
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+        let mut tls = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate.der().clone()], key)?;
+        tls.alpn_protocols = vec![b"h2".to_vec()];
+        let tokens = [Consumer::Agent, Consumer::Dns, Consumer::Ingress]
+            .map(|consumer| (consumer, hex::encode(rand::random::<[u8; 32]>())));
+        Ok(Self {
+            url: format!("https://{}", listener.local_addr()?),
+            listener,
+            certificate: certificate.pem(),
+            tls: Arc::new(tls).into(),
+            state: Arc::new(State {
+                snapshot,
+                slices: watch::Sender::default(),
+                has_slices: watch::Sender::default(),
+                tokens,
+            }),
+        })
+    }
+
+    /// For a multiplexed client: the server speaks only HTTP/2.
+    pub fn client(&self, consumer: Consumer) -> Config {
+        let own = self.state.tokens.iter().find(|(own, _)| *own == consumer);
+        Config {
+            servers: vec![self.url.clone()],
+            ca: self.certificate.clone(),
+            credential: own.map_or(Credential::Anonymous, |(_, token)| {
+                Credential::Token(token.clone())
+            }),
+            namespace: None,
+        }
+    }
+
+    /// Returns only an error. `pods` lists the node's pods with their current status, once they are known.
+    pub async fn run(
+        self,
+        pods: impl Fn() -> Option<Vec<Arc<Pod>>>,
+    ) -> std::io::Result<Infallible> {
+        let listener = TcpListener::from_std(self.listener)?;
+        let endpoints = blocking(|| Endpoints::new(&self.state.snapshot));
+        let mut connections = FuturesUnordered::new();
+        let mut ticks = tokio::time::interval(PERIOD);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut last = None;
+        loop {
+            tokio::select! {
+                biased;
+                _ = ticks.tick() => {
+                    let Some(pods) = pods() else { continue };
+                    let current = local_pods(&pods);
+                    if last.as_ref() != Some(&current) {
+                        self.state.slices.send_replace(blocking(|| endpoints.correct(&current)).into());
+                        self.state.has_slices.send_replace(true);
+                        last = Some(current);
+                    }
+                }
+                Some(()) = connections.next() => {}
+                accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+                    Ok((socket, _)) => connections.push(serve(socket, self.tls.clone(), self.state.clone())),
+                    Err(_) => sleep(PERIOD).await,
+                },
+            }
+        }
+    }
+}
+
+async fn serve(socket: TcpStream, tls: TlsAcceptor, state: Arc<State>) {
+    let is_authenticated = Arc::new(AtomicBool::new(false));
+    let seen = is_authenticated.clone();
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let state = state.clone();
+        let consumer = state.authenticate(request.headers().get(AUTHORIZATION));
+        seen.fetch_or(consumer.is_some(), Ordering::Relaxed);
+        async move { Ok::<_, Infallible>(state.respond(consumer, request).await) }
+    });
+    let connection = async {
+        socket.set_nodelay(true)?;
+        let socket = TokioIo::new(tls.accept(socket).await?);
+        let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+        builder.max_concurrent_streams(MAX_STREAMS);
+        anyhow::Ok(builder.serve_connection(socket, service).await?)
+    };
+    let is_stranger = async {
+        sleep(AUTHENTICATE_WITHIN).await;
+        !is_authenticated.load(Ordering::Relaxed)
+    };
+    tokio::select! {
+        _ = Box::pin(connection) => {}
+        true = is_stranger => {}
+    }
+}
+
+impl State {
+    fn authenticate(&self, header: Option<&HeaderValue>) -> Option<Consumer> {
+        // Comparing digests leaks nothing through its duration.
+        let digest = Sha256::digest(header?.as_bytes().strip_prefix(b"Bearer ")?);
+        let mut tokens = self.tokens.iter();
+        let found = tokens.find(|(_, token)| Sha256::digest(token) == digest);
+        found.map(|(consumer, _)| *consumer)
+    }
+
+    async fn respond(
+        &self,
+        consumer: Option<Consumer>,
+        request: Request<Incoming>,
+    ) -> Response<Body> {
+        let Some(consumer) = consumer else {
+            return failure(StatusCode::UNAUTHORIZED, "Unauthorized");
+        };
+        let (head, body) = request.into_parts();
+        let body = Limited::new(body, MAX_BODY).collect().await;
+        let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+        if head.uri.path() == Source::EndpointSlices.path() {
+            drop(self.has_slices.subscribe().wait_for(|has| *has).await);
+        }
+        let slices = self.slices.borrow().clone();
+        let request = (&head.method, &head.uri, &body[..]);
+        let chunks = match blocking(|| route((&self.snapshot, &slices), consumer, request)) {
+            Reply::Failure(status, message) => return failure(status, message),
+            Reply::Json(json) => stream::iter([json]).boxed(),
+            Reply::Watch {
+                of_slices,
+                duration,
+            } => {
+                let events = if of_slices {
+                    slice_events(self.slices.subscribe())
+                } else {
+                    stream::pending().boxed()
+                };
+                events.take_until(sleep(duration)).boxed()
+            }
+            Reply::Feed(lines, synced) => {
+                let lines = stream::iter(lines).map(|json| json.text().to_owned());
+                let heartbeats = stream::unfold(Duration::ZERO, move |pause| {
+                    let synced = synced.clone();
+                    async move {
+                        sleep(pause).await;
+                        Some((synced, HEARTBEAT))
+                    }
+                });
+                lines.chain(heartbeats).map(|line| line + "\n").boxed()
+            }
+        };
+        response(StatusCode::OK, chunks)
+    }
+}
+
+/// Starts with every slice, since any may have changed after the client's list.
+fn slice_events(slices: watch::Receiver<Arc<Section>>) -> BoxStream<'static, String> {
+    let mut sent = Arc::<Section>::default();
+    let events = WatchStream::new(slices).map(move |current| {
+        let mut events = String::new();
+        for (key, json) in current.iter() {
+            if sent.get(key) != Some(json) {
+                events.extend([r#"{"type":"MODIFIED","object":"#, json.text(), "}\n"]);
+            }
+        }
+        sent = current;
+        events
+    });
+    events.filter(|events| ready(!events.is_empty())).boxed()
+}
+
+fn failure(status: StatusCode, message: &str) -> Response<Body> {
+    let reason = status.canonical_reason().unwrap_or_default();
+    let json = serde_json::json!({
+        "apiVersion": "v1", "kind": "Status", "status": "Failure",
+        "code": status.as_u16(), "reason": reason.replace(' ', ""), "message": message,
+    });
+    response(status, stream::iter([json.to_string()]).boxed())
+}
+
+fn response(status: StatusCode, chunks: BoxStream<'static, String>) -> Response<Body> {
+    let frames = chunks.map(|chunk| Ok(Frame::data(Bytes::from(chunk))));
+    let mut response = Response::new(StreamBody::new(frames.boxed()));
+    *response.status_mut() = status;
+    let json = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, json);
+    response
+}

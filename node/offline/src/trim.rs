@@ -1,0 +1,131 @@
+//! Reduces objects to what a node needs without a server, so that heartbeats and other nodes' pods cause no writes. Pure.
+
+use caravel_pod::status::is_terminal;
+use k8s_openapi::Metadata;
+use k8s_openapi::api::core::v1::{Node, NodeStatus, ObjectReference, Pod};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use crate::snapshot::RESOURCE_VERSION;
+
+/// On a mirror pod: the UID of its static pod.
+const MIRROR: &str = "kubernetes.io/config.mirror";
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+/// Takes an object and this node's name. `None` leaves the object out.
+pub(crate) type Trim<K> = fn(K, &str) -> Option<K>;
+
+pub(crate) fn version(metadata: &mut ObjectMeta) {
+    metadata.resource_version = Some(RESOURCE_VERSION.into());
+    metadata.managed_fields = None;
+}
+
+pub(crate) fn last_applied<K: Metadata<Ty = ObjectMeta>>(mut object: K, _: &str) -> Option<K> {
+    if let Some(annotations) = &mut object.metadata_mut().annotations {
+        annotations.remove(LAST_APPLIED);
+    }
+    Some(object)
+}
+
+pub(crate) fn static_uid(mirror: &Pod) -> Option<&String> {
+    mirror.metadata.annotations.as_ref()?.get(MIRROR)
+}
+
+/// A mirror pod stays, as the record that its static pod has finished.
+pub(crate) fn pod(pod: Pod, _: &str) -> Option<Pod> {
+    let is_over = is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some();
+    (!is_over || static_uid(&pod).is_some()).then_some(pod)
+}
+
+pub(crate) fn node(mut node: Node, own: &str) -> Option<Node> {
+    if let Some(annotations) = &mut node.metadata.annotations {
+        annotations.retain(|key, _| key.starts_with("network.caravel.io/"));
+    }
+    if let Some(spec) = &mut node.spec {
+        (spec.taints, spec.unschedulable) = (None, None);
+    }
+    let status = node.status.take().unwrap_or_default();
+    node.status = Some(if node.metadata.name.as_deref() == Some(own) {
+        NodeStatus {
+            conditions: None,
+            images: None,
+            ..status
+        }
+    } else {
+        NodeStatus {
+            addresses: status.addresses,
+            ..NodeStatus::default()
+        }
+    });
+    Some(node)
+}
+
+pub(crate) fn target_pod(endpoint: &Endpoint) -> Option<&ObjectReference> {
+    let target = endpoint.target_ref.as_ref();
+    target.filter(|target| target.kind.as_deref() == Some("Pod"))
+}
+
+/// Other nodes' pods are left out: by the time that the cache is used, their addresses may belong to other pods.
+pub(crate) fn slice(mut slice: EndpointSlice, own: &str) -> Option<EndpointSlice> {
+    (slice.metadata.annotations, slice.metadata.generation) = (None, None);
+    let endpoints = slice.endpoints.as_mut()?;
+    endpoints.retain(|it| target_pod(it).is_none() || it.node_name.as_deref() == Some(own));
+    for endpoint in endpoints.iter_mut().filter(|it| target_pod(it).is_some()) {
+        (endpoint.conditions, endpoint.hints) = (None, None);
+    }
+    endpoints.sort_by(|a, b| a.addresses.cmp(&b.addresses));
+    (!endpoints.is_empty()).then_some(slice)
+}
+
+pub(crate) fn ingress(mut ingress: Ingress, own: &str) -> Option<Ingress> {
+    ingress.status = None;
+    last_applied(ingress, own).filter(caravel_ingress_rules::is_ours)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, from_value, json};
+
+    #[test]
+    fn pods_that_are_over_are_left_out() {
+        let mirror = json!({"annotations": {MIRROR: "u"}});
+        let deleted = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
+        for (metadata, phase, is_kept) in [
+            (json!({}), "Running", true),
+            (json!({}), "Succeeded", false),
+            (json!({}), "Failed", false),
+            (deleted, "Running", false),
+            (mirror, "Succeeded", true),
+        ] {
+            let json = json!({"metadata": metadata, "status": {"phase": phase}});
+            let kept = pod(from_value(json.clone()).unwrap(), "own");
+            assert_eq!(kept.is_some(), is_kept, "{json}");
+        }
+    }
+
+    #[test]
+    fn heartbeats_and_remote_pods_change_nothing() {
+        let of_node = |time: &str| {
+            let conditions =
+                json!([{"type": "Ready", "status": "True", "lastHeartbeatTime": time}]);
+            let annotations = json!({caravel_api::storage::FREE_SPACE: time});
+            let metadata = json!({"name": "own", "annotations": annotations});
+            let json = json!({"metadata": metadata, "status": {"conditions": conditions}});
+            node(from_value(json).unwrap(), "own")
+        };
+        assert!(of_node("2026-01-01T00:00:00Z") == of_node("2026-01-01T00:05:00Z"));
+
+        let endpoint = |node: &str, ready: bool| json!({"addresses": ["10.42.0.2"], "nodeName": node, "targetRef": {"kind": "Pod"}, "conditions": {"ready": ready}});
+        let of_slice = |endpoints: &[Value]| {
+            let json = json!({"addressType": "IPv4", "endpoints": endpoints});
+            slice(from_value(json).unwrap(), "own")
+        };
+        let local = of_slice(&[endpoint("own", true)]);
+        assert!(local.is_some());
+        assert!(local == of_slice(&[endpoint("other", true), endpoint("own", false)]));
+        assert!(of_slice(&[endpoint("other", true)]).is_none());
+        assert!(of_slice(&[json!({"addresses": ["192.0.2.1"]})]).is_some());
+    }
+}
