@@ -42,7 +42,7 @@ const IDENTITY: &str = "cronjob-controller";
 const DUE: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed runs than these are told of.
 const MISSED_MANY: i64 = 100;
-/// A time that is further ahead than these seconds was written by a wrong clock. Upstream runs nothing until then.
+/// A time that is further ahead than these seconds means that a clock was or is wrong. Upstream runs nothing until then.
 const FUTURE: i64 = 86_400;
 
 /// A CronJob, its Jobs, and what is decided so far.
@@ -143,6 +143,19 @@ impl Cron<'_> {
         }));
     }
 
+    /// Of the last run, or else of the creation.
+    fn stored_time(&self) -> Timestamp {
+        let created = self.object.metadata.creation_timestamp.as_ref();
+        let last = self.status.last_schedule_time.as_ref().or(created);
+        last.map_or(self.now, |time| time.0)
+    }
+
+    /// Runs after this time are due. While the stored time is in the future, only those of the last minute are.
+    fn since(&self) -> Timestamp {
+        let stored = Some(self.stored_time()).filter(|it| *it <= time::after(self.now, FUTURE));
+        stored.unwrap_or_else(|| time::after(self.now, -59))
+    }
+
     /// The UIDs in `status.active`.
     fn listed(&self) -> BTreeSet<String> {
         let active = self.status.active.iter().flatten();
@@ -153,9 +166,8 @@ impl Cron<'_> {
     fn notice(&mut self) {
         let (active, mut ended_jobs) = (self.listed(), BTreeSet::new());
         let future = time::after(self.now, FUTURE);
-        let created = self.object.metadata.creation_timestamp.as_ref();
-        let last = self.status.last_schedule_time.as_ref().or(created);
-        if last.is_some_and(|last| last.0 > future) {
+        // An interval needs a stored start. A calendar does not, and keeps its time in case the present clock is the wrong one.
+        if self.object.spec.schedule.contains("@every") && self.stored_time() > future {
             self.status.last_schedule_time = Some(time::time(self.now));
         }
         let jobs = self.jobs.clone();
@@ -168,7 +180,7 @@ impl Cron<'_> {
                     .status
                     .last_schedule_time
                     .as_ref()
-                    .is_none_or(|last| last.0 < due)
+                    .is_none_or(|last| last.0 < due || last.0 > future)
             {
                 self.status.last_schedule_time = Some(time::time(due));
             }
@@ -285,12 +297,7 @@ impl Cron<'_> {
             }
         };
         // From the last time that was due: `@every` counts from there, not from this look.
-        let last = self
-            .status
-            .last_schedule_time
-            .as_ref()
-            .or(self.object.metadata.creation_timestamp.as_ref())
-            .map_or(self.now, |last| last.0);
+        let last = self.since();
         let last = schedule
             .latest(last, self.now)
             .unwrap_or(last.min(self.now));
@@ -306,9 +313,7 @@ impl Cron<'_> {
 
     /// The last time that a Job was due and none was started, within the deadline.
     fn due(&mut self, schedule: &Timetable) -> Option<Timestamp> {
-        let created = self.object.metadata.creation_timestamp.as_ref();
-        let last = self.status.last_schedule_time.as_ref().or(created);
-        let since = last.map_or(self.now, |time| time.0);
+        let since = self.since();
         let due = schedule.latest(since, self.now)?;
         let deadline = self.object.spec.starting_deadline_seconds;
         if deadline.is_some_and(|seconds| time::after(due, seconds) < self.now) {

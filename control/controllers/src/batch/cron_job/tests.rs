@@ -67,7 +67,12 @@ async fn jobs_start_by_the_clock() {
             vec![cron("startingDeadlineSeconds: 30\n  schedule: '0 * * * *'", "")],
             "event Warning MissSchedule: Missed scheduled time to start a job: Thu, 01 Jan 2026 00:00:00 +0000\nagain at 2026-01-01T01:00:00Z\n".to_owned(),
         ),
-        ("last run by a clock that was years ahead", vec![cron("", "lastScheduleTime: 2031-01-01T00:00:00Z")], format!("status cronjob a/c\n{next}")),
+        ("last run by a clock that was years ahead", vec![cron("", "lastScheduleTime: 2031-01-01T00:00:00Z")], format!("{due}{next}")),
+        (
+            "a clock that is behind does not forget the last run",
+            vec![cron("schedule: '0 0 1 * *'", "lastScheduleTime: 2026-06-01T00:00:00Z")],
+            "again at 2026-02-01T00:00:00Z\n".to_owned(),
+        ),
         ("its Job of then is kept", vec![cron("", last), job("old", "2031-01-01T00:00:00Z", done)], format!("{due}{next}")),
         ("suspended", vec![cron("suspend: true", last)], String::new()),
         (
