@@ -11,6 +11,7 @@ use futures::future::join_all;
 use median::Clock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::time::{sleep, timeout};
 
@@ -20,6 +21,14 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// A server that reaches no other for this long believes its own clock: they may refuse it because they have moved on.
 const ALONE: Duration = Duration::from_secs(15);
 const SET_CLOCK: &str = "let a time service set the clocks (systemd-timesyncd or chrony)";
+
+/// Whether another server's clock was set at the last comparison.
+static PEER_HAS_DATE: AtomicBool = AtomicBool::new(false);
+
+/// False while the cluster's time is only the latest that a server has seen, which may be months ago.
+pub(crate) fn knows_date() -> bool {
+    !signing_time::is_impossible(clock::machine()) || PEER_HAS_DATE.load(Ordering::Relaxed)
+}
 
 pub(crate) struct Clocks {
     store: Store,
@@ -134,6 +143,8 @@ fn adopt(peers: &[Clock], servers: usize) {
     };
     let time = median::time(own, peers, clock::system());
     clock::expect(time);
+    let has_date = |peer: &Clock| !signing_time::is_impossible(peer.machine);
+    PEER_HAS_DATE.store(peers.iter().any(has_date), Ordering::Relaxed);
     if median::is_confirmed(time, peers, servers) {
         signing_time::reset(time);
     }

@@ -27,6 +27,9 @@ impl Issuer for ClusterIssuer {
         usages: &[String],
         lifetime: Duration,
     ) -> Result<String, String> {
+        if !crate::authority::clocks::knows_date() {
+            return Err("no server's clock is set: set them, and create a new request".into());
+        }
         let has = |usage: &str| usages.iter().any(|given| given == usage);
         let approved = Approved {
             subject: &request.subject,
