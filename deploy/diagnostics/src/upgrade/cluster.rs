@@ -18,6 +18,9 @@ use std::time::Duration;
 const WITHIN: Duration = Duration::from_secs(15);
 const SILENT_MS: u64 = 3000;
 const RECENT_BACKUP_HOURS: u64 = 24;
+const MAX_SKEW_DAYS: u64 = 30;
+/// 2025, as Unix time. A server with an earlier clock takes the others' time when it starts.
+const CLOCK_IS_SET: u64 = 1_735_689_600;
 
 #[derive(Debug, Default)]
 pub struct Facts {
@@ -140,6 +143,19 @@ pub fn judge(facts: &Facts, report: &mut Report) {
         );
     }
     let now = facts.healths().map(|it| it.unix_ms / 1000).max();
+    let set = facts
+        .healths()
+        .map(|it| it.unix_ms / 1000)
+        .filter(|it| *it >= CLOCK_IS_SET);
+    if now
+        .zip(set.min())
+        .is_some_and(|(latest, earliest)| latest - earliest > MAX_SKEW_DAYS * 86_400)
+    {
+        let why = format!(
+            "the servers' clocks differ by more than {MAX_SKEW_DAYS} days, so one may not rejoin after a restart: `caravel doctor` names it"
+        );
+        add(Blocker, "clock-skew", &why);
+    }
     let saved = facts.healths().filter_map(|it| it.last_snapshot.as_ref());
     let age = now.zip(saved.map(|it| it.created).max());
     if age.is_none_or(|(now, saved)| now.saturating_sub(saved) > RECENT_BACKUP_HOURS * 3600) {
@@ -162,6 +178,31 @@ pub fn judge(facts: &Facts, report: &mut Report) {
 mod tests {
     use super::*;
     use caravel_rpc::cluster::v1::{Alarm, SavedSnapshot};
+
+    #[test]
+    fn a_clock_that_is_months_off_blocks_unless_it_is_not_set() {
+        let (today, day) = (CLOCK_IS_SET + 100 * 86_400, 86_400);
+        for (other, blocked) in [
+            (today + day, false),
+            (today + 200 * day, true),
+            (day, false),
+        ] {
+            let server = |seconds: u64| {
+                let health = HealthResponse {
+                    unix_ms: seconds * 1000,
+                    ..HealthResponse::default()
+                };
+                (String::new(), Ok(health))
+            };
+            let facts = Facts {
+                servers: [today, other].map(server).into(),
+                ..Facts::default()
+            };
+            let mut report = Report::default();
+            judge(&facts, &mut report);
+            assert_eq!(report.is_blocked(), blocked, "{other}");
+        }
+    }
 
     #[test]
     fn what_blocks_an_upgrade() {
