@@ -164,6 +164,8 @@ impl Resident {
                 tracing::warn!("the files of `caravel {}`: {error}", self.command);
             }
             is_serving = has_taken_over();
+            let runs = matches!(self.newest(), Ok(Newest::Ours(lives)) if lives >= OVERLAP);
+            caravel_upgrade::readiness::service_runs(self.command, runs || !is_needed);
             self.report(failures.lasting(), &mut warning);
             tokio::select! {
                 () = tokio::time::sleep(LOOK) => {}

@@ -44,7 +44,7 @@ pub struct Status {
     /// Of the running program.
     pub sha256: String,
     pub on_trial: bool,
-    /// This process has run a container and reported its node Ready.
+    /// This process has run a container, replaced the node's services and reported its node Ready.
     pub node_ready: bool,
     pub upload: Option<Upload>,
     /// Why the last trial was rolled back.

@@ -1,9 +1,12 @@
 //! What a node's daemon has shown since it started. The Node's Ready condition outlives a daemon, so it cannot confirm a new one.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 static RUNS_CONTAINERS: AtomicBool = AtomicBool::new(false);
 static REPORTED_READY: AtomicBool = AtomicBool::new(false);
+static STARTING: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
 /// The result of the last trial container.
 pub fn runs_containers(runs: bool) {
@@ -15,6 +18,20 @@ pub fn reported_ready(ready: bool) {
     REPORTED_READY.store(ready, Ordering::Relaxed);
 }
 
+/// Whether DNS, the Ingress proxy or the API load balancer runs from this program, or is not needed. The Node stays Ready while an
+/// earlier program's process still serves.
+pub fn service_runs(name: &'static str, runs: bool) {
+    let mut starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
+    if runs {
+        starting.remove(name);
+    } else {
+        starting.insert(name);
+    }
+}
+
 pub(crate) fn is_node_ready() -> bool {
-    RUNS_CONTAINERS.load(Ordering::Relaxed) && REPORTED_READY.load(Ordering::Relaxed)
+    let starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
+    starting.is_empty()
+        && RUNS_CONTAINERS.load(Ordering::Relaxed)
+        && REPORTED_READY.load(Ordering::Relaxed)
 }

@@ -81,7 +81,8 @@ eventually 300 grep -q '^\[1/4\] server' "$work/first" || die "$(< "$work/first"
 eventually 60 on_trial
 kill $interrupted
 eventually 60 apply "$new" --dry-run
-apply "$new" --sha256 "$(sha256sum < "$new" | cut -d' ' -f1)" | tee "$work/second"
+apply "$new" --sha256 "$(sha256sum < "$new" | cut -d' ' -f1)" --snapshot "$work/before.snapshot" | tee "$work/second"
+has "$(< "$work/second")" 'before.snapshot exists, and is kept'
 has "$(< "$work/second")" 'up to date'
 has "$(< "$work/second")" 'skip: disable-remote-upgrade is set'
 has "$(< "$work/second")" '[3/3] node node-1 is upgraded'

@@ -44,7 +44,7 @@ pub struct ApplyArgs {
     /// Servers and nodes to leave as they are.
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     pub skip: Vec<String>,
-    /// Where to save the snapshot. Default: a new file in the current directory.
+    /// Where to save the snapshot. By default, and if this file exists, it is a new file in the current directory.
     #[arg(long, value_name = "FILE")]
     pub snapshot: Option<PathBuf>,
     /// Time for a machine to return with the new program, after which it goes back to its old one. From 10s to 1h.

@@ -47,7 +47,12 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
     let pending = plan.pending();
     if !pending.is_empty() {
         confirm(&args, pending.len())?;
-        let saved = snapshot::save_to(&args.admin, args.snapshot.clone()).await;
+        // That of an interrupted run is the only one which the old program is sure to read.
+        let mut file = args.snapshot.clone();
+        if let Some(earlier) = file.take_if(|file| file.exists()) {
+            println!("{} exists, and is kept", earlier.display());
+        }
+        let saved = snapshot::save_to(&args.admin, file).await;
         let (_, path) = saved.context("save a snapshot; nothing was changed")?;
         println!("Saved the snapshot {}", path.display());
         let upgrade = Upgrade {

@@ -9,7 +9,7 @@ use caravel_upgrade::protocol::{Call, Status};
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(250);
-/// How long the new program must work before it is confirmed. A node replaces DNS and the Ingress proxy in that time.
+/// How long the new program must work before it is confirmed.
 const SETTLE: Duration = Duration::from_secs(5);
 /// Beyond the timeout of a trial: two shutdowns, and the old program's start.
 const ROLLBACK: Duration = Duration::from_secs(120);
@@ -108,7 +108,7 @@ fn rolled_back(status: &Status, state: &str) -> String {
 async fn node_problem(upgrade: &Upgrade, machine: &Machine, status: &Status) -> Option<String> {
     let node = machine.node.as_deref()?;
     if machine.was_ready && !status.node_ready {
-        return Some("not Ready".to_owned());
+        return Some("not Ready, or its containers, DNS or proxies do not start".to_owned());
     }
     machine.server?;
     let status = upgrade.client.call(Daemon::Node(node), &Call::Status, &[]);

@@ -36,12 +36,14 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
         } else {
             inspect(client, Daemon::Node(&name)).await?
         };
+        // The program on trial may be why it is not Ready.
+        let was_ready = is_ready || status.as_ref().is_ok_and(|it| it.on_trial);
         anyhow::Ok(Machine {
             status,
             node: Some(name.clone()),
             name,
             server: None,
-            was_ready: is_ready,
+            was_ready,
         })
     });
     let mut inspected = futures::stream::iter(inspected).buffered(CONCURRENCY);
