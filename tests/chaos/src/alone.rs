@@ -5,7 +5,7 @@
 
 use anyhow::Context as _;
 use caravel_api::{Encoded, Key, KeyRange};
-use caravel_store::{Change, Expect, Store, StoreConfig, Txn};
+use caravel_store::{Change, Expect, Reclaim, Store, StoreConfig, Txn};
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -16,8 +16,19 @@ const LONG: u64 = 3;
 const PAUSE: Duration = Duration::from_millis(20);
 const NAMES: u64 = 2000;
 
-pub async fn run(dir: PathBuf, keys: PathBuf) -> anyhow::Result<()> {
-    let store = Store::open(StoreConfig::single(dir, keys)).await?;
+pub async fn run(dir: PathBuf, keys: PathBuf, reclaim: bool) -> anyhow::Result<()> {
+    let mut config = StoreConfig::single(dir, keys);
+    if reclaim {
+        let limits = &mut config.limits;
+        limits.log_bytes = 16 << 10;
+        limits.behind.after = Duration::from_millis(5);
+        limits.reclaim = Reclaim {
+            every: Duration::from_millis(40),
+            min_waste: 16 << 10,
+            ..Reclaim::default()
+        };
+    }
+    let store = Store::open(config).await?;
     for entry in store.fresh_snapshot().await?.list(&KeyRange::all()) {
         let object: serde_json::Value = serde_json::from_slice(&entry.json)?;
         if let (Some(name), Some(number)) = (
@@ -31,6 +42,9 @@ pub async fn run(dir: PathBuf, keys: PathBuf) -> anyhow::Result<()> {
     // Greater than in any earlier life.
     let begun = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
     let begun = u64::try_from(begun.as_micros())?;
+    if reclaim {
+        return overwrite(store, begun).await;
+    }
     let mut writers = tokio::task::JoinSet::new();
     for writer in 0..WRITERS {
         writers.spawn(write(store.clone(), writer, begun));
@@ -49,6 +63,15 @@ async fn write(store: Store, writer: u64, begun: u64) -> anyhow::Result<()> {
             (format!("short-{writer}-{}", count * 7919 % NAMES), 900)
         };
         store.commit(object(&name, number, length)?).await?;
+        say(&format!("wrote {name} {number}"))?;
+    }
+    Ok(())
+}
+
+async fn overwrite(store: Store, begun: u64) -> anyhow::Result<()> {
+    for number in begun.. {
+        let name = format!("few-{}", number * 7 % 20);
+        store.commit(object(&name, number, 5000)?).await?;
         say(&format!("wrote {name} {number}"))?;
     }
     Ok(())

@@ -36,6 +36,8 @@ struct Renamed {
     name: String,
     before: Option<u64>,
     now: Option<u64>,
+    /// The second half of an exchange: it is undone only with the first.
+    is_joined: bool,
 }
 
 /// What a power cut took.
@@ -124,7 +126,18 @@ impl Disk {
             name: name.to_owned(),
             before,
             now,
+            is_joined: false,
         });
+    }
+
+    /// Atomically, as `RENAME_EXCHANGE`.
+    pub fn exchange(&mut self, dir: u64, first: &str, second: &str) {
+        let (of_first, of_second) = (self.child(dir, first), self.child(dir, second));
+        self.name(dir, first, of_second);
+        self.name(dir, second, of_first);
+        if let Some(last) = self.names.last_mut() {
+            last.is_joined = true;
+        }
     }
 
     fn set_name(&mut self, dir: u64, name: &str, now: Option<u64>) -> Option<u64> {
@@ -195,7 +208,8 @@ impl Disk {
     /// `some` says how much is kept of so much.
     fn keep(&mut self, some: &mut dyn FnMut(usize) -> usize) -> Taken {
         let mut taken = Taken::default();
-        let kept = some(self.names.len());
+        let mut kept = some(self.names.len());
+        kept += usize::from(self.names.get(kept).is_some_and(|it| it.is_joined));
         for undone in self.names.split_off(kept).into_iter().rev() {
             self.set_name(undone.dir, &undone.name, undone.before);
             taken.names += 1;

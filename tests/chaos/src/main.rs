@@ -38,7 +38,13 @@ enum Cli {
     Disk { dir: PathBuf },
     /// Opens a store and writes into it until it is killed.
     #[command(hide = true)]
-    Store { dir: PathBuf, keys: PathBuf },
+    Store {
+        dir: PathBuf,
+        keys: PathBuf,
+        /// Keep it small, and defragment it all the time.
+        #[arg(long)]
+        reclaim: bool,
+    },
 }
 
 #[derive(clap::Args)]
@@ -88,8 +94,8 @@ async fn main() -> anyhow::Result<ExitCode> {
             tokio::task::block_in_place(|| disk::fuse::serve(&dir))?;
             Ok(ExitCode::SUCCESS)
         }
-        Cli::Store { dir, keys } => {
-            alone::run(dir, keys).await?;
+        Cli::Store { dir, keys, reclaim } => {
+            alone::run(dir, keys, reclaim).await?;
             Ok(ExitCode::SUCCESS)
         }
         Cli::Run(args) => all(&args).await,

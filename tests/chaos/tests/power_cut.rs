@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_caravel-chaos");
 /// How long the store writes before each cut. It writes objects behind the log, after five seconds.
@@ -64,10 +64,11 @@ struct Life {
 
 impl Life {
     /// With what it found.
-    fn begin(dir: &Path, keys: &Path) -> (Self, Objects) {
+    fn begin(dir: &Path, keys: &Path, flags: &[&str]) -> (Self, Objects) {
         let mut child = Command::new(PROGRAM)
             .arg("store")
             .args([dir, keys])
+            .args(flags)
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
@@ -110,31 +111,86 @@ fn objects(lines: impl Iterator<Item = String>) -> Objects {
     objects
 }
 
-#[test]
-fn a_store_keeps_what_it_acknowledged_when_the_power_goes() {
-    if caravel_support::skip::without_root() {
-        return;
+/// A store on a disk of its own.
+struct Machine {
+    disk: Disk,
+    dir: tempfile::TempDir,
+    keys: tempfile::TempDir,
+    acknowledged: Objects,
+    last_cut: String,
+}
+
+impl Machine {
+    /// `None` if the test is skipped.
+    fn new() -> Option<Self> {
+        if caravel_support::skip::without_root() {
+            return None;
+        }
+        if !Path::new("/dev/fuse").exists() {
+            caravel_support::skip::report("needs /dev/fuse");
+            return None;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        Some(Machine {
+            disk: Disk::mount(dir.path()),
+            dir,
+            keys: tempfile::tempdir().unwrap(),
+            acknowledged: Objects::new(),
+            last_cut: "nothing yet".to_owned(),
+        })
     }
-    if !Path::new("/dev/fuse").exists() {
-        return caravel_support::skip::report("needs /dev/fuse");
-    }
-    let (disk, keys) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let lives = std::env::var("POWER_CUTS").map_or(LIVES.len(), |count| count.parse().unwrap());
-    let (data, keys) = (disk.path().join("new/store"), keys.path());
-    let mut mounted = Disk::mount(disk.path());
-    let (mut acknowledged, mut before) = (Objects::new(), "nothing yet".to_owned());
-    for life in LIVES.iter().cycle().take(lives + 1) {
-        let (store, found) = Life::begin(&data, keys);
-        for (name, number) in &acknowledged {
-            let has = found.get(name);
+
+    /// Opens and checks the store, and cuts the power `life` milliseconds after `file` has appeared in it.
+    fn run(&mut self, file: &str, life: u64, flags: &[&str]) {
+        let data = self.dir.path().join("new/store");
+        let (store, found) = Life::begin(&data, self.keys.path(), flags);
+        for (name, number) in &self.acknowledged {
+            let (has, cut) = (found.get(name), &self.last_cut);
             assert!(
                 has >= Some(number),
-                "{name}: wrote {number}, has {has:?}; {before}"
+                "{name}: wrote {number}, has {has:?}; {cut}"
             );
         }
-        thread::sleep(Duration::from_millis(*life));
-        acknowledged.extend(store.end());
-        before = mounted.cut();
+        let deadline = Instant::now() + Duration::from_secs(120);
+        while !data.join(file).exists() {
+            assert!(Instant::now() < deadline, "no {file}; {}", self.last_cut);
+            thread::sleep(Duration::from_micros(500));
+        }
+        thread::sleep(Duration::from_millis(life));
+        self.acknowledged.extend(store.end());
+        self.last_cut = self.disk.cut();
     }
-    assert!(acknowledged.len() > 100, "{}", acknowledged.len());
+}
+
+fn cuts(default: usize) -> usize {
+    std::env::var("POWER_CUTS").map_or(default, |count| count.parse().unwrap())
+}
+
+#[test]
+fn a_store_keeps_what_it_acknowledged_when_the_power_goes() {
+    let Some(mut machine) = Machine::new() else {
+        return;
+    };
+    for life in LIVES.iter().cycle().take(cuts(LIVES.len()) + 1) {
+        machine.run("guard", *life, &[]);
+    }
+    let objects = machine.acknowledged.len();
+    assert!(objects > 100, "{objects}");
+}
+
+#[test]
+fn the_power_may_go_while_disk_space_is_returned() {
+    let Some(mut machine) = Machine::new() else {
+        return;
+    };
+    // During the copy, and around the exchange.
+    let moments = [
+        ("sled.new", 50),
+        ("sled.new/journal-1", 8),
+        ("sled.new/journal-1", 100),
+    ];
+    for (file, spread) in moments.iter().cycle().take(cuts(12) + 1) {
+        machine.run(file, rand::random_range(0..*spread), &["--reclaim"]);
+    }
+    assert!(!machine.acknowledged.is_empty());
 }

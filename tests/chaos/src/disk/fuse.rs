@@ -250,7 +250,7 @@ impl Filesystem for Shown {
         name: &OsStr,
         newparent: INodeNo,
         newname: &OsStr,
-        _: RenameFlags,
+        flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
         let mut disk = self.disk.lock();
@@ -258,9 +258,21 @@ impl Filesystem for Shown {
         let Some(number) = disk.child(parent.0, &old) else {
             return reply.error(Errno::ENOENT);
         };
-        disk.name(newparent.0, &new, Some(number));
-        disk.name(parent.0, &old, None);
+        if flags == RenameFlags::RENAME_EXCHANGE && parent == newparent {
+            disk.exchange(parent.0, &old, &new);
+        } else if flags.is_empty() {
+            disk.name(newparent.0, &new, Some(number));
+            disk.name(parent.0, &old, None);
+        } else {
+            return reply.error(Errno::EINVAL);
+        }
         reply.ok();
+    }
+
+    fn link(&self, _: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let name = name.to_string_lossy();
+        self.disk.lock().name(parent.0, &name, Some(ino.0));
+        self.entry(ino.0, reply);
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
