@@ -94,6 +94,7 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
     let newest = head.clone();
     let saved = tokio::task::spawn_blocking(move || -> Result<PathBuf> {
         fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+        remove_partial(&dir);
         let (path, part) = (dir.join(&name), dir.join(format!("{name}.part")));
         let written = || {
             let mut out = fs::OpenOptions::new()
@@ -120,6 +121,21 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
         Ok(path)
     });
     Ok((head, saved.await.context("save a backup")??))
+}
+
+/// Deletes the files of saves that a crash interrupted. A recent one may be another process's, in a shared directory.
+fn remove_partial(dir: &Path) {
+    for file in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let name = file.file_name().to_string_lossy().into_owned();
+        let modified = file.metadata().and_then(|it| it.modified());
+        let age = modified.ok().and_then(|at| at.elapsed().ok());
+        if name.starts_with("caravel-")
+            && name.ends_with(".snapshot.part")
+            && age.is_some_and(|age| age > Duration::from_secs(3600))
+        {
+            drop(fs::remove_file(file.path()));
+        }
+    }
 }
 
 /// Saves the scheduled backups, and uploads them if there is a bucket. Never returns.
@@ -294,6 +310,24 @@ pub fn restore(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_abandoned_partial_snapshots_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, hours, stays) in [
+            ("caravel-1-2.snapshot.part", 2, false),
+            ("caravel-3-4.snapshot.part", 0, true),
+            ("caravel-1-2.snapshot", 2, true),
+            ("other.snapshot.part", 2, true),
+        ] {
+            let path = dir.path().join(name);
+            let modified = std::time::SystemTime::now() - Duration::from_secs(hours * 3600);
+            let file = fs::File::create(&path).unwrap();
+            file.set_modified(modified).unwrap();
+            remove_partial(dir.path());
+            assert_eq!(path.exists(), stays, "{name}");
+        }
+    }
     use caravel_store::StoreConfig;
     use std::collections::BTreeSet;
 
