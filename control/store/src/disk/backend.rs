@@ -42,6 +42,10 @@ pub(crate) trait Backend: Send + 'static {
         ops: Vec<StateOp>,
         applied: Option<&[u8]>,
     ) -> io::Result<()>;
+    /// Bytes of a long object that changing or removing it must erase, which takes as long as writing them. 0 for a short one.
+    fn erased_bytes(&self, _generation: u64, _key: &Key) -> usize {
+        0
+    }
     /// The record written last with `state`, if any.
     fn applied(&mut self, generation: u64) -> io::Result<Option<Vec<u8>>>;
     /// Every object of a generation, in key order.

@@ -25,7 +25,7 @@ use crate::disk::durable::make_dir;
 use defragment::Defragmentation;
 use disk::Disk;
 use log::Log;
-use pieces::{Joiner, damaged, first, pieces};
+use pieces::{Joiner, PIECE, damaged, first, pieces};
 use policy::Policy;
 use spawn::Disposal;
 pub(crate) use spawn::remove_unused;
@@ -314,6 +314,7 @@ impl Backend for SledBackend {
                 None => batch.remove(row),
             }
             for at in new..old {
+                bytes += PIECE;
                 batch.remove(object_piece(&key, at));
             }
             if new > 1 {
@@ -333,6 +334,12 @@ impl Backend for SledBackend {
             None => {}
         }
         self.disk.gave(bytes)
+    }
+
+    fn erased_bytes(&self, generation: u64, key: &Key) -> usize {
+        let state = self.states.get(&generation);
+        let pieces = state.and_then(|state| state.pieces.get(key));
+        pieces.map_or(0, |count| *count as usize * PIECE)
     }
 
     fn applied(&mut self, generation: u64) -> io::Result<Option<Vec<u8>>> {

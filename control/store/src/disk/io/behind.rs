@@ -174,7 +174,7 @@ impl Writer {
             && let Some(writing) = &mut self.behind.writing
             && let Some((key, entry)) = writing.rest.next()
         {
-            bytes += cost(&entry);
+            bytes += cost(&entry).max(self.backend.erased_bytes(self.generation, &key));
             ops.push(self.object(key, entry));
         }
         if !ops.is_empty() {
@@ -211,7 +211,9 @@ impl Writer {
         let (bytes, changed) = (take(&mut behind.bytes), take(&mut behind.changed));
         let skipped = take(&mut behind.skipped);
         let applied = behind.applied.take();
-        let little = bytes <= LITTLE * behind.limits.step;
+        let limit = LITTLE * behind.limits.step;
+        let erased = |key| self.backend.erased_bytes(self.generation, key);
+        let little = bytes <= limit && changed.keys().map(erased).sum::<usize>() <= limit;
         self.write_committed()?;
         let Some(applied) = applied else {
             return Ok(());
@@ -293,5 +295,33 @@ impl Writer {
     fn object(&self, key: Key, entry: Option<Arc<Entry>>) -> StateOp {
         let record = entry.map(|entry| self.encrypt_object(&entry));
         (key, record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::backend::Backend;
+    use crate::disk::backend::sled::SledBackend;
+    use crate::disk::encryption::{Encryptor, KeyRing};
+    use crate::disk::io::Resume;
+
+    #[test]
+    fn long_objects_are_removed_one_in_a_step() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut backend = SledBackend::open(dir.path(), 1 << 20).unwrap();
+        let keys = || (0..5).map(|number| Key::from(format!("/registry/core/secrets/a/{number}")));
+        let objects = keys().map(|key| (key, Some(vec![7; 50_000])));
+        backend.state(0, objects.collect(), None).unwrap();
+        let encryptor = Arc::new(Encryptor::new(KeyRing::fixed()));
+        let mut writer = Writer::new(Box::new(backend), encryptor, None, Resume::default());
+        let removals = keys().map(|key| (key, None)).collect();
+        writer.behind.add(removals, Vec::new(), Applied::default());
+        writer.begin_behind().unwrap();
+        for left in (0..=5).rev() {
+            let found = writer.backend.some_state(0, None, usize::MAX).unwrap();
+            assert_eq!(found.len(), left);
+            writer.write_some().unwrap();
+        }
     }
 }
