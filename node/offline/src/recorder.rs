@@ -86,7 +86,7 @@ impl Recorder {
                     return true;
                 }
                 let now = Instant::now();
-                if !self.file.exists() {
+                if failure.is_some() || !self.file.exists() {
                     state.schedule.changed(now, false);
                 }
                 let is_due = state.schedule.take_due(now, shutdown.is_cancelled());
