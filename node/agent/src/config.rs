@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_net::Cidrs;
@@ -19,7 +18,7 @@ pub struct NodeConfig {
     pub second_ip: Option<IpAddr>,
     /// The API servers, and who this node is (`system:node:<name>`).
     pub client: caravel_client::Config,
-    pub offline: OfflineMode,
+    pub offline: crate::OfflineMode,
     /// Labels and taints of a node that registers for the first time; labels are also kept on a known one.
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
@@ -99,29 +98,6 @@ impl NodeConfig {
     /// Holds a file for each pod that has an address.
     pub(crate) fn address_dir(&self) -> PathBuf {
         self.data_dir.join("network")
-    }
-}
-
-/// The state of the offline cache (ADR 55).
-#[derive(Clone, Debug)]
-pub enum OfflineMode {
-    Disabled,
-    /// The node has a server, and may have none after its next boot.
-    Standby(CachedObjects),
-    /// `client` leads to the cache, which is read-only. The agent publishes its pods here, for their endpoints.
-    Active(crate::Pods),
-}
-
-/// Looks up a ConfigMap or a Secret in the offline cache, by resource, namespace and name.
-#[derive(Clone)]
-pub struct CachedObjects(pub Arc<Lookup>);
-
-/// Returns the object's JSON, `Some(None)` if it does not exist, and `None` if that is not known.
-type Lookup = dyn Fn(&str, &str, &str) -> Option<Option<String>> + Send + Sync;
-
-impl std::fmt::Debug for CachedObjects {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("CachedObjects")
     }
 }
 
