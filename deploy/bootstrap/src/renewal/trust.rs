@@ -107,3 +107,46 @@ async fn patch_own(
         .await?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_auth::Authority;
+    use kube::client::Body;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    const OWN: &str = "192.0.2.1";
+
+    /// How often a node patches a Node that has `address`, in a little over two rare periods.
+    async fn patches(address: &'static str) -> u32 {
+        let count = Arc::new(AtomicU32::new(0));
+        let counted = count.clone();
+        let api = tower::service_fn(move |request: http::Request<Body>| {
+            if request.method() == http::Method::PATCH {
+                counted.fetch_add(1, Ordering::Relaxed);
+            }
+            let addresses = json!([{"type": "InternalIP", "address": address}]);
+            let node = json!({"metadata": {}, "status": {"addresses": addresses}});
+            let body = Body::from(node.to_string().into_bytes());
+            std::future::ready(http::Response::builder().body(body))
+        });
+        let stored = include_str!("../../../../tests/upgrade/node-identity/identity.json");
+        let authority = Authority::create("issuer").unwrap();
+        let identity = Identity {
+            ca: authority.ca_pem(),
+            client_cert: authority.issue_admin().unwrap().cert_pem,
+            ..serde_json::from_str(stored).unwrap()
+        };
+        let client = kube::Client::new(api, "default");
+        let reporting = Box::pin(report(client, &identity, OWN.parse().unwrap()));
+        let _ = tokio::time::timeout(REPEAT_RARELY * 2 + REPEAT, reporting).await;
+        count.load(Ordering::Relaxed)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_expiry_is_reported_again_but_never_by_a_clone() {
+        assert_eq!(patches(OWN).await, 3);
+        assert_eq!(patches("192.0.2.2").await, 0);
+    }
+}
