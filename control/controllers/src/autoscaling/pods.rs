@@ -80,12 +80,13 @@ fn has_settled(pod: &Pod, sample: &Sample, tuning: &Tuning, now: Timestamp) -> b
         .last_transition_time
         .as_ref()
         .map_or(Timestamp::MIN, |time| time.0);
-    if later(started.0, tuning.cpu_initialization) > now {
-        // Measured only since it is ready.
-        !is_unready && sample.at >= later(changed, sample.window)
+    if is_unready {
+        // It was ready once. Unlike upstream, also a young pod counts then: overload may be why it fails its probe.
+        later(started.0, tuning.readiness_delay) <= changed
     } else {
-        // It was ready once.
-        !is_unready || later(started.0, tuning.readiness_delay) <= changed
+        // A young pod must have been measured only since it is ready.
+        later(started.0, tuning.cpu_initialization) <= now
+            || sample.at >= later(changed, sample.window)
     }
 }
 
@@ -190,6 +191,18 @@ mod tests {
                 running(60, Some(("True", 30))),
                 Some(60),
                 "unready",
+            ),
+            (
+                "young, unready since its start",
+                running(60, Some(("False", 55))),
+                Some(30),
+                "unready",
+            ),
+            (
+                "young, was ready: upstream leaves it out",
+                running(60, Some(("False", 20))),
+                Some(30),
+                "ready",
             ),
             (
                 "old, unready since its start",
