@@ -138,11 +138,18 @@ impl<'a> Allocator<'a> {
     }
 }
 
-/// Services of one namespace share an address that both request, on different ports. With `Local` they would need the same nodes.
+/// Services of one namespace share an address that both request, on different ports. With `Local` they need the same nodes, so
+/// both must have that policy and one selector, as in MetalLB.
 fn may_share(a: &Request, b: &Request, address: IpAddr) -> bool {
-    let is_willing =
-        |it: &Request| it.requested(Family::of(address)).is_some() && it.endpoint_nodes.is_none();
+    let is_willing = |it: &Request| it.requested(Family::of(address)).is_some();
+    let selector = |it: &Request| it.service.spec.as_ref()?.selector.clone();
+    let have_same_nodes = match (&a.endpoint_nodes, &b.endpoint_nodes) {
+        (None, None) => true,
+        (Some(_), Some(_)) => selector(a).is_some() && selector(a) == selector(b),
+        _ => false,
+    };
     a.service.metadata.namespace == b.service.metadata.namespace
+        && have_same_nodes
         && is_willing(a)
         && is_willing(b)
         && a.ports.is_disjoint(&b.ports)

@@ -132,6 +132,12 @@ async fn a_pool_gives_each_service_its_own_address() {
             json!({"loadBalancerIP": format!("192.0.2.{last}")}),
         )
     };
+    let local = |name, port, app: &str| {
+        let mut service: Value = at(name, port, 10);
+        service["spec"]["externalTrafficPolicy"] = json!("Local");
+        service["spec"]["selector"] = json!({"app": app});
+        service
+    };
     let held = |name, ip| holding(plain(name), "PoolAddress", ip, ip);
     let mut undecodable = held("b", "192.0.2.10");
     undecodable["spec"]["ports"] = "undecodable".into();
@@ -143,6 +149,9 @@ async fn a_pool_gives_each_service_its_own_address() {
         (vec![plain("a"), at("b", 80, 10)], "a: 11 b: 10"),
         (vec![at("a", 80, 10), held("b", "192.0.2.10")], "a: AddressInUse"),
         (vec![at("a", 80, 10), at("b", 81, 10), at("c", 81, 10)], "a: 10 b: 10 c: AddressInUse"),
+        (vec![local("a", 80, "dns"), local("b", 81, "dns")], "a: 10 b: 10"),
+        (vec![local("a", 80, "dns"), local("b", 81, "web")], "a: 10 b: AddressInUse"),
+        (vec![local("a", 80, "dns"), at("b", 81, 10)], "a: 10 b: AddressInUse"),
         (vec![at("a", 80, 9)], "a: AddressInUse"),
         (vec![at("a", 80, 77)], "a: InvalidAddress"),
         (vec![at("a", 80, 1)], "a: 1"),
