@@ -37,7 +37,9 @@ impl FakeExecutor {
             object["apiVersion"].as_str().unwrap_or_default(),
             object["kind"].as_str().unwrap_or_default(),
         );
-        let resource_type = caravel_api::kinds::by_api_version(api_version, kind)
+        let catalog = self.store.snapshot().catalog();
+        let resource_type = catalog
+            .by_api_version(api_version, kind)
             .ok_or_else(|| ApiError::bad_request(format!("no kind {api_version} {kind}")))?;
         let metadata = &object["metadata"];
         let key = resource_type.key(

@@ -69,6 +69,7 @@ pub static CONTROLLERS: &[Controller] = &[
     network::kubernetes::CONTROLLER,
     network::service_cidr::CONTROLLER,
     network::load_balancer::CONTROLLER,
+    network::gateway::CONTROLLER,
     network::ingress::CONTROLLER,
     network::ingress_problems::CONTROLLER,
     node::cidr::CONTROLLER,

@@ -3,6 +3,7 @@
 pub mod backends;
 pub mod cluster_dns;
 pub mod endpoints;
+pub mod gateway;
 pub mod ingress;
 pub mod ingress_problems;
 mod ingress_routes;

@@ -60,6 +60,36 @@ pub(crate) fn holding(body: Body, held: impl Send + 'static) -> Body {
     body.boxed_unsync()
 }
 
+/// Fails at `deadline`, unless it has ended.
+pub(crate) fn until(inner: Body, deadline: Instant) -> Body {
+    Until(inner, Box::pin(tokio::time::sleep_until(deadline))).boxed_unsync()
+}
+
+struct Until(Body, Pin<Box<Sleep>>);
+
+impl http_body::Body for Until {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if self.1.as_mut().poll(context).is_ready() {
+            return Poll::Ready(Some(Err(Cut::Stalled.into())));
+        }
+        Pin::new(&mut self.0).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
+}
+
 pub(crate) fn limited(
     inner: Incoming,
     bytes: u64,

@@ -9,6 +9,8 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::access_log::AccessLog;
 use crate::body::Progress;
+use crate::certificates::Loaded;
+use crate::gateway::{Frontend, Mirrors};
 use crate::headers::Client;
 use crate::pool::Pool;
 use crate::shares::Account;
@@ -21,10 +23,21 @@ const STALL: Duration = Duration::from_secs(60);
 pub(crate) struct Shared {
     pub pool: Arc<Pool>,
     pub access_log: AccessLog,
+    pub certificates: Loaded,
+    pub mirrors: Mirrors,
+}
+
+/// Where a connection came into a Gateway.
+pub(crate) struct Entrance {
+    pub frontend: Arc<Frontend>,
+    /// With TLS, the one that the server name selected.
+    pub listener: Option<String>,
 }
 
 pub(crate) struct Connection {
     pub client: Client,
+    /// `None` on the ports of Ingresses.
+    pub gateway: Option<Entrance>,
     pub shared: Arc<Shared>,
     pub account: Arc<Account>,
     requests: Mutex<Requests>,
@@ -54,14 +67,15 @@ impl Connection {
         shared: Arc<Shared>,
         account: Arc<Account>,
         open: TaskTrackerToken,
-    ) -> Arc<Self> {
-        Arc::new(Self {
+    ) -> Self {
+        Self {
             client,
+            gateway: None,
             shared,
             account,
             requests: Mutex::default(),
             _open: open,
-        })
+        }
     }
 
     pub fn note_request(&self) {
@@ -107,6 +121,7 @@ mod tests {
         let client = Client {
             ip: [192, 0, 2, 1].into(),
             is_tls: true,
+            port: 443,
         };
         let account = crate::shares::Clients::default().admit(client.ip).unwrap();
         let open = tokio_util::task::TaskTracker::new().token();

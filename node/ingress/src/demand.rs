@@ -1,10 +1,10 @@
-//! Whether a node has to run the proxy: the built-in class exists and selects the node, and an Ingress names it. The node's daemon decides.
+//! Whether a node has to run the proxy: the built-in class exists and selects the node, and an Ingress or a Gateway uses it. The node's daemon decides.
 
 use std::collections::{BTreeMap, HashSet};
 
 use caravel_api::Selector;
 use caravel_client::Api;
-use caravel_ingress_rules::{is_built_in, is_ours, node_selector};
+use caravel_ingress_rules::{gateways, is_built_in, is_ours, node_selector};
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _};
 use k8s_openapi::api::core::v1::Node;
@@ -29,6 +29,7 @@ struct Observed {
     labels: Option<BTreeMap<String, String>>,
     /// Only UIDs, since the daemon keeps them also where nothing is served.
     ingresses: HashSet<Option<String>>,
+    has_gateways: bool,
 }
 
 /// Yields the demand after each change.
@@ -77,6 +78,7 @@ impl Observed {
             Event::Delete(class) if is_built_in(&class) => self.selector = None,
             Event::Apply(class) | Event::InitApply(class) if is_built_in(&class) => {
                 self.selector = Some(node_selector(&class));
+                self.has_gateways = gateways::are_in_use(&class);
             }
             _ => {}
         }
@@ -98,7 +100,7 @@ impl Observed {
             (None, _) => Demand::Unneeded,
             (Some(selector), None) if !selector.is_empty() => Demand::Unneeded,
             (Some(selector), Some(labels)) if !selector.matches(labels) => Demand::Excluded,
-            _ if self.ingresses.is_empty() => Demand::Unneeded,
+            _ if self.ingresses.is_empty() && !self.has_gateways => Demand::Unneeded,
             _ => Demand::Needed,
         }
     }
@@ -121,6 +123,7 @@ mod tests {
                 selector: selector.map(|text| Selector::parse(text).unwrap()),
                 labels: label.map(|key| [(key.to_owned(), String::new())].into()),
                 ingresses: [None].into(),
+                has_gateways: false,
             };
             assert_eq!(observed.demand(), expected, "{selector:?} {label:?}");
         }

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::{Authority, Uri};
-use http::{Method, Version};
+use http::{Method, Request, Version};
+
+use crate::body::{self, Body};
 
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
@@ -26,6 +28,8 @@ const MAX_HOPS: usize = 4;
 pub(crate) struct Client {
     pub ip: IpAddr,
     pub is_tls: bool,
+    /// That it has connected to.
+    pub port: u16,
 }
 
 /// The host that a request is for.
@@ -130,11 +134,7 @@ pub(crate) fn forward(
     for name in headers.keys().filter(is_claim).cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
-    let (scheme, port) = if client.is_tls {
-        ("https", "443")
-    } else {
-        ("http", "80")
-    };
+    let scheme = if client.is_tls { "https" } else { "http" };
     let (ip, name): (HeaderValue, HeaderValue) =
         (client.ip.to_string().try_into()?, host.as_str().try_into()?);
     headers.append(HOP, HeaderValue::from_static("1"));
@@ -142,7 +142,7 @@ pub(crate) fn forward(
     headers.insert("x-real-ip", ip);
     headers.insert("x-forwarded-host", name.clone());
     headers.insert("x-forwarded-proto", HeaderValue::from_static(scheme));
-    headers.insert("x-forwarded-port", HeaderValue::from_static(port));
+    headers.insert("x-forwarded-port", client.port.into());
     let mut uri = Uri::builder();
     if http2 {
         uri = uri.scheme("http").authority(host.clone());
@@ -178,6 +178,42 @@ pub(crate) fn forward(
         Version::HTTP_11
     };
     Ok(())
+}
+
+/// Replaces the host of a request that [`forward`] has prepared.
+pub(crate) fn set_host(request: &mut Request<Body>, host: &Authority) {
+    if request.version() == Version::HTTP_2 {
+        let mut parts = request.uri().clone().into_parts();
+        parts.authority = Some(host.clone());
+        if let Ok(uri) = Uri::from_parts(parts) {
+            *request.uri_mut() = uri;
+        }
+    } else if let Ok(host) = host.as_str().try_into() {
+        request.headers_mut().insert(header::HOST, host);
+    }
+}
+
+/// The head of a prepared request, for another backend that may speak another version. `None` for a WebSocket.
+pub(crate) fn copy_for(request: &Request<Body>, http2: bool) -> Option<Request<Body>> {
+    let mut headers = request.headers().clone();
+    if headers.contains_key(header::UPGRADE) {
+        return None;
+    }
+    let named = headers
+        .remove(header::HOST)
+        .and_then(|it| it.as_bytes().try_into().ok());
+    let host: Authority = request.uri().authority().cloned().or(named)?;
+    let mut uri = Uri::builder().path_and_query(request.uri().path_and_query()?.clone());
+    let mut copy = Request::new(body::text(""));
+    if http2 {
+        uri = uri.scheme("http").authority(host.clone());
+        headers.remove(header::TRANSFER_ENCODING);
+        *copy.version_mut() = Version::HTTP_2;
+    }
+    (*copy.method_mut(), *copy.uri_mut()) = (request.method().clone(), uri.build().ok()?);
+    *copy.headers_mut() = headers;
+    set_host(&mut copy, &host);
+    Some(copy)
 }
 
 #[cfg(test)]
@@ -233,6 +269,7 @@ mod tests {
         let client = Client {
             ip: [192, 0, 2, 1].into(),
             is_tls: true,
+            port: 443,
         };
         forward(&mut head, &Authority::from_static("a.test"), client, false).unwrap();
         let mut lines = Vec::from_iter(

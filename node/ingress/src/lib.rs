@@ -1,15 +1,18 @@
-//! The built-in Ingress controller's proxy: a process of each node that serves ports 80 and 443 while an Ingress of its class exists.
+//! The built-in Ingress controller's proxy: a process of each node that serves ports 80 and 443 while an Ingress of its class exists,
+//! and the ports of Gateways.
 //!
 //! `source` follows the cluster into a `State`; `server` accepts connections, `proxy` routes each request and `pool` reaches the pods.
 //! Without the API it goes on with its last state. No text of an Ingress is written to a file or a header.
 
 mod access_log;
+mod backend_tls;
 mod backlog;
 mod body;
 mod certificates;
 mod changes;
 mod connection;
 mod demand;
+mod gateway;
 mod headers;
 mod pool;
 mod proxy;

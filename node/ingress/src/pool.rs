@@ -16,9 +16,11 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::backend_tls::BackendTls;
 use crate::body::{self, Body, BoxError};
 use crate::shares::{Account, Backends, MAX_BUFFER, size_of_headers};
 use crate::socket::Socket;
@@ -27,15 +29,35 @@ use crate::spawn;
 const TRIES: usize = 4;
 /// A pod that was deleted a moment ago does not refuse; it is silent.
 const CONNECT: Duration = Duration::from_secs(2);
+const HANDSHAKE: Duration = Duration::from_secs(10);
 const MAX_IDLE_PER_POD: usize = 256;
 /// The kernel would grow it to megabytes, which stay filled while a client does not read.
 const RECEIVE_BUFFER: usize = 256 << 10;
+
+/// A pod's address, and the ID of the TLS settings with which it was reached.
+type Key = (SocketAddr, Option<u64>);
+
+#[derive(Clone, Copy)]
+struct Peer<'a> {
+    address: SocketAddr,
+    tls: Option<&'a BackendTls>,
+}
+
+impl Peer<'_> {
+    fn key(&self) -> Key {
+        (self.address, self.tls.map(|tls| tls.id))
+    }
+}
+
+pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 type Http1 = (http1::SendRequest<Body>, Arc<Account>);
 
 #[derive(Default)]
 pub(crate) struct Pool {
-    idle: Mutex<HashMap<SocketAddr, Vec<Http1>>>,
+    idle: Mutex<HashMap<Key, Vec<Http1>>>,
     backends: Backends,
     shared: http2::Connections,
     turn: AtomicUsize,
@@ -48,18 +70,15 @@ pub(crate) struct Lease {
 }
 
 impl Pool {
-    /// `pods` must not be empty.
     pub async fn send(
         self: &Arc<Self>,
         namespace: &str,
         pods: &[SocketAddr],
+        tls: Option<&BackendTls>,
         mut request: Request<Body>,
     ) -> Result<(Response<Incoming>, Lease), BoxError> {
-        // Scrambled, or Services that are requested in turn would each get only some of their pods.
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed) as u64;
-        let first = (turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as usize;
         let mut failure: BoxError = "no endpoints".into();
-        for pod in (first..first + TRIES).map(|index| pods[index % pods.len()]) {
+        for pod in self.candidates(pods, tls) {
             let copy = repeatable(&request);
             let (sent, account, stream) = if request.version() == http::Version::HTTP_2 {
                 match self
@@ -87,7 +106,7 @@ impl Pool {
                             .map_or(0, |it| it.as_str().len());
                         account.sent_head(target + size_of_headers(request.headers()), false);
                         let sent = sender.try_send_request(request).await;
-                        self.release(pod, (sender, account.clone()));
+                        self.release(pod.key(), (sender, account.clone()));
                         (sent, account, None)
                     }
                     Err(error) => {
@@ -117,22 +136,54 @@ impl Pool {
         Err(failure)
     }
 
+    /// A connection that is not HTTP, and is not shared.
+    pub async fn open(
+        &self,
+        namespace: &str,
+        pods: &[SocketAddr],
+        tls: Option<&BackendTls>,
+    ) -> Result<(Box<dyn Io>, Arc<Account>), BoxError> {
+        let account = self.backends.admit(namespace)?;
+        let mut failure: BoxError = "no endpoints".into();
+        for pod in self.candidates(pods, tls) {
+            match connect(pod, None, &account).await {
+                Ok(stream) => return Ok((stream, account)),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    fn candidates<'a>(
+        &self,
+        pods: &'a [SocketAddr],
+        tls: Option<&'a BackendTls>,
+    ) -> impl Iterator<Item = Peer<'a>> + use<'a> {
+        // Scrambled, or Services that are requested in turn would each get only some of their pods.
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed) as u64;
+        let first = (turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as usize;
+        (first..first + TRIES).filter_map(move |index| {
+            let address = pods[index.checked_rem(pods.len())?];
+            Some(Peer { address, tls })
+        })
+    }
+
     /// Closes the connections that are not in use, including those to pods that are gone.
     pub fn clear(&self) {
         self.idle.lock().clear();
         self.shared.clear();
     }
 
-    async fn http1(&self, namespace: &str, pod: SocketAddr) -> Result<Http1, BoxError> {
+    async fn http1(&self, namespace: &str, pod: Peer<'_>) -> Result<Http1, BoxError> {
         let open = |idle: &mut Vec<Http1>| {
             std::iter::from_fn(|| idle.pop())
                 .find(|(sender, account)| sender.is_ready() && !account.end.is_cancelled())
         };
-        if let Some(idle) = self.idle.lock().get_mut(&pod).and_then(open) {
+        if let Some(idle) = self.idle.lock().get_mut(&pod.key()).and_then(open) {
             return Ok(idle);
         }
         let account = self.backends.admit(namespace)?;
-        let socket = connect(pod, &account).await?;
+        let socket = TokioIo::new(connect(pod, Some(b"http/1.1"), &account).await?);
         let mut builder = http1::Builder::new();
         let (sender, connection) = builder.max_buf_size(MAX_BUFFER).handshake(socket).await?;
         spawn::serving(account.clone(), connection.with_upgrades());
@@ -140,7 +191,7 @@ impl Pool {
     }
 
     /// Keeps the connection once its response has been read to the end.
-    fn release(self: &Arc<Self>, pod: SocketAddr, (mut sender, account): Http1) {
+    fn release(self: &Arc<Self>, pod: Key, (mut sender, account): Http1) {
         let pool = self.clone();
         spawn::connection(async move {
             if sender.ready().await.is_ok() && pool.backends.has_room_for_idle() {
@@ -152,11 +203,22 @@ impl Pool {
     }
 }
 
-async fn connect(pod: SocketAddr, account: &Arc<Account>) -> Result<TokioIo<Socket>, BoxError> {
-    let stream = timeout(CONNECT, TcpStream::connect(pod)).await??;
+/// `protocol` is offered by ALPN.
+async fn connect(
+    pod: Peer<'_>,
+    protocol: Option<&[u8]>,
+    account: &Arc<Account>,
+) -> Result<Box<dyn Io>, BoxError> {
+    let stream = timeout(CONNECT, TcpStream::connect(pod.address)).await??;
     stream.set_nodelay(true)?;
     socket2::SockRef::from(&stream).set_recv_buffer_size(RECEIVE_BUFFER)?;
-    Ok(TokioIo::new(Socket::new(stream, account.clone())))
+    let socket = Socket::new(stream, account.clone());
+    let Some(tls) = pod.tls else {
+        return Ok(Box::new(socket));
+    };
+    Ok(Box::new(
+        timeout(HANDSHAKE, Box::pin(tls.connect(socket, protocol))).await??,
+    ))
 }
 
 fn repeatable(request: &Request<Body>) -> Option<Request<Body>> {

@@ -1,8 +1,10 @@
 //! One request: check it, route it, pass it to a pod and the response back.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use caravel_ingress_rules::{Backend, Options};
+use caravel_gateway::cors;
+use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body::Body as _;
@@ -12,6 +14,7 @@ use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout_at};
 
 use crate::access_log::Line;
+use crate::backend_tls::BackendTls;
 use crate::backlog::Backlog;
 use crate::body::{self, Body, Cut};
 use crate::connection::Connection;
@@ -27,47 +30,67 @@ const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
 /// namespace's.
 const REQUEST_COST: usize = (8 << 10) + BACKEND_COST;
 
+/// Where a request goes, and within which limits.
+pub(crate) struct Destination {
+    pub upstream: Arc<Upstream>,
+    pub tls: Option<BackendTls>,
+    /// Whether the pods get HTTP/2, whatever their Service says.
+    pub is_grpc: bool,
+    pub max_body: u64,
+    /// The longest silence of the backend, or of either side in the middle of a body.
+    pub timeout: Duration,
+}
+
+/// A request to the ports of Ingresses.
 pub(crate) async fn handle(
     connection: &Arc<Connection>,
     state: &State,
     request: Request<Incoming>,
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
-    let host = match headers::check(&head) {
+    let host = match admit(&head) {
         Ok(host) => host,
-        Err(why) => return closing(StatusCode::BAD_REQUEST, why),
+        Err(refusal) => return *refusal,
     };
-    if headers::is_looping(&head) {
-        return page(
-            StatusCode::LOOP_DETECTED,
-            "the request keeps returning to this proxy\n",
-        );
-    }
     let name = headers::host_name(&host);
     let Some((backend, target)) = state.routes.route(&name, head.uri.path()) else {
-        return page(StatusCode::NOT_FOUND, "404 page not found\n");
+        return not_found();
     };
     let started = Instant::now();
     let logged = (backend.options.access_log).then(|| (head.method.clone(), head.uri.clone()));
+    let options = &*backend.options;
+    let has_certificate = || state.routes.table.secret(&name).is_some();
     let redirects = !connection.client.is_tls
-        && backend.options.ssl_redirect
-        && state.routes.table.secret(&name).is_some()
+        && (options.force_ssl_redirect || options.ssl_redirect && has_certificate())
         && !head.uri.path().starts_with(ACME_CHALLENGE);
-    let response = if redirects {
+    let cors = options.cors.as_ref();
+    let cors = cors.map(|cors| cors.headers(&head.method, &head.headers));
+    let mut response = if redirects {
         redirect(&name, &head.uri)
+    } else if !options.admits(connection.client.ip) {
+        closing(StatusCode::FORBIDDEN, "403 forbidden\n")
+    } else if cors.is_some() && cors::is_preflight(&head.method, &head.headers) {
+        page(StatusCode::NO_CONTENT, "")
     } else {
-        let upstream = &target.upstream.read().clone();
-        pass(
-            connection,
-            backend,
-            upstream,
-            &host,
-            Request::from_parts(head, body),
-        )
-        .await
-    };
-    if !redirects {
+        let destination = Destination {
+            upstream: target.upstream.read().clone(),
+            tls: options.backend_tls.then(BackendTls::unverified),
+            is_grpc: options.is_grpc,
+            max_body: options.max_body,
+            timeout: options.timeout,
+        };
+        let modify = |request: &mut Request<Body>| {
+            if let Some(host) = &options.backend_host {
+                headers::set_host(request, host);
+            }
+        };
+        let (namespace, request) = (&backend.ingress.namespace, Request::from_parts(head, body));
+        let response = pass(connection, namespace, &destination, &host, request, modify).await;
         target.counter.count(response.status(), started.elapsed());
+        response
+    };
+    if let Some(cors) = cors {
+        cors::apply(cors, response.headers_mut());
     }
     if let Some((method, uri)) = logged {
         connection.shared.access_log.write(&Line {
@@ -83,16 +106,31 @@ pub(crate) async fn handle(
     response
 }
 
-async fn pass(
+/// The host of a request that may be routed, or the response that refuses it.
+pub(crate) fn admit(head: &Parts) -> Result<Authority, Box<Response<Body>>> {
+    let host = headers::check(head).map_err(|why| closing(StatusCode::BAD_REQUEST, why))?;
+    if headers::is_looping(head) {
+        let why = "the request keeps returning to this proxy\n";
+        return Err(page(StatusCode::LOOP_DETECTED, why).into());
+    }
+    Ok(host)
+}
+
+/// `namespace` pays for the connection to the pod. `modify` gets the request after the proxy's own changes.
+pub(crate) async fn pass(
     connection: &Arc<Connection>,
-    backend: &Backend,
-    upstream: &Upstream,
+    namespace: &str,
+    destination: &Destination,
     host: &Authority,
     request: Request<Incoming>,
+    modify: impl FnOnce(&mut Request<Body>),
 ) -> Response<Body> {
-    let Options {
-        max_body, timeout, ..
-    } = backend.options;
+    let Destination {
+        ref upstream,
+        max_body,
+        timeout,
+        ..
+    } = *destination;
     let (mut head, body) = request.into_parts();
     if body.size_hint().lower() > max_body {
         return refusal(Cut::TooLarge);
@@ -112,29 +150,24 @@ async fn pass(
         return refusal(Cut::OverShare);
     };
     let upgrade = (head.extensions.remove::<OnUpgrade>()).filter(|_| headers::is_websocket(&head));
-    let http2 = upgrade.is_none() && (upstream.h2c || headers::is_grpc(&head));
+    let http2 =
+        upgrade.is_none() && (upstream.h2c || destination.is_grpc || headers::is_grpc(&head));
     if headers::forward(&mut head, host, connection.client, http2).is_err() {
         return closing(StatusCode::BAD_REQUEST, "the request cannot be forwarded\n");
     }
     let progress = connection.track(timeout);
     let body = body::limited(body, max_body, timeout, progress.clone(), backlog);
-    let mut sent = std::pin::pin!(connection.shared.pool.send(
-        &backend.ingress.namespace,
-        &upstream.addresses,
-        Request::from_parts(head, body)
-    ));
+    let mut request = Request::from_parts(head, body);
+    modify(&mut request);
+    let (pool, tls) = (&connection.shared.pool, destination.tls.as_ref());
+    let mut sent = std::pin::pin!(pool.send(namespace, &upstream.addresses, tls, request));
     // An upload that goes on is no silence of the backend.
     let deadline = || progress.lock().last_frame + timeout;
     let result = loop {
         match timeout_at(deadline(), &mut sent).await {
             Ok(result) => break result,
             Err(_) if Instant::now() < deadline() => {}
-            Err(_) => {
-                return page(
-                    StatusCode::GATEWAY_TIMEOUT,
-                    "the backend did not respond in time\n",
-                );
-            }
+            Err(_) => return timed_out(),
         }
     };
     let cut = progress.lock().cut;
@@ -148,7 +181,7 @@ async fn pass(
             ));
         }
         (Err(error), None) => {
-            tracing::debug!(ingress = %backend.ingress, service = backend.service, %error, "a backend failed");
+            tracing::debug!(namespace, %host, %error, "a backend failed");
             return page(StatusCode::BAD_GATEWAY, "the backend cannot be reached\n");
         }
     };
@@ -207,6 +240,17 @@ fn redirect(host: &str, uri: &http::Uri) -> Response<Body> {
     response
 }
 
+pub(crate) fn not_found() -> Response<Body> {
+    page(StatusCode::NOT_FOUND, "404 page not found\n")
+}
+
+pub(crate) fn timed_out() -> Response<Body> {
+    page(
+        StatusCode::GATEWAY_TIMEOUT,
+        "the backend did not respond in time\n",
+    )
+}
+
 fn refusal(cut: Cut) -> Response<Body> {
     match cut {
         Cut::TooLarge => closing(
@@ -232,7 +276,7 @@ fn retry_later(mut response: Response<Body>) -> Response<Body> {
 }
 
 /// What follows on the connection may be the rest of this request.
-fn closing(status: StatusCode, text: &'static str) -> Response<Body> {
+pub(crate) fn closing(status: StatusCode, text: &'static str) -> Response<Body> {
     let mut response = page(status, text);
     response
         .headers_mut()
@@ -240,7 +284,7 @@ fn closing(status: StatusCode, text: &'static str) -> Response<Body> {
     response
 }
 
-fn page(status: StatusCode, text: &'static str) -> Response<Body> {
+pub(crate) fn page(status: StatusCode, text: &'static str) -> Response<Body> {
     let mut response = Response::new(body::text(text));
     *response.status_mut() = status;
     let kind = HeaderValue::from_static("text/plain; charset=utf-8");

@@ -1,5 +1,6 @@
 //! Client connections: TLS by SNI, HTTP/1.1 or HTTP/2, and the limits on clients that are slow or many.
 
+mod gateways;
 mod ports;
 mod requests;
 
@@ -23,8 +24,10 @@ use crate::headers::Client;
 use crate::shares::{Clients, MAX_BUFFER, MAX_STREAMS, STREAM_WINDOW};
 use crate::socket::Socket;
 use crate::spawn;
-use crate::state::Current;
+use crate::state::{Current, State};
 
+const HTTP: u16 = 80;
+const HTTPS: u16 = 443;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 const POOL_LIFETIME: Duration = Duration::from_secs(30);
 /// For open requests, once the ports are closed.
@@ -55,6 +58,13 @@ pub(crate) struct Server {
     draining: CancellationToken,
     tls: TlsAcceptor,
     http: auto::Builder<TokioExecutor>,
+}
+
+#[derive(Default)]
+struct Stop {
+    token: CancellationToken,
+    /// Whether the ports stay open until another proxy has them too.
+    has_successor: AtomicBool,
 }
 
 struct Resolver {
@@ -88,7 +98,7 @@ impl Server {
             caravel_ingress_rules::certificate::from_pem(chain.as_bytes(), key.as_bytes());
         let resolver = Resolver {
             current: current.clone(),
-            certificates,
+            certificates: certificates.clone(),
             fallback: fallback.map_err(anyhow::Error::msg)?.key.into(),
         };
         let mut tls = rustls::ServerConfig::builder()
@@ -112,7 +122,10 @@ impl Server {
         open.close();
         Ok(Self {
             current,
-            shared: Arc::default(),
+            shared: Arc::new(Shared {
+                certificates,
+                ..Shared::default()
+            }),
             clients: Clients::default(),
             open,
             draining: CancellationToken::new(),
@@ -123,68 +136,90 @@ impl Server {
 
     /// Keeps the ports open while they are needed. Returns after `shutdown`, or once they are not needed and no connection is left.
     pub async fn serve(self: &Arc<Self>, config: &Config, shutdown: impl Future<Output = bool>) {
-        let (stop, has_successor) = (CancellationToken::new(), AtomicBool::new(false));
+        let stop = Stop::default();
         let end = async {
             tokio::select! {
-                replaced = shutdown => has_successor.store(replaced, Ordering::Relaxed),
-                () = self.unused() => tracing::info!("no Ingress of this class is left"),
+                replaced = shutdown => stop.has_successor.store(replaced, Ordering::Relaxed),
+                () = self.unused() => tracing::info!("no Ingress or Gateway is left to serve"),
             }
-            stop.cancel();
+            stop.token.cancel();
         };
-        let port = async |number, is_tls| {
-            while !stop.is_cancelled() {
-                let open = async {
-                    self.until_needed(true).await;
-                    tokio::select! {
-                        port = ports::open(number, config) => Some(port),
-                        () = self.until_needed(false) => None,
-                    }
-                };
-                let Some(port) = stop.run_until_cancelled(open).await.flatten() else {
-                    continue;
-                };
-                let close = async {
-                    stop.run_until_cancelled(self.until_needed(false)).await;
-                    if has_successor.load(Ordering::Relaxed) {
-                        _ = timeout(HANDOVER, port.handed_over()).await;
-                    }
-                };
-                self.accept(&port.listener, is_tls, close).await;
+        let port = async |number| {
+            while stop
+                .token
+                .run_until_cancelled(self.until(|it| it.has_ingresses))
+                .await
+                .is_some()
+            {
+                self.port(number, config, &stop, |it| it.has_ingresses)
+                    .await;
             }
         };
-        let expire = stop.run_until_cancelled(async {
+        let expire = stop.token.run_until_cancelled(async {
             loop {
                 sleep(POOL_LIFETIME).await;
                 self.shared.pool.clear();
             }
         });
-        tokio::join!(end, port(80, false), port(443, true), expire);
+        tokio::join!(
+            end,
+            port(HTTP),
+            port(HTTPS),
+            self.gateway_ports(config, &stop),
+            expire
+        );
         self.draining.cancel();
         _ = timeout(DRAIN, self.open.wait()).await;
     }
 
-    async fn until_needed(&self, needed: bool) {
+    /// Serves a port until it is not wanted any more, or until `stop`.
+    async fn port(
+        self: &Arc<Self>,
+        number: u16,
+        config: &Config,
+        stop: &Stop,
+        is_wanted: impl Fn(&State) -> bool,
+    ) {
+        let ended = || {
+            stop.token
+                .run_until_cancelled(self.until(|state| !is_wanted(state)))
+        };
+        let port = tokio::select! {
+            port = ports::open(number, config) => port,
+            _ = ended() => return,
+        };
+        let close = async {
+            ended().await;
+            if stop.has_successor.load(Ordering::Relaxed) {
+                _ = timeout(HANDOVER, port.handed_over()).await;
+            }
+        };
+        self.accept(&port.listener, number, close).await;
+    }
+
+    async fn until(&self, holds: impl Fn(&State) -> bool) {
         let mut states = self.current.subscribe();
         _ = states
-            .wait_for(|state| state.as_ref().is_some_and(|it| it.is_needed == needed))
+            .wait_for(|state| state.as_deref().is_some_and(&holds))
             .await;
     }
 
     /// An Ingress that is created while connections remain opens the ports again.
     async fn unused(&self) {
         loop {
-            self.until_needed(false).await;
+            self.until(|state| !state.is_needed()).await;
             tokio::select! {
                 _ = self.open.wait() => return,
-                () = self.until_needed(true) => {}
+                () = self.until(State::is_needed) => {}
             }
         }
     }
 
+    /// A `port` other than those of Ingresses is a Gateway's node port.
     async fn accept(
         self: &Arc<Self>,
         listener: &TcpListener,
-        is_tls: bool,
+        port: u16,
         close: impl Future<Output = ()>,
     ) {
         let mut close = std::pin::pin!(close);
@@ -200,13 +235,21 @@ impl Server {
             };
             let client = Client {
                 ip: peer.ip().to_canonical(),
-                is_tls,
+                is_tls: port == HTTPS,
+                port,
             };
             // A refused connection is closed at once: before TLS, there is no way to say why.
             if let Ok(account) = self.clients.admit(client.ip) {
                 let (shared, open) = (self.shared.clone(), self.open.token());
                 let connection = Connection::new(client, shared, account.clone(), open);
-                spawn::serving(account, self.clone().connection(stream, connection));
+                if matches!(port, HTTP | HTTPS) {
+                    spawn::serving(account, self.clone().connection(stream, connection.into()));
+                } else {
+                    spawn::serving(
+                        account,
+                        self.clone().gateway_connection(stream, connection, port),
+                    );
+                }
             }
         }
     }

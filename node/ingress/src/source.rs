@@ -1,11 +1,11 @@
-//! Follows Ingresses, their class, Services and EndpointSlices, and publishes the `State` that they make.
+//! Follows Ingresses, their class, Gateways, Services and EndpointSlices, and publishes the `State` that they make.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_client::Api;
 use caravel_endpoints::{Cache, ServiceIndex, events};
-use caravel_ingress_rules::is_built_in;
+use caravel_ingress_rules::{gateways, is_built_in};
 use caravel_threads::blocking;
 use futures::StreamExt as _;
 use k8s_openapi::api::networking::v1::IngressClass;
@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::certificates::Loaded;
 use crate::changes::Changes;
+use crate::gateway::{self, Configs};
 use crate::routes::Routes;
 use crate::state::{Current, State};
 use crate::upstreams::Upstreams;
@@ -25,10 +26,19 @@ const GATHER: Duration = Duration::from_millis(20);
 #[derive(Default)]
 struct Ingresses {
     routes: Routes,
+    gateways: gateway::Builder,
     upstreams: Upstreams,
 }
 
 impl Ingresses {
+    fn state(&self, has_class: bool) -> State {
+        State {
+            has_ingresses: has_class && self.routes.table.ingresses().next().is_some(),
+            routes: self.routes.clone(),
+            gateways: self.gateways.current.clone(),
+        }
+    }
+
     fn apply(&mut self, changes: &Changes, services: &ServiceIndex) {
         for (name, rules) in changes.take() {
             self.routes.set(&name, rules, &mut self.upstreams, services);
@@ -49,26 +59,37 @@ pub(crate) async fn follow(
     let mut classes = Cache::<IngressClass>::default();
     let mut ingresses = Ingresses::default();
     let mut services = ServiceIndex::default();
+    let mut configs = Configs::default();
     let mut due = None;
     loop {
-        let is_listed = classes.is_listed() && changes.is_listed() && services.is_listed();
+        if classes.iter().any(gateways::are_in_use) {
+            configs.start(&client);
+        }
+        let is_listed = classes.is_listed()
+            && changes.is_listed()
+            && services.is_listed()
+            && configs.is_listed();
         tokio::select! {
+            () = configs.changed() => {}
             Some(event) = class_events.next() => drop(classes.apply(event)),
             () = changes.arrived.notified() => {}
             Some(update) = service_updates.next() => services.apply(update),
             _ = certificates.changed() => {}
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() && is_listed => {
                 due = None;
-                blocking(|| ingresses.apply(&changes, &services));
-                let routes = ingresses.routes.clone();
-                let has_ingresses = routes.table.ingresses().next().is_some();
-                let is_needed = has_ingresses && classes.iter().any(is_built_in);
+                blocking(|| {
+                    ingresses.apply(&changes, &services);
+                    for (name, config) in configs.take() {
+                        ingresses.gateways.set(name, config, &mut ingresses.upstreams, &services);
+                    }
+                });
+                let state = ingresses.state(classes.iter().any(is_built_in));
                 // A process that replaces another must not take its connections before it has the certificates.
-                let is_complete = certificates.borrow().is_some() || !is_needed;
+                let is_complete = certificates.borrow().is_some() || !state.is_needed();
                 blocking(|| {
                     ingresses.upstreams.update(&mut services);
                     if is_complete {
-                        current.send_replace(Some(Arc::new(State { routes, is_needed })));
+                        current.send_replace(Some(Arc::new(state)));
                     }
                 });
                 continue;

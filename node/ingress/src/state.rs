@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use crate::gateway::Gateways;
 use crate::routes::Routes;
 
 /// `None` until the cluster has been read once.
@@ -11,6 +12,13 @@ pub(crate) type Current = watch::Sender<Option<Arc<State>>>;
 
 pub(crate) struct State {
     pub routes: Routes,
+    pub gateways: Gateways,
     /// Whether the class and an Ingress of it exist.
-    pub is_needed: bool,
+    pub has_ingresses: bool,
+}
+
+impl State {
+    pub fn is_needed(&self) -> bool {
+        self.has_ingresses || self.gateways.exist
+    }
 }

@@ -28,24 +28,37 @@ impl Upstreams {
     /// The slot is kept current until [`Upstreams::release`]. Only a port that nothing used yet is resolved.
     pub fn acquire(&mut self, backend: &Backend, index: &ServiceIndex) -> Slot {
         let service = ObjectName::new(&backend.ingress.namespace, &backend.service);
-        let resolve = || (Arc::new(resolve(index, &service, &backend.port).into()), 0);
+        self.acquire_port(&service, &backend.port, index)
+    }
+
+    pub fn acquire_port(
+        &mut self,
+        service: &ObjectName,
+        port: &Port,
+        index: &ServiceIndex,
+    ) -> Slot {
+        let resolve = || (Arc::new(resolve(index, service, port).into()), 0);
         let ports = self.0.entry(service.clone()).or_default();
-        let (slot, users) = ports.entry(backend.port.clone()).or_insert_with(resolve);
+        let (slot, users) = ports.entry(port.clone()).or_insert_with(resolve);
         *users += 1;
         slot.clone()
     }
 
     pub fn release(&mut self, backend: &Backend) {
         let service = ObjectName::new(&backend.ingress.namespace, &backend.service);
-        let Some(ports) = self.0.get_mut(&service) else {
+        self.release_port(&service, &backend.port);
+    }
+
+    pub fn release_port(&mut self, service: &ObjectName, port: &Port) {
+        let Some(ports) = self.0.get_mut(service) else {
             return;
         };
-        match ports.get_mut(&backend.port) {
+        match ports.get_mut(port) {
             Some((_, users)) if *users > 1 => *users -= 1,
-            _ => _ = ports.remove(&backend.port),
+            _ => _ = ports.remove(port),
         }
         if ports.is_empty() {
-            self.0.remove(&service);
+            self.0.remove(service);
         }
     }
 

@@ -65,7 +65,7 @@ impl Clients {
                 self.watch::<ServiceCIDR>(Api::all(own), paged, trim::last_applied)
             }
             Source::IngressClasses => {
-                self.watch::<IngressClass>(Api::all(own), paged, trim::last_applied)
+                self.watch::<IngressClass>(Api::all(own), paged, trim::ingress_class)
             }
             Source::TrustBundles => {
                 self.watch::<ClusterTrustBundle>(Api::all(own), paged, trim::last_applied)

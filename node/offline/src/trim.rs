@@ -4,7 +4,7 @@ use caravel_pod::status::is_terminal;
 use k8s_openapi::Metadata;
 use k8s_openapi::api::core::v1::{Node, NodeStatus, ObjectReference, Pod};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
-use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::snapshot::RESOURCE_VERSION;
@@ -76,6 +76,14 @@ pub(crate) fn slice(mut slice: EndpointSlice, own: &str) -> Option<EndpointSlice
     }
     endpoints.sort_by(|a, b| a.addresses.cmp(&b.addresses));
     (!endpoints.is_empty()).then_some(slice)
+}
+
+/// Gateways are not cached, so the proxy must not wait for them.
+pub(crate) fn ingress_class(mut class: IngressClass, own: &str) -> Option<IngressClass> {
+    if let Some(annotations) = &mut class.metadata.annotations {
+        annotations.remove(caravel_ingress_rules::gateways::IN_USE);
+    }
+    last_applied(class, own)
 }
 
 pub(crate) fn ingress(mut ingress: Ingress, own: &str) -> Option<Ingress> {

@@ -8,7 +8,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressRule, Ing
 
 use crate::claims;
 use crate::class::is_ours;
-use crate::options::PREFIX;
+use crate::options::{PREFIX, foreign};
 use crate::served;
 
 pub const BUDGET: usize = 16 << 20;
@@ -18,6 +18,8 @@ const INGRESS: usize = 1024;
 const ANNOTATION: usize = 256;
 /// An invalid annotation is quoted in a message, with escapes.
 const ANNOTATION_BYTE: usize = 12;
+/// One of them turns on CORS, with its default lists.
+const FOREIGN_ANNOTATION: usize = 768;
 const HOST: usize = 704;
 const PATH: usize = 288;
 /// For time: each segment of a prefix is hashed and looked up.
@@ -81,6 +83,8 @@ fn common(ingress: &Ingress, spec: &IngressSpec) -> usize {
     for (key, value) in meta.annotations.iter().flatten() {
         if key.starts_with(PREFIX) {
             total += ANNOTATION + ANNOTATION_BYTE * (key.len() + value.len());
+        } else if foreign::is_foreign(key) {
+            total += FOREIGN_ANNOTATION + ANNOTATION_BYTE * (key.len() + value.len());
         }
     }
     for tls in spec.tls.iter().flatten() {

@@ -2,9 +2,11 @@
 
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
+use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
+use x509_parser::extensions::GeneralName;
 
 /// A real chain is a few KiB.
 const MAX_PEM: usize = 32 << 10;
@@ -40,15 +42,41 @@ pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, String> {
     let key = PrivateKeyDer::from_pem_slice(key)
         .map_err(|_| "tls.key is not an unencrypted PEM private key")?;
     let provider = rustls::crypto::ring::default_provider();
-    let key = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
-        rustls::Error::InconsistentKeys(_) => "tls.key does not match tls.crt",
-        rustls::Error::InvalidCertificate(_) => "tls.crt is not an X.509 version 3 certificate",
-        _ => "tls.key must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519",
-    })?;
+    let key = provider.key_provider.load_private_key(key);
+    let key =
+        key.map_err(|_| "tls.key must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519")?;
+    // Not by rustls, which reads only X.509 version 3. A server merely passes its certificate on.
+    if key
+        .public_key()
+        .is_some_and(|own| *own != *leaf.public_key().raw)
+    {
+        return Err("tls.key does not match tls.crt".to_owned());
+    }
     Ok(Certificate {
-        key,
+        key: CertifiedKey::new(chain, key),
         expires: expires.unwrap_or(Timestamp::MAX),
     })
+}
+
+/// The CAs in a PEM bundle. What is not a certificate is skipped.
+pub fn roots(pem: &str) -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
+    roots
+}
+
+/// The URIs among a certificate's subject alternative names.
+pub fn uris(certificate: &[u8]) -> Vec<String> {
+    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
+        return Vec::new();
+    };
+    let extension = parsed.subject_alternative_name().ok().flatten();
+    let names = extension.iter().flat_map(|it| &it.value.general_names);
+    let uri = |name: &GeneralName<'_>| match name {
+        GeneralName::URI(uri) => Some((*uri).to_owned()),
+        _ => None,
+    };
+    names.filter_map(uri).collect()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ pub mod certificate;
 pub mod claims;
 mod class;
 pub mod feed;
+pub mod gateways;
 mod options;
 mod rules;
 mod secrets;
@@ -17,7 +18,7 @@ pub mod traffic;
 
 pub use class::{CLASS, CONTROLLER, NODE_SELECTOR, is_built_in, is_ours, node_selector};
 pub use options::Options;
-pub use rules::{Backend, Port, Problem, Rules};
+pub use rules::{Backend, Port, Problem, Rules, annotation_problems};
 pub use secrets::{MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, SecretNames};
 pub use table::Table;
 pub use tls::secret_names;

@@ -1,16 +1,23 @@
 //! The annotations of an Ingress. A value that cannot be parsed is reported, and the default applies.
 
+pub(crate) mod foreign;
+
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use caravel_api::field::abbreviated;
 use caravel_api::{Quantity, names};
+use caravel_gateway::cors::Cors;
+use ipnet::IpNet;
+
+use crate::rules::Problem;
 
 pub(crate) const PREFIX: &str = "ingress.caravel.io/";
 const MAX_TIMEOUT_SECONDS: u64 = 86_400;
 const MAX_SHARED_WITH: usize = 64;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Redirects HTTP to HTTPS where the host has a certificate.
     pub ssl_redirect: bool,
@@ -19,6 +26,20 @@ pub struct Options {
     /// The longest silence of a backend, or of a client in the middle of a body.
     pub timeout: Duration,
     pub access_log: bool,
+    /// Redirects HTTP to HTTPS even without a certificate.
+    pub force_ssl_redirect: bool,
+    /// It has an access rule that the proxy cannot enforce.
+    pub is_closed: bool,
+    /// Clients' addresses. Empty allows all that are not denied.
+    pub allowed: Vec<IpNet>,
+    pub denied: Vec<IpNet>,
+    pub cors: Option<Cors>,
+    /// Backends get HTTP/2.
+    pub is_grpc: bool,
+    /// Backends get TLS, and their certificates are not verified.
+    pub backend_tls: bool,
+    /// Replaces the request's host.
+    pub backend_host: Option<http::uri::Authority>,
 }
 
 impl Default for Options {
@@ -28,6 +49,14 @@ impl Default for Options {
             max_body: u64::MAX,
             timeout: Duration::from_secs(60),
             access_log: false,
+            force_ssl_redirect: false,
+            is_closed: false,
+            allowed: Vec::new(),
+            denied: Vec::new(),
+            cors: None,
+            is_grpc: false,
+            backend_tls: false,
+            backend_host: None,
         }
     }
 }
@@ -57,12 +86,25 @@ impl SharedWith {
 }
 
 impl Options {
-    /// The options, and a message for each annotation that was ignored.
+    /// What only the annotations of other controllers ask for.
+    pub fn of_other_controllers(annotations: &BTreeMap<String, String>) -> Self {
+        let mut options = Self::default();
+        foreign::apply(&mut options, annotations);
+        options
+    }
+
+    pub fn admits(&self, client: IpAddr) -> bool {
+        let is_in = |ranges: &[IpNet]| ranges.iter().any(|range| range.contains(&client));
+        !self.is_closed && !is_in(&self.denied) && (self.allowed.is_empty() || is_in(&self.allowed))
+    }
+
+    /// The options, and a problem for each annotation that has no effect. Caravel's own annotations override other controllers'.
     pub(crate) fn parse(
         annotations: Option<&BTreeMap<String, String>>,
-    ) -> (Self, SharedWith, Vec<String>) {
-        let (mut options, mut shared_with, mut ignored) =
-            (Self::default(), SharedWith::default(), Vec::new());
+    ) -> (Self, SharedWith, Vec<Problem>) {
+        let (mut options, mut shared_with) = (Self::default(), SharedWith::default());
+        let mut ignored =
+            annotations.map_or_else(Vec::new, |all| foreign::apply(&mut options, all));
         for (key, value) in annotations.into_iter().flatten() {
             let result = match key.strip_prefix(PREFIX) {
                 Some("shared-with") => SharedWith::parse(value).map(|parsed| shared_with = parsed),
@@ -70,7 +112,10 @@ impl Options {
                 None => Ok(()),
             };
             if let Err(why) = result {
-                ignored.push(format!("{key}: {:?}: {why}", abbreviated(value)));
+                ignored.push(Problem {
+                    reason: "InvalidAnnotation",
+                    message: format!("{key}: {:?}: {why}", abbreviated(value)),
+                });
             }
         }
         (options, shared_with, ignored)
@@ -109,27 +154,33 @@ mod tests {
 
     #[test]
     fn annotations() {
-        let default = Options::default();
+        let default = Options::default;
         #[rustfmt::skip] // a table
         let cases = [
-            ("ssl-redirect", "false", Ok(Options { ssl_redirect: false, ..default })),
+            ("ssl-redirect", "false", Ok(Options { ssl_redirect: false, ..default() })),
             ("ssl-redirect", "no", Err("true or false")),
-            ("max-body-size", "1Ki", Ok(Options { max_body: 1024, ..default })),
+            ("max-body-size", "1Ki", Ok(Options { max_body: 1024, ..default() })),
             ("max-body-size", "2000m", Err("such as 10Mi")),
             ("max-body-size", "-1", Err("such as 10Mi")),
-            ("timeout-seconds", "5", Ok(Options { timeout: Duration::from_secs(5), ..default })),
+            ("timeout-seconds", "5", Ok(Options { timeout: Duration::from_secs(5), ..default() })),
             ("timeout-seconds", "99999999999", Err("1 to 86400")),
-            ("shared-with", "a, b", Ok(default)),
+            ("shared-with", "a, b", Ok(default())),
             ("shared-with", "a,*", Err("up to 64 namespaces")),
             ("rewrite-target", "/", Err("unknown annotation")),
         ];
         for (name, value, expected) in cases {
             let annotations = [(format!("{PREFIX}{name}"), value.to_owned())].into();
             let (options, _, ignored) = Options::parse(Some(&annotations));
-            assert_eq!(options, expected.unwrap_or(default), "{name}={value}");
+            assert_eq!(
+                options,
+                expected.clone().unwrap_or(default()),
+                "{name}={value}"
+            );
             assert_eq!(ignored.len(), usize::from(expected.is_err()));
             assert!(
-                expected.err().is_none_or(|why| ignored[0].contains(why)),
+                expected
+                    .err()
+                    .is_none_or(|why| ignored[0].message.contains(why)),
                 "{ignored:?}"
             );
         }

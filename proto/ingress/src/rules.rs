@@ -32,7 +32,7 @@ pub struct Backend {
     /// In the Ingress's namespace.
     pub service: String,
     pub port: Port,
-    pub options: Options,
+    pub options: Arc<Options>,
     /// Its position in [`Rules::backends`].
     pub index: usize,
 }
@@ -80,7 +80,7 @@ pub(crate) enum Kind {
 
 struct Compiler<'a> {
     rules: Rules,
-    options: Options,
+    options: Arc<Options>,
     ranks: BTreeMap<Claim<'a>, Rank>,
     backends: HashMap<(&'a str, Port), usize>,
     secrets: HashMap<&'a str, usize>,
@@ -108,7 +108,7 @@ impl Rules {
                 items: Vec::new(),
                 problems: Vec::new(),
             },
-            options,
+            options: options.into(),
             ranks: claims::ranks(ingress),
             backends: HashMap::new(),
             secrets: HashMap::new(),
@@ -120,8 +120,8 @@ impl Rules {
         let Some((spec, rules)) = part else {
             return Some(compiler.rules);
         };
-        for message in ignored {
-            compiler.report("InvalidAnnotation", message);
+        for problem in ignored {
+            compiler.report(problem.reason, problem.message);
         }
         let default = spec.default_backend.as_ref();
         let default = default.and_then(|backend| compiler.backend(backend));
@@ -210,7 +210,7 @@ impl<'a> Compiler<'a> {
                 ingress: self.rules.name.clone(),
                 service: service.name.clone(),
                 port,
-                options: self.options,
+                options: self.options.clone(),
                 index,
             });
             index
@@ -232,6 +232,13 @@ impl<'a> Compiler<'a> {
             problems.push(problem);
         }
     }
+}
+
+/// The first few annotations that have no effect on a built-in Ingress, or that close it.
+pub fn annotation_problems(annotations: Option<&BTreeMap<String, String>>) -> Vec<Problem> {
+    let mut problems = Options::parse(annotations).2;
+    problems.truncate(MAX_PROBLEMS);
+    problems
 }
 
 /// A wildcard stands for exactly one label.

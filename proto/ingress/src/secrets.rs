@@ -27,6 +27,11 @@ impl SecretNames {
         self.0.insert(ingress.clone(), new.clone()) != Some(new)
     }
 
+    /// Adds the Secrets of another kind of object. `created` is its Unix time.
+    pub fn insert(&mut self, name: ObjectName, created: i64, secrets: Arc<[ObjectName]>) {
+        self.0.insert(name, (Rank::Created(created), secrets));
+    }
+
     /// Those within the limits.
     pub fn used(&self) -> HashSet<ObjectName> {
         let mut ingresses = Vec::from_iter(self.0.values());

@@ -2,6 +2,7 @@
 
 use super::{Admission, New, Old};
 use caravel_api::ApiError;
+use caravel_api::field::abbreviated;
 use caravel_api::storage::annotation;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
@@ -25,7 +26,26 @@ pub(super) fn class(
             annotation(meta, "ingressclass.kubernetes.io/is-default-class") == Some("true")
         })
         .max_by_key(|meta| meta.creation_timestamp.as_ref().map(|time| time.0));
-    let is_annotated = annotation(&ingress.metadata, "kubernetes.io/ingress.class").is_some();
+    let annotated = annotation(&ingress.metadata, "kubernetes.io/ingress.class");
+    let named = (ingress.spec.as_ref()).and_then(|spec| spec.ingress_class_name.as_deref());
+    let names = || {
+        classes
+            .iter()
+            .filter_map(|class| class.metadata.name.as_deref())
+    };
+    if let Some(named) = named.or(annotated)
+        && !classes.is_empty()
+        && names().all(|name| name != named)
+    {
+        let (named, known) = (
+            abbreviated(named),
+            Vec::from_iter(names().take(8)).join(", "),
+        );
+        write.warnings.push(format!(
+            "there is no IngressClass {named:?}, so this Ingress may not be served; the cluster has {known}"
+        ));
+    }
+    let is_annotated = annotated.is_some();
     let name = &mut ingress.spec.get_or_insert_default().ingress_class_name;
     if name.is_none() && !is_annotated {
         *name = newest_default.and_then(|meta| meta.name.clone());

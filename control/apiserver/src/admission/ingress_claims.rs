@@ -4,7 +4,7 @@
 
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectMetaExt as _, ObjectName};
-use caravel_ingress_rules::{Rules, Table, budget, claims, is_ours, served};
+use caravel_ingress_rules::{Rules, Table, annotation_problems, budget, claims, is_ours, served};
 use caravel_store::{Entry, View};
 use caravel_threads::blocking;
 use k8s_openapi::api::networking::v1::Ingress;
@@ -71,6 +71,8 @@ fn admit(
         table.inherited(&name.namespace, claim)
     });
     let mut warnings = Vec::from_iter(served::problem(new));
+    let annotations = annotation_problems(new.metadata.annotations.as_ref());
+    warnings.extend(annotations.into_iter().map(|problem| problem.message));
     if has_new_claims {
         warnings.extend(conflicts(table.clone(), new.clone()));
     }

@@ -173,6 +173,7 @@ const NAMESPACED: &[(&str, &str, &[RuleSpec])] = &[
     ("kube-public", "system:controller:bootstrap-signer", &[(READ, "core", "configmaps"), ("update", "core", "configmaps [cluster-info]"), EVENTS]),
     ("kube-system", "caravel:dns-server", &[("list watch", "core", "configmaps [kube-dns]")]),
     ("default", "caravel:ingress-proxy", &[("create", "core", "events")]),
+    ("kube-system", "caravel:ingress-proxy", &[("list watch", "core", "configmaps")]),
 ];
 
 #[rustfmt::skip] // a table
@@ -186,6 +187,7 @@ const NAMESPACED_BINDINGS: &[(&str, &str, &str, &str)] = &[
     ("kube-public", "system:controller:bootstrap-signer", "system:controller:bootstrap-signer", "sa:kube-system/bootstrap-signer"),
     ("kube-system", "caravel:dns-server", "caravel:dns-server", "group:system:node-dns"),
     ("default", "caravel:ingress-proxy", "caravel:ingress-proxy", "group:system:node-ingress"),
+    ("kube-system", "caravel:ingress-proxy", "caravel:ingress-proxy", "group:system:node-ingress"),
 ];
 
 /// What the node authorizer allows any node, beside its rules about particular objects.

@@ -10,16 +10,17 @@ use std::sync::Arc;
 use caravel_api::storage::annotation;
 use caravel_api::{ObjectName, Selector};
 use caravel_ingress_rules::{
-    CLASS, NODE_SELECTOR, budget, claims, is_built_in, is_ours, node_selector, served,
+    CLASS, NODE_SELECTOR, budget, claims, gateways, is_built_in, is_ours, node_selector, served,
 };
 use caravel_net::external::INGRESS_PORTS;
 use caravel_net::{Family, node};
 use caravel_store::{Entry, Index, Undecodable};
-use k8s_openapi::api::core::v1::{Namespace, Node};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node};
 use k8s_openapi::api::networking::v1::{
     Ingress, IngressClass, IngressClassSpec, IngressLoadBalancerIngress, IngressLoadBalancerStatus,
 };
 
+use super::gateway::configs::Configs;
 use super::ingress_routes::Routes;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
@@ -36,6 +37,9 @@ pub const CONTROLLER: Controller = Controller {
         on::<IngressClass>(of_class),
         on::<Ingress>(of_ingress),
         on::<Node>(of_node),
+        on::<ConfigMap>(|changed| {
+            Vec::from_iter(gateways::is_gateway_config(changed.meta()).then(key))
+        }),
     ],
     reconcile,
 };
@@ -150,7 +154,7 @@ fn digest(addresses: &[IngressLoadBalancerIngress]) -> String {
 }
 
 /// The nodes that serve Ingresses, or `None` without the built-in class.
-fn selector(cluster: &Cluster) -> Option<Selector> {
+pub(super) fn selector(cluster: &Cluster) -> Option<Selector> {
     let class = cluster.get::<IngressClass>(&key()).ok().flatten()?;
     is_built_in(&class).then(|| node_selector(&class))
 }
@@ -209,11 +213,20 @@ fn reconcile_class(
         let annotations = wanted.metadata.annotations.get_or_insert_default();
         annotations.insert(IS_DEFAULT.to_owned(), is_only.to_string());
     }
-    if !nodes.is_empty() {
-        let annotations = wanted.metadata.annotations.get_or_insert_default();
-        annotations.insert(NODE_SELECTOR.to_owned(), nodes.to_string());
-    } else if let Some(annotations) = &mut wanted.metadata.annotations {
-        annotations.remove(NODE_SELECTOR);
+    let has_gateways = cluster.view::<Configs>().gateways().next().is_some();
+    for (key, value) in [
+        (
+            NODE_SELECTOR,
+            (!nodes.is_empty()).then(|| nodes.to_string()),
+        ),
+        (gateways::IN_USE, has_gateways.then(|| "true".to_owned())),
+    ] {
+        if let Some(value) = value {
+            let annotations = wanted.metadata.annotations.get_or_insert_default();
+            annotations.insert(key.to_owned(), value);
+        } else if let Some(annotations) = &mut wanted.metadata.annotations {
+            annotations.remove(key);
+        }
     }
     if class.metadata.resource_version.is_none() {
         plan.push(Action::create(&wanted));

@@ -68,3 +68,9 @@ spec: {type: LoadBalancer, externalTrafficPolicy: Local, selector: {app: app001}
 {apiVersion: certificates.k8s.io/v1, kind: PodCertificateRequest, metadata: {name: request, namespace: a}, spec: {signerName: example.com/signer}}
 ---
 {apiVersion: storagemigration.k8s.io/v1, kind: StorageVersionMigration, metadata: {name: things}, spec: {resource: {group: example.com, resource: things}}}
+---
+# Left by a route that is gone. The Gateway controller's own tests have the CRDs.
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: httproute.a.gone, namespace: kube-system, labels: {gateway.caravel.io/config: route}}
+data: {source: a/HTTPRoute/gone}

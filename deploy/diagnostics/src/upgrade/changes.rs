@@ -3,6 +3,7 @@
 
 use super::discovery::{items, text};
 use caravel_api::storage::LOCAL_PATH;
+use caravel_ingress_rules::Options;
 use serde_json::Value;
 
 /// A change that no single field of a pod or a Service shows: the release, the kind, which objects, and the new behaviour. The
@@ -148,6 +149,20 @@ pub const CHANGES: &[Change] = &[
     ),
     (
         "0.4.0",
+        "Ingress",
+        |ingress| ingress_options(ingress).is_some_and(|(_, is_closed)| is_closed),
+        "it has another controller's access rule that the proxy cannot enforce, so every request gets 403",
+    ),
+    (
+        "0.4.0",
+        "Ingress",
+        |ingress| {
+            ingress_options(ingress).is_some_and(|(has_effect, is_closed)| has_effect && !is_closed)
+        },
+        "its annotations for ingress-nginx take effect",
+    ),
+    (
+        "0.4.0",
         "Service",
         |service| matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer"),
         "it also answers on 127.0.0.1, and a load balancer without a pool on the nodes' other private addresses",
@@ -195,6 +210,15 @@ pub const CHANGES: &[Change] = &[
         "proxy variables apply to its conversion webhook",
     ),
 ];
+
+/// Of a built-in Ingress: whether other controllers' annotations change it, and whether they close it.
+fn ingress_options(ingress: &Value) -> Option<(bool, bool)> {
+    let ingress = caravel_codec::from_value(ingress)
+        .ok()
+        .filter(caravel_ingress_rules::is_ours)?;
+    let options = Options::of_other_controllers(ingress.metadata.annotations.as_ref()?);
+    Some((options != Options::default(), options.is_closed))
+}
 
 fn has_key(map: &Value, prefix: &str) -> bool {
     let map = map.as_object();

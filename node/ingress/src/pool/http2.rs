@@ -12,6 +12,8 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::{Key, Peer};
+use crate::backend_tls::BackendTls;
 use crate::body::{Body, BoxError};
 use crate::shares::{Account, BACKEND_COST, Charge, Full, MAX_BUFFER, STREAM_WINDOW};
 use crate::spawn;
@@ -27,7 +29,7 @@ const MAX_STREAMS: usize = 1024;
 type Opening = Shared<BoxFuture<'static, Result<Arc<Connection>, String>>>;
 
 #[derive(Default)]
-pub(super) struct Connections(Mutex<HashMap<SocketAddr, Vec<Opening>>>);
+pub(super) struct Connections(Mutex<HashMap<Key, Vec<Opening>>>);
 
 struct Connection {
     sender: SendRequest<Body>,
@@ -58,7 +60,7 @@ impl Connections {
     /// `admit` gives the account of a new connection.
     pub async fn stream(
         &self,
-        pod: SocketAddr,
+        pod: Peer<'_>,
         admit: impl Fn() -> Result<Arc<Account>, Full>,
     ) -> Result<(SendRequest<Body>, Stream), BoxError> {
         let (sender, mut stream) = self.free_stream(pod, admit).await?;
@@ -68,13 +70,13 @@ impl Connections {
 
     async fn free_stream(
         &self,
-        pod: SocketAddr,
+        pod: Peer<'_>,
         admit: impl Fn() -> Result<Arc<Account>, Full>,
     ) -> Result<(SendRequest<Body>, Stream), BoxError> {
         loop {
             let opening = {
                 let mut pods = self.0.lock();
-                let connections = pods.entry(pod).or_default();
+                let connections = pods.entry(pod.key()).or_default();
                 connections.retain(|opening| match opening.peek() {
                     Some(Ok(connection)) => {
                         !connection.sender.is_closed() && !connection.account.end.is_cancelled()
@@ -92,8 +94,8 @@ impl Connections {
                         return Err("all connections to the pod are at its stream limit".into());
                     }
                     None => {
-                        let opening =
-                            connect(pod, admit()?).map(|it| it.map_err(|error| error.to_string()));
+                        let opening = connect(pod.address, pod.tls.cloned(), admit()?)
+                            .map(|it| it.map_err(|error| error.to_string()));
                         let opening = opening.boxed().shared();
                         connections.push(opening.clone());
                         opening
@@ -131,7 +133,11 @@ impl Connection {
 }
 
 /// Completes when the pod has announced its stream limit.
-async fn connect(pod: SocketAddr, account: Arc<Account>) -> Result<Arc<Connection>, BoxError> {
+async fn connect(
+    address: SocketAddr,
+    tls: Option<BackendTls>,
+    account: Arc<Account>,
+) -> Result<Arc<Connection>, BoxError> {
     let tasks = Tasks {
         polled: Arc::default(),
         account: account.clone(),
@@ -142,8 +148,13 @@ async fn connect(pod: SocketAddr, account: Arc<Account>) -> Result<Arc<Connectio
         .initial_stream_window_size(STREAM_WINDOW as u32)
         .max_send_buf_size(MAX_BUFFER)
         .initial_connection_window_size(CONNECTION_WINDOW);
+    let pod = Peer {
+        address,
+        tls: tls.as_ref(),
+    };
+    let stream = super::connect(pod, Some(b"h2"), &account).await?;
     let (sender, mut connection) = builder
-        .handshake(super::connect(pod, &account).await?)
+        .handshake(hyper_util::rt::TokioIo::new(stream))
         .await?;
     while connection.current_max_send_streams() == 0 {
         tokio::select! {
@@ -222,7 +233,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_pod_at_its_stream_limit_gets_another_connection_up_to_a_limit() {
-        let ((pod, accepted), connections) = (pod().await, Connections::default());
+        let ((address, accepted), connections) = (pod().await, Connections::default());
+        let pod = Peer { address, tls: None };
         let backends = crate::shares::Backends::default();
         let admit = || backends.admit("a");
         let burst = (0..5).map(|_| connections.stream(pod, admit));

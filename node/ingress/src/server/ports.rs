@@ -80,8 +80,14 @@ pub(super) async fn open(port: u16, config: &Config) -> Port {
         match take((config.listen, port).into(), &config.run_dir) {
             Ok(port) => return port,
             Err(error) if failures % REPORT_EVERY == 0 => {
-                let message =
-                    format!("Ingresses are not served on port {port} of this node: {error}");
+                let message = format!(
+                    "{} not served on port {port} of this node: {error}",
+                    if matches!(port, super::HTTP | super::HTTPS) {
+                        "Ingresses are"
+                    } else {
+                        "A Gateway is"
+                    }
+                );
                 tracing::warn!("{message}");
                 let events = Api::namespaced(config.client.clone(), "default");
                 _ = timeout(
@@ -99,7 +105,7 @@ pub(super) async fn open(port: u16, config: &Config) -> Port {
 
 /// Accepted connections inherit these options. A successor binds beside this process, so that an upgrade leaves no gap.
 fn bound(address: SocketAddr) -> io::Result<Socket> {
-    caravel_privileges::sockets::bind(address, Type::STREAM, |socket| {
+    let configure = |socket: &Socket| {
         if address.is_ipv6() {
             socket.set_only_v6(false)?;
         }
@@ -113,7 +119,15 @@ fn bound(address: SocketAddr) -> io::Result<Socket> {
                 .with_interval(UNRESPONSIVE / 8),
         )?;
         socket.set_tcp_user_timeout(Some(UNRESPONSIVE))
-    })
+    };
+    if matches!(address.port(), super::HTTP | super::HTTPS) {
+        return caravel_privileges::sockets::bind(address, Type::STREAM, configure);
+    }
+    // Not one of root's: a Gateway's port must have the same owner in the next proxy.
+    let socket = Socket::new(socket2::Domain::for_address(address), Type::STREAM, None)?;
+    configure(&socket)?;
+    socket.bind(&address.into())?;
+    Ok(socket)
 }
 
 fn event(node: &str, message: String) -> Event {

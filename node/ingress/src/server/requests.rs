@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Activity, Connection};
-use crate::proxy;
 use crate::shares::size_of_headers;
 use crate::state::Current;
+use crate::{gateway, proxy};
 
 /// Between requests. Longer than the 60 s of common load balancers, so that they close first.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(75);
@@ -37,10 +37,14 @@ pub(super) async fn serve(
         let closes = draining.is_cancelled() && !is_http2;
         connection.note_request();
         async move {
-            let state = state
-                .filter(|it| it.is_needed)
-                .ok_or("no Ingress is served")?;
-            let mut response = proxy::handle(&connection, &state, request).await;
+            let state = state.ok_or("nothing is served")?;
+            let mut response = if connection.gateway.is_some() {
+                Box::pin(gateway::handle(&connection, &state.gateways, request)).await
+            } else if state.has_ingresses {
+                proxy::handle(&connection, &state, request).await
+            } else {
+                return Err("no Ingress is served");
+            };
             if closes {
                 let connection = response.headers_mut().entry(header::CONNECTION);
                 connection.or_insert(HeaderValue::from_static("close"));

@@ -20,7 +20,6 @@ use crate::body::{self, Body, BoxError};
 use crate::pool::Pool;
 use crate::routes::Routes;
 use crate::shares::{BACKEND_COST, Backends};
-use crate::state::State;
 use crate::upstreams::{Upstream, Upstreams};
 
 const PLENTY: usize = 1 << 30;
@@ -76,7 +75,8 @@ async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
     }
     let current = Current::new(Some(Arc::new(State {
         routes,
-        is_needed: true,
+        gateways: crate::gateway::Gateways::default(),
+        has_ingresses: true,
     })));
     _ = rustls::crypto::ring::default_provider().install_default();
     let mut server = Server::new(current, Loaded::default()).unwrap();
@@ -86,11 +86,7 @@ async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
         ..Shared::default()
     });
     let (server, (listener, address)) = (Arc::new(server), listen().await);
-    spawn::connection(async move {
-        server
-            .accept(&listener, false, std::future::pending())
-            .await
-    });
+    spawn::connection(async move { server.accept(&listener, HTTP, std::future::pending()).await });
     address
 }
 

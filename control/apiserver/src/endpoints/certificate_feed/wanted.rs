@@ -1,11 +1,12 @@
-//! The Secrets that the built-in Ingresses use. One task works them out for all streams, so no stream waits for an Ingress to be decoded.
+//! The Secrets that the built-in Ingresses and Gateways use. One task works them out for all streams, so no stream waits for an Ingress to be decoded.
 //!
 //! The task starts with the first stream. It ends with the last one, or when its watch expires, which ends the streams.
 
 use caravel_api::{Kind, ObjectName};
-use caravel_ingress_rules::{Rules, SecretNames};
-use caravel_store::{Entry, Store, View, WatchFilter, WatchItem};
+use caravel_ingress_rules::{Rules, SecretNames, gateways};
+use caravel_store::{Entry, Event, Index, Snapshot, Store, View, WatchFilter, WatchItem};
 use caravel_threads::spawn_blocking;
+use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::networking::v1::Ingress;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -39,30 +40,58 @@ impl WantedSecrets {
 }
 
 async fn follow(store: &Store, sender: &watch::Sender<Option<Names>>) -> Option<()> {
-    let (range, filter) = (
-        Ingress::resource_type().prefix(None),
-        WatchFilter::default(),
-    );
-    let changes = store.watch_where(range, filter, store.snapshot().revision());
-    let mut changes = changes.await.ok()?;
+    let start = store.snapshot().revision();
+    let ingresses = Ingress::resource_type().prefix(None);
+    let ingresses = store.watch_where(ingresses, WatchFilter::default(), start);
+    let of_gateway = |event: &Event| gateways::is_gateway_config(&event.entry.meta);
+    let of_gateways = WatchFilter::default().when("is a Gateway's config", of_gateway);
+    let configs = ConfigMap::resource_type().prefix(Some(gateways::NAMESPACE));
+    let configs = store.watch_where(configs, of_gateways, start);
+    let (mut ingresses, mut configs) = (ingresses.await.ok()?, configs.await.ok()?);
     loop {
         let snapshot = store.snapshot();
         let (revision, known) = (snapshot.revision(), sender.borrow().clone());
         let changed = spawn_blocking(move || {
-            let view = snapshot.view::<Named>();
-            let names = view.used.get_or_init(|| view.named.used().into());
-            Some(names.clone()).filter(|names| known.as_ref() != Some(names))
+            Some(wanted(&snapshot)).filter(|names| known.as_ref() != Some(names))
         });
         if let Some(names) = changed.await {
             sender.send_replace(Some(names));
         }
         loop {
-            match changes.next().await.ok()? {
+            let item = tokio::select! {
+                item = ingresses.next() => item,
+                item = configs.next() => item,
+            };
+            match item.ok()? {
                 WatchItem::Event(event) if event.entry.revision > revision => break,
                 _ => {}
             }
         }
     }
+}
+
+fn wanted(snapshot: &Snapshot) -> Names {
+    static GATEWAYS: Index<ConfigMap> =
+        Index::of_meta(|meta| Vec::from_iter(gateways::is_gateway_config(meta).then(String::new)));
+    let view = snapshot.view::<Named>();
+    let mut names = view.used.get_or_init(|| view.named.used().into()).clone();
+    let mut of_gateways = SecretNames::default();
+    for entry in snapshot.lookup(&GATEWAYS, Some(gateways::NAMESPACE), "") {
+        let config = entry.decode::<ConfigMap>().unwrap_or_default();
+        let listed = config
+            .data
+            .as_ref()
+            .and_then(|data| data.get(gateways::SECRETS));
+        let created = entry.meta.created.map_or(0, |time| time.as_second());
+        let secrets = listed
+            .into_iter()
+            .flat_map(|text| gateways::read_secrets(text));
+        of_gateways.insert(entry.key.object(), created, secrets.collect());
+    }
+    for secret in of_gateways.used() {
+        Arc::make_mut(&mut names).insert(secret);
+    }
+    names
 }
 
 #[derive(Clone, Default)]

@@ -1,0 +1,75 @@
+//! The leader's part of the Gateway API (ADR 59): it resolves the references of Gateways and routes, writes the result into ConfigMaps
+//! for the proxies, gives each Gateway a Service, and reports upstream's conditions.
+//!
+//! A key is one object, named `KIND/NAME`. Nothing happens until the CRDs are installed, and other controllers' classes are left alone.
+
+mod backend_tls;
+mod class;
+mod condition;
+pub(super) mod configs;
+mod filters;
+mod gateways;
+mod listeners;
+mod matches;
+mod object;
+mod parents;
+mod references;
+mod routes;
+mod service;
+mod spec;
+#[cfg(test)]
+mod tests;
+mod wakes;
+
+use caravel_api::ObjectName;
+use caravel_store::Undecodable;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::IngressClass;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+
+use crate::cluster::Cluster;
+use crate::engine::action::Plan;
+use crate::engine::controller::{Controller, ReconcileContext, on, on_any};
+use object::Kind;
+
+pub const CONTROLLER: Controller = Controller {
+    name: "gateway",
+    identity: "gateway-controller",
+    // So that no two objects are given the same rest of a budget.
+    workers: 1,
+    wakes: &[
+        on_any(wakes::of_custom_resource),
+        on::<CustomResourceDefinition>(wakes::of_crd),
+        on::<Service>(wakes::of_service),
+        on::<EndpointSlice>(wakes::of_owned),
+        on::<Secret>(wakes::of_secret),
+        on::<ConfigMap>(wakes::of_config_map),
+        on::<Namespace>(wakes::of_namespace),
+        on::<Node>(wakes::of_node),
+        on::<IngressClass>(wakes::of_ingress_class),
+    ],
+    reconcile,
+};
+
+/// The `controllerName` of its GatewayClasses.
+const NAME: &str = "caravel.io/gateway";
+
+fn reconcile(
+    cluster: &Cluster,
+    key: &ObjectName,
+    context: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
+    let Some((kind, name)) = Kind::of_key(key) else {
+        return Ok(Plan::nothing());
+    };
+    match kind {
+        Kind::GatewayClass => Ok(class::reconcile(cluster, &name, context)),
+        Kind::Gateway => gateways::reconcile(cluster, &name, context),
+        Kind::HttpRoute | Kind::GrpcRoute | Kind::TlsRoute => {
+            routes::reconcile(cluster, kind, &name, context)
+        }
+        Kind::BackendTlsPolicy => Ok(backend_tls::reconcile(cluster, &name, context)),
+        Kind::ReferenceGrant => Ok(Plan::nothing()),
+    }
+}

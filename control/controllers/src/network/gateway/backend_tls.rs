@@ -1,0 +1,124 @@
+//! BackendTLSPolicies: which one applies to a port of a Service, and their status for each Gateway that routes to their Services.
+
+use std::collections::BTreeSet;
+
+use caravel_api::ObjectName;
+use caravel_gateway::config::BackendTls;
+use k8s_openapi::api::core::v1::Service;
+use serde_json::json;
+
+use super::condition::{self, Condition, Problem, problem};
+use super::configs::Configs;
+use super::object::{GROUP, Kind, Object};
+use super::references::Referrer;
+use super::spec::{self, Reference};
+use super::{NAME, wakes};
+use crate::cluster::Cluster;
+use crate::engine::action::Plan;
+use crate::engine::controller::ReconcileContext;
+
+const KIND: Kind = Kind::BackendTlsPolicy;
+/// The CRD's limit, for all controllers together.
+const MAX_ANCESTORS: usize = 16;
+
+type Policy = Object<spec::Policy>;
+
+/// The oldest policy for exactly this Service and section.
+fn winner(cluster: &Cluster, service: &ObjectName, section: Option<&str>) -> Option<Policy> {
+    let is_target = |it: &Reference| {
+        it.is("", "Service") && it.name == service.name && it.section_name.as_deref() == section
+    };
+    let mut entries = wakes::search(cluster, KIND, &wakes::term("Service", service));
+    entries.retain(|entry| entry.meta.namespace == service.namespace);
+    entries.sort_by_key(|entry| entry.meta.created);
+    let mut policies = entries.iter().filter_map(|entry| Policy::parse(entry));
+    policies.find(|policy| policy.spec.target_refs.iter().any(is_target))
+}
+
+/// The settings, unless no CA is valid, and the first problem with a reference.
+fn resolve(cluster: &Cluster, policy: &Policy) -> (Option<BackendTls>, Option<Problem>) {
+    let validation = &policy.spec.validation;
+    let referrer = Referrer {
+        cluster,
+        kind: KIND,
+        namespace: &policy.meta.namespace,
+    };
+    let (ca, unresolved) = referrer.ca_bundle(&validation.ca_certificate_refs, "InvalidKind");
+    let names = || validation.subject_alt_names.iter();
+    let tls = (ca.is_some() || validation.well_known == "System").then(|| BackendTls {
+        hostname: validation.hostname.clone(),
+        ca,
+        dns_names: names().filter_map(|it| it.hostname.clone()).collect(),
+        uris: names().filter_map(|it| it.uri.clone()).collect(),
+    });
+    (tls, unresolved)
+}
+
+/// `None` without a policy, and `Some(None)` if it is invalid: requests must then fail, and not be sent in clear text.
+pub fn of_port(
+    cluster: &Cluster,
+    service: &ObjectName,
+    port: Option<&str>,
+) -> Option<Option<BackendTls>> {
+    let own = port.and_then(|_| winner(cluster, service, port));
+    let policy = own.or_else(|| winner(cluster, service, None))?;
+    Some(resolve(cluster, &policy).0)
+}
+
+pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
+    let Some(policy) = Policy::get(cluster, KIND, name) else {
+        return Plan::nothing();
+    };
+    let (tls, unresolved) = resolve(cluster, &policy);
+    let configs = cluster.view::<Configs>();
+    let mut refusal = tls
+        .is_none()
+        .then(|| problem("NoValidCACertificate", "no CA certificate is valid"));
+    let mut gateways = BTreeSet::new();
+    for target in policy
+        .spec
+        .target_refs
+        .iter()
+        .filter(|it| it.is("", "Service"))
+    {
+        let service = ObjectName::new(&name.namespace, &target.name);
+        gateways.extend(configs.gateways_to(&service).cloned());
+        let section = target.section_name.as_deref();
+        if winner(cluster, &service, section).is_some_and(|it| it.meta.name != name.name) {
+            let why = format!(
+                "an older policy has the same target in Service {}",
+                service.name
+            );
+            refusal = Some(problem("Conflicted", why));
+        } else if let Some(section) = section.filter(|it| !has_port(cluster, &service, it)) {
+            let why = format!("Service {} has no port named {section}", service.name);
+            refusal.get_or_insert(problem("TargetNotFound", why));
+        }
+    }
+    let conditions = vec![
+        Condition::unless("Accepted", refusal.as_ref()),
+        Condition::unless("ResolvedRefs", unresolved.as_ref()),
+    ];
+    let old = &policy.status()["ancestors"];
+    let others = condition::items(old)
+        .filter(|it| it["controllerName"] != NAME)
+        .count();
+    let ancestor = |gateway: ObjectName| {
+        let reference = json!({"group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name});
+        (reference, conditions.clone())
+    };
+    let own = gateways
+        .into_iter()
+        .take(MAX_ANCESTORS.saturating_sub(others));
+    let own = own.map(ancestor).collect();
+    let ancestors = condition::merge((old, "ancestorRef"), own, &policy.meta, context.now);
+    let update = policy.update_status(cluster, KIND, json!({"ancestors": ancestors}));
+    Plan::of(Vec::from_iter(update))
+}
+
+fn has_port(cluster: &Cluster, service: &ObjectName, name: &str) -> bool {
+    let service = cluster.get::<Service>(service).ok().flatten();
+    let specs = service.iter().flat_map(|service| &service.spec);
+    let mut ports = specs.flat_map(|spec| &spec.ports).flatten();
+    ports.any(|port| port.name.as_deref() == Some(name))
+}

@@ -1,0 +1,103 @@
+//! GatewayClasses: creates the built-in one once its CRD exists, and accepts every class that names this controller.
+
+use caravel_api::ObjectName;
+use caravel_ingress_rules::CLASS;
+use serde_json::{Value, json};
+
+use super::condition::{self, Condition, problem};
+use super::object::{Kind, Object};
+use super::{NAME, spec};
+use crate::cluster::Cluster;
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::ReconcileContext;
+
+/// By the names of upstream's conformance suite, which runs the tests of these. Sorted, as the CRD demands.
+const FEATURES: &str = "BackendTLSPolicy BackendTLSPolicySANValidation GRPCRoute GRPCRouteNamedRouteRule Gateway GatewayAddressEmpty \
+    GatewayBackendClientCertificate GatewayFrontendClientCertificateValidation GatewayHTTPListenerIsolation \
+    GatewayHTTPSListenerDetectMisdirectedRequests GatewayInfrastructurePropagation GatewayPort8080 GatewayStaticAddresses HTTPRoute \
+    HTTPRoute303RedirectStatusCode HTTPRoute307RedirectStatusCode HTTPRoute308RedirectStatusCode HTTPRouteBackendProtocolH2C \
+    HTTPRouteBackendProtocolWebSocket HTTPRouteBackendRequestHeaderModification HTTPRouteBackendTimeout HTTPRouteCORS \
+    HTTPRouteDestinationPortMatching HTTPRouteHostRewrite HTTPRouteMethodMatching HTTPRouteNamedRouteRule HTTPRouteParentRefPort \
+    HTTPRoutePathRedirect HTTPRoutePathRewrite HTTPRoutePortRedirect HTTPRouteQueryParamMatching HTTPRouteRequestMirror \
+    HTTPRouteRequestMultipleMirrors HTTPRouteRequestPercentageMirror HTTPRouteRequestTimeout HTTPRouteResponseHeaderModification \
+    HTTPRouteSchemeRedirect ReferenceGrant TLSRoute TLSRouteModeMixed TLSRouteModeTerminate";
+
+/// A Gateway, if its class is an accepted one of this controller.
+pub fn own_gateway(
+    cluster: &Cluster,
+    name: &ObjectName,
+    context: &ReconcileContext<'_>,
+) -> Option<Object<spec::Gateway>> {
+    let gateway = Object::<spec::Gateway>::get(cluster, Kind::Gateway, name)?;
+    let class = ObjectName::cluster(&gateway.spec.gateway_class_name);
+    let class = Object::<spec::Class>::get(cluster, Kind::GatewayClass, &class)?.spec;
+    let is_own = class.controller_name == NAME && class.parameters_ref.is_none();
+    (is_own && context.settings.ingress).then_some(gateway)
+}
+
+pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
+    let action = match Object::<spec::Class>::get(cluster, Kind::GatewayClass, name) {
+        Some(class) if class.spec.controller_name == NAME => report(cluster, &class, context),
+        None if name.name == CLASS && context.settings.ingress => create(cluster),
+        _ => None,
+    };
+    Plan::of(Vec::from_iter(action))
+}
+
+fn create(cluster: &Cluster) -> Option<Action> {
+    let resource_type = Kind::GatewayClass.resource_type(cluster)?;
+    let crd = resource_type.group_resource();
+    let is_deleted = cluster
+        .catalog()
+        .definition(&crd)?
+        .metadata
+        .deletion_timestamp
+        .is_some();
+    let object = json!({
+        "apiVersion": resource_type.api_version(),
+        "kind": Kind::GatewayClass.name(),
+        "metadata": {"name": CLASS},
+        "spec": {"controllerName": NAME, "description": "Caravel's built-in proxy"},
+    });
+    (!is_deleted).then_some(Action::Create {
+        resource_type,
+        namespace: String::new(),
+        object,
+        note: None,
+    })
+}
+
+fn report(
+    cluster: &Cluster,
+    class: &Object<spec::Class>,
+    context: &ReconcileContext<'_>,
+) -> Option<Action> {
+    let refusal = if context.settings.ingress {
+        let parameters = class.spec.parameters_ref.as_ref();
+        parameters.map(|_| problem("InvalidParameters", "this controller takes no parameters"))
+    } else {
+        Some(problem(
+            "Unsupported",
+            "the servers have `disable: [ingress]`",
+        ))
+    };
+    let accepted = [Condition::unless("Accepted", refusal.as_ref())];
+    let conditions = condition::render(&accepted, class.status(), &class.meta, context.now);
+    // The features only accompany a change: CRDs before 1.4 drop them, so they would be written for ever.
+    let mut action = class.update_status(
+        cluster,
+        Kind::GatewayClass,
+        json!({"conditions": conditions}),
+    );
+    let features = Value::from_iter(
+        FEATURES
+            .split_whitespace()
+            .map(|name| json!({"name": name})),
+    );
+    let stored = &class.status()["supportedFeatures"];
+    if action.is_some() || !stored.is_null() && *stored != features {
+        let status = json!({"conditions": conditions, "supportedFeatures": features});
+        action = class.update_status(cluster, Kind::GatewayClass, status);
+    }
+    action
+}

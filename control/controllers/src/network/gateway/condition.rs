@@ -1,0 +1,96 @@
+//! Conditions in the status of the Gateway API's objects.
+
+use caravel_api::{Meta, time};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::NAME;
+
+/// Characters of a message, which may quote a tenant's text.
+const MAX_MESSAGE: usize = 1024;
+
+/// Why a condition is not met.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Problem {
+    pub reason: &'static str,
+    pub message: String,
+}
+
+pub fn problem(reason: &'static str, message: impl Into<String>) -> Problem {
+    let message = message.into();
+    Problem { reason, message }
+}
+
+#[derive(Clone)]
+pub struct Condition {
+    kind: &'static str,
+    is_true: bool,
+    cause: Problem,
+}
+
+impl Condition {
+    /// True, with its type as the reason, unless there is a problem.
+    pub fn unless(kind: &'static str, found: Option<&Problem>) -> Self {
+        Self {
+            kind,
+            is_true: found.is_none(),
+            cause: found.cloned().unwrap_or_else(|| problem(kind, "")),
+        }
+    }
+
+    /// True because of a problem, such as `Conflicted`.
+    pub fn because(kind: &'static str, cause: &Problem) -> Self {
+        Self {
+            is_true: true,
+            ..Self::unless(kind, Some(cause))
+        }
+    }
+}
+
+/// The value of `conditions`. One whose status is that in `old` keeps its time.
+pub fn render(conditions: &[Condition], old: &Value, meta: &Meta, now: Timestamp) -> Value {
+    let render = |condition: &Condition| {
+        let status = if condition.is_true { "True" } else { "False" };
+        let mut old = items(&old["conditions"]);
+        let same = old.find(|old| old["type"] == condition.kind && old["status"] == status);
+        let since = same.and_then(|old| old["lastTransitionTime"].as_str());
+        json!({
+            "type": condition.kind,
+            "status": status,
+            "reason": condition.cause.reason,
+            "message": String::from_iter(condition.cause.message.chars().take(MAX_MESSAGE)),
+            "observedGeneration": meta.generation,
+            "lastTransitionTime": since.map_or_else(|| time::rfc3339(now), str::to_owned),
+        })
+    };
+    conditions.iter().map(render).collect()
+}
+
+pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// The value of a route's `parents` or a policy's `ancestors`, whose entries have their reference in `field`.
+///
+/// Entries stay in their places, or two controllers would reorder each other's without end.
+pub fn merge(
+    (old, field): (&Value, &str),
+    mut own: Vec<(Value, Vec<Condition>)>,
+    meta: &Meta,
+    now: Timestamp,
+) -> Value {
+    let entry = |(reference, conditions): (Value, Vec<Condition>), old: &Value| {
+        let conditions = render(&conditions, old, meta, now);
+        json!({field: reference, "controllerName": NAME, "conditions": conditions})
+    };
+    let mut merged = Vec::new();
+    for old in items(old) {
+        if old["controllerName"] != NAME {
+            merged.push(old.clone());
+        } else if let Some(index) = own.iter().position(|(new, _)| *new == old[field]) {
+            merged.push(entry(own.remove(index), old));
+        }
+    }
+    merged.extend(own.into_iter().map(|new| entry(new, &Value::Null)));
+    merged.into()
+}

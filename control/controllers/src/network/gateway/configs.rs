@@ -1,0 +1,212 @@
+//! The ConfigMaps from which the proxies read Gateways and routes: writing one within its namespace's budget, and sums over all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use caravel_api::{ObjectName, names};
+use caravel_gateway::budget::{self, BUDGET, MAX_JSON};
+use caravel_gateway::config::{self, Config};
+use caravel_ingress_rules::gateways::{self, LABEL, NAMESPACE, SECRETS};
+use caravel_store::{Entry, Undecodable, View};
+use imbl::OrdMap;
+use k8s_openapi::api::core::v1::ConfigMap;
+use sha2::{Digest as _, Sha256};
+
+use super::condition::{Problem, problem};
+use crate::cluster::Cluster;
+use crate::engine::action::Action;
+
+/// The key of the data that names the object, as the controller's key.
+const SOURCE: &str = "source";
+/// Nothing wakes an object when its namespace has room again.
+pub const RETRY_SECONDS: i64 = 30;
+
+/// One of these ConfigMaps. Its config is `None` if that cannot be read.
+pub struct Stored {
+    pub source: ObjectName,
+    pub config: Option<Config>,
+    cost: usize,
+}
+
+impl Stored {
+    pub fn of(entry: &Arc<Entry>) -> Option<Self> {
+        if !gateways::is_config(&entry.meta) {
+            return None;
+        }
+        let object = entry.decode::<ConfigMap>().ok()?;
+        let data = object.data.as_ref()?;
+        let (namespace, name) = data.get(SOURCE)?.split_once('/')?;
+        let json = data.get(config::KEY).map_or("", String::as_str);
+        let config = serde_json::from_str(json).ok();
+        Some(Self {
+            source: ObjectName::new(namespace, name),
+            cost: config.as_ref().map_or(0, |it| budget::cost(it, json.len())),
+            config,
+        })
+    }
+}
+
+#[derive(Clone, Default)]
+pub struct Configs {
+    /// By namespace.
+    costs: OrdMap<String, usize>,
+    /// Routes, by the UID of a Gateway and the name of its listener.
+    attached: OrdMap<(String, String), usize>,
+    /// Routes, by a Service and a Gateway through which they reach it.
+    reached: OrdMap<(ObjectName, ObjectName), usize>,
+    gateways: OrdMap<ObjectName, usize>,
+}
+
+fn count<K: Ord + Clone>(sums: &mut OrdMap<K, usize>, key: K, step: isize) {
+    match sums.get(&key).unwrap_or(&0).saturating_add_signed(step) {
+        0 => sums.remove(&key),
+        sum => sums.insert(key, sum),
+    };
+}
+
+impl Configs {
+    fn change(&mut self, entry: &Arc<Entry>, sign: isize) {
+        let Some(stored) = Stored::of(entry) else {
+            return;
+        };
+        count(
+            &mut self.costs,
+            stored.source.namespace,
+            sign * stored.cost.cast_signed(),
+        );
+        match stored.config {
+            Some(Config::Gateway(gateway)) => count(&mut self.gateways, gateway.name, sign),
+            Some(Config::Route(route)) => {
+                for gateway in BTreeSet::from_iter(route.parents.iter().map(|it| &it.gateway)) {
+                    for service in &route.services {
+                        count(
+                            &mut self.reached,
+                            (service.name.clone(), gateway.clone()),
+                            sign,
+                        );
+                    }
+                }
+                for parent in route.parents {
+                    count(&mut self.attached, (parent.uid, parent.listener), sign);
+                }
+            }
+            None => {}
+        }
+    }
+
+    pub fn attached(&self, uid: &str, listener: &str) -> usize {
+        let key = (uid.to_owned(), listener.to_owned());
+        self.attached.get(&key).copied().unwrap_or(0)
+    }
+
+    pub fn gateways_to<'a>(
+        &'a self,
+        service: &'a ObjectName,
+    ) -> impl Iterator<Item = &'a ObjectName> {
+        let from = self
+            .reached
+            .range((service.clone(), ObjectName::default())..);
+        let own = from.take_while(move |((reached, _), _)| reached == service);
+        own.map(|((_, gateway), _)| gateway)
+    }
+
+    /// Those that the proxies serve.
+    pub fn gateways(&self) -> impl Iterator<Item = &ObjectName> {
+        self.gateways.keys()
+    }
+}
+
+impl View for Configs {
+    type Kind = ConfigMap;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        self.change(entry, 1);
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.change(entry, -1);
+    }
+}
+
+/// Short enough for any name, and long enough that no tenant finds a collision.
+pub fn digest(text: &str) -> String {
+    let bytes = Sha256::digest(text);
+    bytes[..16]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}
+
+/// `key` is the controller's, such as `shop/HTTPRoute/web`, whose ConfigMap is `httproute.shop.web`.
+fn name_of(key: &ObjectName) -> ObjectName {
+    let (kind, name) = key.name.split_once('/').unwrap_or_default();
+    let prefix = format!("{}.{}", kind.to_ascii_lowercase(), key.namespace);
+    let readable = format!("{prefix}.{name}");
+    if names::dns_subdomain(&readable).is_empty() {
+        ObjectName::new(NAMESPACE, readable)
+    } else {
+        ObjectName::new(NAMESPACE, format!("{prefix}.{}", digest(name)))
+    }
+}
+
+/// # Errors
+/// The config does not fit beside the others of its namespace.
+pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(), Problem> {
+    let json = serde_json::to_string(config).unwrap_or_default().len();
+    let name = name_of(key);
+    let entry = cluster
+        .entry(&<ConfigMap as caravel_api::Kind>::resource_type().key(NAMESPACE, &name.name));
+    let own = entry.as_ref().and_then(Stored::of).map_or(0, |it| it.cost);
+    let used = cluster.view::<Configs>().costs.get(&key.namespace).copied();
+    let others = used.unwrap_or(0).saturating_sub(own);
+    if json > MAX_JSON {
+        Err(problem(
+            "BudgetExceeded",
+            "it is too large with its CA certificates: split it",
+        ))
+    } else if others + budget::cost(config, json) > BUDGET {
+        let why = "the Gateways and routes of this namespace exceed its budget: remove some, or move them to another namespace";
+        Err(problem("BudgetExceeded", why))
+    } else {
+        Ok(())
+    }
+}
+
+/// Creates, updates or deletes the ConfigMap of an object.
+pub fn publish(
+    cluster: &Cluster,
+    key: &ObjectName,
+    config: Option<&Config>,
+) -> Result<Option<Action>, Undecodable> {
+    let name = name_of(key);
+    let stored = cluster.get::<ConfigMap>(&name)?;
+    let is_own = |it: &&ConfigMap| it.metadata.labels.iter().any(|all| all.contains_key(LABEL));
+    let Some(config) = config else {
+        return Ok(stored.as_deref().filter(is_own).map(Action::delete));
+    };
+    let mut data = BTreeMap::from([
+        (SOURCE.to_owned(), key.to_string()),
+        (
+            config::KEY.to_owned(),
+            serde_json::to_string(config).unwrap_or_default(),
+        ),
+    ]);
+    if let Config::Gateway(gateway) = config {
+        data.insert(
+            SECRETS.to_owned(),
+            gateways::write_secrets(gateway.secrets()),
+        );
+    }
+    let mut wanted = stored.as_deref().cloned().unwrap_or_default();
+    (wanted.metadata.namespace, wanted.metadata.name) = (Some(name.namespace), Some(name.name));
+    let labels = wanted.metadata.labels.get_or_insert_default();
+    labels.insert(
+        LABEL.to_owned(),
+        gateways::kind(matches!(config, Config::Gateway(_))).to_owned(),
+    );
+    wanted.data = Some(data);
+    Ok(match stored {
+        None => Some(Action::create(&wanted)),
+        Some(stored) => (*stored != wanted).then(|| Action::update(&wanted)),
+    })
+}

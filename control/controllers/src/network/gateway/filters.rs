@@ -1,0 +1,44 @@
+//! Translates a filter of a route. One that cannot be applied fails its requests, since it may have guarded access. Pure.
+
+use caravel_gateway::filters::Filter;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::spec::Reference;
+
+pub enum Translated {
+    Filter(Filter),
+    /// With its share of the requests, as a fraction.
+    Mirror(Reference, [u32; 2]),
+}
+
+/// # Errors
+/// Why it is not supported.
+pub fn translate(filter: &Value) -> Result<Translated, String> {
+    fn field<'a, T: Deserialize<'a>>(filter: &'a Value, name: &str) -> Result<T, String> {
+        T::deserialize(&filter[name]).map_err(|error| format!("{name}: {error}"))
+    }
+    let translated = match filter["type"].as_str().unwrap_or_default() {
+        "RequestHeaderModifier" => Filter::RequestHeaders(field(filter, "requestHeaderModifier")?),
+        "ResponseHeaderModifier" => {
+            Filter::ResponseHeaders(field(filter, "responseHeaderModifier")?)
+        }
+        "RequestRedirect" => Filter::Redirect(field(filter, "requestRedirect")?),
+        "URLRewrite" => Filter::Rewrite(field(filter, "urlRewrite")?),
+        "CORS" => Filter::Cors(field(filter, "cors")?),
+        "RequestMirror" => {
+            let mirror = &filter["requestMirror"];
+            let number = |value: &Value| u32::deserialize(value).ok();
+            let fraction = &mirror["fraction"];
+            let part = number(&mirror["percent"]).or(number(&fraction["numerator"]));
+            let share = [
+                part.unwrap_or(100),
+                number(&fraction["denominator"]).unwrap_or(100),
+            ];
+            return Ok(Translated::Mirror(field(mirror, "backendRef")?, share));
+        }
+        other => return Err(format!("the filter {other} is not supported")),
+    };
+    translated.validate()?;
+    Ok(Translated::Filter(translated))
+}

@@ -1,0 +1,168 @@
+//! Reconciles a Gateway: its config for the proxies, its status, and its Service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use caravel_api::{ObjectName, time};
+use caravel_gateway::config::{self, Config};
+use caravel_store::Undecodable;
+use serde_json::{Value, json};
+
+use super::condition::{self, Condition, Problem, problem};
+use super::configs::{self, Configs};
+use super::listeners::Listener;
+use super::object::{GROUP, Kind, Object};
+use super::references::Referrer;
+use super::service::{self, Frontend};
+use super::{class, spec};
+use crate::cluster::Cluster;
+use crate::engine::action::Plan;
+use crate::engine::controller::ReconcileContext;
+
+pub fn reconcile(
+    cluster: &Cluster,
+    name: &ObjectName,
+    context: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
+    let (key, mut plan) = (Kind::Gateway.key(name), Plan::nothing());
+    let gateway = class::own_gateway(cluster, name, context);
+    let Some(gateway) = gateway.filter(|it| !it.meta.is_terminating()) else {
+        plan.actions.extend(configs::publish(cluster, &key, None)?);
+        plan.actions.extend(service::remove(cluster, name)?);
+        return Ok(plan);
+    };
+    let referrer = Referrer {
+        cluster,
+        kind: Kind::Gateway,
+        namespace: &name.namespace,
+    };
+    let resolve = |listener| Listener::resolve(referrer, &gateway.spec, listener);
+    let listeners = Vec::from_iter(gateway.spec.listeners.iter().map(resolve));
+    let reference = gateway.spec.tls.backend.client_certificate_ref.as_ref();
+    let client = reference.map(|it| referrer.certificate(it, "InvalidClientCertificateRef"));
+    let client = client.transpose();
+    let frontend = Frontend::observe(cluster, &gateway)?;
+    let config = config(
+        &gateway,
+        &listeners,
+        &frontend,
+        client.clone().unwrap_or(None),
+    );
+    let ports = BTreeSet::from_iter(config.ports.iter().map(|port| port.port));
+    let config = Config::Gateway(config);
+    let mut refusal = refusal(&gateway.spec, &listeners);
+    if refusal.is_none() {
+        refusal = configs::admit(cluster, &key, &config).err();
+        plan.again_at = refusal
+            .as_ref()
+            .map(|_| time::after(context.now, configs::RETRY_SECONDS));
+    }
+    let invalid = refusal.as_ref().map(|it| problem("Invalid", &it.message));
+    let pending = invalid.or_else(|| frontend.problem(&ports, context));
+    let mut conditions = vec![
+        accepted(refusal.as_ref(), &listeners),
+        Condition::unless("Programmed", pending.as_ref()),
+    ];
+    conditions.extend(reference.map(|_| Condition::unless("ResolvedRefs", client.as_ref().err())));
+    let address = |ip: IpAddr| json!({"type": "IPAddress", "value": ip});
+    let configs = cluster.view::<Configs>();
+    let status = |it| listener_status(&gateway, it, &configs, pending.as_ref(), context);
+    let status = json!({
+        "addresses": Value::from_iter(frontend.addresses().into_iter().map(address)),
+        "conditions": condition::render(&conditions, gateway.status(), &gateway.meta, context.now),
+        "listeners": Value::from_iter(listeners.iter().map(status)),
+    });
+    // The Service last: a quota that refuses it ends the plan, and the status says so.
+    let config = Some(&config).filter(|_| refusal.is_none());
+    plan.actions
+        .extend(configs::publish(cluster, &key, config)?);
+    plan.actions
+        .extend(gateway.update_status(cluster, Kind::Gateway, status));
+    if refusal.is_none() {
+        plan.actions.extend(frontend.reconcile(&ports)?);
+    } else {
+        plan.actions.extend(service::remove(cluster, name)?);
+    }
+    Ok(plan)
+}
+
+/// Why nothing of the Gateway is served.
+fn refusal(gateway: &spec::Gateway, listeners: &[Listener<'_>]) -> Option<Problem> {
+    let is_supported = |it: &spec::Typed| matches!(it.r#type.as_str(), "" | "IPAddress");
+    if gateway.infrastructure.parameters_ref.is_some() {
+        Some(problem(
+            "InvalidParameters",
+            "this controller takes no parameters",
+        ))
+    } else if !gateway.addresses.iter().all(is_supported) {
+        Some(problem(
+            "UnsupportedAddress",
+            "only the type IPAddress is supported",
+        ))
+    } else if listeners.iter().all(|listener| listener.refusal.is_some()) {
+        Some(problem("ListenersNotValid", "no listener is accepted"))
+    } else {
+        None
+    }
+}
+
+fn accepted(refusal: Option<&Problem>, listeners: &[Listener<'_>]) -> Condition {
+    let refused = listeners.iter().filter(|it| it.refusal.is_some());
+    let names = Vec::from_iter(refused.map(|listener| listener.spec.name.as_str()));
+    if refusal.is_some() || names.is_empty() {
+        return Condition::unless("Accepted", refusal);
+    }
+    let why = format!("these listeners are not accepted: {}", names.join(", "));
+    Condition::because("Accepted", &problem("ListenersNotValid", why))
+}
+
+fn config(
+    gateway: &Object<spec::Gateway>,
+    listeners: &[Listener<'_>],
+    frontend: &Frontend<'_>,
+    client_certificate: Option<ObjectName>,
+) -> config::Gateway {
+    let mut ports = BTreeMap::<u16, config::Port>::new();
+    for listener in listeners.iter().filter(|it| !it.is_conflicted()) {
+        let (spec, Some(mode)) = (listener.spec, listener.spec.mode()) else {
+            continue;
+        };
+        let port = ports.entry(spec.port).or_default();
+        (port.port, port.node_port) = (spec.port, frontend.node_port(spec.port).unwrap_or(0));
+        port.client_ca = port.client_ca.take().or(listener.client_ca.clone());
+        let is_served = listener.failure().is_none();
+        port.listeners.push(config::Listener {
+            name: spec.name.clone(),
+            hostname: spec.hostname.clone(),
+            mode,
+            certificates: Vec::from_iter(
+                listener.certificates.iter().filter(|_| is_served).cloned(),
+            ),
+        });
+    }
+    config::Gateway {
+        name: gateway.name(),
+        uid: gateway.meta.uid.to_string(),
+        ports: ports.into_values().collect(),
+        client_certificate,
+    }
+}
+
+fn listener_status(
+    gateway: &Object<spec::Gateway>,
+    listener: &Listener<'_>,
+    configs: &Configs,
+    pending: Option<&Problem>,
+    context: &ReconcileContext<'_>,
+) -> Value {
+    let name = listener.spec.name.as_str();
+    let old = condition::items(&gateway.status()["listeners"]).find(|old| old["name"] == name);
+    let (old, conditions) = (old.unwrap_or(&Value::Null), listener.conditions(pending));
+    let kind = |kind: Kind| json!({"group": GROUP, "kind": kind.name()});
+    json!({
+        "name": name,
+        "attachedRoutes": configs.attached(&gateway.meta.uid, name),
+        "supportedKinds": Value::from_iter(listener.spec.kinds().into_iter().map(kind)),
+        "conditions": condition::render(&conditions, old, &gateway.meta, context.now),
+    })
+}

@@ -1,0 +1,169 @@
+//! What each listener of a Gateway is: its mode, the routes that it takes, its certificates, and what is wrong with it.
+
+use caravel_api::ObjectName;
+use caravel_gateway::config::Mode;
+
+use super::condition::{Condition, Problem, problem};
+use super::object::{GROUP, Kind};
+use super::references::Referrer;
+use super::spec;
+
+pub struct Listener<'a> {
+    pub spec: &'a spec::Listener,
+    pub certificates: Vec<ObjectName>,
+    pub client_ca: Option<String>,
+    /// Why it is not accepted.
+    pub refusal: Option<Problem>,
+    unresolved: Option<Problem>,
+    is_conflicted: bool,
+}
+
+impl spec::Listener {
+    /// `None` for a protocol that is not supported.
+    pub fn mode(&self) -> Option<Mode> {
+        match (self.protocol.as_str(), self.tls.mode.as_str()) {
+            ("HTTP", _) => Some(Mode::Http),
+            ("HTTPS", _) => Some(Mode::Https),
+            ("TLS", "Passthrough") => Some(Mode::Passthrough),
+            ("TLS", _) => Some(Mode::Terminate),
+            _ => None,
+        }
+    }
+
+    /// The kinds of routes that it allows and its protocol carries.
+    pub fn kinds(&self) -> Vec<Kind> {
+        let mut kinds = match self.mode() {
+            Some(Mode::Http | Mode::Https) => vec![Kind::HttpRoute, Kind::GrpcRoute],
+            Some(Mode::Passthrough | Mode::Terminate) => vec![Kind::TlsRoute],
+            None => Vec::new(),
+        };
+        let allowed = &self.allowed_routes.kinds;
+        kinds.retain(|kind| {
+            allowed.is_empty() || allowed.iter().any(|it| it.is(GROUP, kind.name()))
+        });
+        kinds
+    }
+
+    /// No listener of a conflict wins it.
+    fn conflict(&self, all: &[Self]) -> Option<Problem> {
+        let is_plain = |listener: &Self| listener.mode() == Some(Mode::Http);
+        let is_rival = |other: &&Self| {
+            other.port == self.port && other.name != self.name && other.mode().is_some()
+        };
+        all.iter().filter(is_rival).find_map(|other| {
+            let why = |what| format!("the listener {} has the same port and {what}", other.name);
+            if is_plain(other) != is_plain(self) {
+                Some(problem("ProtocolConflict", why("an incompatible protocol")))
+            } else {
+                (other.hostname == self.hostname)
+                    .then(|| problem("HostnameConflict", why("hostname")))
+            }
+        })
+    }
+}
+
+impl<'a> Listener<'a> {
+    pub fn resolve(
+        referrer: Referrer<'_>,
+        gateway: &spec::Gateway,
+        spec: &'a spec::Listener,
+    ) -> Self {
+        let mut listener = Self {
+            spec,
+            certificates: Vec::new(),
+            client_ca: None,
+            refusal: None,
+            unresolved: None,
+            is_conflicted: false,
+        };
+        let Some(mode) = spec.mode() else {
+            let why = "only HTTP, HTTPS and TLS are supported";
+            listener.refusal = Some(problem("UnsupportedProtocol", why));
+            return listener;
+        };
+        listener.refusal = spec.conflict(&gateway.listeners);
+        listener.is_conflicted = listener.refusal.is_some();
+        if matches!(mode, Mode::Https | Mode::Terminate) {
+            listener.resolve_certificates(referrer);
+        }
+        if mode == Mode::Https {
+            listener.resolve_client_ca(referrer, &gateway.tls.frontend);
+        }
+        let kinds = spec.kinds();
+        let is_supported =
+            |it: &spec::Reference| kinds.iter().any(|kind| it.is(GROUP, kind.name()));
+        if !spec.allowed_routes.kinds.iter().all(is_supported) {
+            let why = format!(
+                "allowedRoutes names a kind that {} does not carry",
+                spec.protocol
+            );
+            listener
+                .unresolved
+                .get_or_insert(problem("InvalidRouteKinds", why));
+        }
+        listener
+    }
+
+    fn resolve_certificates(&mut self, referrer: Referrer<'_>) {
+        const INVALID: &str = "InvalidCertificateRef";
+        if self.spec.tls.certificate_refs.is_empty() {
+            self.unresolved = Some(problem(INVALID, "tls.certificateRefs is empty"));
+        }
+        for reference in &self.spec.tls.certificate_refs {
+            match referrer.certificate(reference, INVALID) {
+                Ok(secret) => self.certificates.push(secret),
+                Err(problem) => _ = self.unresolved.get_or_insert(problem),
+            }
+        }
+    }
+
+    fn resolve_client_ca(&mut self, referrer: Referrer<'_>, frontend: &spec::FrontendSide) {
+        let own = frontend
+            .per_port
+            .iter()
+            .find(|it| it.port == self.spec.port);
+        let Some(validation) = &own.map_or(&frontend.default, |it| &it.tls).validation else {
+            return;
+        };
+        let references = &validation.ca_certificate_refs;
+        let (bundle, unresolved) = referrer.ca_bundle(references, "InvalidCACertificateKind");
+        if !matches!(validation.mode.as_str(), "" | "AllowValidOnly") {
+            let why = "of client certificate validation, only the mode AllowValidOnly is supported";
+            self.refusal.get_or_insert(problem("UnsupportedValue", why));
+        } else if bundle.is_none() {
+            let why = "no CA for clients' certificates is valid";
+            self.refusal
+                .get_or_insert(problem("NoValidCACertificate", why));
+        }
+        self.unresolved = self.unresolved.take().or(unresolved);
+        self.client_ca = bundle;
+    }
+
+    /// Why it serves nothing.
+    pub fn failure(&self) -> Option<&Problem> {
+        let needs_certificate = matches!(self.spec.mode(), Some(Mode::Https | Mode::Terminate));
+        let is_unusable =
+            needs_certificate && self.certificates.is_empty() || self.spec.kinds().is_empty();
+        self.refusal
+            .as_ref()
+            .or(self.unresolved.as_ref().filter(|_| is_unusable))
+    }
+
+    pub fn is_conflicted(&self) -> bool {
+        self.is_conflicted
+    }
+
+    /// `pending` is why the whole Gateway is not programmed.
+    pub fn conditions(&self, pending: Option<&Problem>) -> Vec<Condition> {
+        let invalid = self.failure().map(|it| problem("Invalid", &it.message));
+        let pending = pending.map(|it| problem("Pending", &it.message));
+        let mut conditions = vec![
+            Condition::unless("Accepted", self.refusal.as_ref()),
+            Condition::unless("ResolvedRefs", self.unresolved.as_ref()),
+            Condition::unless("Programmed", invalid.or(pending).as_ref()),
+        ];
+        let conflict = self.refusal.as_ref().filter(|_| self.is_conflicted);
+        conditions.extend(conflict.map(|it| Condition::because("Conflicted", it)));
+        conditions
+    }
+}

@@ -1,0 +1,128 @@
+//! The Gateway API's kinds, and their objects in the store. They are custom resources, so any of them may be absent.
+
+use std::sync::Arc;
+
+use caravel_api::{Meta, ObjectName, ResourceTypeRef};
+use caravel_store::Entry;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::cluster::Cluster;
+use crate::engine::action::Action;
+
+pub const GROUP: &str = "gateway.networking.k8s.io";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    GatewayClass,
+    Gateway,
+    HttpRoute,
+    GrpcRoute,
+    TlsRoute,
+    ReferenceGrant,
+    BackendTlsPolicy,
+}
+
+/// In the order of [`Kind`], each with its name and its plural.
+const KINDS: [(Kind, &str, &str); 7] = [
+    (Kind::GatewayClass, "GatewayClass", "gatewayclasses"),
+    (Kind::Gateway, "Gateway", "gateways"),
+    (Kind::HttpRoute, "HTTPRoute", "httproutes"),
+    (Kind::GrpcRoute, "GRPCRoute", "grpcroutes"),
+    (Kind::TlsRoute, "TLSRoute", "tlsroutes"),
+    (Kind::ReferenceGrant, "ReferenceGrant", "referencegrants"),
+    (
+        Kind::BackendTlsPolicy,
+        "BackendTLSPolicy",
+        "backendtlspolicies",
+    ),
+];
+
+impl Kind {
+    pub fn all() -> impl Iterator<Item = Self> {
+        KINDS.into_iter().map(|(kind, ..)| kind)
+    }
+
+    pub fn name(self) -> &'static str {
+        KINDS[self as usize].1
+    }
+
+    pub fn of_plural(plural: &str) -> Option<Self> {
+        Self::all().find(|kind| KINDS[*kind as usize].2 == plural)
+    }
+
+    /// `None` without its CRD.
+    pub fn resource_type(self, cluster: &Cluster) -> Option<ResourceTypeRef> {
+        let definition = format!("{}.{GROUP}", KINDS[self as usize].2);
+        cluster.catalog().reaching(&definition)
+    }
+
+    /// The controller's key for an object.
+    pub fn key(self, name: &ObjectName) -> ObjectName {
+        ObjectName::new(&name.namespace, format!("{}/{}", self.name(), name.name))
+    }
+
+    pub fn of_key(key: &ObjectName) -> Option<(Self, ObjectName)> {
+        let (kind, name) = key.name.split_once('/')?;
+        let kind = Self::all().find(|known| known.name() == kind)?;
+        Some((kind, ObjectName::new(&key.namespace, name)))
+    }
+}
+
+pub struct Object<S> {
+    pub meta: Arc<Meta>,
+    pub spec: S,
+    /// As it is stored.
+    pub whole: Value,
+}
+
+impl<S: DeserializeOwned> Object<S> {
+    /// `None` also if the spec does not follow upstream's schema.
+    pub fn get(cluster: &Cluster, kind: Kind, name: &ObjectName) -> Option<Self> {
+        let key = kind
+            .resource_type(cluster)?
+            .key(&name.namespace, &name.name);
+        Self::parse(&*cluster.entry(&key)?)
+    }
+
+    pub fn parse(entry: &Entry) -> Option<Self> {
+        let whole: Value = serde_json::from_slice(&entry.json).ok()?;
+        Some(Self {
+            meta: entry.meta.clone(),
+            spec: S::deserialize(&whole["spec"]).ok()?,
+            whole,
+        })
+    }
+
+    pub fn name(&self) -> ObjectName {
+        ObjectName::new(&self.meta.namespace, &self.meta.name)
+    }
+
+    pub fn status(&self) -> &Value {
+        &self.whole["status"]
+    }
+
+    /// Sets these fields of the status, unless they have these values already.
+    pub fn update_status(&self, cluster: &Cluster, kind: Kind, fields: Value) -> Option<Action> {
+        let fields = fields.as_object()?;
+        let is_empty = |value: &Value| value.as_array().map_or(value.is_null(), Vec::is_empty);
+        let is_current = |(name, new): (&String, &Value)| {
+            let old = &self.status()[name];
+            old == new || is_empty(old) && is_empty(new)
+        };
+        if fields.iter().all(is_current) {
+            return None;
+        }
+        let resource_type = kind.resource_type(cluster)?;
+        let mut status = self.status().as_object().cloned().unwrap_or_default();
+        status.extend(fields.clone());
+        let mut object = self.whole.clone();
+        object["apiVersion"] = resource_type.api_version().into();
+        object["status"] = status.into();
+        Some(Action::UpdateStatus {
+            resource_type,
+            name: self.name(),
+            object,
+        })
+    }
+}

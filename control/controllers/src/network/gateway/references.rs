@@ -1,0 +1,129 @@
+//! Resolves references to Secrets, ConfigMaps and Services. One to another namespace needs a ReferenceGrant there, and without that
+//! the problem does not tell whether the target exists.
+
+use caravel_api::ObjectName;
+use caravel_ingress_rules::certificate;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service, ServicePort};
+
+use super::condition::{Problem, problem};
+use super::object::{GROUP, Kind, Object};
+use super::spec::{self, Reference};
+use super::wakes;
+use crate::cluster::Cluster;
+
+/// Of one ConfigMap's bundle.
+const MAX_CA: usize = 256 << 10;
+
+/// An object that has references.
+#[derive(Clone, Copy)]
+pub struct Referrer<'a> {
+    pub cluster: &'a Cluster,
+    pub kind: Kind,
+    pub namespace: &'a str,
+}
+
+impl Referrer<'_> {
+    /// `wrong_kind` is the reason if the reference is not to a `kind` of the core group.
+    fn permitted(
+        &self,
+        reference: &Reference,
+        kind: &str,
+        wrong_kind: &'static str,
+    ) -> Result<ObjectName, Problem> {
+        let target = reference.target(self.namespace);
+        if !reference.is("", kind) {
+            return Err(problem(wrong_kind, format!("{target} is not a {kind}")));
+        }
+        let term = wakes::grant_term(&target.namespace, self.kind.name(), self.namespace);
+        let grants = wakes::search(self.cluster, Kind::ReferenceGrant, &term);
+        let mut grants = grants
+            .iter()
+            .filter_map(|it| Object::<spec::Grant>::parse(it));
+        let is_from = |from: &Reference| {
+            from.is(GROUP, self.kind.name()) && from.namespace.as_deref() == Some(self.namespace)
+        };
+        let is_to =
+            |to: &Reference| to.is("", kind) && (to.name.is_empty() || to.name == target.name);
+        if target.namespace == self.namespace
+            || grants.any(|it| it.spec.from.iter().any(is_from) && it.spec.to.iter().any(is_to))
+        {
+            return Ok(target);
+        }
+        let why = format!("no ReferenceGrant in its namespace allows the use of {kind} {target}");
+        Err(problem("RefNotPermitted", why))
+    }
+
+    /// A Secret with a certificate and its key. `invalid` is the reason if it is not one.
+    pub fn certificate(
+        &self,
+        reference: &Reference,
+        invalid: &'static str,
+    ) -> Result<ObjectName, Problem> {
+        let name = self.permitted(reference, "Secret", invalid)?;
+        let secret = self.cluster.get::<Secret>(&name).ok().flatten();
+        let loaded = secret
+            .ok_or_else(|| "it does not exist".to_owned())
+            .and_then(|secret| {
+                let [chain, key] = certificate::pem(&secret)?;
+                certificate::from_pem(chain, key)
+            });
+        match loaded {
+            Ok(_) => Ok(name),
+            Err(why) => Err(problem(invalid, format!("Secret {name}: {why}"))),
+        }
+    }
+
+    /// The valid CAs as PEM, if there are any, and the first problem.
+    pub fn ca_bundle(
+        &self,
+        references: &[Reference],
+        wrong_kind: &'static str,
+    ) -> (Option<String>, Option<Problem>) {
+        let (mut bundle, mut first) = (None::<String>, None);
+        for reference in references {
+            match self.ca(reference, wrong_kind) {
+                Ok(pem) => bundle.get_or_insert_default().extend([&pem, "\n"]),
+                Err(problem) => _ = first.get_or_insert(problem),
+            }
+        }
+        (bundle, first)
+    }
+
+    fn ca(&self, reference: &Reference, wrong_kind: &'static str) -> Result<String, Problem> {
+        let name = self.permitted(reference, "ConfigMap", wrong_kind)?;
+        let stored = self.cluster.get::<ConfigMap>(&name).ok().flatten();
+        let why = match stored.as_ref().map(|it| it.data.as_ref()?.get("ca.crt")) {
+            None => "it does not exist",
+            Some(None) => "it has no ca.crt",
+            Some(Some(pem)) if pem.len() > MAX_CA => "ca.crt is larger than 256 KiB",
+            Some(Some(pem)) if certificate::roots(pem).is_empty() => {
+                "ca.crt has no PEM certificate"
+            }
+            Some(Some(pem)) => return Ok(pem.clone()),
+        };
+        Err(problem(
+            "InvalidCACertificateRef",
+            format!("ConfigMap {name}: {why}"),
+        ))
+    }
+
+    pub fn service(&self, reference: &Reference) -> Result<(ObjectName, ServicePort), Problem> {
+        let name = self.permitted(reference, "Service", "InvalidKind")?;
+        let not_found = |why: String| problem("BackendNotFound", format!("Service {name} {why}"));
+        let service = self.cluster.get::<Service>(&name).ok().flatten();
+        let spec = service.as_ref().and_then(|service| service.spec.as_ref());
+        let spec = spec.ok_or_else(|| not_found("does not exist".to_owned()))?;
+        if spec.type_.as_deref() == Some("ExternalName") {
+            return Err(not_found(
+                "is of type ExternalName, which is not supported".to_owned(),
+            ));
+        }
+        let number = reference.port.unwrap_or(0);
+        let is_wanted = |port: &&ServicePort| {
+            port.port == i32::from(number) && port.protocol.as_deref().is_none_or(|it| it == "TCP")
+        };
+        let port = spec.ports.iter().flatten().find(is_wanted).cloned();
+        let port = port.ok_or_else(|| not_found(format!("has no TCP port {number}")))?;
+        Ok((name, port))
+    }
+}

@@ -1,0 +1,200 @@
+//! Reconciles an HTTPRoute, a GRPCRoute or a TLSRoute: its config for the proxies, and its status for each Gateway of this controller.
+
+use std::collections::BTreeSet;
+
+use caravel_api::{ObjectName, duration, time};
+use caravel_gateway::config::{self, Config};
+use caravel_gateway::filters::Filter;
+use caravel_gateway::table::Compiled;
+use caravel_store::Undecodable;
+use serde_json::{Value, json};
+
+use super::condition::{self, Condition, Problem, problem};
+use super::filters::{self, Translated};
+use super::object::{Kind, Object};
+use super::references::Referrer;
+use super::spec::{self, Reference};
+use super::{backend_tls, configs, matches, parents};
+use crate::cluster::Cluster;
+use crate::engine::action::Plan;
+use crate::engine::controller::ReconcileContext;
+
+pub fn reconcile(
+    cluster: &Cluster,
+    kind: Kind,
+    name: &ObjectName,
+    context: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
+    let (key, mut plan) = (kind.key(name), Plan::nothing());
+    let Some(route) = Object::<spec::Route>::get(cluster, kind, name) else {
+        plan.actions.extend(configs::publish(cluster, &key, None)?);
+        return Ok(plan);
+    };
+    let referrer = Referrer {
+        cluster,
+        kind,
+        namespace: &name.namespace,
+    };
+    let attach = |reference| {
+        let attached = parents::attach(referrer, &route.spec.hostnames, reference, context)?;
+        Some((reference, attached))
+    };
+    let attachments = Vec::from_iter(route.spec.parent_refs.iter().filter_map(attach));
+    let listeners = attachments
+        .iter()
+        .flat_map(|(_, attached)| attached)
+        .flatten();
+    let parents = Vec::from_iter(BTreeSet::from_iter(listeners.cloned()));
+    let mut resolver = Resolver::new(referrer);
+    let rules = route
+        .spec
+        .rules
+        .iter()
+        .enumerate()
+        .filter(|_| !attachments.is_empty());
+    let rules = rules
+        .map(|(number, rule)| resolver.rule(number, rule))
+        .collect();
+    let is_attached = !parents.is_empty();
+    let config = Config::Route(config::Route {
+        name: name.clone(),
+        is_grpc: kind == Kind::GrpcRoute,
+        created: route.meta.created.map_or(0, |time| time.as_second()),
+        parents,
+        hostnames: Vec::from_iter(BTreeSet::from_iter(route.spec.hostnames.clone())),
+        rules,
+        services: std::mem::take(&mut resolver.services),
+    });
+    // The budget first: it bounds the regular expressions that are compiled.
+    let mut refusal = is_attached
+        .then(|| configs::admit(cluster, &key, &config).err())
+        .flatten();
+    plan.again_at = refusal
+        .as_ref()
+        .map(|_| time::after(context.now, configs::RETRY_SECONDS));
+    if let (true, None, Config::Route(route)) = (is_attached, &refusal, &config) {
+        let invalid = Compiled::new(route.clone(), |_| ()).err();
+        refusal = invalid.map(|why| problem("UnsupportedValue", why));
+    }
+    let statuses = attachments.iter().map(|(reference, attached)| {
+        let refusal = attached.as_ref().err().or(refusal.as_ref());
+        (json!(reference), resolver.conditions(refusal))
+    });
+    let old = (&route.status()["parents"], "parentRef");
+    let status = condition::merge(old, statuses.collect(), &route.meta, context.now);
+    let config = Some(&config).filter(|_| is_attached && refusal.is_none());
+    plan.actions
+        .extend(configs::publish(cluster, &key, config)?);
+    plan.actions
+        .extend(route.update_status(cluster, kind, json!({"parents": status})));
+    Ok(plan)
+}
+
+struct Resolver<'a> {
+    referrer: Referrer<'a>,
+    services: Vec<config::Service>,
+    /// The references that were resolved, each with its position in `services`.
+    known: Vec<(Reference, Option<usize>)>,
+    /// The first of each kind of problem.
+    unresolved: Option<Problem>,
+    unsupported: Option<Problem>,
+}
+
+impl<'a> Resolver<'a> {
+    fn new(referrer: Referrer<'a>) -> Self {
+        Self {
+            referrer,
+            services: Vec::new(),
+            known: Vec::new(),
+            unresolved: None,
+            unsupported: None,
+        }
+    }
+
+    fn rule(&mut self, number: usize, rule: &spec::Rule) -> config::Rule {
+        if rule.retry.is_some() || rule.session_persistence.is_some() {
+            self.report(format!(
+                "rule {number}: retry and sessionPersistence are ignored"
+            ));
+        }
+        let mut matches = Vec::from_iter(rule.matches.iter().map(matches::translate));
+        if matches.is_empty() {
+            matches.push(config::Match::default());
+        }
+        let backend = |backend: &spec::Backend| config::Backend {
+            weight: backend.weight.unwrap_or(1),
+            service: self.service(&backend.reference),
+            filters: self.filters(number, &backend.filters),
+        };
+        let backends = rule.backend_refs.iter().map(backend).collect();
+        // Without retries, a request has one request to a backend, so the shorter timeout applies. Zero is none.
+        let timeouts = rule
+            .timeouts
+            .values()
+            .filter_map(|text| duration::parse(text).ok());
+        let timeouts = timeouts.filter_map(|it| u64::try_from(it.as_millis()).ok());
+        config::Rule {
+            matches,
+            filters: self.filters(number, &rule.filters),
+            backends,
+            timeout_ms: timeouts.min_by_key(|millis| (*millis == 0, *millis)),
+        }
+    }
+
+    fn filters(&mut self, number: usize, given: &[Value]) -> Vec<Filter> {
+        let translate = |filter: &Value| match filters::translate(filter) {
+            Ok(Translated::Filter(filter)) => Some(filter),
+            Ok(Translated::Mirror(reference, share)) => {
+                let service = self.service(&reference)?;
+                Some(Filter::Mirror { service, share })
+            }
+            Err(why) => {
+                if filter["type"] == "ExtensionRef" {
+                    self.unresolved.get_or_insert(problem("InvalidKind", &why));
+                }
+                self.report(format!("Dropped Rule {number}, whose requests fail: {why}"));
+                Some(Filter::Unsupported)
+            }
+        };
+        given.iter().filter_map(translate).collect()
+    }
+
+    fn service(&mut self, reference: &Reference) -> Option<usize> {
+        if let Some((_, position)) = self.known.iter().find(|(known, _)| known == reference) {
+            return *position;
+        }
+        let position = self.resolve(reference);
+        self.known.push((reference.clone(), position));
+        position
+    }
+
+    fn resolve(&mut self, reference: &Reference) -> Option<usize> {
+        let resolved = self.referrer.service(reference);
+        let (name, port) = resolved
+            .map_err(|it| _ = self.unresolved.get_or_insert(it))
+            .ok()?;
+        let tls = backend_tls::of_port(self.referrer.cluster, &name, port.name.as_deref());
+        // A Service whose policy is invalid is listed, so that the policy reports to this route's Gateways. It gets no request.
+        self.services.push(config::Service {
+            name,
+            port: reference.port.unwrap_or(0),
+            tls: tls.clone().flatten(),
+        });
+        (tls != Some(None)).then_some(self.services.len() - 1)
+    }
+
+    fn report(&mut self, why: String) {
+        self.unsupported
+            .get_or_insert(problem("UnsupportedValue", why));
+    }
+
+    fn conditions(&self, refusal: Option<&Problem>) -> Vec<Condition> {
+        let mut conditions = vec![
+            Condition::unless("Accepted", refusal),
+            Condition::unless("ResolvedRefs", self.unresolved.as_ref()),
+        ];
+        let partly = self.unsupported.as_ref().filter(|_| refusal.is_none());
+        conditions.extend(partly.map(|it| Condition::because("PartiallyInvalid", it)));
+        conditions
+    }
+}

@@ -1,0 +1,320 @@
+//! A Gateway's Service of type LoadBalancer, which gives it an address. Its endpoints are the nodes that run the proxy, at the Service's
+//! own node ports: these are unique and reserved, so they tell the proxy which Gateway a connection is for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use caravel_api::{ObjectName, names};
+use caravel_net::{Family, SERVICE_NAME_LABEL, balancer, node};
+use caravel_store::Undecodable;
+use k8s_openapi::api::core::v1::{Node, Service, ServicePort};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+
+use super::condition::{Problem, problem};
+use super::object::{GROUP, Object};
+use super::{configs, spec};
+use crate::cluster::Cluster;
+use crate::engine::action::Action;
+use crate::engine::controller::ReconcileContext;
+use crate::engine::outcomes::Verb;
+use crate::network::ingress;
+use crate::query::summary::{Summaries, Summary};
+
+const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
+const REQUESTED: &str = "caravel.io/load-balancer-ips";
+/// The keys of the labels and annotations that the controller has set, so that it can remove them.
+const MANAGED: &str = "gateway.caravel.io/managed-keys";
+/// Of a Gateway's status.
+const MAX_ADDRESSES: usize = 16;
+/// As many as a LoadBalancer Service lists.
+const MAX_NODES: usize = 32;
+
+#[derive(PartialEq)]
+pub struct ProxyNode {
+    addresses: Vec<IpAddr>,
+    labels: BTreeMap<String, String>,
+}
+
+impl Summary for ProxyNode {
+    type Kind = Node;
+
+    fn of(node: &Node) -> Option<Self> {
+        node::is_ready(node).then(|| Self {
+            addresses: node::addresses(node, "InternalIP"),
+            labels: node.metadata.labels.clone().unwrap_or_default(),
+        })
+    }
+}
+
+pub fn name(gateway: &ObjectName) -> ObjectName {
+    let readable = format!("{}-caravel", gateway.name);
+    if names::dns_1035_label(&readable).is_empty() {
+        ObjectName::new(&gateway.namespace, readable)
+    } else {
+        ObjectName::new(
+            &gateway.namespace,
+            format!("gateway-{}", configs::digest(&gateway.name)),
+        )
+    }
+}
+
+/// The UID of the Gateway of that name which controls an object.
+fn owner<'a>(metadata: &'a ObjectMeta, gateway: &str) -> Option<&'a str> {
+    let mut owners = metadata.owner_references.iter().flatten();
+    let owner = owners.find(|it| it.controller == Some(true))?;
+    let is_own =
+        owner.kind == "Gateway" && owner.api_version.starts_with(GROUP) && owner.name == gateway;
+    let has_mark = metadata
+        .annotations
+        .iter()
+        .any(|all| all.contains_key(MANAGED));
+    (is_own && has_mark).then_some(&owner.uid)
+}
+
+/// Deletes the Service of a Gateway that is not served. Its EndpointSlices follow it.
+pub fn remove(cluster: &Cluster, gateway: &ObjectName) -> Result<Option<Action>, Undecodable> {
+    let service = cluster.get::<Service>(&name(gateway))?;
+    let own = service.filter(|it| owner(&it.metadata, &gateway.name).is_some());
+    Ok(own
+        .filter(|it| it.metadata.deletion_timestamp.is_none())
+        .map(|it| Action::delete(&*it)))
+}
+
+pub struct Frontend<'a> {
+    cluster: &'a Cluster,
+    gateway: &'a Object<spec::Gateway>,
+    name: ObjectName,
+    service: Option<Arc<Service>>,
+    /// Another Service has the name.
+    is_taken: bool,
+}
+
+impl<'a> Frontend<'a> {
+    pub fn observe(
+        cluster: &'a Cluster,
+        gateway: &'a Object<spec::Gateway>,
+    ) -> Result<Self, Undecodable> {
+        let name = name(&gateway.name());
+        let stored = cluster.get::<Service>(&name)?;
+        let is_own =
+            |it: &Arc<Service>| owner(&it.metadata, &gateway.meta.name) == Some(&gateway.meta.uid);
+        Ok(Self {
+            is_taken: stored.as_ref().is_some_and(|it| !is_own(it)),
+            service: stored.filter(is_own),
+            cluster,
+            gateway,
+            name,
+        })
+    }
+
+    fn port(&self, number: u16) -> Option<&ServicePort> {
+        let ports = self.service.as_ref()?.spec.as_ref()?.ports.as_ref()?;
+        ports.iter().find(|port| port.port == i32::from(number))
+    }
+
+    pub fn node_port(&self, number: u16) -> Option<u16> {
+        self.port(number)?.node_port?.try_into().ok()
+    }
+
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        let all = self.service.iter().flat_map(|it| balancer::addresses(it));
+        all.take(MAX_ADDRESSES).collect()
+    }
+
+    fn requested(&self) -> Vec<&str> {
+        let values = self
+            .gateway
+            .spec
+            .addresses
+            .iter()
+            .map(|it| it.value.as_str());
+        values.filter(|value| !value.is_empty()).collect()
+    }
+
+    /// Why clients cannot reach the Gateway at these ports yet.
+    pub fn problem(
+        &self,
+        ports: &BTreeSet<u16>,
+        context: &ReconcileContext<'_>,
+    ) -> Option<Problem> {
+        let (name, addresses) = (&self.name.name, self.addresses());
+        let said = self.service.as_deref().and_then(balancer::condition);
+        let said = said.map_or("it waits for a load balancer", |it| &it.message);
+        let is_assigned = |text: &&str| text.parse().is_ok_and(|ip| addresses.contains(&ip));
+        let mut refusals = context.last.refused.iter();
+        let refused = refusals.find(|(attempt, _)| {
+            [Verb::Create, Verb::Update]
+                .iter()
+                .any(|verb| attempt.target::<Service>(*verb).is_some())
+        });
+        let (reason, why) = match refused.filter(|(_, error)| !error.is_conflict()) {
+            _ if self.is_taken => ("NoResources", "it exists, and is not this Gateway's"),
+            Some((_, error)) => ("NoResources", error.message.as_str()),
+            _ if ports.iter().any(|port| self.node_port(*port).is_none()) => {
+                ("Pending", "it is being written")
+            }
+            _ if !self.requested().iter().all(is_assigned) => ("AddressNotUsable", said),
+            _ if addresses.is_empty() => ("AddressNotAssigned", said),
+            _ => return None,
+        };
+        Some(problem(reason, format!("Service {name}: {why}")))
+    }
+
+    pub fn reconcile(&self, ports: &BTreeSet<u16>) -> Result<Vec<Action>, Undecodable> {
+        if self.is_taken
+            || self
+                .service
+                .iter()
+                .any(|it| it.metadata.deletion_timestamp.is_some())
+        {
+            return Ok(Vec::new());
+        }
+        let wanted = self.wanted(ports);
+        let Some(stored) = &self.service else {
+            return Ok(vec![Action::create(&wanted)]);
+        };
+        let mut actions = Vec::from_iter((**stored != wanted).then(|| Action::update(&wanted)));
+        for family in balancer::families(stored) {
+            actions.extend(self.slice(stored, family)?);
+        }
+        Ok(actions)
+    }
+
+    fn wanted(&self, ports: &BTreeSet<u16>) -> Service {
+        let (meta, infrastructure) = (&self.gateway.meta, &self.gateway.spec.infrastructure);
+        let (mut labels, mut annotations) = (
+            infrastructure.labels.clone(),
+            infrastructure.annotations.clone(),
+        );
+        if names::label_value(&meta.name).is_empty() {
+            labels.insert(GATEWAY_NAME.to_owned(), meta.name.clone());
+        }
+        if !self.requested().is_empty() {
+            annotations.insert(REQUESTED.to_owned(), self.requested().join(","));
+        }
+        let keys = Vec::from_iter(labels.keys().chain(annotations.keys()).cloned());
+        annotations.insert(MANAGED.to_owned(), keys.join(","));
+        let mut service = self.service.as_deref().cloned().unwrap_or_default();
+        let metadata = &mut service.metadata;
+        let earlier = metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(MANAGED).cloned());
+        for (stored, own) in [
+            (&mut metadata.labels, labels),
+            (&mut metadata.annotations, annotations),
+        ] {
+            let mut all = stored.take().unwrap_or_default();
+            all.retain(|key, _| {
+                !earlier
+                    .iter()
+                    .flat_map(|it| it.split(','))
+                    .any(|it| it == key)
+            });
+            all.extend(own);
+            *stored = (!all.is_empty()).then_some(all);
+        }
+        metadata.namespace = Some(self.name.namespace.clone());
+        metadata.name = Some(self.name.name.clone());
+        let owner = || {
+            vec![controller(
+                &format!("{GROUP}/v1"),
+                "Gateway",
+                &meta.name,
+                &meta.uid,
+            )]
+        };
+        metadata.owner_references.get_or_insert_with(owner);
+        let spec = service.spec.get_or_insert_default();
+        spec.type_ = Some("LoadBalancer".to_owned());
+        spec.selector = None;
+        spec.external_traffic_policy = Some("Local".to_owned());
+        spec.allocate_load_balancer_node_ports = Some(true);
+        spec.ip_family_policy
+            .get_or_insert_with(|| "PreferDualStack".to_owned());
+        let port = |number: &u16| {
+            self.port(*number).cloned().unwrap_or_else(|| ServicePort {
+                name: Some(format!("port-{number}")),
+                port: (*number).into(),
+                ..ServicePort::default()
+            })
+        };
+        spec.ports = Some(ports.iter().map(port).collect());
+        service
+    }
+
+    fn slice(&self, service: &Service, family: Family) -> Result<Option<Action>, Undecodable> {
+        let name = format!("{}-{}", self.name.name, family.name().to_ascii_lowercase());
+        let stored = self
+            .cluster
+            .get::<EndpointSlice>(&ObjectName::new(&self.name.namespace, &name))?;
+        let mut slice = stored.as_deref().cloned().unwrap_or_default();
+        let metadata = &mut slice.metadata;
+        (metadata.namespace, metadata.name) = (Some(self.name.namespace.clone()), Some(name));
+        metadata.labels.get_or_insert_default().extend([
+            (SERVICE_NAME_LABEL.to_owned(), self.name.name.clone()),
+            (
+                "endpointslice.kubernetes.io/managed-by".to_owned(),
+                "gateway.caravel.io".to_owned(),
+            ),
+        ]);
+        let uid = service.metadata.uid.as_deref().unwrap_or_default();
+        metadata.owner_references = Some(vec![controller("v1", "Service", &self.name.name, uid)]);
+        slice.address_type = family.name().to_owned();
+        let ports = service.spec.iter().flat_map(|spec| &spec.ports).flatten();
+        let ports = ports.map(|port| EndpointPort {
+            name: port.name.clone(),
+            port: port.node_port,
+            protocol: Some("TCP".to_owned()),
+            app_protocol: None,
+        });
+        slice.ports = Some(ports.collect());
+        let endpoints = endpoints(self.cluster, family);
+        if slice.endpoints.as_deref().unwrap_or_default() != endpoints {
+            slice.endpoints = Some(endpoints);
+        }
+        Ok(match stored {
+            None => Some(Action::create(&slice)),
+            Some(stored) => (*stored != slice).then(|| Action::update(&slice)),
+        })
+    }
+}
+
+fn controller(api_version: &str, kind: &str, name: &str, uid: &str) -> OwnerReference {
+    OwnerReference {
+        api_version: api_version.to_owned(),
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        uid: uid.to_owned(),
+        controller: Some(true),
+        block_owner_deletion: None,
+    }
+}
+
+fn endpoints(cluster: &Cluster, family: Family) -> Vec<Endpoint> {
+    let Some(selector) = ingress::selector(cluster) else {
+        return Vec::new();
+    };
+    let endpoint = |(name, node): (&ObjectName, &ProxyNode)| {
+        let address = node
+            .addresses
+            .iter()
+            .find(|ip| Family::of(**ip) == family)?;
+        Some(Endpoint {
+            addresses: vec![address.to_string()],
+            node_name: Some(name.name.clone()),
+            conditions: Some(EndpointConditions {
+                ready: Some(true),
+                ..EndpointConditions::default()
+            }),
+            ..Endpoint::default()
+        })
+    };
+    let nodes = cluster.view::<Summaries<ProxyNode>>();
+    let selected = nodes
+        .iter()
+        .filter(|(_, node)| selector.matches(&node.labels));
+    selected.filter_map(endpoint).take(MAX_NODES).collect()
+}

@@ -1,0 +1,291 @@
+//! Changes objects one at a time and reconciles only what that wakes. After each change, no other key may have work left.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use caravel_api::{Key, KeyRange, ObjectName};
+use caravel_store::{Change, Expect, Snapshot, Store, Txn};
+use serde_json::{Value, json};
+
+use super::CONTROLLER;
+use super::object::{GROUP, Kind};
+use crate::engine::controller::Changed;
+use crate::fake::FakeExecutor;
+use crate::testing::{cluster, decide};
+use crate::{Action, Cluster, Executor as _, Settings};
+
+struct World {
+    store: Store,
+    executor: Arc<FakeExecutor>,
+    dispatched: Snapshot,
+    keys: BTreeSet<ObjectName>,
+}
+
+fn crd(kind: Kind) -> String {
+    let singular = kind.name().to_lowercase();
+    let plural = format!("{singular}s")
+        .replace("sss", "sses")
+        .replace("cys", "cies");
+    let scope = if kind == Kind::GatewayClass {
+        "Cluster"
+    } else {
+        "Namespaced"
+    };
+    let names =
+        json!({"plural": plural, "singular": singular, "kind": kind.name(), "listKind": "List"});
+    let version = json!({"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}, "schema": {"openAPIV3Schema": {"type": "object"}}});
+    let crd = json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": format!("{plural}.{GROUP}"), "uid": plural},
+        "spec": {"group": GROUP, "scope": scope, "names": names, "versions": [version]},
+        "status": {"acceptedNames": names, "conditions": [{"type": "Established", "status": "True"}, {"type": "NamesAccepted", "status": "True"}]},
+    });
+    crd.to_string()
+}
+
+impl World {
+    /// With the Gateway `infra/public`, whose listener takes routes of namespaces with the label `team`.
+    async fn new() -> Self {
+        let (store, executor) = cluster(&[""; 0]).await;
+        let mut world = Self {
+            dispatched: store.snapshot(),
+            store,
+            executor,
+            keys: BTreeSet::new(),
+        };
+        for kind in Kind::all() {
+            let object = serde_json::from_str(&crd(kind)).unwrap();
+            world.executor.put(&object).await.unwrap();
+        }
+        let allowed = json!({"namespaces": {"from": "Selector", "selector": {"matchLabels": {"team": "yes"}}}});
+        let listener = json!({"name": "http", "port": 80, "protocol": "HTTP", "hostname": "*.test", "allowedRoutes": allowed});
+        let spec = json!({"gatewayClassName": "caravel", "listeners": [listener]});
+        world
+            .put("Gateway infra public", json!({"spec": spec}))
+            .await;
+        world
+            .put(
+                "Namespace  shop",
+                json!({"metadata": {"labels": {"team": "yes"}}}),
+            )
+            .await;
+        world
+    }
+
+    fn key(&self, id: &str) -> (String, Key) {
+        let [kind, namespace, name] = id.split(' ').collect::<Vec<_>>()[..] else {
+            panic!("{id}")
+        };
+        let is_custom = Kind::all().any(|it| it.name() == kind);
+        let version = if is_custom {
+            format!("{GROUP}/v1")
+        } else {
+            "v1".to_owned()
+        };
+        let catalog = self.store.snapshot().catalog();
+        let key = catalog
+            .by_api_version(&version, kind)
+            .unwrap()
+            .key(namespace, name);
+        (version, key)
+    }
+
+    /// `id` is the kind, the namespace and the name.
+    async fn put(&mut self, id: &str, mut object: Value) {
+        let words = Vec::from_iter(id.split(' '));
+        (object["apiVersion"], object["kind"]) = (self.key(id).0.into(), words[0].into());
+        let metadata = &mut object["metadata"];
+        (metadata["namespace"], metadata["name"]) = (words[1].into(), words[2].into());
+        metadata["uid"] = id.into();
+        metadata["generation"] = self.store.snapshot().revision().0.into();
+        self.executor.put(&object).await.unwrap();
+        self.settle().await;
+    }
+
+    async fn delete(&mut self, id: &str) {
+        let (key, expect) = (self.key(id).1, Expect::Any);
+        self.store
+            .commit(Txn::new().with(Change::Delete { key, expect }))
+            .await
+            .unwrap();
+        self.settle().await;
+    }
+
+    fn get(&self, id: &str) -> Value {
+        let entry = self.store.snapshot().entry(&self.key(id).1);
+        entry.map_or(Value::Null, |it| serde_json::from_slice(&it.json).unwrap())
+    }
+
+    fn plan(&self, key: &ObjectName) -> Vec<Action> {
+        let settings = Settings {
+            ingress: true,
+            ..Settings::default()
+        };
+        let key = format!("{}/{}", key.namespace, key.name);
+        decide(&CONTROLLER, &self.store.snapshot(), &key, &settings).actions
+    }
+
+    fn woken(&mut self) -> BTreeSet<ObjectName> {
+        let before = std::mem::replace(&mut self.dispatched, self.store.snapshot());
+        let (cluster, mut keys) = (Cluster::from(self.dispatched.clone()), BTreeSet::new());
+        for (old, new) in self.dispatched.changes_since(&before) {
+            let changed = Changed {
+                entry: new.as_ref().or(old.as_ref()).unwrap(),
+                previous: old.as_ref(),
+                deleted: new.is_none(),
+                cluster: &cluster,
+            };
+            for wake in CONTROLLER.wakes {
+                let range = (wake.kind)().map_or(KeyRange::all(), |kind| kind.prefix(None));
+                if range.contains(&changed.entry.key) {
+                    keys.extend((wake.keys)(&changed));
+                }
+            }
+        }
+        keys
+    }
+
+    async fn settle(&mut self) {
+        let epoch = self.store.leadership().borrow().unwrap();
+        for _ in 0..10 {
+            for key in self.woken() {
+                for action in self.plan(&key) {
+                    self.executor.apply(epoch, "", action).await.unwrap();
+                }
+                self.keys.insert(key);
+            }
+        }
+        for key in &self.keys {
+            assert_eq!(self.plan(key), [], "{key} was not woken, or never rests");
+        }
+    }
+
+    /// The reasons of the conditions of the route `shop/web`.
+    fn reasons(&self) -> String {
+        let route = self.get("HTTPRoute shop web");
+        let parents = super::condition::items(&route["status"]["parents"]);
+        let conditions = parents.flat_map(|it| super::condition::items(&it["conditions"]));
+        Vec::from_iter(conditions.map(|it| it["reason"].as_str().unwrap())).join(" ")
+    }
+
+    /// What the proxies get of that route.
+    fn served(&self) -> Value {
+        let stored = self.get("ConfigMap kube-system httproute.shop.web");
+        let config: Value = stored["data"]["config"]
+            .as_str()
+            .map_or(Value::Null, |it| it.parse().unwrap());
+        config["route"].clone()
+    }
+
+    async fn route(&mut self, hostname: &str, rules: Value) {
+        let parents = json!([{"namespace": "infra", "name": "public"}]);
+        let spec = json!({"parentRefs": parents, "hostnames": [hostname], "rules": rules});
+        self.put("HTTPRoute shop web", json!({"spec": spec})).await;
+    }
+}
+
+#[tokio::test]
+async fn a_backend_in_another_namespace_is_served_only_while_it_is_granted() {
+    let mut world = World::new().await;
+    let backend = json!({"namespace": "data", "name": "api", "port": 80});
+    world
+        .route("a.test", json!([{"backendRefs": [backend]}]))
+        .await;
+    let service = |world: &World| world.served()["rules"][0]["backends"][0]["service"].clone();
+    assert_eq!(world.reasons(), "Accepted RefNotPermitted");
+    let from = json!([{"group": GROUP, "kind": "HTTPRoute", "namespace": "shop"}]);
+    let grant = |name: &str| json!({"spec": {"from": from, "to": [{"group": "", "kind": "Service", "name": name}]}});
+    world.put("ReferenceGrant data shop", grant("other")).await;
+    assert_eq!(world.reasons(), "Accepted RefNotPermitted");
+    world.put("ReferenceGrant data shop", grant("api")).await;
+    assert_eq!(world.reasons(), "Accepted BackendNotFound");
+    world
+        .put(
+            "Service data api",
+            json!({"spec": {"ports": [{"port": 80}]}}),
+        )
+        .await;
+    assert_eq!(
+        (&*world.reasons(), service(&world)),
+        ("Accepted ResolvedRefs", 0.into())
+    );
+
+    let validation = json!({"hostname": "api", "caCertificateRefs": [{"name": "ca"}]});
+    let policy = json!({"spec": {"targetRefs": [{"name": "api"}], "validation": validation}});
+    world.put("BackendTLSPolicy data tls", policy).await;
+    assert_eq!(service(&world), Value::Null, "no clear text without a CA");
+    let ca = rcgen::generate_simple_self_signed(["ca".to_owned()])
+        .unwrap()
+        .cert
+        .pem();
+    world
+        .put("ConfigMap data ca", json!({"data": {"ca.crt": ca}}))
+        .await;
+    assert_eq!(world.served()["services"][0]["tls"]["hostname"], "api");
+    let status = &world.get("BackendTLSPolicy data tls")["status"];
+    assert_eq!(status["ancestors"][0]["ancestorRef"]["name"], "public");
+
+    world.delete("ReferenceGrant data shop").await;
+    assert_eq!(
+        (&*world.reasons(), service(&world)),
+        ("Accepted RefNotPermitted", Value::Null)
+    );
+}
+
+#[tokio::test]
+async fn a_route_follows_its_namespace_its_gateway_and_the_class() {
+    let mut world = World::new().await;
+    let attached = |world: &World| {
+        world.get("Gateway infra public")["status"]["listeners"][0]["attachedRoutes"].clone()
+    };
+    world.route("a.example", json!([{}])).await;
+    assert_eq!(world.reasons(), "NoMatchingListenerHostname ResolvedRefs");
+    world.route("a.test", json!([{}])).await;
+    assert_eq!(attached(&world), 1);
+    world.put("Namespace  shop", json!({})).await;
+    assert_eq!(world.reasons(), "NotAllowedByListeners ResolvedRefs");
+    assert_eq!((attached(&world), world.served()), (0.into(), Value::Null));
+    assert_eq!(
+        world.get("Service infra public-caravel")["spec"]["ports"][0]["port"],
+        80
+    );
+    world
+        .put(
+            "GatewayClass  caravel",
+            json!({"spec": {"controllerName": "example.com/other"}}),
+        )
+        .await;
+    assert_eq!(world.reasons(), "");
+    assert_eq!(world.get("Service infra public-caravel"), Value::Null);
+    assert_eq!(
+        world.get("ConfigMap kube-system gateway.infra.public"),
+        Value::Null
+    );
+}
+
+#[tokio::test]
+async fn costly_and_unsupported_routes_say_why_and_open_nothing() {
+    let mut world = World::new().await;
+    let regex = |text: &str| json!({"path": {"type": "RegularExpression", "value": text}});
+    for (rule, expected) in [
+        (
+            json!({"matches": [regex("(a{100}){100}")]}),
+            "UnsupportedValue ResolvedRefs",
+        ),
+        (
+            json!({"matches": vec![regex("/a"); 600]}),
+            "BudgetExceeded ResolvedRefs",
+        ),
+    ] {
+        world.route("a.test", json!([rule])).await;
+        assert_eq!((&*world.reasons(), world.served()), (expected, Value::Null));
+    }
+    world
+        .route("a.test", json!([{"filters": [{"type": "ExternalAuth"}]}]))
+        .await;
+    assert_eq!(world.reasons(), "Accepted ResolvedRefs UnsupportedValue");
+    assert_eq!(
+        world.served()["rules"][0]["filters"],
+        json!(["unsupported"])
+    );
+}

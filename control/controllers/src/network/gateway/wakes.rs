@@ -1,0 +1,238 @@
+//! Which Gateways, routes and policies a change concerns. Each is indexed by the objects that it refers to.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use caravel_gateway::config::Config;
+use caravel_ingress_rules::CLASS;
+use caravel_store::Entry;
+use k8s_openapi::api::core::v1::Service;
+use serde_json::Value;
+
+use super::condition::items;
+use super::configs::{Configs, Stored};
+use super::object::{GROUP, Kind};
+use super::service::{self, ProxyNode};
+use crate::cluster::Cluster;
+use crate::engine::controller::Changed;
+use crate::query::summary::{Summary as _, differs, entries};
+
+/// The fields that hold references, at any depth of a spec, and the kind that each refers to.
+const REFERENCES: &[(&str, &str)] = &[
+    ("parentRefs", "Gateway"),
+    ("backendRefs", "Service"),
+    ("backendRef", "Service"),
+    ("targetRefs", "Service"),
+    ("certificateRefs", "Secret"),
+    ("clientCertificateRef", "Secret"),
+    ("caCertificateRefs", "ConfigMap"),
+];
+
+pub fn term(kind: &str, name: &ObjectName) -> String {
+    format!("{kind}/{}/{}", name.namespace, name.name)
+}
+
+/// For the grants in `namespace` that name a kind in another one.
+pub fn grant_term(namespace: &str, from_kind: &str, from_namespace: &str) -> String {
+    format!("grant/{namespace}/{from_kind}/{from_namespace}")
+}
+
+fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
+    object[field].as_str()
+}
+
+fn terms(entry: &Arc<Entry>) -> Vec<String> {
+    let object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
+    let (spec, own) = (&object["spec"], entry.meta.namespace.as_str());
+    let kind = text(&object, "kind").unwrap_or_default();
+    let mut terms = BTreeSet::from([term("Namespace", &ObjectName::cluster(own))]);
+    if let Some(class) = text(spec, "gatewayClassName") {
+        terms.insert(term("GatewayClass", &ObjectName::cluster(class)));
+        terms.insert(term("Service", &service::name(&entry.key.object())));
+    }
+    for from in items(&spec["from"]) {
+        let field = |name| text(from, name).unwrap_or_default();
+        terms.insert(grant_term(own, field("kind"), field("namespace")));
+    }
+    let mut pending = vec![("", spec)];
+    while let Some((field, value)) = pending.pop() {
+        pending.extend(items(value).map(|item| (field, item)));
+        let Some(fields) = value.as_object() else {
+            continue;
+        };
+        pending.extend(fields.iter().map(|(name, value)| (name.as_str(), value)));
+        if let Some((_, target)) = REFERENCES.iter().find(|(name, _)| *name == field) {
+            let namespace = text(value, "namespace").unwrap_or(own);
+            let name = ObjectName::new(namespace, text(value, "name").unwrap_or_default());
+            terms.insert(term(target, &name));
+            terms.extend((namespace != own).then(|| grant_term(namespace, kind, own)));
+        }
+    }
+    terms.into_iter().collect()
+}
+
+pub fn search(cluster: &Cluster, kind: Kind, term: &str) -> Vec<Arc<Entry>> {
+    let Some(resource_type) = kind.resource_type(cluster) else {
+        return Vec::new();
+    };
+    let found = cluster.search(&resource_type, "references", &terms, term);
+    found.cloned().collect()
+}
+
+/// The objects of all kinds that refer to `term`.
+fn referrers(cluster: &Cluster, term: &str) -> Vec<ObjectName> {
+    let of_kind = |kind: Kind| {
+        let found = search(cluster, kind, term).into_iter();
+        found.map(move |entry| kind.key(&entry.key.object()))
+    };
+    Kind::all().flat_map(of_kind).collect()
+}
+
+/// The referrers of those terms of `entry` that begin with `prefix`.
+fn sharing(cluster: &Cluster, entry: &Arc<Entry>, prefix: &str) -> Vec<ObjectName> {
+    let shared = terms(entry).into_iter().filter(|it| it.starts_with(prefix));
+    shared.flat_map(|term| referrers(cluster, &term)).collect()
+}
+
+pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let mut segments = changed.entry.key.kind_prefix().rsplit('/').skip(1);
+    let plural = segments.next().filter(|_| segments.next() == Some(GROUP));
+    let Some(kind) = plural.and_then(Kind::of_plural) else {
+        return Vec::new();
+    };
+    let (cluster, name) = (changed.cluster, changed.name());
+    let mut keys = vec![kind.key(&name)];
+    let [before, after] =
+        entries(changed).map(|it| it.map(|it| (&it.meta.uid, it.meta.generation)));
+    if before == after {
+        return keys;
+    }
+    let versions = entries(changed).into_iter().flatten();
+    match kind {
+        Kind::GatewayClass => {
+            for gateway in search(cluster, Kind::Gateway, &term(kind.name(), &name)) {
+                let gateway = gateway.key.object();
+                keys.extend(referrers(cluster, &term("Gateway", &gateway)));
+                keys.push(Kind::Gateway.key(&gateway));
+            }
+        }
+        Kind::Gateway => keys.extend(referrers(cluster, &term(kind.name(), &name))),
+        Kind::ReferenceGrant => keys.extend(versions.flat_map(|it| sharing(cluster, it, "grant/"))),
+        Kind::BackendTlsPolicy => {
+            keys.extend(versions.flat_map(|it| sharing(cluster, it, "Service/")))
+        }
+        Kind::HttpRoute | Kind::GrpcRoute | Kind::TlsRoute => {}
+    }
+    keys
+}
+
+pub fn of_crd(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let is_of_classes = changed.meta().name.strip_prefix("gatewayclasses.") == Some(GROUP);
+    Vec::from_iter(is_of_classes.then(|| Kind::GatewayClass.key(&ObjectName::cluster(CLASS))))
+}
+
+/// The Gateway that owns an object.
+pub fn of_owned(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let versions = entries(changed).into_iter().flatten();
+    let owners = versions.filter_map(|entry| entry.meta.controller());
+    let gateways = owners.filter(|it| it.kind == "Gateway" && it.api_version.starts_with(GROUP));
+    let name = |name: &str| ObjectName::new(&changed.meta().namespace, name);
+    gateways
+        .map(|it| Kind::Gateway.key(&name(&it.name)))
+        .collect()
+}
+
+pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let mut keys = referrers(changed.cluster, &term("Service", &changed.name()));
+    let fields = |it: &Service| {
+        it.spec
+            .as_ref()
+            .map(|it| (it.type_.clone(), it.ports.clone()))
+    };
+    if !keys.is_empty() && !differs(changed, fields) {
+        keys.clear();
+    }
+    keys.extend(of_owned(changed));
+    keys
+}
+
+pub fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let gateways = search(
+        changed.cluster,
+        Kind::Gateway,
+        &term("Secret", &changed.name()),
+    );
+    gateways
+        .iter()
+        .map(|it| Kind::Gateway.key(&it.key.object()))
+        .collect()
+}
+
+/// CA bundles, and the controller's own configs, which tell Gateways and policies of their routes.
+pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let (cluster, own) = (changed.cluster, term("ConfigMap", &changed.name()));
+    let mut keys = referrers(cluster, &own);
+    for policy in search(cluster, Kind::BackendTlsPolicy, &own) {
+        keys.extend(sharing(cluster, &policy, "Service/"));
+    }
+    for stored in entries(changed)
+        .into_iter()
+        .flatten()
+        .filter_map(Stored::of)
+    {
+        keys.push(stored.source);
+        let Some(Config::Route(route)) = stored.config else {
+            continue;
+        };
+        keys.extend(
+            route
+                .parents
+                .iter()
+                .map(|it| Kind::Gateway.key(&it.gateway)),
+        );
+        for service in &route.services {
+            let policies = search(
+                cluster,
+                Kind::BackendTlsPolicy,
+                &term("Service", &service.name),
+            );
+            keys.extend(
+                policies
+                    .iter()
+                    .map(|it| Kind::BackendTlsPolicy.key(&it.key.object())),
+            );
+        }
+    }
+    keys
+}
+
+/// Listeners select namespaces by their labels.
+pub fn of_namespace(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let [before, after] = entries(changed).map(|it| it.map(|it| &it.meta.labels));
+    if before == after {
+        return Vec::new();
+    }
+    referrers(changed.cluster, &term("Namespace", &changed.name()))
+}
+
+fn served(cluster: &Cluster) -> Vec<ObjectName> {
+    let configs = cluster.view::<Configs>();
+    configs
+        .gateways()
+        .map(|name| Kind::Gateway.key(name))
+        .collect()
+}
+
+pub fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if Kind::Gateway.resource_type(changed.cluster).is_some() && ProxyNode::has_changed(changed) {
+        served(changed.cluster)
+    } else {
+        Vec::new()
+    }
+}
+
+/// It says which nodes run the proxy.
+pub fn of_ingress_class(changed: &Changed<'_>) -> Vec<ObjectName> {
+    served(changed.cluster)
+}

@@ -1,0 +1,86 @@
+//! Follows the ConfigMaps of Gateways and routes, and keeps only the latest version of each until the table takes it.
+
+use std::collections::{HashMap, HashSet};
+
+use caravel_client::Api;
+use caravel_gateway::config::{Config, KEY};
+use caravel_ingress_rules::gateways::{LABEL, NAMESPACE};
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::runtime::watcher::{self, Event};
+
+use crate::changes::PAGE_SIZE;
+
+#[derive(Default)]
+pub(crate) struct Configs {
+    /// Started once Gateways are in use: servers of an earlier release would refuse it.
+    events: Option<BoxStream<'static, Event<ConfigMap>>>,
+    /// `None` removes the config.
+    pending: HashMap<String, Option<Config>>,
+    known: HashSet<String>,
+    /// Those that the running list has not named yet.
+    unlisted: HashSet<String>,
+    is_listed: bool,
+}
+
+impl Configs {
+    pub fn start(&mut self, client: &kube::Client) {
+        self.events.get_or_insert_with(|| {
+            let selected = watcher::Config::default()
+                .labels(LABEL)
+                .page_size(PAGE_SIZE);
+            caravel_endpoints::events(Api::namespaced(client.clone(), NAMESPACE).watcher(selected))
+                .boxed()
+        });
+    }
+
+    pub fn is_listed(&self) -> bool {
+        self.is_listed || self.events.is_none()
+    }
+
+    /// Completes after one event, and loses none if it is cancelled.
+    pub async fn changed(&mut self) {
+        let event = match &mut self.events {
+            Some(events) => events.next().await,
+            None => None,
+        };
+        match event {
+            Some(Event::Apply(object) | Event::InitApply(object)) => {
+                let name = object.metadata.name.unwrap_or_default();
+                let json = object
+                    .data
+                    .and_then(|mut data| data.remove(KEY))
+                    .unwrap_or_default();
+                let parsed =
+                    caravel_threads::blocking_if_large(json.len(), || serde_json::from_str(&json));
+                let log = |error: &_| tracing::warn!(config = name, %error, "it is not served; is this node upgraded?");
+                let config = parsed.inspect_err(log).ok();
+                self.set(name, config);
+            }
+            Some(Event::Delete(object)) => self.set(object.metadata.name.unwrap_or_default(), None),
+            Some(Event::Init) => self.unlisted = self.known.clone(),
+            Some(Event::InitDone) => {
+                for name in std::mem::take(&mut self.unlisted) {
+                    self.set(name, None);
+                }
+                self.is_listed = true;
+            }
+            None => std::future::pending().await,
+        }
+    }
+
+    pub fn take(&mut self) -> HashMap<String, Option<Config>> {
+        std::mem::take(&mut self.pending)
+    }
+
+    fn set(&mut self, name: String, config: Option<Config>) {
+        self.unlisted.remove(&name);
+        if config.is_some() {
+            self.known.insert(name.clone());
+        } else {
+            self.known.remove(&name);
+        }
+        self.pending.insert(name, config);
+    }
+}

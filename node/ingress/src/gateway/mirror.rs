@@ -1,0 +1,173 @@
+//! Copies of requests for a mirror's Service. Its responses are discarded, and a mirror that is slow loses its copy instead of delaying
+//! the request.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use caravel_threads::shares;
+use http::Request;
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::{BodyExt as _, StreamBody};
+use tokio::sync::mpsc;
+
+use crate::body::{self, Body, BoxError};
+use crate::pool::Pool;
+use crate::proxy::Destination;
+use crate::shares::size_of_headers;
+use crate::{headers, spawn};
+
+/// Bytes of heads and of body parts that mirrors have not taken yet.
+const MEMORY: usize = 32 << 20;
+const TASK_COST: usize = 16 << 10;
+const FRAMES: usize = 16;
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// By the namespace of the route.
+pub(crate) struct Mirrors(shares::Pool<String>);
+
+type Permit = Arc<shares::Permit<String>>;
+
+/// `None` is the end of the body. A channel that closes without it has lost a part.
+type Part = Option<Bytes>;
+
+impl Default for Mirrors {
+    fn default() -> Self {
+        Self(shares::Pool::new(MEMORY))
+    }
+}
+
+impl Mirrors {
+    /// `request` is ready for its own backend.
+    pub fn send(
+        &self,
+        pool: &Arc<Pool>,
+        namespace: &str,
+        to: Destination,
+        request: &mut Request<Body>,
+    ) {
+        let size = TASK_COST + size_of_headers(request.headers()) + request.uri().to_string().len();
+        let Ok(permit) = self.0.take(namespace.to_owned(), size).map(Arc::new) else {
+            return;
+        };
+        let http2 = to.upstream.h2c || to.is_grpc;
+        let Some(mut copy) =
+            headers::copy_for(request, http2).filter(|_| !to.upstream.addresses.is_empty())
+        else {
+            return;
+        };
+        if !request.body().is_end_stream() {
+            let (original, second) = tee(
+                std::mem::replace(request.body_mut(), body::text("")),
+                &permit,
+            );
+            (*request.body_mut(), *copy.body_mut()) = (original, second);
+        }
+        let (pool, namespace) = (pool.clone(), namespace.to_owned());
+        let exchange = Box::pin(async move {
+            let sent = pool.send(&namespace, &to.upstream.addresses, to.tls.as_ref(), copy);
+            let (mut response, _lease) = sent.await.ok()?;
+            while response.frame().await?.is_ok() {}
+            Some(())
+        });
+        spawn::connection(async move {
+            tokio::select! {
+                _ = tokio::time::timeout(TIMEOUT, exchange) => {}
+                () = permit.revoked() => {}
+            }
+        });
+    }
+}
+
+fn tee(inner: Body, permit: &Permit) -> (Body, Body) {
+    let (sender, receiver) = mpsc::channel::<Part>(FRAMES);
+    let frames = futures::stream::unfold(
+        (receiver, permit.clone()),
+        async |(mut receiver, permit)| {
+            let frame = match receiver.recv().await {
+                Some(part) => Ok(Frame::data(part.inspect(|data| permit.shrink(data.len()))?)),
+                None => Err(BoxError::from("the mirror has fallen behind")),
+            };
+            Some((frame, (receiver, permit)))
+        },
+    );
+    let original = Tee {
+        inner,
+        copy: Some((sender, permit.clone())),
+    };
+    (
+        original.boxed_unsync(),
+        StreamBody::new(frames).boxed_unsync(),
+    )
+}
+
+struct Tee {
+    inner: Body,
+    copy: Option<(mpsc::Sender<Part>, Permit)>,
+}
+
+impl Tee {
+    fn pass_on(&mut self, part: Option<&Bytes>) {
+        self.copy.take_if(|(sender, permit)| {
+            // Copied, or the mirror would hold on to the client's share of the buffers.
+            let copy = part.map(|data| Bytes::copy_from_slice(data));
+            permit.grow(part.map_or(0, Bytes::len)).is_err()
+                || sender.try_send(copy).is_err()
+                || part.is_none()
+        });
+    }
+}
+
+impl http_body::Body for Tee {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let frame = ready!(Pin::new(&mut self.inner).poll_frame(context));
+        match &frame {
+            Some(Err(_)) => self.copy = None,
+            // Trailers end the copy too.
+            Some(Ok(frame)) => self.pass_on(frame.data_ref()),
+            None => self.pass_on(None),
+        }
+        if self.inner.is_end_stream() {
+            self.pass_on(None);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_mirror_gets_the_whole_body_or_an_error_and_never_delays_the_request() {
+        for (frames, expected) in [(FRAMES - 1, Some(FRAMES - 1)), (FRAMES + 1, None)] {
+            let permit = Arc::new(Mirrors::default().0.take(String::new(), 0).unwrap());
+            let parts = (0..frames).map(|_| Ok::<_, BoxError>(Frame::data(Bytes::from("x"))));
+            let (original, copy) = tee(
+                StreamBody::new(futures::stream::iter(parts)).boxed_unsync(),
+                &permit,
+            );
+            assert_eq!(original.collect().await.unwrap().to_bytes().len(), frames);
+            assert_eq!(
+                copy.collect().await.ok().map(|it| it.to_bytes().len()),
+                expected
+            );
+        }
+    }
+}

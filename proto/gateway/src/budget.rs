@@ -1,0 +1,39 @@
+//! The budget for the Gateways and routes of one namespace (`docs/limits.md`). A unit is a byte of a proxy's memory, rounded up.
+
+use crate::config::{Config, Match, Path, Route};
+use crate::pattern;
+
+pub const BUDGET: usize = 16 << 20;
+/// It must fit into a ConfigMap.
+pub const MAX_JSON: usize = 900 << 10;
+
+const OBJECT: usize = 1024;
+const JSON_BYTE: usize = 4;
+/// A match, for one listener and one hostname.
+const ENTRY: usize = 384;
+const SERVICE: usize = 512;
+const REGEX: usize = 2 * pattern::MAX_SIZE;
+/// So a namespace has as many as for its Ingresses.
+const SECRET: usize = 32 << 10;
+/// A listening socket, with its cache of TLS sessions.
+const PORT: usize = 128 << 10;
+
+/// `json` is the length of its stored form.
+pub fn cost(config: &Config, json: usize) -> usize {
+    let parts = match config {
+        Config::Gateway(gateway) => gateway.ports.len() * PORT + gateway.secrets().count() * SECRET,
+        Config::Route(route) => of_route(route),
+    };
+    OBJECT + json * JSON_BYTE + parts
+}
+
+fn of_route(route: &Route) -> usize {
+    let matches = || route.rules.iter().flat_map(|rule| &rule.matches);
+    let regexes = |given: &Match| {
+        let parameters = given.headers.iter().chain(&given.query);
+        let is_path = matches!(given.path, Path::Regex(_));
+        parameters.filter(|it| it.is_regex).count() + usize::from(is_path)
+    };
+    let entries = route.parents.len() * route.hostnames.len().max(1) * matches().count();
+    entries * ENTRY + matches().map(regexes).sum::<usize>() * REGEX + route.services.len() * SERVICE
+}

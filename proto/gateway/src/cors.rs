@@ -1,0 +1,134 @@
+//! Cross-origin resource sharing: the response to a preflight request, and the headers of other responses.
+
+use http::Method;
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use serde::{Deserialize, Serialize};
+
+const DEFAULT_MAX_AGE: u32 = 5;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Cors {
+    pub allow_origins: Vec<String>,
+    pub allow_credentials: bool,
+    pub allow_methods: Vec<String>,
+    pub allow_headers: Vec<String>,
+    pub expose_headers: Vec<String>,
+    /// Seconds.
+    pub max_age: Option<u32>,
+}
+
+pub fn is_preflight(method: &Method, request: &HeaderMap) -> bool {
+    method == Method::OPTIONS
+        && request.contains_key(header::ORIGIN)
+        && request.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+}
+
+/// The scheme, and the host with its port unless that is the scheme's own.
+fn split(origin: &str) -> Option<(&str, &str)> {
+    let (scheme, host) = origin.split_once("://")?;
+    let usual = if scheme == "https" { ":443" } else { ":80" };
+    Some((scheme, host.strip_suffix(usual).unwrap_or(host)))
+}
+
+impl Cors {
+    fn allows(&self, origin: &str) -> bool {
+        let matches = |allowed: &String| match (split(allowed), split(origin)) {
+            (Some((scheme, pattern)), Some((own, host))) => {
+                scheme == own && crate::hostname::matches(pattern, host)
+            }
+            _ => allowed == "*",
+        };
+        self.allow_origins.iter().any(matches)
+    }
+
+    /// The headers for the response to a request. An origin that is not allowed gets only `Vary`.
+    pub fn headers(&self, method: &Method, request: &HeaderMap) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::VARY, HeaderValue::from_static("Origin"));
+        let origin = request.get(header::ORIGIN);
+        let Some(origin) = origin.filter(|it| it.to_str().is_ok_and(|it| self.allows(it))) else {
+            return headers;
+        };
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+        if self.allow_credentials {
+            let yes = HeaderValue::from_static("true");
+            headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, yes);
+        }
+        // Browsers take `*` literally in a request with credentials, so it is replaced by what was requested.
+        let mut list = |name: HeaderName, values: &[String], requested: Option<HeaderName>| {
+            let value = match requested {
+                Some(requested) if values.iter().any(|it| it == "*") => {
+                    request.get(requested).cloned()
+                }
+                _ if values.is_empty() => None,
+                _ => HeaderValue::try_from(values.join(", ")).ok(),
+            };
+            headers.extend(value.map(|value| (name, value)));
+        };
+        list(
+            header::ACCESS_CONTROL_EXPOSE_HEADERS,
+            &self.expose_headers,
+            None,
+        );
+        if is_preflight(method, request) {
+            let requested = Some(header::ACCESS_CONTROL_REQUEST_METHOD);
+            list(
+                header::ACCESS_CONTROL_ALLOW_METHODS,
+                &self.allow_methods,
+                requested,
+            );
+            let requested = Some(header::ACCESS_CONTROL_REQUEST_HEADERS);
+            list(
+                header::ACCESS_CONTROL_ALLOW_HEADERS,
+                &self.allow_headers,
+                requested,
+            );
+            let seconds = self.max_age.unwrap_or(DEFAULT_MAX_AGE);
+            headers.insert(header::ACCESS_CONTROL_MAX_AGE, seconds.into());
+        }
+        headers
+    }
+}
+
+/// Replaces the backend's own decision, which may be wider.
+pub fn apply(cors: HeaderMap, response: &mut HeaderMap) {
+    response.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+    response.remove(header::ACCESS_CONTROL_ALLOW_CREDENTIALS);
+    for (name, value) in &cors {
+        if name == header::VARY {
+            response.append(name, value.clone());
+        } else {
+            response.insert(name, value.clone());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_origin_needs_the_scheme_host_and_port() {
+        for (allowed, origin, expected) in [
+            ("*", "https://a.test", true),
+            ("https://a.test:443", "https://a.test", true),
+            ("https://*.a.test", "https://b.c.a.test", true),
+            ("https://*.a.test", "https://evil-a.test", false),
+            ("https://a.test", "http://a.test", false),
+            ("https://a.test", "https://a.test:8443", false),
+            ("https://a.test", "null", false),
+        ] {
+            let cors = Cors {
+                allow_origins: vec![allowed.to_owned()],
+                ..Cors::default()
+            };
+            let request = HeaderMap::from_iter([(header::ORIGIN, origin.parse().unwrap())]);
+            let mut response = HeaderMap::new();
+            response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, "*".parse().unwrap());
+            apply(cors.headers(&Method::GET, &request), &mut response);
+            let found = response.get(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+            assert_eq!(found.is_some(), expected, "{allowed} {origin}");
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! What a rule does to a request and its response. The settings have the fields of the Gateway API's own types.
+
+use http::{HeaderMap, HeaderName, HeaderValue};
+use serde::{Deserialize, Serialize};
+
+use crate::cors::Cors;
+
+/// They frame a message or belong to one connection. A route that set them could split requests on a backend's shared connection.
+const RESERVED: &[&str] = &[
+    "connection",
+    "content-length",
+    "host",
+    "te",
+    "transfer-encoding",
+    "upgrade",
+    "x-caravel-hop",
+];
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub enum Filter {
+    RequestHeaders(Headers),
+    ResponseHeaders(Headers),
+    Redirect(Redirect),
+    Rewrite(Rewrite),
+    Cors(Cors),
+    /// Copies that share of the requests to a Service of the route.
+    Mirror {
+        service: usize,
+        share: [u32; 2],
+    },
+    /// Stands for a filter that is not supported, and may have guarded access. Requests fail.
+    Unsupported,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Headers {
+    pub set: Vec<Header>,
+    pub add: Vec<Header>,
+    pub remove: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Header {
+    pub name: String,
+    pub value: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Redirect {
+    pub scheme: Option<String>,
+    pub hostname: Option<String>,
+    pub path: Option<NewPath>,
+    pub port: Option<u16>,
+    pub status_code: Option<u16>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Rewrite {
+    pub hostname: Option<String>,
+    pub path: Option<NewPath>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all_fields = "camelCase", deny_unknown_fields)]
+pub enum NewPath {
+    ReplaceFullPath { replace_full_path: String },
+    ReplacePrefixMatch { replace_prefix_match: String },
+}
+
+/// A request's URL, as the client sees it.
+#[derive(Clone, Copy)]
+pub struct Url<'a> {
+    pub is_tls: bool,
+    pub host: &'a str,
+    pub port: u16,
+    pub path: &'a str,
+    pub query: Option<&'a str>,
+    /// The length of the prefix that the route has matched.
+    pub prefix: usize,
+}
+
+pub(crate) fn header_name(name: &str) -> Result<HeaderName, String> {
+    HeaderName::try_from(name).map_err(|_| format!("{name:?} is not a header name"))
+}
+
+impl Filter {
+    /// # Errors
+    /// What cannot be sent.
+    pub fn validate(&self) -> Result<(), String> {
+        match self {
+            Self::RequestHeaders(headers) | Self::ResponseHeaders(headers) => headers.validate(),
+            Self::Redirect(Redirect { path, .. }) | Self::Rewrite(Rewrite { path, .. }) => {
+                path.as_ref().map_or(Ok(()), NewPath::validate)
+            }
+            Self::Cors(_) | Self::Mirror { .. } | Self::Unsupported => Ok(()),
+        }
+    }
+}
+
+impl Headers {
+    fn validate(&self) -> Result<(), String> {
+        let written = || self.set.iter().chain(&self.add);
+        for name in written().map(|header| &header.name).chain(&self.remove) {
+            if RESERVED.contains(&header_name(name)?.as_str()) {
+                return Err(format!("the header {name} cannot be modified"));
+            }
+        }
+        match written().find(|header| HeaderValue::try_from(&header.value).is_err()) {
+            Some(header) => Err(format!(
+                "the value of {} has control characters",
+                header.name
+            )),
+            None => Ok(()),
+        }
+    }
+
+    pub fn apply(&self, headers: &mut HeaderMap) {
+        let parse = |header: &Header| {
+            let value = HeaderValue::try_from(&header.value).ok()?;
+            Some((header_name(&header.name).ok()?, value))
+        };
+        for name in &self.remove {
+            headers.remove(name);
+        }
+        for (name, value) in self.set.iter().filter_map(parse) {
+            headers.insert(name, value);
+        }
+        for (name, value) in self.add.iter().filter_map(parse) {
+            headers.append(name, value);
+        }
+    }
+}
+
+impl NewPath {
+    fn text(&self) -> &str {
+        match self {
+            Self::ReplaceFullPath {
+                replace_full_path: text,
+            }
+            | Self::ReplacePrefixMatch {
+                replace_prefix_match: text,
+            } => text,
+        }
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        let text = self.text();
+        let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"?#\"<>`".contains(&byte);
+        if text.is_empty() || text.starts_with('/') && text.bytes().all(is_plain) {
+            return Ok(());
+        }
+        let text = caravel_api::field::abbreviated(text);
+        Err(format!("{text:?} is not a percent-encoded absolute path"))
+    }
+}
+
+impl Url<'_> {
+    /// The path and the query.
+    pub fn target(&self, new: Option<&NewPath>) -> String {
+        let mut target = match new {
+            None => self.path.to_owned(),
+            Some(full @ NewPath::ReplaceFullPath { .. }) => full.text().to_owned(),
+            Some(prefix) => {
+                let rest = self.path.get(self.prefix..).unwrap_or_default();
+                [prefix.text().trim_end_matches('/'), rest].concat()
+            }
+        };
+        if target.is_empty() {
+            target.push('/');
+        }
+        target.extend(self.query.into_iter().flat_map(|query| ["?", query]));
+        target
+    }
+}
+
+impl Redirect {
+    pub fn location(&self, url: Url<'_>) -> String {
+        let own = if url.is_tls { "https" } else { "http" };
+        let scheme = self.scheme.as_deref().unwrap_or(own);
+        let usual = if scheme == "https" { 443 } else { 80 };
+        let port = self.port.or(self.scheme.is_none().then_some(url.port));
+        let port = port.filter(|port| *port != usual);
+        let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+        let host = self.hostname.as_deref().unwrap_or(url.host);
+        format!("{scheme}://{host}{port}{}", url.target(self.path.as_ref()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn redirects_keep_what_they_do_not_replace() {
+        let prefix =
+            |text| json!({"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": text}});
+        let full = json!({"path": {"type": "ReplaceFullPath", "replaceFullPath": "/new"}});
+        for (redirect, path, expected) in [
+            (
+                json!({"scheme": "https"}),
+                "/old/a",
+                "https://a.test/old/a?q",
+            ),
+            (
+                json!({"hostname": "b.test"}),
+                "/old",
+                "http://b.test:8080/old?q",
+            ),
+            (json!({"port": 80}), "/old", "http://a.test/old?q"),
+            (prefix("/new/"), "/old/a", "http://a.test:8080/new/a?q"),
+            (prefix("/"), "/old/a", "http://a.test:8080/a?q"),
+            (prefix(""), "/old", "http://a.test:8080/?q"),
+            (full, "/old/a", "http://a.test:8080/new?q"),
+        ] {
+            let url = Url {
+                is_tls: false,
+                host: "a.test",
+                port: 8080,
+                path,
+                query: Some("q"),
+                prefix: "/old".len(),
+            };
+            assert_eq!(
+                from_value::<Redirect>(redirect).unwrap().location(url),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn a_filter_cannot_change_how_a_message_is_framed() {
+        let set =
+            |name, value| json!({"requestHeaders": {"set": [{"name": name, "value": value}]}});
+        let path = |text| json!({"rewrite": {"path": {"type": "ReplaceFullPath", "replaceFullPath": text}}});
+        for (filter, is_valid) in [
+            (set("X-Team", "a b"), true),
+            (set("Content-Length", "0"), false),
+            (set("X-Team", "a\r\nb: c"), false),
+            (
+                json!({"responseHeaders": {"remove": ["Transfer-Encoding"]}}),
+                false,
+            ),
+            (path("/a%20b"), true),
+            (path("/a HTTP/1.1"), false),
+            (path("@other.test"), false),
+        ] {
+            let parsed: Filter = from_value(filter.clone()).unwrap();
+            assert_eq!(parsed.validate().is_ok(), is_valid, "{filter}");
+        }
+    }
+}

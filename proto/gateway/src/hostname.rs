@@ -1,0 +1,47 @@
+//! Hostnames of listeners and routes. Unlike an Ingress's, a wildcard stands for one label or more. The empty name stands for any host.
+
+/// Longer names are not in DNS, and match only the empty one.
+const MAX_LENGTH: usize = 253;
+
+/// `host` may be a wildcard itself.
+pub fn matches(pattern: &str, host: &str) -> bool {
+    match pattern.strip_prefix('*') {
+        Some(suffix) => host.len() > suffix.len() && host.ends_with(suffix),
+        None => pattern.is_empty() || pattern == host,
+    }
+}
+
+pub fn intersect(one: &str, other: &str) -> bool {
+    matches(one, other) || matches(other, one)
+}
+
+/// The patterns that match `host`, the most specific first, with wildcards lacking their `*`.
+pub(crate) fn candidates(host: &str) -> impl Iterator<Item = &str> {
+    let is_name = host.len() <= MAX_LENGTH && !host.starts_with('.');
+    let host = if is_name { host } else { "" };
+    let suffixes = host.match_indices('.').map(|(dot, _)| &host[dot..]);
+    let exact = Some(host).filter(|host| !host.is_empty());
+    exact.into_iter().chain(suffixes).chain([""])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_needs_a_label() {
+        for (pattern, host, expected) in [
+            ("", "a.test", true),
+            ("a.test", "a.test", true),
+            ("*.test", "a.b.test", true),
+            ("*.test", "*.b.test", true),
+            ("*.b.test", "b.test", false),
+            ("*.b.test", ".b.test", false),
+            ("a.test", "", false),
+        ] {
+            assert_eq!(matches(pattern, host), expected, "{pattern} {host}");
+            let is_candidate = candidates(host).any(|it| it == pattern.trim_start_matches('*'));
+            assert_eq!(is_candidate, expected, "{pattern} {host}");
+        }
+    }
+}

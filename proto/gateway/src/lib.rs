@@ -1,0 +1,12 @@
+//! The Gateway API as the proxy serves it: Gateways and routes whose references are resolved, and how requests are matched (ADR 59).
+//!
+//! Pure. The leader's controller writes a [`config::Config`] for each object, and the nodes' proxies route by them.
+
+pub mod budget;
+pub mod config;
+pub mod cors;
+pub mod filters;
+pub mod hostname;
+pub mod matcher;
+pub mod pattern;
+pub mod table;

@@ -1,0 +1,113 @@
+//! A route's match, compiled: everything that it asks of a request except an exact path or a prefix, which the table looks up.
+
+use http::{HeaderMap, HeaderName};
+use std::borrow::Cow;
+
+use crate::config::{Match, Parameter, Path};
+use crate::pattern::{Pattern, TooCostly, Work};
+
+/// The steps that trying a match counts for, beside the text that it reads.
+const STEPS: usize = 32;
+
+#[derive(Clone, Copy)]
+pub struct Request<'a> {
+    pub method: &'a str,
+    pub path: &'a str,
+    pub query: &'a str,
+    pub headers: &'a HeaderMap,
+}
+
+#[derive(Debug)]
+pub(crate) struct Matcher {
+    method: Option<String>,
+    conditions: Vec<(Subject, Expected)>,
+}
+
+#[derive(Debug)]
+enum Subject {
+    Path,
+    Header(HeaderName),
+    Query(String),
+}
+
+#[derive(Debug)]
+enum Expected {
+    Exact(String),
+    Regex(Pattern),
+}
+
+impl Matcher {
+    pub fn new(given: &Match) -> Result<Self, String> {
+        let expected = |parameter: &Parameter| {
+            if parameter.is_regex {
+                Pattern::new(&parameter.value).map(Expected::Regex)
+            } else {
+                Ok(Expected::Exact(parameter.value.clone()))
+            }
+        };
+        let mut conditions = Vec::new();
+        for header in &given.headers {
+            let subject = match header.name.as_str() {
+                ":path" => Subject::Path,
+                name => Subject::Header(crate::filters::header_name(name)?),
+            };
+            conditions.push((subject, expected(header)?));
+        }
+        for parameter in &given.query {
+            conditions.push((Subject::Query(parameter.name.clone()), expected(parameter)?));
+        }
+        if let Path::Regex(expression) = &given.path {
+            conditions.push((Subject::Path, Expected::Regex(Pattern::new(expression)?)));
+        }
+        let method = given.method.clone();
+        Ok(Self { method, conditions })
+    }
+
+    pub fn matches(&self, request: Request<'_>, work: &mut Work) -> Result<bool, TooCostly> {
+        work.spend(STEPS)?;
+        if self.method.as_ref().is_some_and(|it| it != request.method) {
+            return Ok(false);
+        }
+        for (subject, expected) in &self.conditions {
+            let is_met = match (subject.read(request, work)?, expected) {
+                (None, _) => false,
+                (Some(value), Expected::Exact(text)) => *value == *text.as_bytes(),
+                (Some(value), Expected::Regex(pattern)) => pattern.matches(&value, work)?,
+            };
+            if !is_met {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl Subject {
+    /// A repeated header is joined by commas. Of a repeated parameter, the first counts.
+    fn read<'a>(
+        &self,
+        request: Request<'a>,
+        work: &mut Work,
+    ) -> Result<Option<Cow<'a, [u8]>>, TooCostly> {
+        let value = match self {
+            Self::Path => return Ok(Some(request.path.as_bytes().into())),
+            Self::Header(name) => {
+                let values = request.headers.get_all(name).iter();
+                let values = Vec::from_iter(values.map(|value| value.as_bytes()));
+                match values[..] {
+                    [] => None,
+                    [one] => return Ok(Some(one.into())),
+                    _ => Some(values.join(&b',')),
+                }
+            }
+            Self::Query(name) => {
+                work.spend(request.query.len())?;
+                let mut pairs = form_urlencoded::parse(request.query.as_bytes());
+                let first = pairs.find(|(key, _)| key == name);
+                first.map(|(_, value)| value.into_owned().into_bytes())
+            }
+        };
+        work.spend(STEPS + value.as_ref().map_or(0, Vec::len))?;
+        Ok(value.map(Cow::Owned))
+    }
+}

@@ -1,0 +1,96 @@
+//! Tenants' regular expressions, in RE2's syntax. A match takes time in proportion to the pattern's size times the text's length, and
+//! keeps no cache. Both are bounded, the time for a whole request.
+
+use regex_automata::nfa::thompson::{self, pikevm::PikeVM};
+use regex_automata::util::syntax;
+use regex_automata::{Anchored, Input};
+
+/// Bytes of a compiled pattern: a few hundred characters and repetitions.
+pub(crate) const MAX_SIZE: usize = 16 << 10;
+/// Steps for routing one request: a few milliseconds.
+const MAX_WORK: usize = 1_000_000;
+
+#[derive(Debug)]
+pub struct Pattern(PikeVM);
+
+/// What is left of a request's steps.
+pub struct Work(usize);
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct TooCostly;
+
+impl Default for Work {
+    fn default() -> Self {
+        Self(MAX_WORK)
+    }
+}
+
+impl Work {
+    pub(crate) fn spend(&mut self, steps: usize) -> Result<(), TooCostly> {
+        self.0 = self.0.checked_sub(steps).ok_or(TooCostly)?;
+        Ok(())
+    }
+}
+
+impl Pattern {
+    /// # Errors
+    /// Why the expression is invalid or too large.
+    pub fn new(expression: &str) -> Result<Self, String> {
+        let limits = thompson::Config::new()
+            .utf8(false)
+            .which_captures(thompson::WhichCaptures::None)
+            .nfa_size_limit(Some(MAX_SIZE));
+        let mut builder = PikeVM::builder();
+        builder.syntax(syntax::Config::new().unicode(false).utf8(false));
+        builder.thompson(limits);
+        // Alone first: `a)|(b` would be valid within the group.
+        let built = match builder.build(expression) {
+            Ok(_) => builder.build(&format!("(?:{expression})$")),
+            invalid => invalid,
+        };
+        built.map(Self).map_err(|error| {
+            let expression = caravel_api::field::abbreviated(expression);
+            if error.size_limit().is_some() {
+                format!("the regular expression {expression:?} is too large")
+            } else {
+                format!("{expression:?} is not a regular expression in RE2's syntax")
+            }
+        })
+    }
+
+    /// Whether it matches all of `text`.
+    ///
+    /// # Errors
+    /// The request has no steps left for it.
+    pub fn matches(&self, text: &[u8], work: &mut Work) -> Result<bool, TooCostly> {
+        work.spend(self.0.get_nfa().states().len() * (text.len() + 1))?;
+        let input = Input::new(text).anchored(Anchored::Yes);
+        Ok(self.0.is_match(&mut self.0.create_cache(), input))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_whole_texts_within_their_limits() {
+        let long = "a".repeat(60_000);
+        for (expression, text, expected) in [
+            (r"/v\d+/\w+", "/v12/users", "Ok(true)"),
+            ("/a|/b", "/a/c", "Ok(false)"),
+            ("b", "ab", "Ok(false)"),
+            ("(a+)+b", &long[..1000], "Ok(false)"),
+            ("(a?){50}", &long, "Err(TooCostly)"),
+            ("(a{100}){100}", "", "too large"),
+            ("a)|(b", "", "not a regular expression"),
+            ("(?=a)", "", "not a regular expression"),
+        ] {
+            let found = Pattern::new(expression).map_or_else(
+                |why| why,
+                |it| format!("{:?}", it.matches(text.as_bytes(), &mut Work::default())),
+            );
+            assert!(found.contains(expected), "{expression}: {found}");
+        }
+    }
+}

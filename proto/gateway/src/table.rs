@@ -1,0 +1,223 @@
+//! The routes of all Gateways, by listener, hostname and path. A change costs as much as the route that changed, and a clone shares its
+//! memory. Precedence follows the Gateway API: hostname, path, method, headers, query, age, name, and the order of the rules.
+
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::sync::{Arc, LazyLock};
+
+use crate::config::{Match, Path, Route, Rule};
+use crate::hostname;
+use crate::matcher::{Matcher, Request};
+use crate::pattern::{TooCostly, Work};
+
+/// The CRDs' limit for a path.
+const MAX_PATH: usize = 1024;
+
+/// A route that is ready to be matched. `T` is what the proxy keeps with it.
+pub struct Compiled<T> {
+    pub route: Route,
+    pub targets: T,
+    /// By rule and match.
+    matchers: Vec<Vec<Matcher>>,
+}
+
+pub struct Table<T> {
+    /// Each in the order of precedence.
+    buckets: imbl::HashMap<Key, Arc<Vec<Candidate<T>>>>,
+    /// The number of candidates for each hostname of a listener.
+    hosts: imbl::HashMap<Key, usize>,
+}
+
+pub struct Found<'a, T> {
+    pub compiled: &'a Compiled<T>,
+    pub rule: &'a Rule,
+    /// The length of the prefix that matched.
+    pub prefix: usize,
+}
+
+struct Candidate<T> {
+    compiled: Arc<Compiled<T>>,
+    rule: usize,
+    position: usize,
+}
+
+/// A hash with a secret key, so that no tenant can make two collide.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Key(u64);
+
+#[derive(Hash)]
+enum Slot<'a> {
+    Exact(&'a str),
+    Regex,
+    Prefix(&'a str),
+}
+
+fn key(value: impl Hash) -> Key {
+    static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    Key(HASHER.hash_one(value))
+}
+
+impl<T> Compiled<T> {
+    /// # Errors
+    /// A regular expression or a header name is invalid.
+    pub fn new(route: Route, targets: impl FnOnce(&Route) -> T) -> Result<Self, String> {
+        let of_rule = |rule: &Rule| rule.matches.iter().map(Matcher::new).collect();
+        Ok(Self {
+            matchers: route.rules.iter().map(of_rule).collect::<Result<_, _>>()?,
+            targets: targets(&route),
+            route,
+        })
+    }
+
+    /// The keys of the host and of the bucket, the rule and the match of each of its entries.
+    fn entries(&self) -> Vec<(Key, Key, usize, usize)> {
+        let any = [String::new()];
+        let hostnames = Some(&self.route.hostnames[..]).filter(|all| !all.is_empty());
+        let mut entries = Vec::new();
+        for parent in &self.route.parents {
+            for name in hostnames.unwrap_or(&any) {
+                let host = key((
+                    &*parent.uid,
+                    &*parent.listener,
+                    name.trim_start_matches('*'),
+                ));
+                for (number, rule) in self.route.rules.iter().enumerate() {
+                    for (position, given) in rule.matches.iter().enumerate() {
+                        let slot = match &given.path {
+                            Path::Exact(path) => Slot::Exact(path),
+                            Path::Prefix(path) => Slot::Prefix(path),
+                            Path::Regex(_) => Slot::Regex,
+                        };
+                        entries.push((host, key((host, slot)), number, position));
+                    }
+                }
+            }
+        }
+        entries
+    }
+}
+
+impl<T> Candidate<T> {
+    fn given(&self) -> &Match {
+        &self.compiled.route.rules[self.rule].matches[self.position]
+    }
+
+    fn rank(&self) -> impl Ord {
+        let (given, route) = (self.given(), &self.compiled.route);
+        let demands = (
+            given.method.is_some(),
+            given.headers.len(),
+            given.query.len(),
+        );
+        (
+            Reverse(demands),
+            route.created,
+            &route.name,
+            route.is_grpc,
+            self.rule,
+            self.position,
+        )
+    }
+}
+
+impl<T> Table<T> {
+    pub fn insert(&mut self, compiled: &Arc<Compiled<T>>) {
+        for (host, bucket, rule, position) in compiled.entries() {
+            *self.hosts.entry(host).or_default() += 1;
+            let new = Candidate {
+                compiled: compiled.clone(),
+                rule,
+                position,
+            };
+            let bucket = Arc::make_mut(self.buckets.entry(bucket).or_default());
+            let index = bucket.partition_point(|other| other.rank() < new.rank());
+            bucket.insert(index, new);
+        }
+    }
+
+    pub fn remove(&mut self, compiled: &Arc<Compiled<T>>) {
+        let mut cleaned = std::collections::HashSet::new();
+        for (host, key, ..) in compiled.entries() {
+            match self.hosts.get_mut(&host) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => _ = self.hosts.remove(&host),
+            }
+            if cleaned.insert(key)
+                && let Some(bucket) = self.buckets.get_mut(&key)
+            {
+                Arc::make_mut(bucket).retain(|it| !Arc::ptr_eq(&it.compiled, compiled));
+                if bucket.is_empty() {
+                    self.buckets.remove(&key);
+                }
+            }
+        }
+    }
+
+    /// The rule for a request to a listener of the Gateway with `uid`. `host` is in lower case and has no port.
+    ///
+    /// # Errors
+    /// Matching it would take too long.
+    pub fn route(
+        &self,
+        (uid, listener): (&str, &str),
+        host: &str,
+        request: Request<'_>,
+    ) -> Result<Option<Found<'_, T>>, TooCostly> {
+        let (path, mut work) = (request.path, Work::default());
+        let hosts = hostname::candidates(host).map(|name| key((uid, listener, name)));
+        for host in hosts.filter(|host| self.hosts.contains_key(host)) {
+            let slashes = path.bytes().enumerate().take(MAX_PATH + 1).rev();
+            let ends = slashes.filter_map(|(index, byte)| (byte == b'/').then_some(index));
+            let lengths = std::iter::once(path.len()).chain(ends);
+            let prefixes = lengths.map(|length| (Slot::Prefix(&path[..length]), length));
+            let whole = [(Slot::Exact(path), path.len()), (Slot::Regex, 0)];
+            for (slot, prefix) in whole.into_iter().chain(prefixes) {
+                work.spend(prefix)?;
+                let bucket = self.buckets.get(&key((host, slot)));
+                for candidate in bucket.into_iter().flat_map(|bucket| bucket.iter()) {
+                    let compiled = &*candidate.compiled;
+                    let matcher = &compiled.matchers[candidate.rule][candidate.position];
+                    if matcher.matches(request, &mut work)? {
+                        let rule = &compiled.route.rules[candidate.rule];
+                        return Ok(Some(Found {
+                            compiled,
+                            rule,
+                            prefix,
+                        }));
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl<T> Default for Table<T> {
+    fn default() -> Self {
+        Self {
+            buckets: imbl::HashMap::new(),
+            hosts: imbl::HashMap::new(),
+        }
+    }
+}
+
+impl<T> Clone for Table<T> {
+    fn clone(&self) -> Self {
+        Self {
+            buckets: self.buckets.clone(),
+            hosts: self.hosts.clone(),
+        }
+    }
+}
+
+impl<T> Clone for Candidate<T> {
+    fn clone(&self) -> Self {
+        Self {
+            compiled: self.compiled.clone(),
+            ..*self
+        }
+    }
+}

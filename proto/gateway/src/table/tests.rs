@@ -1,0 +1,87 @@
+//! Precedence among routes, whatever the order in which they were added.
+
+use serde_json::{Value, from_value, json};
+
+use super::*;
+
+fn route(name: &'static str, hostnames: &[&str], given: Value) -> Arc<Compiled<&'static str>> {
+    let route = json!({
+        "name": {"namespace": "a", "name": name}, "parents": [{"uid": "g", "listener": "l"}],
+        "hostnames": hostnames, "rules": [{"matches": [given]}],
+    });
+    Arc::new(Compiled::new(from_value(route).unwrap(), |_| name).unwrap())
+}
+
+fn find(table: &Table<&'static str>, line: &str) -> Result<Option<&'static str>, TooCostly> {
+    let words = Vec::from_iter(line.split(' '));
+    let (path, query) = words[2].split_once('?').unwrap_or((words[2], ""));
+    let header = |value: &&str| ("version".parse().unwrap(), value.parse().unwrap());
+    let request = Request {
+        method: words[0],
+        path,
+        query,
+        headers: &words[3..].iter().map(header).collect(),
+    };
+    let found = table.route(("g", "l"), words[1], request)?;
+    Ok(found.map(|found| found.compiled.targets))
+}
+
+#[test]
+fn the_most_specific_match_wins_in_any_order() {
+    let version = json!([{"name": "Version", "value": "2"}]);
+    let mut routes = vec![
+        route("root", &[], json!({})),
+        route("same, later name", &[], json!({})),
+        route("prefix", &[], json!({"path": {"prefix": "/a"}})),
+        route("longer", &[], json!({"path": {"prefix": "/a/b"}})),
+        route("exact", &[], json!({"path": {"exact": "/a/b"}})),
+        route("regex", &[], json!({"path": {"regex": "/a/b/[0-9]+"}})),
+        route("method", &[], json!({"method": "PUT"})),
+        route("header", &[], json!({"headers": version})),
+        route(
+            "query",
+            &[],
+            json!({"query": [{"name": "q", "value": "x y"}]}),
+        ),
+        route("wildcard", &["*.b.test"], json!({})),
+        route("host", &["a.b.test"], json!({"path": {"prefix": "/own"}})),
+    ];
+    for _ in 0..2 {
+        let mut table = Table::default();
+        routes.iter().for_each(|route| table.insert(route));
+        for (request, expected) in [
+            ("GET a.test /ab", "root"),
+            ("GET a.test /a/", "prefix"),
+            ("PUT a.test /a/b/", "longer"),
+            ("GET a.test /a/b", "exact"),
+            ("GET a.test /a/b/12", "regex"),
+            ("PUT a.test /?q=x+y 2", "method"),
+            ("GET a.test /?q=x+y 2", "header"),
+            ("GET a.test /?q=x%20y&q=z 2 3", "query"),
+            ("GET a.b.test /own/1", "host"),
+            ("GET a.b.test /a/b", "wildcard"),
+            ("GET b.test /own", "root"),
+        ] {
+            assert_eq!(find(&table, request), Ok(Some(expected)), "{request}");
+        }
+        let before = table.clone();
+        routes.iter().for_each(|route| table.remove(route));
+        assert!(table.buckets.is_empty() && table.hosts.is_empty());
+        assert_eq!(find(&before, "GET a.test /"), Ok(Some("root")));
+        routes.reverse();
+    }
+}
+
+#[test]
+fn a_request_that_is_too_costly_does_not_fall_through_to_a_wider_route() {
+    let mut table = Table::default();
+    table.insert(&route("open", &[], json!({})));
+    table.insert(&route(
+        "guarded",
+        &[],
+        json!({"path": {"regex": "/(a?){50}.*"}}),
+    ));
+    assert_eq!(find(&table, "GET a.test /aa"), Ok(Some("guarded")));
+    let long = format!("GET a.test /{}", "a".repeat(60_000));
+    assert_eq!(find(&table, &long), Err(TooCostly));
+}

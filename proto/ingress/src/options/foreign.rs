@@ -1,0 +1,292 @@
+//! The annotations of other Ingress controllers. Those of ingress-nginx that the proxy can honour become options. Any other is reported,
+//! and closes the Ingress if it may restrict access: ignoring it would open the application to everybody.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use caravel_api::field::abbreviated;
+use caravel_gateway::cors::Cors;
+use ipnet::IpNet;
+
+use super::{MAX_TIMEOUT_SECONDS, Options};
+use crate::rules::Problem;
+
+const NGINX: &str = "nginx.ingress.kubernetes.io/";
+/// The prefixes of controllers that run in the cluster.
+const CONTROLLERS: &[&str] = &[
+    NGINX,
+    "ingress.kubernetes.io/",
+    "traefik.ingress.kubernetes.io/",
+    "haproxy.org/",
+    "haproxy-ingress.github.io/",
+    "nginx.org/",
+    "nginx.com/",
+    "konghq.com/",
+];
+/// Parts of the names of those that restrict access, or hold configuration that may.
+const GUARDS: &[&str] = &[
+    "auth",
+    "allow-list",
+    "allowlist",
+    "whitelist",
+    "deny",
+    "blacklist",
+    "snippet",
+    "middlewares",
+    "plugins",
+    "policies",
+    "jwt",
+    "modsecurity",
+    "proxy-ssl-verify",
+    "waf",
+    "tls.options",
+    "entrypoints",
+];
+const MAX_RANGES: usize = 4096;
+
+pub(crate) fn is_foreign(key: &str) -> bool {
+    CONTROLLERS.iter().any(|prefix| key.starts_with(prefix))
+}
+
+/// Applies them, and returns a problem for each that has no effect.
+pub(super) fn apply(options: &mut Options, annotations: &BTreeMap<String, String>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (key, value) in annotations.iter().filter(|(key, _)| is_foreign(key)) {
+        let result = key
+            .strip_prefix(NGINX)
+            .and_then(|name| set(options, name, value.trim(), annotations));
+        let why = match result {
+            Some(Ok(())) => continue,
+            Some(Err(why)) => format!("{:?} {why}", abbreviated(value)),
+            None => "it is not supported".to_owned(),
+        };
+        let name = key.rsplit('/').next().unwrap_or_default();
+        let is_off = matches!(value.trim(), "" | "false" | "off");
+        // Traefik's usual entry points are the public ones.
+        let is_public = name.ends_with("entrypoints")
+            && value
+                .split(',')
+                .all(|it| matches!(it.trim(), "web" | "websecure"));
+        if GUARDS.iter().any(|guard| name.contains(guard)) && !is_off && !is_public {
+            options.is_closed = true;
+            let message = format!("{key} may restrict access, and {why}: every request gets 403");
+            // First, since only a few problems are kept.
+            problems.insert(
+                0,
+                Problem {
+                    reason: "IngressClosed",
+                    message,
+                },
+            );
+        } else {
+            let message = format!("{key} has no effect: {why}");
+            problems.push(Problem {
+                reason: "UnsupportedAnnotation",
+                message,
+            });
+        }
+    }
+    problems
+}
+
+/// `None` for a name that is not supported.
+fn set(
+    options: &mut Options,
+    name: &str,
+    value: &str,
+    all: &BTreeMap<String, String>,
+) -> Option<Result<(), &'static str>> {
+    let flag = || value.parse::<bool>().map_err(|_| "is not true or false");
+    Some(match name {
+        "whitelist-source-range" | "allowlist-source-range" => {
+            ranges(value).map(|it| options.allowed.extend(it))
+        }
+        "denylist-source-range" => ranges(value).map(|it| options.denied = it),
+        "ssl-redirect" => flag().map(|it| options.ssl_redirect = it),
+        "force-ssl-redirect" => flag().map(|it| options.force_ssl_redirect = it),
+        "enable-access-log" => flag().map(|it| options.access_log = it),
+        "proxy-body-size" => size(value).map(|it| options.max_body = it),
+        "proxy-read-timeout" | "proxy-send-timeout" => seconds(value).map(|_| {
+            let names = ["proxy-read-timeout", "proxy-send-timeout"].iter();
+            let given = names.map(|name| {
+                all.get(&format!("{NGINX}{name}"))
+                    .and_then(|it| seconds(it).ok())
+            });
+            let longest = given
+                .map(|it| it.unwrap_or(Options::default().timeout))
+                .max();
+            options.timeout = longest.unwrap_or(options.timeout);
+        }),
+        "backend-protocol" => match value.to_ascii_uppercase().as_str() {
+            protocol @ ("HTTP" | "HTTPS" | "GRPC" | "GRPCS") => {
+                (options.is_grpc, options.backend_tls) =
+                    (protocol.starts_with('G'), protocol.ends_with('S'));
+                Ok(())
+            }
+            _ => Err("is not HTTP, HTTPS, GRPC or GRPCS"),
+        },
+        "upstream-vhost" => {
+            let host = value.parse().ok().filter(|_| !value.contains(['$', '@']));
+            host.map(|it| options.backend_host = Some(it))
+                .ok_or("is not a host")
+        }
+        "enable-cors" => flag().map(|is_on| options.cors = is_on.then(|| cors(all))),
+        "cors-allow-origin"
+        | "cors-allow-methods"
+        | "cors-allow-headers"
+        | "cors-expose-headers"
+        | "cors-allow-credentials"
+        | "cors-max-age" => Ok(()),
+        // Bodies are always streamed.
+        "proxy-buffering" | "proxy-request-buffering" if value == "off" => Ok(()),
+        "proxy-ssl-verify" if value == "off" => Ok(()),
+        _ => return None,
+    })
+}
+
+fn ranges(value: &str) -> Result<Vec<IpNet>, &'static str> {
+    let range = |text: &str| {
+        text.parse()
+            .or_else(|_| text.parse::<IpAddr>().map(IpNet::from))
+            .ok()
+    };
+    let listed = value.split(',').map(str::trim).filter(|it| !it.is_empty());
+    let ranges = listed
+        .take(MAX_RANGES + 1)
+        .map(range)
+        .collect::<Option<Vec<_>>>();
+    let is_valid =
+        |all: &Vec<IpNet>| all.len() <= MAX_RANGES && (value.is_empty() || !all.is_empty());
+    ranges
+        .filter(is_valid)
+        .ok_or("is not a list of up to 4,096 addresses and CIDRs")
+}
+
+/// As nginx writes it. Zero is no limit.
+fn size(value: &str) -> Result<u64, &'static str> {
+    let digits = value.trim_end_matches(|last: char| last.is_ascii_alphabetic());
+    let unit = ["", "k", "m", "g"]
+        .iter()
+        .position(|unit| value[digits.len()..].eq_ignore_ascii_case(unit));
+    match (digits.parse::<u64>(), unit) {
+        (Ok(0), Some(_)) => Ok(u64::MAX),
+        (Ok(number), Some(unit)) => Ok(number.saturating_mul(1 << (10 * unit))),
+        _ => Err("is not a size such as 10m"),
+    }
+}
+
+fn seconds(value: &str) -> Result<Duration, &'static str> {
+    let seconds = value.trim().parse::<u64>().ok().filter(|it| *it > 0);
+    let seconds = seconds.ok_or("is not a number of seconds")?;
+    Ok(Duration::from_secs(seconds.min(MAX_TIMEOUT_SECONDS)))
+}
+
+/// With ingress-nginx's defaults.
+fn cors(all: &BTreeMap<String, String>) -> Cors {
+    let text = |name: &str| all.get(&format!("{NGINX}cors-{name}")).map(|it| it.trim());
+    let list = |name, default| {
+        let items = text(name).unwrap_or(default).split(',').map(str::trim);
+        Vec::from_iter(
+            items
+                .filter(|it| !it.is_empty())
+                .take(256)
+                .map(str::to_owned),
+        )
+    };
+    let allow_origins = list("allow-origin", "*");
+    let headers = "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
+    Cors {
+        // nginx sends a literal `*`, with which browsers send no credentials. The proxy names the origin instead.
+        allow_credentials: text("allow-credentials") != Some("false")
+            && !allow_origins.iter().any(|it| it == "*"),
+        allow_origins,
+        allow_methods: list("allow-methods", "GET,PUT,POST,DELETE,PATCH,OPTIONS"),
+        allow_headers: list("allow-headers", headers),
+        expose_headers: list("expose-headers", ""),
+        max_age: Some(
+            text("max-age")
+                .and_then(|it| it.parse().ok())
+                .unwrap_or(1_728_000),
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(key: &str, value: &str) -> (Options, String) {
+        let key = if key.contains('/') {
+            key.to_owned()
+        } else {
+            format!("{NGINX}{key}")
+        };
+        let mut options = Options::default();
+        let problems = apply(&mut options, &[(key, value.to_owned())].into());
+        (options, problems.iter().map(|it| it.reason).collect())
+    }
+
+    #[test]
+    fn an_access_rule_is_enforced_or_closes_the_ingress() {
+        for (key, value, admits, reason) in [
+            ("whitelist-source-range", "10.0.0.0/8, 192.0.2.1", true, ""),
+            ("allowlist-source-range", "10.0.0.0/8", false, ""),
+            ("denylist-source-range", "192.0.2.0/24", false, ""),
+            (
+                "whitelist-source-range",
+                "192.0.2.0/24; 10.0.0.1",
+                false,
+                "IngressClosed",
+            ),
+            ("whitelist-source-range", ",", false, "IngressClosed"),
+            ("auth-type", "basic", false, "IngressClosed"),
+            ("server-snippet", "deny all;", false, "IngressClosed"),
+            (
+                "traefik.ingress.kubernetes.io/router.middlewares",
+                "a-sso@kubernetescrd",
+                false,
+                "IngressClosed",
+            ),
+            (
+                "traefik.ingress.kubernetes.io/router.entrypoints",
+                "internal",
+                false,
+                "IngressClosed",
+            ),
+            (
+                "traefik.ingress.kubernetes.io/router.entrypoints",
+                "websecure",
+                true,
+                "UnsupportedAnnotation",
+            ),
+            ("enable-global-auth", "false", true, "UnsupportedAnnotation"),
+            ("rewrite-target", "/", true, "UnsupportedAnnotation"),
+            ("cert-manager.io/cluster-issuer", "a", true, ""),
+        ] {
+            let (options, reasons) = parse(key, value);
+            let found = (options.admits([192, 0, 2, 1].into()), &*reasons);
+            assert_eq!(found, (admits, reason), "{key}: {value}");
+        }
+    }
+
+    #[test]
+    fn values_are_read_as_ingress_nginx_reads_them() {
+        assert_eq!(parse("proxy-body-size", "8M").0.max_body, 8 << 20);
+        assert_eq!(parse("proxy-body-size", "0").0.max_body, u64::MAX);
+        assert_eq!(parse("proxy-body-size", "8Mi").1, "UnsupportedAnnotation");
+        assert_eq!(
+            parse("proxy-read-timeout", "3600").0.timeout.as_secs(),
+            3600
+        );
+        let options = parse("backend-protocol", "grpcs").0;
+        assert!(options.is_grpc && options.backend_tls);
+        assert!(
+            !parse("enable-cors", "true")
+                .0
+                .cors
+                .unwrap()
+                .allow_credentials
+        );
+    }
+}

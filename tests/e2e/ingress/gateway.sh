@@ -1,0 +1,77 @@
+#!/usr/bin/env bash
+# Two Gateways on one port get pool addresses, and serve HTTP, HTTPS and passed-through TLS to outside clients and to pods, also after
+# the node that announced an address has died. Upstream's suite checks the API itself (docs/conformance.md).
+# seconds: 45
+# tags: own-lab
+# shellcheck disable=SC2154 # own-lab.bash sets $work
+source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
+own_lab --nodes 2 --load-balancer-pool
+group=gateway.networking.k8s.io
+# Without schemas: upstream's CRDs are not part of this project.
+for names in GatewayClass:gatewayclasses:Cluster Gateway:gateways:Namespaced HTTPRoute:httproutes:Namespaced TLSRoute:tlsroutes:Namespaced; do
+  IFS=: read -r kind plural scope <<< "$names"
+  cat << END
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: $plural.$group, annotations: {api-approved.kubernetes.io: unapproved}}
+spec:
+  group: $group
+  scope: $scope
+  names: {kind: $kind, plural: $plural}
+  versions:
+  - {name: v1, served: true, storage: true, subresources: {status: {}}, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}
+END
+done | kubectl create -f - > /dev/null
+eventually 30 kubectl wait gatewayclass caravel --for=condition=Accepted --timeout=5s
+
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=a.test -addext subjectAltName=DNS:a.test \
+  -keyout "$work/key" -out "$work/crt" 2> /dev/null
+kubectl create secret tls a --cert "$work/crt" --key "$work/key" > /dev/null
+for name in one two; do
+  kubectl run $name --image=busybox:1.36 --overrides '{"spec": {"nodeName": "node-1"}}' --port 80 --expose -- \
+    sh -c "mkdir /www && echo $name > /www/index.html && exec httpd -f -h /www" > /dev/null
+done
+object() { printf -- '---\n{apiVersion: %s/v1, kind: %s, metadata: {name: %s}, spec: {%s}}\n' $group "$@"; } # KIND NAME SPEC
+to() { echo "backendRefs: [{name: $1, port: ${2:-80}}]"; }
+http='{name: http, port: 80, protocol: HTTP}'
+{
+  object Gateway first "gatewayClassName: caravel, listeners: [$http, {name: https, port: 443, protocol: HTTPS, hostname: a.test, tls: {certificateRefs: [{name: a}]}}]"
+  object Gateway second "gatewayClassName: caravel, listeners: [$http, {name: tls, port: 443, protocol: TLS, tls: {mode: Passthrough}}]"
+  object Gateway foreign "gatewayClassName: other, listeners: [$http]"
+  rewrite='filters: [{type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch, replacePrefixMatch: /}}}]'
+  object HTTPRoute first "parentRefs: [{name: first}], rules: [{$(to one)}, {matches: [{path: {value: /two}}], $rewrite, $(to two)}]"
+  object HTTPRoute second "parentRefs: [{name: second}], rules: [{$(to two)}]"
+  # To the first Gateway's own Service, which ends TLS.
+  object TLSRoute second "parentRefs: [{name: second}], hostnames: [a.test], rules: [{$(to first-caravel 443)}]"
+} | kubectl create -f - > /dev/null
+kubectl wait gateway first second --for=condition=Programmed --timeout=60s > /dev/null
+address() { kubectl get gateway "$1" --output 'jsonpath={.status.addresses[0].value}'; }
+first=$(address first) second=$(address second)
+get() { lab exec server-1 -- curl -sS --noproxy '*' --max-time 3 --cacert "$work/crt" "$@"; }
+eventually 60 gives one get "http://$first/"
+eventually 60 gives two get "http://$first/two/"
+eventually 60 gives two get "http://$second/"
+eventually 30 gives one get --resolve "a.test:443:$first" https://a.test/
+eventually 30 gives one get --resolve "a.test:443:$second" https://a.test/
+shows 'curl: (35)' get --resolve "b.test:443:$second" https://b.test/
+is "$(kubectl get gateway foreign --output 'jsonpath={.status}')" ''
+ok "each Gateway has its own address and routes, and another class is left alone"
+
+for target in "$second" second-caravel; do
+  is "$(kubectl exec one -- sh -c "for _ in \$(seq 20); do timeout 5 wget -qO- http://$target/; done" | grep -c two)" 20 "from a pod to $target"
+done
+ok "pods reach a Gateway by its address and by its Service"
+
+lab reboot node-2 --no-start
+eventually 30 gives one get "http://$first/"
+eventually 30 gives two get "http://$second/"
+ok "the addresses are served without node-2"
+
+kubectl delete gateway first second > /dev/null
+eventually 30 gives '' kubectl get configmaps --namespace kube-system --selector gateway.caravel.io/config --output name
+eventually 30 shows NotFound kubectl get service first-caravel
+has_no_proxy() { [[ ! -e /proc/$(lab exec node-1 -- cut -d' ' -f1 /run/caravel/ingress.pid)/exe ]]; }
+eventually 60 has_no_proxy
+ok "deleting the Gateways removes their Services and configs, and the proxy exits"
