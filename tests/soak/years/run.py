@@ -20,8 +20,8 @@ from years.plan import Episode
 
 # The average share of one core that the test and its lab may use. It rests after an event for as long as that takes.
 CPU_SHARE = 0.3
-# Seconds. An idle lab on a slow machine may use more than its share.
-MAX_REST = 30
+# Seconds. A debug build needs more than its share, and must not take much longer for that.
+MAX_REST = 5
 CA_EXPIRES = "the expiry of the first CA"
 
 

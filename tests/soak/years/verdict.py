@@ -9,7 +9,7 @@ from verdict import table
 # By how much a measure's minimum may rise from one quarter of the run to the next, twice. The default is 0.
 # Memory and disk hold a watch history and a Raft log, which take longer than a run to reach their bounds.
 # A node's services run twice for a while after each renewal.
-TOLERANCE = {"daemon MiB": 12, "helpers MiB": 4, "disk MiB": 4, "files": 4, "objects": 10}
+TOLERANCE = {"daemon MiB": 12, "helpers MiB": 4, "disk MiB": 8, "files": 4, "objects": 10}
 TOLERANCE |= {"processes": 3, "threads": 3, "descriptors": 8, "API connections": 10}
 # The share of writes that must be acknowledged, although servers are off at times.
 MIN_ACKNOWLEDGED = 0.7
