@@ -20,8 +20,9 @@ fn port_key(port: u16) -> Key {
     Key::from(format!("/registry/caravel/nodeports/{port}"))
 }
 
+/// Those that it has reserved. Earlier releases stored any number in an ExternalName Service, and reserved none.
 fn ports_of(service: &Service) -> Vec<u16> {
-    let Some(spec) = service.spec.as_ref() else {
+    let Some(spec) = service.spec.as_ref().filter(|_| may_have_ports(service)) else {
         return Vec::new();
     };
     let mut ports: Vec<u16> = spec
@@ -126,6 +127,7 @@ fn allocate_ports(
 ) {
     let held = old.map(ports_of).unwrap_or_default();
     let old_ports: Vec<ServicePort> = old
+        .filter(|old| may_have_ports(old))
         .and_then(|old| old.spec.as_ref()?.ports.clone())
         .unwrap_or_default();
     let mut taken = Vec::new();
@@ -271,6 +273,15 @@ fn free_port(write: &Admission<'_>, taken: &[u16]) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_external_name_service_holds_no_node_port() {
+        for (kind, held) in [("NodePort", vec![30001]), ("ExternalName", vec![])] {
+            let spec = json!({"type": kind, "ports": [{"port": 80, "nodePort": 30001}]});
+            let service = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(ports_of(&service), held, "{kind}");
+        }
+    }
 
     #[test]
     fn node_ports_stay_with_the_names_of_their_ports() {
