@@ -74,6 +74,22 @@ fn has_dot_segment(path: &str) -> bool {
         .any(|segment| matches!(segment.split(';').next(), Some("." | "..")))
 }
 
+/// The path as a backend may read it, decoded and without repeated slashes, if that differs.
+pub(crate) fn normalized(path: &str) -> Option<String> {
+    if !path.contains('%') && !path.contains("//") {
+        return None;
+    }
+    let mut bytes = Vec::from_iter(percent_encoding::percent_decode_str(path));
+    bytes.dedup_by(|one, other| (*one, *other) == (b'/', b'/'));
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Whether a load balancer in front says that it has ended TLS. A client that lies only spares itself a redirect.
+pub(crate) fn claims_https(head: &Parts) -> bool {
+    let claimed = head.headers.get("x-forwarded-proto");
+    claimed.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"https"))
+}
+
 /// As the routing table has it.
 pub(crate) fn host_name(host: &Authority) -> String {
     host.host().trim_end_matches('.').to_ascii_lowercase()
@@ -193,11 +209,15 @@ pub(crate) fn set_host(request: &mut Request<Body>, host: &Authority) {
     }
 }
 
-/// The head of a prepared request, for another backend that may speak another version. `None` for a WebSocket.
+/// The head of a prepared request, for a mirror that may speak another version. `None` for a WebSocket.
 pub(crate) fn copy_for(request: &Request<Body>, http2: bool) -> Option<Request<Body>> {
     let mut headers = request.headers().clone();
     if headers.contains_key(header::UPGRADE) {
         return None;
+    }
+    // No proxy like this one takes the copy, or mirrors that lead back to their Gateway would multiply it.
+    while headers.get_all(HOP).iter().count() < MAX_HOPS {
+        headers.append(HOP, HeaderValue::from_static("1"));
     }
     let named = headers
         .remove(header::HOST)
@@ -227,6 +247,25 @@ mod tests {
                 request.header(*name, *value)
             });
         request.body(()).unwrap().into_parts().0
+    }
+
+    #[test]
+    fn other_spellings_of_a_path_are_normalized() {
+        for (path, expected) in [
+            ("/admin/a", None),
+            ("/%61dmin", Some("/admin")),
+            ("//admin///a", Some("/admin/a")),
+            ("/%2Fadmin%2f%ff", Some("/admin/\u{fffd}")),
+        ] {
+            assert_eq!(normalized(path).as_deref(), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_mirrored_request_cannot_enter_the_proxy_again() {
+        let request = Request::from_parts(head("/", &[("host", "a.test")]), body::text(""));
+        let copy = copy_for(&request, false).unwrap();
+        assert!(is_looping(&copy.into_parts().0));
     }
 
     #[test]

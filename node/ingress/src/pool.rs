@@ -77,6 +77,11 @@ impl Pool {
         tls: Option<&BackendTls>,
         mut request: Request<Body>,
     ) -> Result<(Response<Incoming>, Lease), BoxError> {
+        if tls.is_some() && request.version() == http::Version::HTTP_2 {
+            let mut uri = request.uri().clone().into_parts();
+            uri.scheme = Some(http::uri::Scheme::HTTPS);
+            *request.uri_mut() = http::Uri::from_parts(uri)?;
+        }
         let mut failure: BoxError = "no endpoints".into();
         for pod in self.candidates(pods, tls) {
             let copy = repeatable(&request);

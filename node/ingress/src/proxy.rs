@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_gateway::cors;
+use caravel_ingress_rules::Backend;
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderValue, Request, Response, StatusCode, header};
@@ -60,14 +61,19 @@ pub(crate) async fn handle(
     let logged = (backend.options.access_log).then(|| (head.method.clone(), head.uri.clone()));
     let options = &*backend.options;
     let has_certificate = || state.routes.table.secret(&name).is_some();
+    let is_forced = options.force_ssl_redirect && !headers::claims_https(&head);
     let redirects = !connection.client.is_tls
-        && (options.force_ssl_redirect || options.ssl_redirect && has_certificate())
+        && (is_forced || options.ssl_redirect && has_certificate())
         && !head.uri.path().starts_with(ACME_CHALLENGE);
     let cors = options.cors.as_ref();
     let cors = cors.map(|cors| cors.headers(&head.method, &head.headers));
+    // `//admin` matches the rule for `/`, and must not pass the one that guards `/admin`.
+    let normalized = headers::normalized(head.uri.path());
+    let meant = normalized.and_then(|path| state.routes.table.route(&name, &path));
+    let is_admitted = |it: &Backend| it.options.admits(connection.client.ip);
     let mut response = if redirects {
         redirect(&name, &head.uri)
-    } else if !options.admits(connection.client.ip) {
+    } else if !is_admitted(backend) || !meant.is_none_or(is_admitted) {
         closing(StatusCode::FORBIDDEN, "403 forbidden\n")
     } else if cors.is_some() && cors::is_preflight(&head.method, &head.headers) {
         page(StatusCode::NO_CONTENT, "")

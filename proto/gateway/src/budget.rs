@@ -1,6 +1,6 @@
 //! The budget for the Gateways and routes of one namespace (`docs/limits.md`). A unit is a byte of a proxy's memory, rounded up.
 
-use crate::config::{Config, Match, Path, Route};
+use crate::config::{Config, Match, Path, Port, Route};
 use crate::pattern;
 
 pub const BUDGET: usize = 16 << 20;
@@ -18,13 +18,21 @@ const SECRET: usize = 32 << 10;
 /// A listening socket, with its cache of TLS sessions.
 const PORT: usize = 128 << 10;
 
-/// `json` is the length of its stored form.
+/// `json` is the length of its stored form. Every node port counts as five digits, or a Gateway could fit only until it has its Service.
+pub fn size(config: &Config, json: usize) -> usize {
+    let Config::Gateway(gateway) = config else {
+        return json;
+    };
+    let lacking = |port: &Port| 4 - port.node_port.checked_ilog10().unwrap_or(0) as usize;
+    json + gateway.ports.iter().map(lacking).sum::<usize>()
+}
+
 pub fn cost(config: &Config, json: usize) -> usize {
     let parts = match config {
         Config::Gateway(gateway) => gateway.ports.len() * PORT + gateway.secrets().count() * SECRET,
         Config::Route(route) => of_route(route),
     };
-    OBJECT + json * JSON_BYTE + parts
+    OBJECT + size(config, json) * JSON_BYTE + parts
 }
 
 fn of_route(route: &Route) -> usize {
@@ -36,4 +44,26 @@ fn of_route(route: &Route) -> usize {
     };
     let entries = route.parents.len() * route.hostnames.len().max(1) * matches().count();
     entries * ENTRY + matches().map(regexes).sum::<usize>() * REGEX + route.services.len() * SERVICE
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Gateway;
+
+    #[test]
+    fn a_gateway_costs_the_same_with_and_without_its_service() {
+        let costs = [0, 800, 30080].map(|node_port| {
+            let port = Port {
+                node_port,
+                ..Port::default()
+            };
+            let config = Config::Gateway(Gateway {
+                ports: vec![port],
+                ..Gateway::default()
+            });
+            cost(&config, serde_json::to_string(&config).unwrap().len())
+        });
+        assert_eq!(costs, [costs[0]; 3]);
+    }
 }

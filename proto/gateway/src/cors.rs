@@ -16,6 +16,9 @@ pub struct Cors {
     pub expose_headers: Vec<String>,
     /// Seconds.
     pub max_age: Option<u32>,
+    /// An origin's wildcard stands for exactly one label, as for Ingresses.
+    #[serde(skip)]
+    pub one_label: bool,
 }
 
 pub fn is_preflight(method: &Method, request: &HeaderMap) -> bool {
@@ -32,10 +35,13 @@ fn split(origin: &str) -> Option<(&str, &str)> {
 }
 
 impl Cors {
-    fn allows(&self, origin: &str) -> bool {
+    pub fn allows(&self, origin: &str) -> bool {
         let matches = |allowed: &String| match (split(allowed), split(origin)) {
             (Some((scheme, pattern)), Some((own, host))) => {
-                scheme == own && crate::hostname::matches(pattern, host)
+                let dots = |name: &str| name.matches('.').count();
+                scheme == own
+                    && crate::hostname::matches(pattern, host)
+                    && (!self.one_label || dots(pattern) == dots(host))
             }
             _ => allowed == "*",
         };

@@ -1,7 +1,7 @@
 //! Tenants' regular expressions, in RE2's syntax. A match takes time in proportion to the pattern's size times the text's length, and
 //! keeps no cache. Both are bounded, the time for a whole request.
 
-use regex_automata::nfa::thompson::{self, pikevm::PikeVM};
+use regex_automata::nfa::thompson::{self, NFA, State, pikevm::PikeVM};
 use regex_automata::util::syntax;
 use regex_automata::{Anchored, Input};
 
@@ -11,7 +11,11 @@ pub(crate) const MAX_SIZE: usize = 16 << 10;
 const MAX_WORK: usize = 1_000_000;
 
 #[derive(Debug)]
-pub struct Pattern(PikeVM);
+pub struct Pattern {
+    machine: PikeVM,
+    /// What every match begins with.
+    prefix: Vec<u8>,
+}
 
 /// What is left of a request's steps.
 pub struct Work(usize);
@@ -48,7 +52,11 @@ impl Pattern {
             Ok(_) => builder.build(&format!("(?:{expression})$")),
             invalid => invalid,
         };
-        built.map(Self).map_err(|error| {
+        let with_prefix = |machine: PikeVM| Self {
+            prefix: literal_prefix(machine.get_nfa()),
+            machine,
+        };
+        built.map(with_prefix).map_err(|error| {
             let expression = caravel_api::field::abbreviated(expression);
             if error.size_limit().is_some() {
                 format!("the regular expression {expression:?} is too large")
@@ -63,10 +71,30 @@ impl Pattern {
     /// # Errors
     /// The request has no steps left for it.
     pub fn matches(&self, text: &[u8], work: &mut Work) -> Result<bool, TooCostly> {
-        work.spend(self.0.get_nfa().states().len() * (text.len() + 1))?;
+        work.spend(self.prefix.len())?;
+        if !text.starts_with(&self.prefix) {
+            return Ok(false);
+        }
+        work.spend(self.machine.get_nfa().states().len() * (text.len() + 1))?;
         let input = Input::new(text).anchored(Anchored::Yes);
-        Ok(self.0.is_match(&mut self.0.create_cache(), input))
+        let mut cache = self.machine.create_cache();
+        Ok(self.machine.is_match(&mut cache, input))
     }
+}
+
+fn literal_prefix(nfa: &NFA) -> Vec<u8> {
+    let (mut prefix, mut state) = (Vec::new(), nfa.start_anchored());
+    for _ in nfa.states() {
+        state = match nfa.state(state) {
+            State::Look { next, .. } => *next,
+            State::ByteRange { trans } if trans.start == trans.end => {
+                prefix.push(trans.start);
+                trans.next
+            }
+            _ => break,
+        };
+    }
+    prefix
 }
 
 #[cfg(test)]
@@ -82,6 +110,9 @@ mod tests {
             ("b", "ab", "Ok(false)"),
             ("(a+)+b", &long[..1000], "Ok(false)"),
             ("(a?){50}", &long, "Err(TooCostly)"),
+            ("^ab(a?){50}", &long, "Ok(false)"),
+            ("ab?c|d", "ac", "Ok(true)"),
+            ("(?i)ab", "AB", "Ok(true)"),
             ("(a{100}){100}", "", "too large"),
             ("a)|(b", "", "not a regular expression"),
             ("(?=a)", "", "not a regular expression"),

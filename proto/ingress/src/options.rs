@@ -33,6 +33,8 @@ pub struct Options {
     /// Clients' addresses. Empty allows all that are not denied.
     pub allowed: Vec<IpNet>,
     pub denied: Vec<IpNet>,
+    /// It restricts access, and ingress-nginx would read its paths as regular expressions.
+    pub guards_patterns: bool,
     pub cors: Option<Cors>,
     /// Backends get HTTP/2.
     pub is_grpc: bool,
@@ -53,6 +55,7 @@ impl Default for Options {
             is_closed: false,
             allowed: Vec::new(),
             denied: Vec::new(),
+            guards_patterns: false,
             cors: None,
             is_grpc: false,
             backend_tls: false,

@@ -144,6 +144,9 @@ impl<'a> Compiler<'a> {
             } else if let Some(backend) = self.backend(&path.backend) {
                 let claim = Claim::of_path(path);
                 let kind = match claim {
+                    Claim::PathPrefix(text) if self.options.guards_patterns && *host != *ANY => {
+                        Kind::Prefix(literal_segments(text).into(), backend)
+                    }
                     Claim::ExactPath(text) => Kind::Exact(text.into(), backend),
                     Claim::PathPrefix(text) => Kind::Prefix(text.into(), backend),
                     _ => continue,
@@ -239,6 +242,20 @@ pub fn annotation_problems(annotations: Option<&BTreeMap<String, String>>) -> Ve
     let mut problems = Options::parse(annotations).2;
     problems.truncate(MAX_PROBLEMS);
     problems
+}
+
+/// The whole segments before the first special character of a regular expression. A guarded rule takes all paths below them: as a
+/// literal it would match nothing, and a wider rule would serve its requests unguarded.
+fn literal_segments(pattern: &str) -> &str {
+    let Some(special) = pattern.find(|it| r"\^$.|?*+([{".contains(it)) else {
+        return pattern;
+    };
+    let (literal, rest) = pattern.split_at(special);
+    if rest.starts_with("(/") || rest.starts_with('$') {
+        literal.trim_end_matches('/')
+    } else {
+        literal.rsplit_once('/').map_or("", |(whole, _)| whole)
+    }
 }
 
 /// A wildcard stands for exactly one label.

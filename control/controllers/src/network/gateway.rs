@@ -42,7 +42,7 @@ pub const CONTROLLER: Controller = Controller {
         on_any(wakes::of_custom_resource),
         on::<CustomResourceDefinition>(wakes::of_crd),
         on::<Service>(wakes::of_service),
-        on::<EndpointSlice>(wakes::of_owned),
+        on::<EndpointSlice>(wakes::of_slice),
         on::<Secret>(wakes::of_secret),
         on::<ConfigMap>(wakes::of_config_map),
         on::<Namespace>(wakes::of_namespace),

@@ -42,7 +42,18 @@ const GUARDS: &[&str] = &[
     "waf",
     "tls.options",
     "entrypoints",
+    "-acl",
+    "config-backend",
+    "config-frontend",
 ];
+/// They look like guards, and restrict nothing.
+const HARMLESS: &[&str] = &[
+    "limit-allowlist",
+    "limit-whitelist",
+    "modsecurity-transaction-id",
+    "proxy-ssl-verify-depth",
+];
+const ALLOWLIST: &str = "allowlist-source-range";
 const MAX_RANGES: usize = 4096;
 
 pub(crate) fn is_foreign(key: &str) -> bool {
@@ -62,13 +73,14 @@ pub(super) fn apply(options: &mut Options, annotations: &BTreeMap<String, String
             None => "it is not supported".to_owned(),
         };
         let name = key.rsplit('/').next().unwrap_or_default();
-        let is_off = matches!(value.trim(), "" | "false" | "off");
+        let is_off = matches!(value.trim(), "" | "false" | "off") && name != ALLOWLIST;
         // Traefik's usual entry points are the public ones.
         let is_public = name.ends_with("entrypoints")
             && value
                 .split(',')
                 .all(|it| matches!(it.trim(), "web" | "websecure"));
-        if GUARDS.iter().any(|guard| name.contains(guard)) && !is_off && !is_public {
+        let is_guard = GUARDS.iter().any(|it| name.contains(it)) && !HARMLESS.contains(&name);
+        if is_guard && !is_off && !is_public {
             options.is_closed = true;
             let message = format!("{key} may restrict access, and {why}: every request gets 403");
             // First, since only a few problems are kept.
@@ -87,7 +99,21 @@ pub(super) fn apply(options: &mut Options, annotations: &BTreeMap<String, String
             });
         }
     }
+    let given = |name: &str| annotations.get(&format!("{NGINX}{name}"));
+    let has_patterns = given("use-regex").and_then(|it| boolean(it)) == Some(true)
+        || given("rewrite-target").is_some();
+    options.guards_patterns = has_patterns
+        && (options.is_closed || !options.allowed.is_empty() || !options.denied.is_empty());
     problems
+}
+
+/// As Go reads it.
+fn boolean(value: &str) -> Option<bool> {
+    match value {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
 }
 
 /// `None` for a name that is not supported.
@@ -97,11 +123,11 @@ fn set(
     value: &str,
     all: &BTreeMap<String, String>,
 ) -> Option<Result<(), &'static str>> {
-    let flag = || value.parse::<bool>().map_err(|_| "is not true or false");
+    let flag = || boolean(value).ok_or("is not true or false");
     Some(match name {
-        "whitelist-source-range" | "allowlist-source-range" => {
-            ranges(value).map(|it| options.allowed.extend(it))
-        }
+        ALLOWLIST if value.is_empty() => Err("lists no address"),
+        "whitelist-source-range" if all.contains_key(&format!("{NGINX}{ALLOWLIST}")) => Ok(()),
+        "whitelist-source-range" | ALLOWLIST => ranges(value).map(|it| options.allowed = it),
         "denylist-source-range" => ranges(value).map(|it| options.denied = it),
         "ssl-redirect" => flag().map(|it| options.ssl_redirect = it),
         "force-ssl-redirect" => flag().map(|it| options.force_ssl_redirect = it),
@@ -194,13 +220,15 @@ fn cors(all: &BTreeMap<String, String>) -> Cors {
                 .map(str::to_owned),
         )
     };
-    let allow_origins = list("allow-origin", "*");
+    let mut allow_origins = list("allow-origin", "*");
+    allow_origins.retain(|it| it == "*" || !it.replacen("://*.", "://", 1).contains('*'));
     let headers = "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
     Cors {
         // nginx sends a literal `*`, with which browsers send no credentials. The proxy names the origin instead.
-        allow_credentials: text("allow-credentials") != Some("false")
+        allow_credentials: text("allow-credentials").and_then(boolean) != Some(false)
             && !allow_origins.iter().any(|it| it == "*"),
         allow_origins,
+        one_label: true,
         allow_methods: list("allow-methods", "GET,PUT,POST,DELETE,PATCH,OPTIONS"),
         allow_headers: list("allow-headers", headers),
         expose_headers: list("expose-headers", ""),
@@ -240,6 +268,14 @@ mod tests {
                 "IngressClosed",
             ),
             ("whitelist-source-range", ",", false, "IngressClosed"),
+            ("allowlist-source-range", "", false, "IngressClosed"),
+            ("limit-whitelist", "10.0.0.1", true, "UnsupportedAnnotation"),
+            (
+                "haproxy.org/route-acl",
+                "src 10.0.0.1",
+                false,
+                "IngressClosed",
+            ),
             ("auth-type", "basic", false, "IngressClosed"),
             ("server-snippet", "deny all;", false, "IngressClosed"),
             (
@@ -267,6 +303,23 @@ mod tests {
             let (options, reasons) = parse(key, value);
             let found = (options.admits([192, 0, 2, 1].into()), &*reasons);
             assert_eq!(found, (admits, reason), "{key}: {value}");
+        }
+    }
+
+    #[test]
+    fn cors_allows_no_more_than_ingress_nginx() {
+        let origins = "https://*.a.test, https://*b.test, http://*";
+        let all = [("allow-origin", origins), ("allow-credentials", "False")];
+        let all = all.map(|(name, value)| (format!("{NGINX}cors-{name}"), value.to_owned()));
+        let cors = cors(&all.into());
+        assert!(!cors.allow_credentials);
+        for (origin, expected) in [
+            ("https://x.a.test", true),
+            ("https://x.y.a.test", false),
+            ("https://xb.test", false),
+            ("http://c.test", false),
+        ] {
+            assert_eq!(cors.allows(origin), expected, "{origin}");
         }
     }
 

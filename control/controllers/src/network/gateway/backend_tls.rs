@@ -1,5 +1,6 @@
 //! BackendTLSPolicies: which one applies to a port of a Service, and their status for each Gateway that routes to their Services.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use caravel_api::ObjectName;
@@ -36,12 +37,17 @@ fn winner(cluster: &Cluster, service: &ObjectName, section: Option<&str>) -> Opt
 }
 
 /// The settings, unless no CA is valid, and the first problem with a reference.
-fn resolve(cluster: &Cluster, policy: &Policy) -> (Option<BackendTls>, Option<Problem>) {
+fn resolve(
+    cluster: &Cluster,
+    policy: &Policy,
+    read: &Cell<usize>,
+) -> (Option<BackendTls>, Option<Problem>) {
     let validation = &policy.spec.validation;
     let referrer = Referrer {
         cluster,
         kind: KIND,
         namespace: &policy.meta.namespace,
+        read,
     };
     let (ca, unresolved) = referrer.ca_bundle(&validation.ca_certificate_refs, "InvalidKind");
     let names = || validation.subject_alt_names.iter();
@@ -56,20 +62,20 @@ fn resolve(cluster: &Cluster, policy: &Policy) -> (Option<BackendTls>, Option<Pr
 
 /// `None` without a policy, and `Some(None)` if it is invalid: requests must then fail, and not be sent in clear text.
 pub fn of_port(
-    cluster: &Cluster,
+    Referrer { cluster, read, .. }: Referrer<'_>,
     service: &ObjectName,
     port: Option<&str>,
 ) -> Option<Option<BackendTls>> {
     let own = port.and_then(|_| winner(cluster, service, port));
     let policy = own.or_else(|| winner(cluster, service, None))?;
-    Some(resolve(cluster, &policy).0)
+    Some(resolve(cluster, &policy, read).0)
 }
 
 pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
     let Some(policy) = Policy::get(cluster, KIND, name) else {
         return Plan::nothing();
     };
-    let (tls, unresolved) = resolve(cluster, &policy);
+    let (tls, unresolved) = resolve(cluster, &policy, &Cell::default());
     let configs = cluster.view::<Configs>();
     let mut refusal = tls
         .is_none()

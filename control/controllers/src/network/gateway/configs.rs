@@ -159,7 +159,7 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
     let own = entry.as_ref().and_then(Stored::of).map_or(0, |it| it.cost);
     let used = cluster.view::<Configs>().costs.get(&key.namespace).copied();
     let others = used.unwrap_or(0).saturating_sub(own);
-    if json > MAX_JSON {
+    if budget::size(config, json) > MAX_JSON {
         Err(problem(
             "BudgetExceeded",
             "it is too large with its CA certificates: split it",

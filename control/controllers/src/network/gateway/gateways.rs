@@ -1,5 +1,6 @@
 //! Reconciles a Gateway: its config for the proxies, its status, and its Service.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -35,6 +36,7 @@ pub fn reconcile(
         cluster,
         kind: Kind::Gateway,
         namespace: &name.namespace,
+        read: &Cell::default(),
     };
     let resolve = |listener| Listener::resolve(referrer, &gateway.spec, listener);
     let listeners = Vec::from_iter(gateway.spec.listeners.iter().map(resolve));

@@ -1,6 +1,8 @@
 //! Resolves references to Secrets, ConfigMaps and Services. One to another namespace needs a ReferenceGrant there, and without that
 //! the problem does not tell whether the target exists.
 
+use std::cell::Cell;
+
 use caravel_api::ObjectName;
 use caravel_ingress_rules::certificate;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service, ServicePort};
@@ -13,6 +15,10 @@ use crate::cluster::Cluster;
 
 /// Of one ConfigMap's bundle.
 const MAX_CA: usize = 256 << 10;
+/// Bytes of certificates and keys that one reconcile parses and copies. Each reference counts, and at least for `MIN_READ`.
+const MAX_READ: usize = 16 << 20;
+const MIN_READ: usize = 16 << 10;
+const TOO_MANY: &str = "the object refers to too many certificates";
 
 /// An object that has references.
 #[derive(Clone, Copy)]
@@ -20,9 +26,16 @@ pub struct Referrer<'a> {
     pub cluster: &'a Cluster,
     pub kind: Kind,
     pub namespace: &'a str,
+    /// What this reconcile has used of `MAX_READ`.
+    pub read: &'a Cell<usize>,
 }
 
 impl Referrer<'_> {
+    fn may_read(&self, bytes: usize) -> bool {
+        self.read.update(|read| read + bytes.max(MIN_READ));
+        self.read.get() <= MAX_READ
+    }
+
     /// `wrong_kind` is the reason if the reference is not to a `kind` of the core group.
     fn permitted(
         &self,
@@ -60,6 +73,9 @@ impl Referrer<'_> {
         invalid: &'static str,
     ) -> Result<ObjectName, Problem> {
         let name = self.permitted(reference, "Secret", invalid)?;
+        if !self.may_read(0) {
+            return Err(problem(invalid, TOO_MANY));
+        }
         let secret = self.cluster.get::<Secret>(&name).ok().flatten();
         let loaded = secret
             .ok_or_else(|| "it does not exist".to_owned())
@@ -91,10 +107,14 @@ impl Referrer<'_> {
 
     fn ca(&self, reference: &Reference, wrong_kind: &'static str) -> Result<String, Problem> {
         let name = self.permitted(reference, "ConfigMap", wrong_kind)?;
+        if self.read.get() > MAX_READ {
+            return Err(problem("InvalidCACertificateRef", TOO_MANY));
+        }
         let stored = self.cluster.get::<ConfigMap>(&name).ok().flatten();
         let why = match stored.as_ref().map(|it| it.data.as_ref()?.get("ca.crt")) {
             None => "it does not exist",
             Some(None) => "it has no ca.crt",
+            Some(Some(pem)) if !self.may_read(pem.len()) => TOO_MANY,
             Some(Some(pem)) if pem.len() > MAX_CA => "ca.crt is larger than 256 KiB",
             Some(Some(pem)) if certificate::roots(pem).is_empty() => {
                 "ca.crt has no PEM certificate"

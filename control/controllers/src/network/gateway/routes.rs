@@ -1,5 +1,6 @@
 //! Reconciles an HTTPRoute, a GRPCRoute or a TLSRoute: its config for the proxies, and its status for each Gateway of this controller.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use caravel_api::{ObjectName, duration, time};
@@ -34,6 +35,7 @@ pub fn reconcile(
         cluster,
         kind,
         namespace: &name.namespace,
+        read: &Cell::default(),
     };
     let attach = |reference| {
         let attached = parents::attach(referrer, &route.spec.hostnames, reference, context)?;
@@ -173,7 +175,7 @@ impl<'a> Resolver<'a> {
         let (name, port) = resolved
             .map_err(|it| _ = self.unresolved.get_or_insert(it))
             .ok()?;
-        let tls = backend_tls::of_port(self.referrer.cluster, &name, port.name.as_deref());
+        let tls = backend_tls::of_port(self.referrer, &name, port.name.as_deref());
         // A Service whose policy is invalid is listed, so that the policy reports to this route's Gateways. It gets no request.
         self.services.push(config::Service {
             name,

@@ -109,8 +109,11 @@ impl<'a> Frontend<'a> {
         })
     }
 
+    /// The tenant can change the type, and an ExternalName Service can name any node port.
     fn port(&self, number: u16) -> Option<&ServicePort> {
-        let ports = self.service.as_ref()?.spec.as_ref()?.ports.as_ref()?;
+        let spec = self.service.as_ref()?.spec.as_ref();
+        let spec = spec.filter(|it| it.type_.as_deref() == Some("LoadBalancer"))?;
+        let ports = spec.ports.as_ref()?;
         ports.iter().find(|port| port.port == i32::from(number))
     }
 

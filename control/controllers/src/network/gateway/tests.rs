@@ -79,6 +79,8 @@ impl World {
         let is_custom = Kind::all().any(|it| it.name() == kind);
         let version = if is_custom {
             format!("{GROUP}/v1")
+        } else if kind == "EndpointSlice" {
+            "discovery.k8s.io/v1".to_owned()
         } else {
             "v1".to_owned()
         };
@@ -288,4 +290,41 @@ async fn costly_and_unsupported_routes_say_why_and_open_nothing() {
         world.served()["rules"][0]["filters"],
         json!(["unsupported"])
     );
+}
+
+#[tokio::test]
+async fn a_tenant_cannot_give_its_gateway_another_node_port_or_other_endpoints() {
+    let mut world = World::new().await;
+    let id = "Service infra public-caravel";
+    let mut service = world.get(id);
+    service["spec"]["type"] = "ExternalName".into();
+    service["spec"]["ports"][0]["nodePort"] = 6443.into();
+    service["spec"]["ipFamilies"] = json!(["IPv4"]);
+    world.put(id, service).await;
+    assert_eq!(world.get(id)["spec"]["ports"][0]["nodePort"], Value::Null);
+    let config = world.get("ConfigMap kube-system gateway.infra.public");
+    assert!(!config["data"].to_string().contains("6443"), "{config}");
+    let id = "EndpointSlice infra public-caravel-ipv4";
+    world.delete(id).await;
+    assert_eq!(world.get(id)["addressType"], "IPv4");
+}
+
+#[tokio::test]
+async fn many_references_to_a_large_ca_are_not_all_read() {
+    let mut world = World::new().await;
+    let ca = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap();
+    let padded = ca.cert.pem() + &format!("{}\n", "#".repeat(1023)).repeat(250);
+    let data = json!({"data": {"ca.crt": padded}});
+    world.put("ConfigMap shop ca", data).await;
+    let snapshot = Cluster::from(world.store.snapshot());
+    let referrer = super::references::Referrer {
+        cluster: &snapshot,
+        kind: Kind::Gateway,
+        namespace: "shop",
+        read: &std::cell::Cell::default(),
+    };
+    let references = serde_json::from_value::<Vec<_>>(json!(vec![json!({"name": "ca"}); 200]));
+    let (bundle, problem) = referrer.ca_bundle(&references.unwrap(), "InvalidKind");
+    assert!(bundle.unwrap().len() <= 17 << 20);
+    assert!(problem.unwrap().message.contains("too many certificates"));
 }

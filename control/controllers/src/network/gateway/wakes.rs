@@ -133,7 +133,7 @@ pub fn of_crd(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 /// The Gateway that owns an object.
-pub fn of_owned(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn of_owned(changed: &Changed<'_>) -> Vec<ObjectName> {
     let versions = entries(changed).into_iter().flatten();
     let owners = versions.filter_map(|entry| entry.meta.controller());
     let gateways = owners.filter(|it| it.kind == "Gateway" && it.api_version.starts_with(GROUP));
@@ -141,6 +141,18 @@ pub fn of_owned(changed: &Changed<'_>) -> Vec<ObjectName> {
     gateways
         .map(|it| Kind::Gateway.key(&name(&it.name)))
         .collect()
+}
+
+/// A Gateway's EndpointSlices belong to its Service.
+pub fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let mut slice = changed.name();
+    let Some((service, "ipv4" | "ipv6")) = slice.name.rsplit_once('-') else {
+        return Vec::new();
+    };
+    slice.name = service.to_owned();
+    let gateways = search(changed.cluster, Kind::Gateway, &term("Service", &slice));
+    let key = |gateway: &Arc<Entry>| Kind::Gateway.key(&gateway.key.object());
+    gateways.iter().map(key).collect()
 }
 
 pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
