@@ -3,6 +3,9 @@
 //! `cli` defines the flags and `config_file` merges the configuration file into them. `commands` and `daemons` turn flags into plain
 //! configurations for the crates that do the work.
 
+#[macro_use]
+mod output;
+
 mod cli;
 mod commands;
 mod config_file;

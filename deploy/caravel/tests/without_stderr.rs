@@ -56,3 +56,15 @@ fn a_balancer_that_cannot_log_goes_on() {
     balancer.wait().unwrap();
     assert!(next.is_ok() && ended.is_none(), "{next:?}, {ended:?}");
 }
+
+#[test]
+fn a_command_ignores_a_closed_pipe_and_reports_a_full_disk() {
+    let (reader, closed) = std::io::pipe().unwrap();
+    drop(reader);
+    let full = std::fs::File::create("/dev/full").unwrap();
+    for (stdout, expected) in [(Stdio::from(closed), 0), (Stdio::from(full), 1)] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_caravel"));
+        let output = command.arg("version").stdout(stdout).output().unwrap();
+        assert_eq!(output.status.code(), Some(expected), "{output:?}");
+    }
+}
