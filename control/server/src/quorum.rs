@@ -479,8 +479,9 @@ async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
             tracing::warn!(
                 voters = ?status.voters,
                 leader = ?status.leader,
-                "waiting for a majority of the servers: start the others, and open the peers' port to them. If they are lost for good, stop this one and run \
-                 `caravel server --cluster-reset`"
+                "waiting for a majority of the servers: start the others, and open the peers' port to them. If another one was reset or \
+                 restored, move this one's data directory away and join again: until then, --join is ignored. If all others are lost for good, stop this \
+                 one and run `caravel server --cluster-reset`"
             );
         });
     }

@@ -23,6 +23,8 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 const RESUME: &str = "run the same command again to resume";
+const INTERRUPTED: &str = "interrupted. Run the same command again to resume, and keep this first snapshot. \
+    Otherwise a machine that is on trial goes back to its old program after --timeout";
 
 /// What the steps share.
 struct Upgrade {
@@ -53,7 +55,7 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
             println!("{} exists, and is kept", earlier.display());
         }
         let saved = snapshot::save_to(&args.admin, file).await;
-        let (_, path) = saved.context("save a snapshot; nothing was changed")?;
+        let (_, path) = saved.context("nothing was changed, because the snapshot failed")?;
         println!("Saved the snapshot {}", path.display());
         let upgrade = Upgrade {
             args,
@@ -63,7 +65,10 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
         };
         let distributed = distribute::to_all(&upgrade, &pending).await;
         distributed.context("no machine was restarted")?;
-        upgrade.restart_all(pending).await?;
+        tokio::select! {
+            restarted = upgrade.restart_all(pending) => restarted?,
+            Ok(()) = tokio::signal::ctrl_c() => anyhow::bail!(INTERRUPTED),
+        }
     }
     println!("{}", plan.summary()?);
     Ok(ExitCode::SUCCESS)
@@ -73,7 +78,7 @@ fn confirm(args: &ApplyArgs, machines: usize) -> anyhow::Result<()> {
     if args.yes || !std::io::stdin().is_terminal() {
         return Ok(());
     }
-    eprint!("Upgrade {machines} machines? [y/N] ");
+    eprint!("Save a snapshot, and upgrade {machines} machines? [y/N] ");
     let mut reply = String::new();
     std::io::stdin().read_line(&mut reply)?;
     let is_yes = matches!(reply.trim().to_lowercase().as_str(), "y" | "yes");

@@ -192,7 +192,9 @@ impl Plan {
         }
         let skipped = self.with(|it| matches!(it, Action::Skip(_))).count();
         match self.machines.len() - skipped {
-            0 => anyhow::bail!("every machine is skipped: upgrade each one on that machine"),
+            0 => anyhow::bail!(
+                "every machine is skipped: on each one, install the newer package or replace the program"
+            ),
             _ if skipped == 0 => Ok(format!("All machines run this build of {version}.")),
             done => Ok(format!(
                 "Machines that run this build of {version}: {done}. Skipped: {skipped}."
