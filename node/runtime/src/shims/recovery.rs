@@ -14,11 +14,33 @@ use crate::state::{Exit, Started};
 
 /// Blocks. Errors are logged: a node with a full disk must still start.
 pub(super) fn recover(paths: &Paths, boot_id: &str, now: Timestamp) {
+    for id in names(&paths.containers()).unwrap_or_default() {
+        if let Err(error) = discard_unstarted(paths, &id) {
+            tracing::warn!(container = id, %error, "unstarted container not removed");
+        }
+    }
     for id in names(&paths.layers()).unwrap_or_default() {
         if let Err(error) = recover_one(paths, &id, boot_id, now) {
             tracing::warn!(container = id, %error, "run record not recovered");
         }
     }
+}
+
+/// The last daemon may have stopped before a container had its shim. That is no run, so even a pod that never restarts gets another.
+fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
+    let state = paths.container(id);
+    let (spec, aside) = (state.join(paths::SPEC), state.join("withdrawn.json"));
+    let has_shim = || state.join(paths::SHIM).try_exists();
+    if has_shim()? || !spec.exists() {
+        return Ok(());
+    }
+    // A shim writes its file before it reads the specification. One that is still on its way is either seen here, or starts nothing.
+    std::fs::rename(&spec, &aside)?;
+    if has_shim()? {
+        return std::fs::rename(aside, spec);
+    }
+    remove(&paths.layer(id))?;
+    remove(&state)
 }
 
 fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Result<()> {
@@ -113,6 +135,7 @@ mod tests {
                 ..ContainerSpec::default()
             };
             write(&state.join(paths::SPEC), &spec);
+            write(&state.join(paths::SHIM), &"a process");
             write(&layer.join("upper/file"), &"data");
             if !old_release {
                 Record::new(&spec, "first", at(0)).save(&layer).unwrap();
@@ -139,6 +162,22 @@ mod tests {
                 }),
             };
             assert_eq!(found.into_container(&layer, at(999)).state, expected);
+        }
+    }
+
+    #[test]
+    fn a_container_that_never_had_a_shim_is_no_run() {
+        for has_record in [false, true] {
+            let top = tempfile::tempdir().unwrap();
+            let paths = Paths::new(top.path().join("run"), top.path().join("data"));
+            let (state, layer) = (paths.container("c"), paths.layer("c"));
+            let spec = ContainerSpec::default();
+            write(&state.join(paths::SPEC), &spec);
+            if has_record {
+                Record::new(&spec, "boot", at(0)).save(&layer).unwrap();
+            }
+            recover(&paths, "boot", at(0));
+            assert!(!state.exists() && !layer.exists(), "{has_record}");
         }
     }
 
