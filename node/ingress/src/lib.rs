@@ -12,6 +12,7 @@ mod certificates;
 mod changes;
 mod connection;
 mod demand;
+mod destination;
 mod gateway;
 mod headers;
 mod pool;

@@ -1,7 +1,6 @@
 //! One request: check it, route it, pass it to a pod and the response back.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use caravel_gateway::cors;
 use caravel_ingress_rules::Backend;
@@ -19,28 +18,17 @@ use crate::backend_tls::BackendTls;
 use crate::backlog::Backlog;
 use crate::body::{self, Body, Cut};
 use crate::connection::Connection;
+use crate::destination::Destination;
 use crate::headers;
 use crate::shares::{Account, BACKEND_COST, Charge, Full, size_of_headers};
 use crate::spawn;
 use crate::state::State;
-use crate::upstreams::Upstream;
 
 /// Certificate authorities fetch it over HTTP, also before the host has a certificate.
 const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
 /// The tasks and the state of a request, beside its head. Its connection to a pod counts too, so that a client's share ends before a
 /// namespace's.
 const REQUEST_COST: usize = (8 << 10) + BACKEND_COST;
-
-/// Where a request goes, and within which limits.
-pub(crate) struct Destination {
-    pub upstream: Arc<Upstream>,
-    pub tls: Option<BackendTls>,
-    /// Whether the pods get HTTP/2, whatever their Service says.
-    pub is_grpc: bool,
-    pub max_body: u64,
-    /// The longest silence of the backend, or of either side in the middle of a body.
-    pub timeout: Duration,
-}
 
 /// A request to the ports of Ingresses.
 pub(crate) async fn handle(

@@ -9,6 +9,7 @@ mod class;
 pub mod feed;
 pub mod gateways;
 mod options;
+mod problem;
 mod rules;
 mod secrets;
 pub mod served;
@@ -18,7 +19,8 @@ pub mod traffic;
 
 pub use class::{CLASS, CONTROLLER, NODE_SELECTOR, is_built_in, is_ours, node_selector};
 pub use options::Options;
-pub use rules::{Backend, Port, Problem, Rules, annotation_problems};
+pub use problem::Problem;
+pub use rules::{Backend, Port, Rules, annotation_problems};
 pub use secrets::{MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, SecretNames};
 pub use table::Table;
 pub use tls::secret_names;

@@ -11,7 +11,7 @@ use caravel_api::{Quantity, names};
 use caravel_gateway::cors::Cors;
 use ipnet::IpNet;
 
-use crate::rules::Problem;
+use crate::problem::Problem;
 
 pub(crate) const PREFIX: &str = "ingress.caravel.io/";
 const MAX_TIMEOUT_SECONDS: u64 = 86_400;

@@ -10,6 +10,7 @@ use crate::budget;
 use crate::claims::{self, Claim, Rank};
 use crate::class::is_ours;
 use crate::options::{Options, SharedWith};
+use crate::problem::Problem;
 use crate::served;
 use crate::tls::certificates;
 
@@ -35,13 +36,6 @@ pub struct Backend {
     pub options: Arc<Options>,
     /// Its position in [`Rules::backends`].
     pub index: usize,
-}
-
-/// A part of an Ingress that has no effect.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
-    pub reason: &'static str,
-    pub message: String,
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -52,9 +52,6 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The `controllerName` of its GatewayClasses.
-const NAME: &str = "caravel.io/gateway";
-
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,

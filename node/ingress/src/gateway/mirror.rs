@@ -14,8 +14,8 @@ use http_body_util::{BodyExt as _, StreamBody};
 use tokio::sync::mpsc;
 
 use crate::body::{self, Body, BoxError};
+use crate::destination::Destination;
 use crate::pool::Pool;
-use crate::proxy::Destination;
 use crate::shares::size_of_headers;
 use crate::{headers, spawn};
 

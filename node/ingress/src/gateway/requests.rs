@@ -17,8 +17,9 @@ use tokio::time::{Instant, timeout_at};
 use super::{Frontend, Gateways, Target, choose};
 use crate::body::{self, Body};
 use crate::connection::Connection;
+use crate::destination::Destination;
 use crate::headers;
-use crate::proxy::{self, Destination, closing, page};
+use crate::proxy::{self, closing, page};
 
 /// The longest silence of a backend, without a timeout in the rule.
 const SILENCE: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use caravel_gateway::cors::Cors;
 use ipnet::IpNet;
 
 use super::{MAX_TIMEOUT_SECONDS, Options};
-use crate::rules::Problem;
+use crate::problem::Problem;
 
 const NGINX: &str = "nginx.ingress.kubernetes.io/";
 /// The prefixes of controllers that run in the cluster.

@@ -6,7 +6,8 @@ use caravel_api::ObjectName;
 
 use super::Table;
 use super::index::{Claimant, Key, Scope, Slot, segment_of};
-use crate::rules::{ANY, Item, Kind, MAX_PROBLEMS, Problem, Rules, wildcard_of};
+use crate::problem::Problem;
+use crate::rules::{ANY, Item, Kind, MAX_PROBLEMS, Rules, wildcard_of};
 
 impl Table {
     /// The first few parts of an Ingress that have no effect. No message names another namespace.

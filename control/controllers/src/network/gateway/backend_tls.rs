@@ -10,10 +10,10 @@ use serde_json::json;
 
 use super::condition::{self, Condition, Problem, problem};
 use super::configs::Configs;
-use super::object::{GROUP, Kind, Object};
+use super::object::{CONTROLLER_NAME, GROUP, Kind, Object};
 use super::references::Referrer;
 use super::spec::{self, Reference};
-use super::{NAME, wakes};
+use super::wakes;
 use crate::cluster::Cluster;
 use crate::engine::action::Plan;
 use crate::engine::controller::ReconcileContext;
@@ -107,7 +107,7 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
     ];
     let old = &policy.status()["ancestors"];
     let others = condition::items(old)
-        .filter(|it| it["controllerName"] != NAME)
+        .filter(|it| it["controllerName"] != CONTROLLER_NAME)
         .count();
     let ancestor = |gateway: ObjectName| {
         let reference = json!({"group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name});

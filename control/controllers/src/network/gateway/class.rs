@@ -5,8 +5,8 @@ use caravel_ingress_rules::CLASS;
 use serde_json::{Value, json};
 
 use super::condition::{self, Condition, problem};
-use super::object::{Kind, Object};
-use super::{NAME, spec};
+use super::object::{CONTROLLER_NAME, Kind, Object};
+use super::spec;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::ReconcileContext;
@@ -31,13 +31,15 @@ pub fn own_gateway(
     let gateway = Object::<spec::Gateway>::get(cluster, Kind::Gateway, name)?;
     let class = ObjectName::cluster(&gateway.spec.gateway_class_name);
     let class = Object::<spec::Class>::get(cluster, Kind::GatewayClass, &class)?.spec;
-    let is_own = class.controller_name == NAME && class.parameters_ref.is_none();
+    let is_own = class.controller_name == CONTROLLER_NAME && class.parameters_ref.is_none();
     (is_own && context.settings.ingress).then_some(gateway)
 }
 
 pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
     let action = match Object::<spec::Class>::get(cluster, Kind::GatewayClass, name) {
-        Some(class) if class.spec.controller_name == NAME => report(cluster, &class, context),
+        Some(class) if class.spec.controller_name == CONTROLLER_NAME => {
+            report(cluster, &class, context)
+        }
         None if name.name == CLASS && context.settings.ingress => create(cluster),
         _ => None,
     };
@@ -57,7 +59,7 @@ fn create(cluster: &Cluster) -> Option<Action> {
         "apiVersion": resource_type.api_version(),
         "kind": Kind::GatewayClass.name(),
         "metadata": {"name": CLASS},
-        "spec": {"controllerName": NAME, "description": "Caravel's built-in proxy"},
+        "spec": {"controllerName": CONTROLLER_NAME, "description": "Caravel's built-in proxy"},
     });
     (!is_deleted).then_some(Action::Create {
         resource_type,

@@ -4,7 +4,7 @@ use caravel_api::{Meta, time};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::NAME;
+use super::object::CONTROLLER_NAME;
 
 /// Characters of a message, which may quote a tenant's text.
 const MAX_MESSAGE: usize = 1024;
@@ -81,11 +81,11 @@ pub fn merge(
 ) -> Value {
     let entry = |(reference, conditions): (Value, Vec<Condition>), old: &Value| {
         let conditions = render(&conditions, old, meta, now);
-        json!({field: reference, "controllerName": NAME, "conditions": conditions})
+        json!({field: reference, "controllerName": CONTROLLER_NAME, "conditions": conditions})
     };
     let mut merged = Vec::new();
     for old in items(old) {
-        if old["controllerName"] != NAME {
+        if old["controllerName"] != CONTROLLER_NAME {
             merged.push(old.clone());
         } else if let Some(index) = own.iter().position(|(new, _)| *new == old[field]) {
             merged.push(entry(own.remove(index), old));

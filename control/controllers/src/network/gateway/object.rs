@@ -11,6 +11,8 @@ use crate::cluster::Cluster;
 use crate::engine::action::Action;
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
+/// The `controllerName` of the built-in GatewayClasses.
+pub const CONTROLLER_NAME: &str = "caravel.io/gateway";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
