@@ -25,6 +25,12 @@ struct PinnedCluster {
     ca: String,
 }
 
+impl PinnedCluster {
+    fn under(self, ca_hashes: &[String]) -> Option<Cluster> {
+        ca_hashes.contains(&self.ca).then_some(self.cluster)
+    }
+}
+
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Report {
     /// Only while it differs from the file, so that a deleted file does not come back with its old content.
@@ -38,8 +44,7 @@ pub fn load(file: &Path, ca: &str) -> Option<Cluster> {
 }
 
 fn load_under(file: &Path, ca_hashes: &[String]) -> Option<Cluster> {
-    let pinned: PinnedCluster = read(file)?;
-    ca_hashes.contains(&pinned.ca).then_some(pinned.cluster)
+    read::<PinnedCluster>(file)?.under(ca_hashes)
 }
 
 /// For a join or a renewal of the node whose identity is in `dir`.
@@ -68,7 +73,11 @@ pub async fn report(
     let mut had_news = true;
     loop {
         let ca = ca.borrow().clone();
-        let stored = load(file, &ca);
+        // Read once: a deletion between two reads would be reported as a change to store.
+        let pinned: Option<PinnedCluster> = read(file);
+        let stored = pinned
+            .clone()
+            .and_then(|it| it.under(&certificate::hashes(&ca)));
         let is_deleted = std::mem::replace(&mut was_stored, stored.is_some()) && stored.is_none();
         let generation = |cluster: &Option<Cluster>| cluster.as_ref().map(|it| it.generation);
         if is_deleted || generation(&stored) > generation(&fence.borrow().own) {
@@ -79,7 +88,7 @@ pub async fn report(
         let own = current.own.zip(certificate::hash_of_first(&ca));
         let own = own
             .map(|(cluster, ca)| PinnedCluster { cluster, ca })
-            .filter(|own| read(file).as_ref() != Some(own));
+            .filter(|own| pinned.as_ref() != Some(own));
         let report = Report { own, refused };
         let has_news = report != Report::default();
         // One empty report ends the daemon's warning.

@@ -64,7 +64,7 @@ ok "a node that names an old server first joins the new cluster"
 lab kill server-3
 lab reboot node-1 --no-start
 # A certificate without the node's address is due for renewal.
-python3 -c 'import json, sys; it = json.load(open(sys.argv[1])); json.dump(it | {"server_cert": it["client_cert"]}, open(sys.argv[1], "w"))' "$identity"
+python3 -c 'import json, sys; it = json.load(open(sys.argv[1])); json.dump(it | {"server_cert": it["client_cert"], "server_key": it["client_key"]}, open(sys.argv[1], "w"))' "$identity"
 cp "$identity" "$work/due.json"
 : > "$LAB/logs/node-1.log"
 lab start node-1
