@@ -70,6 +70,12 @@ sweep_idle() {
   idle_dirs=()
 }
 
+# For the summary, since the middle of a long log is often cut.
+reasons() { # JOB
+  printf '\n==> why %s failed\n' "${job_titles[$1]}"
+  { grep -a -m 2 -B 6 -A 6 -E '^(FAIL |failed at |not in time|error)' "$work/$1.log" || tail -n 12 "$work/$1.log"; } | cut -c 1-300
+}
+
 finish_job() { # PROCESS-GROUP
   local job=${job_running[$1]} verdict=ok
   local dir=${job_dirs[job]}
@@ -83,6 +89,7 @@ finish_job() { # PROCESS-GROUP
   printf '\n==> %s\n' "${job_titles[job]}"
   cat "$work/$job.log"
   [[ $verdict != FAIL || ! -d $dir/lab/logs ]] || tail -n 15 "$dir"/lab/logs/*.log
+  [[ $verdict != FAIL ]] || reasons "$job" >> "$work/reasons"
   if [[ $verdict == ok && -e $dir/reusable ]]; then idle_dirs+=("$dir"); else sweep "$dir" || verdict=FAIL; fi
   unset "job_running[$1]"
   record $verdict $((SECONDS - job_began[job])) "${job_titles[job]}"
