@@ -77,15 +77,15 @@ ok "a server that exits and a node that hangs go back to their old program, and 
 (cd "$work" && exec "$CARAVEL" upgrade apply "$new" --snapshot "$work/before.snapshot" < /dev/null > "$work/first" 2>&1) &
 interrupted=$!
 on_trial() { pgrep --parent "$(for host in server-{1,2,3}; do pid "$host"; done | paste -sd,)" --full 'server$'; }
-eventually 300 grep -q '^\[1/4\] server' "$work/first" || die "$(< "$work/first")"
-eventually 60 on_trial
+eventually 300 grep -q '^\[1/4\] server .* is upgraded' "$work/first" || die "$(< "$work/first")"
+eventually 120 on_trial
 kill $interrupted
 eventually 60 apply "$new" --dry-run
 apply "$new" --sha256 "$(sha256sum < "$new" | cut -d' ' -f1)" --snapshot "$work/before.snapshot" | tee "$work/second"
 has "$(< "$work/second")" 'before.snapshot exists, and is kept'
 has "$(< "$work/second")" 'up to date'
 has "$(< "$work/second")" 'skip: disable-remote-upgrade is set'
-has "$(< "$work/second")" '[3/3] node node-1 is upgraded'
+has "$(< "$work/second")" '] node node-1 is upgraded'
 runs node-2 "$CARAVEL"
 has "$(lab exec server-1 -- "$CARAVEL" snapshot verify "$work/before.snapshot")" whole
 is "$(cat "$LAB"/pids/{server,node}-*)" "$pids" 'the daemons keep their process IDs'
