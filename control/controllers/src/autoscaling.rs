@@ -16,6 +16,8 @@ mod pods;
 mod replicas;
 pub mod runner;
 mod selection;
+mod signals;
+pub(crate) mod sleep;
 mod status;
 mod timeline;
 
@@ -23,6 +25,7 @@ mod timeline;
 mod fake;
 
 pub use api::Api;
+pub use signals::{Signals, gateway_namespaces};
 pub use timeline::Timelines;
 
 use std::time::Duration;

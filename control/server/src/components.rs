@@ -83,11 +83,20 @@ impl Running {
         executor: Arc<ApiExecutor>,
         tuning: Tuning,
         timelines: Arc<autoscaling::Timelines>,
+        signals: Arc<autoscaling::Signals>,
     ) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            autoscaling::runner::run(store, executor.clone(), executor, tuning, timelines, stop)
-                .await;
+            autoscaling::runner::run(
+                store,
+                executor.clone(),
+                executor,
+                tuning,
+                timelines,
+                signals,
+                stop,
+            )
+            .await;
             Ok("autoscaler")
         });
     }

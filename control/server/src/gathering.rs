@@ -1,5 +1,6 @@
 //! Gathers the nodes' metrics while this server leads, for the APIs that answer from them (`caravel_metrics_api`).
 
+mod changes;
 mod inventory;
 mod monitoring;
 mod spawn;
@@ -9,7 +10,7 @@ use anyhow::{Context, Result};
 use caravel_adapter::{Adapter, PodSeries, Prometheus, Rules, Source};
 use caravel_api::{Kind, Revision};
 use caravel_apiserver::{ComputedApi, endpoint};
-use caravel_controllers::autoscaling::Timelines;
+use caravel_controllers::autoscaling::{Signals, Timelines};
 use caravel_controllers::{Executor, engine::recorder};
 use caravel_exporter::warnings::Warning;
 use caravel_gather::{Gatherer, Node, Progress, Reading};
@@ -32,6 +33,7 @@ pub(crate) struct Gathering {
     adapter: Arc<Adapter>,
     hurry: Arc<Notify>,
     timelines: Arc<Timelines>,
+    signals: Arc<Signals>,
 }
 
 impl Gathering {
@@ -46,12 +48,18 @@ impl Gathering {
             adapter: Arc::new(adapter(config, hurry.clone())?),
             hurry,
             timelines: Arc::default(),
+            signals: Arc::default(),
         })
     }
 
     /// Where the autoscaler records its decisions.
     pub(crate) fn timelines(&self) -> Arc<Timelines> {
         self.timelines.clone()
+    }
+
+    /// Where the autoscaler learns of changes of load.
+    pub(crate) fn signals(&self) -> Arc<Signals> {
+        self.signals.clone()
     }
 
     /// The API groups that answer from what is gathered.
@@ -108,6 +116,11 @@ impl Gathering {
                 tls: tls.clone(),
                 progress: self.progress.clone(),
                 hurry: self.hurry.clone(),
+                listener: Some(Arc::new(changes::LoadChanges {
+                    store: self.store.clone(),
+                    usages: self.usages.clone(),
+                    signals: self.signals.clone(),
+                })),
             };
             let led = async {
                 let other = leadership.wait_for(|now| *now != epoch);

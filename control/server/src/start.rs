@@ -119,6 +119,7 @@ async fn serve(
         executor.clone(),
         config.autoscaler.clone(),
         gathering.timelines(),
+        gathering.signals(),
     );
     running.backups(api.clone(), config);
     running.manifests(api.clone(), config);

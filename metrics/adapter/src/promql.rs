@@ -28,6 +28,10 @@ pub enum Query {
     Over(Function, Selector, u64),
     Aggregate(Aggregate, Grouping, Box<Query>),
     Arithmetic(Operator, Box<Query>, Box<Query>),
+    /// `a > b`: the series of `a` for which that holds.
+    Above(Box<Query>, Box<Query>),
+    /// `a or b`: the series of `a`, and those of `b` with other labels.
+    Or(Box<Query>, Box<Query>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,7 +132,9 @@ impl Query {
             Self::Number(_) | Self::Series(_) => 0,
             Self::Over(_, _, range) => *range,
             Self::Aggregate(_, _, of) => of.range_ms(),
-            Self::Arithmetic(_, left, right) => left.range_ms().max(right.range_ms()),
+            Self::Arithmetic(_, left, right) | Self::Above(left, right) | Self::Or(left, right) => {
+                left.range_ms().max(right.range_ms())
+            }
         }
     }
 
@@ -145,7 +151,9 @@ impl Query {
                 labels.iter().any(|by| by == label) || of.groups_by(label)
             }
             Self::Aggregate(_, _, of) => of.groups_by(label),
-            Self::Arithmetic(_, left, right) => left.groups_by(label) || right.groups_by(label),
+            Self::Arithmetic(_, left, right) | Self::Above(left, right) | Self::Or(left, right) => {
+                left.groups_by(label) || right.groups_by(label)
+            }
             Self::Number(_) | Self::Series(_) | Self::Over(..) => false,
         }
     }
@@ -155,7 +163,7 @@ impl Query {
             Self::Number(_) => {}
             Self::Series(selector) | Self::Over(_, selector, _) => see(selector),
             Self::Aggregate(_, _, of) => of.selectors(see),
-            Self::Arithmetic(_, left, right) => {
+            Self::Arithmetic(_, left, right) | Self::Above(left, right) | Self::Or(left, right) => {
                 left.selectors(see);
                 right.selectors(see);
             }

@@ -53,6 +53,7 @@ async fn world(adapter: &Arc<Adapter>) -> World {
         tls: config.kubelet_tls.clone(),
         progress: progress.clone(),
         hurry: Arc::default(),
+        listener: None,
     };
     let stop = CancellationToken::new();
     tokio::spawn(gatherer.run(Vec::new, stop.clone()));

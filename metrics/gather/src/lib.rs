@@ -12,10 +12,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 mod connection;
+mod listener;
 mod progress;
 mod schedule;
 mod scrapers;
 
+pub use listener::{AfterRound, Listener};
 pub use progress::Progress;
 pub use schedule::PERIOD;
 
@@ -85,6 +87,7 @@ pub struct Gatherer {
     pub progress: Arc<Progress>,
     /// Somebody waits for what nodes were not asked for before.
     pub hurry: Arc<Notify>,
+    pub listener: Option<Arc<dyn Listener>>,
 }
 
 impl Gatherer {

@@ -6,6 +6,8 @@ use std::time::Duration;
 pub const PERIOD: Duration = Duration::from_secs(15);
 /// Two rounds are at least so far apart: a rate over less would be noise.
 const APART: Duration = Duration::from_secs(5);
+/// But a new leader has no rates until its second round, and nothing is scaled meanwhile.
+pub(crate) const SECOND_ROUND: Duration = Duration::from_secs(3);
 
 /// All nodes are asked close together, so that pods of one Deployment show up together wherever they run; upstream's figures.
 const EACH: Duration = Duration::from_millis(8);
@@ -27,9 +29,9 @@ pub(crate) fn phase(name: &str, nodes: usize) -> Duration {
 /// When a node's next round begins, after `rounds` of which the last began at `last`. Times count from when gathering began.
 pub(crate) fn next(phase: Duration, rounds: u32, last: Duration, now: Duration) -> Duration {
     match rounds {
-        0 => now + phase,
+        0 => now + phase / 2,
         // Only two samples make a rate: the second follows soon.
-        1 => (last + APART).max(now),
+        1 => (last + SECOND_ROUND).max(now),
         _ => {
             let soonest = (last + APART).max(now).saturating_sub(phase);
             let periods = soonest.as_nanos().div_ceil(PERIOD.as_nanos());
@@ -46,9 +48,9 @@ mod tests {
     fn rounds_keep_to_their_moment() {
         let seconds = Duration::from_secs_f64;
         for (phase, rounds, last, now, then) in [
-            (1.5, 0, 0.0, 0.0, 1.5),
-            (1.5, 0, 0.0, 100.0, 101.5),
-            (1.5, 1, 1.5, 1.6, 6.5),
+            (1.5, 0, 0.0, 0.0, 0.75),
+            (1.5, 0, 0.0, 100.0, 100.75),
+            (1.5, 1, 1.5, 1.6, 4.5),
             (1.5, 2, 6.5, 6.6, 16.5),
             // Began late, and too near to the second: the next moment.
             (1.5, 2, 13.0, 13.1, 31.5),
@@ -59,6 +61,12 @@ mod tests {
             let got = next(seconds(phase), rounds, seconds(last), seconds(now));
             assert_eq!(got, seconds(then), "{phase} {rounds} {last} {now}");
         }
+    }
+
+    #[test]
+    fn a_new_leader_has_two_samples_of_every_node_within_five_seconds() {
+        let first = next(SPREAD, 0, Duration::ZERO, Duration::ZERO);
+        assert!(next(SPREAD, 1, first, first) <= Duration::from_secs(5));
     }
 
     #[test]

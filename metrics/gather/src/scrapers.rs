@@ -1,15 +1,21 @@
 //! One scrape task for each node, started and stopped as nodes are added and deleted.
 
 use crate::connection::Connection;
+use crate::listener::{self, AfterRound, Listener, Transport};
 use crate::{Gatherer, LOOK, Node, READ_AT_ONCE, Reading, WITHIN, schedule};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::sync::{Mutex, Semaphore, mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+
+/// Between the extra rounds that nodes ask for: those of one node, and those of all.
+const EXTRA_OF_NODE: Duration = Duration::from_millis(500);
+const EXTRA_OF_ALL: Duration = Duration::from_millis(10);
+const QUEUED_EXTRA: usize = 4;
 
 /// What all tasks share.
 struct Shared {
@@ -18,6 +24,9 @@ struct Shared {
     began: Instant,
     /// How many there are.
     nodes: AtomicUsize,
+    is_listening: watch::Sender<bool>,
+    /// Held before each extra round.
+    pace: Mutex<()>,
 }
 
 type Task = AbortOnDropHandle<()>;
@@ -32,6 +41,8 @@ pub(crate) async fn gather(
         places: Semaphore::new(READ_AT_ONCE),
         began: Instant::now(),
         nodes: AtomicUsize::new(0),
+        is_listening: watch::Sender::new(false),
+        pace: Mutex::new(()),
     });
     let mut tasks: BTreeMap<String, (Node, Task)> = BTreeMap::new();
     let first = nodes();
@@ -40,6 +51,8 @@ pub(crate) async fn gather(
     let mut found = Some(first);
     while let Some(there) = found {
         shared.nodes.store(there.len(), Ordering::Relaxed);
+        let is_needed = (shared.gatherer.listener.as_ref()).is_some_and(|it| it.is_needed());
+        (shared.is_listening).send_if_modified(|it| std::mem::replace(it, is_needed) != is_needed);
         let mut there: BTreeMap<String, Node> = there
             .into_iter()
             .map(|node| (node.name.clone(), node))
@@ -77,23 +90,91 @@ async fn end(shared: &Shared, name: &str, task: Task) {
     }
 }
 
-/// Asks one node, round after round.
 async fn follow(shared: Arc<Shared>, node: Node) {
+    let (requests, extra) = mpsc::channel(QUEUED_EXTRA);
+    let listening = async {
+        if let Some(listener) = &shared.gatherer.listener {
+            let polls = Polls {
+                shared: &shared,
+                node: &node,
+                listener: &**listener,
+                connection: None,
+            };
+            let is_needed = shared.is_listening.subscribe();
+            let (name, places) = (&node.name, &shared.places);
+            listener::listen(listener, name, polls, places, is_needed, requests).await;
+        }
+    };
+    tokio::join!(scrape(&shared, &node, extra), listening);
+}
+
+struct Polls<'a> {
+    shared: &'a Shared,
+    node: &'a Node,
+    listener: &'a dyn Listener,
+    connection: Option<Connection>,
+}
+
+impl Transport for Polls<'_> {
+    async fn post(&mut self, body: Vec<u8>, places: &Semaphore) -> Result<bytes::Bytes, String> {
+        let connection = match self.connection.take().filter(Connection::is_open) {
+            Some(open) => open,
+            None => Box::pin(Connection::open(
+                self.node,
+                self.shared.gatherer.tls.clone(),
+            ))
+            .await
+            .map_err(|error| error.to_string())?,
+        };
+        let (path, most) = (self.listener.path(), self.listener.limits().0);
+        let asked = (self.connection.insert(connection)).ask(path, body.into(), most, places);
+        let (answer, _) = asked.await.map_err(|error| error.to_string())?;
+        Ok(answer.body)
+    }
+
+    fn close(&mut self) {
+        self.connection = None;
+    }
+}
+
+/// Asks one node, round after round.
+async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRound>) {
+    let (mut after_round, mut earliest_extra) = (Vec::new(), Instant::now());
     let (mut rounds, mut last) = (0_u32, Duration::ZERO);
-    let mut connection = None;
+    let (mut connection, mut planned) = (None, None);
     let mut silent = vec![false; shared.gatherer.readings.len()];
     loop {
         let phase = schedule::phase(&node.name, shared.nodes.load(Ordering::Relaxed));
-        let due = schedule::next(phase, rounds, last, shared.began.elapsed());
-        let due = shared.began + due;
-        while timeout_at(due, shared.gatherer.hurry.notified())
-            .await
-            .is_ok()
-        {
-            round(&shared, &node, &mut connection, &mut silent, true).await;
+        let due = || shared.began + schedule::next(phase, rounds, last, shared.began.elapsed());
+        let due = *planned.get_or_insert_with(due);
+        let requested = async {
+            after_round.push(extra.recv().await?);
+            sleep_until(earliest_extra).await;
+            let _turn = shared.pace.lock().await;
+            sleep(EXTRA_OF_ALL).await;
+            earliest_extra = Instant::now() + EXTRA_OF_NODE;
+            Some(())
+        };
+        let hurried = tokio::select! {
+            biased;
+            () = sleep_until(due) => false,
+            () = shared.gatherer.hurry.notified() => true,
+            Some(()) = requested => true,
+        };
+        after_round.extend(std::iter::from_fn(|| extra.try_recv().ok()).take(QUEUED_EXTRA));
+        let began = Instant::now();
+        // A dead node, such as the previous leader's, must not keep a new leader from serving metrics.
+        let within = if rounds == 0 {
+            schedule::SECOND_ROUND
+        } else {
+            WITHIN
+        };
+        round(shared, node, &mut connection, &mut silent, hurried, within).await;
+        after_round.drain(..).for_each(|then| then());
+        if hurried {
+            continue;
         }
-        last = shared.began.elapsed();
-        round(&shared, &node, &mut connection, &mut silent, false).await;
+        (last, planned) = (began - shared.began, None);
         rounds = rounds.saturating_add(1);
         if rounds > 1 || silent.first() == Some(&true) {
             shared.gatherer.progress.settled(&node.name);
@@ -108,8 +189,9 @@ async fn round(
     connection: &mut Option<Connection>,
     silent: &mut [bool],
     hurried: bool,
+    within: Duration,
 ) {
-    let until = Instant::now() + WITHIN;
+    let until = Instant::now() + within;
     for (reading, silent) in shared.gatherer.readings.iter().zip(silent) {
         if hurried && !reading.hurries() {
             continue;
@@ -118,7 +200,7 @@ async fn round(
         let outcome = timeout_at(until, asked).await.unwrap_or_else(|_| {
             // Cut off in the middle of something.
             *connection = None;
-            Err(format!("no answer within {WITHIN:?}"))
+            Err(format!("no answer within {within:?}"))
         });
         tell(&node.name, reading.path(), &outcome, silent);
         if outcome.is_err() {

@@ -155,6 +155,7 @@ async fn each_node_holds_up_only_itself() {
         tls: client(&authority),
         progress: progress.clone(),
         hurry: Arc::default(),
+        listener: None,
     };
     assert!(!progress.is_known());
     let stop = CancellationToken::new();

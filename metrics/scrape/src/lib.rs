@@ -4,9 +4,11 @@
 //! Pure: the node's daemon does the asking, `caravel-adapter` makes metrics of the series. Whatever a pod sends, memory and
 //! time stay within the limits named here.
 
+pub mod changes;
 pub mod exposition;
 mod names;
 pub mod relabel;
+pub mod rise;
 mod selector;
 mod series;
 pub mod share;

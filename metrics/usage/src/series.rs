@@ -77,6 +77,25 @@ impl Series {
         Self { last: point, rate }
     }
 
+    /// The series after the node's own measurement of `before` and `after`. `None` if that is older, or of another container.
+    pub(crate) fn measured(
+        &self,
+        at: i64,
+        [before, after]: [u64; 2],
+        window: Duration,
+    ) -> Option<Self> {
+        let is_later = at > self.last.at && after >= self.last.cpu_nanos;
+        let rate = over(after.checked_sub(before)?, window).filter(|_| is_later)?;
+        Some(Self {
+            last: Point {
+                at,
+                cpu_nanos: after,
+                ..self.last
+            },
+            rate: Some(rate),
+        })
+    }
+
     pub(crate) fn usage(&self) -> Option<Usage> {
         let (cpu_nanos, window) = self.rate?;
         Some(Usage {

@@ -4,6 +4,7 @@ use crate::decode::{self, Page};
 use crate::history::{History, Sample};
 use crate::series::{Gap, Point, Series, Usage};
 use caravel_gather::{Answer, PERIOD, Reading, Unreadable};
+use caravel_scrape::changes::PodRise;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,6 +15,11 @@ use tokio::time::Instant;
 const KEPT: Duration = Duration::from_secs(40);
 /// The longest page: some 10,000 containers.
 const MOST: usize = 4 * 1024 * 1024;
+
+/// A rise that a node reported stands for this long: a rate from its end to a scrape right after it would be noise.
+const RISE_KEPT: Duration = Duration::from_secs(5);
+/// How long a report may have been on its way.
+const IN_TRANSIT: Duration = Duration::from_secs(1);
 
 /// Of all nodes.
 #[derive(Default)]
@@ -28,6 +34,20 @@ impl Usages {
     pub fn of_node(&self, node: &str) -> Option<Arc<Window>> {
         let window = self.windows.read().get(node).cloned();
         window.filter(|window| window.heard.elapsed() < KEPT)
+    }
+
+    /// Replaces the CPU usage of the pods that rose since the node's last scrape. The others keep their longer window.
+    pub fn rose(&self, node: &str, rises: &[PodRise]) {
+        let mut windows = self.windows.write();
+        let Some(window) = windows.get_mut(node).filter(|_| !rises.is_empty()) else {
+            return;
+        };
+        let window = Arc::make_mut(window);
+        for rise in rises {
+            if let Some(place) = window.place(&rise.namespace, &rise.name) {
+                window.pods[place].rose(rise);
+            }
+        }
     }
 
     /// The last hour of a node, or of a pod (namespace, name) on it.
@@ -79,7 +99,7 @@ impl Reading for Usages {
 }
 
 /// What one node told, at one time.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Window {
     asked: Instant,
     heard: Instant,
@@ -88,14 +108,31 @@ pub struct Window {
     pods: Vec<Pod>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Pod {
     namespace: Box<str>,
     name: Box<str>,
     containers: Box<[Container]>,
+    /// When its node reported a rise, if that is its last sample.
+    rose: Option<Instant>,
 }
 
-#[derive(Debug)]
+impl Pod {
+    fn rose(&mut self, rise: &PodRise) {
+        let window = Duration::from_millis(rise.window_ms.into());
+        let containers = self.containers.iter().map(|container| {
+            let cpu = (rise.containers.iter()).find(|cpu| cpu.name == *container.name)?;
+            let series = (container.series).measured(rise.at, [cpu.before, cpu.after], window)?;
+            let name = container.name.clone();
+            Some(Container { name, series })
+        });
+        if let Some(containers) = containers.collect() {
+            (self.containers, self.rose) = (containers, Some(Instant::now()));
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
 struct Container {
     name: Box<str>,
     series: Series,
@@ -135,10 +172,13 @@ impl Window {
     }
 
     fn find(&self, namespace: &str, name: &str) -> Option<&Pod> {
-        let place = self
-            .pods
-            .binary_search_by(|pod| (&*pod.namespace, &*pod.name).cmp(&(namespace, name)));
-        self.pods.get(place.ok()?)
+        self.pods.get(self.place(namespace, name)?)
+    }
+
+    fn place(&self, namespace: &str, name: &str) -> Option<usize> {
+        self.pods
+            .binary_search_by(|pod| (&*pod.namespace, &*pod.name).cmp(&(namespace, name)))
+            .ok()
     }
 
     /// The window after one more answer. What the node no longer tells of is gone.
@@ -147,21 +187,32 @@ impl Window {
             least: answer.asked.duration_since(before.heard),
             most: answer.heard.duration_since(before.asked),
         });
-        let next = |last: Option<&Series>, point: Point| Series::next(last.zip(gap), point, PERIOD);
+        let next = |last: Option<&Series>, gap: Option<Gap>, point: Point| {
+            Series::next(last.zip(gap), point, PERIOD)
+        };
         let pods = page.pods.iter().map(|pod| {
             let old = before.and_then(|before| before.find(pod.namespace, pod.name));
+            let gap = match old.and_then(|old| Some((old, old.rose?))) {
+                Some((old, rose)) if answer.asked < rose + RISE_KEPT => return old.clone(),
+                Some((_, rose)) => Some(Gap {
+                    least: answer.asked - rose,
+                    most: answer.heard - rose + IN_TRANSIT,
+                }),
+                None => gap,
+            };
             let containers = pod.containers.iter().map(|(name, point)| {
                 let old = old.map_or(&[][..], |old| &old.containers);
                 let old = old.iter().find(|old| &*old.name == *name);
                 Container {
                     name: (*name).into(),
-                    series: next(old.map(|old| &old.series), *point),
+                    series: next(old.map(|old| &old.series), gap, *point),
                 }
             });
             Pod {
                 namespace: pod.namespace.into(),
                 name: pod.name.into(),
                 containers: containers.collect(),
+                rose: None,
             }
         });
         Self {
@@ -170,7 +221,7 @@ impl Window {
             pods: pods.collect(),
             node: page
                 .node
-                .map(|point| next(before.and_then(|before| before.node.as_ref()), point)),
+                .map(|point| next(before.and_then(|before| before.node.as_ref()), gap, point)),
         }
     }
 }
@@ -190,6 +241,49 @@ mod tests {
             text += &format!("container_memory_working_set_bytes{labels} 4096 {at}\n");
         }
         text
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reported_rise_counts_at_once_and_the_next_scrape_does_not_dilute_it() {
+        let (usages, start) = (Usages::default(), Instant::now());
+        let wait = |seconds| tokio::time::sleep_until(start + Duration::from_secs(seconds));
+        let millicores = || {
+            let window = usages.of_node("a").unwrap();
+            window.pod("n", "p").unwrap()[0].usage.cpu_nanos / 1_000_000
+        };
+        let scrape = async |seconds: u64, cpu| {
+            wait(seconds).await;
+            let (asked, heard) = (Instant::now(), Instant::now());
+            let body = page(1000 * seconds as i64, &[("x", cpu)]).into();
+            usages.take("a", Answer { body, asked, heard }).unwrap();
+        };
+        let rise = |node, seconds: i64, before: u64, after: u64| {
+            let cpu = caravel_scrape::changes::ContainerCpu {
+                name: "x".into(),
+                before: before * 1_000_000_000,
+                after: after * 1_000_000_000,
+            };
+            let rise = PodRise {
+                namespace: "n".into(),
+                name: "p".into(),
+                at: 1000 * seconds,
+                window_ms: 1000,
+                containers: vec![cpu],
+            };
+            usages.rose(node, &[rise]);
+            millicores()
+        };
+        scrape(100, 1.0).await;
+        scrape(115, 1.0).await;
+        wait(128).await;
+        assert_eq!(rise("b", 128, 2, 3), 0, "of another node");
+        assert_eq!(rise("a", 114, 2, 3), 0, "older than the scrape");
+        assert_eq!(rise("a", 128, 3, 2), 0, "a counter that fell");
+        assert_eq!(rise("a", 128, 2, 3), 1000);
+        scrape(130, 5.0).await;
+        assert_eq!(millicores(), 1000);
+        scrape(145, 20.0).await;
+        assert_eq!(millicores(), 1000);
     }
 
     #[tokio::test(start_paused = true)]

@@ -320,6 +320,7 @@ pub async fn run_with(
             slices,
         ));
         tasks.start(scraping::keep(context.clone(), scraped.clone()));
+        tasks.start(scraping::watch(context.clone(), scraped.clone()));
         tasks.start(static_pods::mirror::keep(
             context.clone(),
             nodes.clone(),

@@ -4,15 +4,19 @@
 //! the others nothing. Only while a server asks: where a Prometheus is the source of the cluster's metrics, nobody does.
 //! What goes wrong is told as an event of the pod. `caravel_scrape` says which pods are asked, and keeps what they tell.
 
+mod cpu;
 mod ingress;
 mod page;
+mod reports;
 mod schedule;
+mod traffic;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
+use caravel_ingress_rules::traffic::Traffic;
 use caravel_scrape::exposition::{self, BadPage, Format};
 use caravel_scrape::wire::{Answer, Monitored, SeriesRequest};
 use caravel_scrape::{Recorded, Target, Windows, relabel};
@@ -41,6 +45,10 @@ const MOST_SERIES: usize = 10_000;
 /// What the pods told, and when a server last wanted to know.
 pub(crate) struct Scraped {
     pub ingress: ingress::Proxy,
+    pub reports: reports::Reports,
+    rises: traffic::Rises,
+    /// When the proxy was last sampled, and the namespaces that it had then.
+    proxied: Mutex<(Option<Instant>, BTreeSet<String>)>,
     began: Instant,
     windows: Mutex<Windows>,
     asked: Mutex<Option<Instant>>,
@@ -52,6 +60,9 @@ impl Scraped {
     pub fn new(node: &str, run_dir: &std::path::Path) -> Self {
         Self {
             ingress: ingress::Proxy::new(run_dir),
+            reports: reports::Reports::default(),
+            rises: traffic::Rises::default(),
+            proxied: Mutex::default(),
             began: Instant::now(),
             windows: Mutex::new(Windows::new(node)),
             asked: Mutex::new(None),
@@ -59,10 +70,33 @@ impl Scraped {
         }
     }
 
-    pub fn answer(&self, ask: &SeriesRequest) -> Answer {
+    pub async fn answer(&self, ask: &SeriesRequest) -> Answer {
+        self.sample_proxy(ingress::FRESH).await;
         *self.asked.lock() = Some(Instant::now());
         *self.monitored.lock() = ask.monitored.iter().cloned().map(Arc::new).collect();
         self.windows.lock().answer(ask, self.now())
+    }
+
+    async fn sample_proxy(&self, unless_within: Duration) {
+        {
+            let last = &mut self.proxied.lock().0;
+            if last.is_some_and(|at| at.elapsed() < unless_within) {
+                return;
+            }
+            *last = Some(Instant::now());
+        }
+        let mut traffic = self.ingress.traffic().await;
+        self.proxied.lock().1 = traffic.iter().map(|it| it.namespace.clone()).collect();
+        traffic.retain(|it| !self.rises.is_recent(&it.namespace));
+        self.record_traffic(traffic);
+    }
+
+    fn record_traffic(&self, traffic: Vec<Traffic>) {
+        for (of, samples) in ingress::pages(traffic) {
+            if let Err(why) = self.windows.lock().record(of, self.now(), samples) {
+                tracing::warn!(why, "the metrics of a namespace's Ingresses are not kept");
+            }
+        }
     }
 
     fn is_wanted(&self) -> bool {
@@ -81,11 +115,22 @@ struct Read {
     outcome: Result<(), String>,
 }
 
+/// Watches for changes of load between scrapes, until the node's daemon ends.
+pub(crate) async fn watch(context: Arc<NodeContext>, scraped: Arc<Scraped>) {
+    let (proxy, reports) = (&scraped.ingress, &scraped.reports);
+    let record = |traffic| caravel_threads::blocking(|| scraped.record_traffic(traffic));
+    tokio::select! {
+        () = context.shutdown.cancelled() => {}
+        () = cpu::watch(&context, reports) => {}
+        () = scraped.rises.follow(proxy, reports) => {}
+        () = scraped.rises.measure(proxy, reports, record) => {}
+    }
+}
+
 /// Runs until the node's daemon ends.
 pub(crate) async fn keep(context: Arc<NodeContext>, scraped: Arc<Scraped>) {
     let mut schedule = Schedule::default();
     let mut reading: JoinSet<Read> = JoinSet::new();
-    let (mut proxied, mut proxy_due) = (Vec::new(), Instant::now());
     loop {
         tokio::select! {
             () = context.shutdown.cancelled() => return,
@@ -102,15 +147,8 @@ pub(crate) async fn keep(context: Arc<NodeContext>, scraped: Arc<Scraped>) {
             }
             () = tokio::time::sleep(LOOK) => {}
         }
-        if proxy_due <= Instant::now() && scraped.is_wanted() {
-            proxy_due = Instant::now() + ingress::PERIOD;
-            proxied.clear();
-            for (of, samples) in scraped.ingress.samples().await {
-                proxied.push(of.key.clone());
-                if let Err(why) = scraped.windows.lock().record(of, scraped.now(), samples) {
-                    tracing::warn!(why, "the metrics of a namespace's Ingresses are not kept");
-                }
-            }
+        if scraped.is_wanted() {
+            scraped.sample_proxy(ingress::PERIOD).await;
         }
         let targets = if scraped.is_wanted() {
             targets(context.pods.list(), &scraped.monitored.lock())
@@ -120,7 +158,9 @@ pub(crate) async fn keep(context: Arc<NodeContext>, scraped: Arc<Scraped>) {
         scraped.windows.lock().retain(
             |key| {
                 targets.contains_key(key)
-                    || proxied.binary_search_by(|it| it.as_str().cmp(key)).is_ok()
+                    || key.strip_prefix(ingress::KEY).is_some_and(|it| {
+                        scraped.proxied.lock().1.contains(it) || scraped.rises.is_recent(it)
+                    })
             },
             scraped.now(),
         );

@@ -205,6 +205,9 @@ async fn handle(
         ["metrics", "pods"] if method == Method::POST => {
             caravel_threads::offload(stats::scraped::answer(&state, request)).await
         }
+        ["metrics", "changes"] if method == Method::POST => {
+            stats::scraped::changes(&state, request).await
+        }
         ["stats", "summary"] if read_only => {
             caravel_threads::offload(stats::summary::answer(
                 &state,

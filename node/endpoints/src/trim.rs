@@ -57,8 +57,12 @@ impl Trim for EndpointSlice {
         labels
             .iter_mut()
             .for_each(|all| all.retain(|key, _| key == caravel_net::SERVICE_NAME_LABEL));
+        let annotations = self.metadata.annotations.as_mut();
+        let sleep = annotations.and_then(|all| all.remove_entry(caravel_net::SCALE_TO_ZERO));
+        let sleep = sleep.filter(|(_, state)| state.len() <= caravel_net::ASLEEP.len());
         self.metadata = ObjectMeta {
             labels,
+            annotations: sleep.map(|it| [it].into()),
             ..only_name(&mut self.metadata)
         };
         self.ports = first(self.ports.take(), ports);

@@ -25,6 +25,7 @@ pub(crate) struct Shared {
     pub access_log: AccessLog,
     pub certificates: Loaded,
     pub mirrors: Mirrors,
+    pub held: crate::hold::Queue,
 }
 
 /// Where a connection came into a Gateway.

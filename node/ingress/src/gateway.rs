@@ -13,8 +13,10 @@ use caravel_endpoints::ServiceIndex;
 use caravel_gateway::config::{self, Backend, Config, Route};
 use caravel_gateway::table::{Compiled, Table};
 use caravel_ingress_rules::Port;
+use caravel_ingress_rules::traffic::{self, Traffic};
 
 use crate::backend_tls::BackendTls;
+use crate::traffic::Counter;
 use crate::upstreams::{Slot, Upstreams};
 pub(crate) use accept::{Accepted, accept};
 pub(crate) use configs::Configs;
@@ -27,8 +29,28 @@ pub(crate) struct Gateways {
     /// By node port.
     pub ports: Arc<BTreeMap<u16, Arc<Frontend>>>,
     table: Table<Vec<Target>>,
+    /// By the name of their ConfigMap.
+    routes: imbl::HashMap<String, Arc<Compiled<Vec<Target>>>>,
     /// Whether there is any, even one that has no node port yet.
     pub exist: bool,
+}
+
+impl Gateways {
+    pub fn traffic(&self) -> Vec<Traffic> {
+        let of_route = |compiled: &Arc<Compiled<Vec<Target>>>| {
+            let route = traffic::Route {
+                name: compiled.route.name.clone(),
+                is_grpc: compiled.route.is_grpc,
+            };
+            let counters = counters(compiled).into_iter();
+            counters.map(move |(service, counter)| Traffic {
+                ingress: String::new(),
+                route: Some(route.clone()),
+                ..counter.read(&service, &service.name)
+            })
+        };
+        self.routes.values().flat_map(of_route).collect()
+    }
 }
 
 /// One port of a Gateway.
@@ -43,6 +65,8 @@ pub(crate) struct Frontend {
 /// One of a route's Services.
 pub(crate) struct Target {
     upstream: Slot,
+    /// Shared by the ports of one Service.
+    counter: Arc<Counter>,
     tls: Option<BackendTls>,
 }
 
@@ -50,9 +74,8 @@ pub(crate) struct Target {
 #[derive(Default)]
 pub(crate) struct Builder {
     pub current: Gateways,
-    /// Both by the name of their ConfigMap.
+    /// By the name of their ConfigMap.
     frontends: HashMap<String, Vec<Arc<Frontend>>>,
-    routes: HashMap<String, Arc<Compiled<Vec<Target>>>>,
 }
 
 impl Builder {
@@ -64,7 +87,7 @@ impl Builder {
         upstreams: &mut Upstreams,
         services: &ServiceIndex,
     ) {
-        let old_route = self.routes.remove(&name);
+        let old_route = self.current.routes.remove(&name);
         let mut has_other_ports = self.frontends.remove(&name).is_some();
         match config {
             Some(Config::Gateway(gateway)) => {
@@ -72,11 +95,12 @@ impl Builder {
                 has_other_ports = true;
             }
             Some(Config::Route(route)) => {
-                match Compiled::new(route, |it| targets(it, upstreams, services)) {
+                let kept = old_route.as_deref().map(counters).unwrap_or_default();
+                match Compiled::new(route, |it| targets(it, kept, upstreams, services)) {
                     Ok(compiled) => {
                         let compiled = Arc::new(compiled);
                         self.current.table.insert(&compiled);
-                        self.routes.insert(name, compiled);
+                        self.current.routes.insert(name, compiled);
                     }
                     Err(error) => tracing::warn!(config = name, error, "a route is not served"),
                 }
@@ -108,13 +132,27 @@ fn frontends(gateway: config::Gateway) -> Vec<Arc<Frontend>> {
     ports.cloned().map(frontend).map(Arc::new).collect()
 }
 
-fn targets(route: &Route, upstreams: &mut Upstreams, services: &ServiceIndex) -> Vec<Target> {
+fn counters(route: &Compiled<Vec<Target>>) -> BTreeMap<ObjectName, Arc<Counter>> {
+    let targets = route.route.services.iter().zip(&route.targets);
+    targets
+        .map(|(service, target)| (service.name.clone(), target.counter.clone()))
+        .collect()
+}
+
+/// The Services that a changed route keeps keep their counts.
+fn targets(
+    route: &Route,
+    mut counters: BTreeMap<ObjectName, Arc<Counter>>,
+    upstreams: &mut Upstreams,
+    services: &ServiceIndex,
+) -> Vec<Target> {
     let target = |service: &config::Service| Target {
         upstream: upstreams.acquire_port(
             &service.name,
             &Port::Number(service.port.into()),
             services,
         ),
+        counter: counters.entry(service.name.clone()).or_default().clone(),
         tls: service.tls.as_ref().map(BackendTls::new),
     };
     route.services.iter().map(target).collect()

@@ -15,8 +15,11 @@ mod demand;
 mod destination;
 mod gateway;
 mod headers;
+mod hold;
+mod load;
 mod pool;
 mod proxy;
+mod reporter;
 mod routes;
 mod server;
 mod shares;
@@ -30,11 +33,17 @@ mod upstreams;
 pub use demand::{Demand, demand};
 pub use server::{Config, LONGEST_EXIT};
 
-use caravel_ingress_rules::traffic::{LISTENERS, SOCKET};
+use caravel_ingress_rules::traffic::{LISTENERS, LOAD_SOCKET, SOCKET};
 use std::sync::Arc;
 
 /// What the proxy creates in [`Config::run_dir`] for the node's daemon and for its own successor.
-pub const SHARED_FILES: &[&str] = &[SOCKET, LISTENERS, "ingress.80.lock", "ingress.443.lock"];
+pub const SHARED_FILES: &[&str] = &[
+    SOCKET,
+    LOAD_SOCKET,
+    LISTENERS,
+    "ingress.80.lock",
+    "ingress.443.lock",
+];
 
 /// Serves until `shutdown`, or until no Ingress needs it, and then lets open requests finish. If `shutdown` yields true, another
 /// process is to replace this one, and the ports stay open until that listens.
@@ -48,7 +57,8 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
     let states = current.subscribe();
     let read = || {
         let state = states.borrow().clone();
-        state.map(|it| it.routes.traffic()).unwrap_or_default()
+        let traffic = state.map(|it| [it.routes.traffic(), it.gateways.traffic()].concat());
+        traffic.unwrap_or_default()
     };
     let feed = certificates::follow(config.client.clone(), certificates.clone());
     let changes = Arc::<changes::Changes>::default();
@@ -56,6 +66,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
     let source = source::follow(config.client.clone(), changes, current, certificates);
     tokio::select! {
         () = traffic::serve(&config.run_dir, read) => {}
+        () = spawn::source(reporter::serve(config.run_dir.clone(), server.loads())) => {}
         () = spawn::source(Box::pin(feed)) => {}
         () = spawn::source(Box::pin(ingresses)) => {}
         () = spawn::source(Box::pin(source)) => {}

@@ -20,7 +20,7 @@ use crate::body::{self, Body, Cut};
 use crate::connection::Connection;
 use crate::destination::Destination;
 use crate::headers;
-use crate::shares::{Account, BACKEND_COST, Charge, Full, size_of_headers};
+use crate::shares::{Account, BACKEND_COST, Full, size_of_headers};
 use crate::spawn;
 use crate::state::State;
 
@@ -68,6 +68,7 @@ pub(crate) async fn handle(
     } else {
         let destination = Destination {
             upstream: target.upstream.read().clone(),
+            counter: target.counter.clone(),
             tls: options.backend_tls.then(BackendTls::unverified),
             is_grpc: options.is_grpc,
             max_body: options.max_body,
@@ -129,7 +130,7 @@ pub(crate) async fn pass(
     if body.size_hint().lower() > max_body {
         return refusal(Cut::TooLarge);
     }
-    if upstream.addresses.is_empty() {
+    if upstream.addresses.is_empty() && !upstream.can_sleep {
         return page(StatusCode::SERVICE_UNAVAILABLE, "no endpoints available\n");
     }
     let account = &connection.account;
@@ -143,6 +144,17 @@ pub(crate) async fn pass(
     ) else {
         return refusal(Cut::OverShare);
     };
+    let open = connection.shared.held.loads.open(&upstream.load);
+    let charge = (charge, open, destination.counter.begin());
+    let mut woken = None;
+    if destination.is_asleep() {
+        let (_busy, shared) = (connection.track(timeout), &connection.shared);
+        match Box::pin(destination.wake(&shared.held, &shared.pool, namespace)).await {
+            Ok(pods) => woken = Some(pods),
+            Err(refusal) => return unwoken(refusal),
+        }
+    }
+    let pods = woken.as_deref().unwrap_or(&upstream.addresses);
     let upgrade = (head.extensions.remove::<OnUpgrade>()).filter(|_| headers::is_websocket(&head));
     let http2 =
         upgrade.is_none() && (upstream.h2c || destination.is_grpc || headers::is_grpc(&head));
@@ -154,7 +166,7 @@ pub(crate) async fn pass(
     let mut request = Request::from_parts(head, body);
     modify(&mut request);
     let (pool, tls) = (&connection.shared.pool, destination.tls.as_ref());
-    let mut sent = std::pin::pin!(pool.send(namespace, &upstream.addresses, tls, request));
+    let mut sent = std::pin::pin!(pool.send(namespace, pods, tls, request));
     // An upload that goes on is no silence of the backend.
     let deadline = || progress.lock().last_frame + timeout;
     let result = loop {
@@ -208,7 +220,7 @@ pub(crate) async fn pass(
 
 fn tunnel(
     connection: Arc<Connection>,
-    (backend, charge): (Arc<Account>, Charge),
+    (backend, charge): (Arc<Account>, impl Send + 'static),
     client: OnUpgrade,
     pod: OnUpgrade,
 ) {
@@ -260,6 +272,11 @@ fn refusal(cut: Cut) -> Response<Body> {
             "too many open requests from this address\n",
         )),
     }
+}
+
+fn unwoken(refusal: crate::hold::Refusal) -> Response<Body> {
+    let (status, text) = refusal.page();
+    retry_later(page(status, text))
 }
 
 fn retry_later(mut response: Response<Body>) -> Response<Body> {

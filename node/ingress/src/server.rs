@@ -91,6 +91,10 @@ impl ResolvesServerCert for Resolver {
 }
 
 impl Server {
+    pub fn loads(&self) -> Arc<crate::load::Loads> {
+        self.shared.held.loads.clone()
+    }
+
     pub fn new(current: Current, certificates: Loaded) -> anyhow::Result<Self> {
         let made = rcgen::generate_simple_self_signed(["ingress.invalid".to_owned()])?;
         let (chain, key) = (made.cert.pem(), made.signing_key.serialize_pem());

@@ -1,14 +1,17 @@
-//! Counts each Ingress's requests to each of its Services, and gives the counts to the node's daemon.
+//! Counts each Ingress's and each route's requests to each of its Services, and gives the counts to the node's daemon.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use caravel_api::ObjectName;
 use caravel_ingress_rules::traffic::{SOCKET, Traffic};
 use http::StatusCode;
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
+use tokio::time::Instant;
 
 const WITHIN: Duration = Duration::from_secs(2);
 
@@ -16,9 +19,43 @@ const WITHIN: Duration = Duration::from_secs(2);
 pub(crate) struct Counter {
     requests: [AtomicU64; 5],
     micros: AtomicU64,
+    in_flight: Mutex<Integral>,
+}
+
+/// Unlike a gauge, it misses no request between two samples.
+#[derive(Default)]
+struct Integral {
+    open: u32,
+    /// The sum of all requests' durations, up to `until`.
+    total: Duration,
+    until: Option<Instant>,
+}
+
+impl Integral {
+    fn advance(&mut self) -> &mut Self {
+        let now = Instant::now();
+        if let Some(until) = self.until.replace(now) {
+            self.total += (now - until) * self.open;
+        }
+        self
+    }
+}
+
+/// A request is in flight until this is dropped.
+pub(crate) struct InFlight(Arc<Counter>);
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.in_flight.lock().advance().open -= 1;
+    }
 }
 
 impl Counter {
+    pub fn begin(self: &Arc<Self>) -> InFlight {
+        self.in_flight.lock().advance().open += 1;
+        InFlight(self.clone())
+    }
+
     pub fn count(&self, status: StatusCode, took: Duration) {
         let class = usize::from(status.as_u16() / 100).clamp(1, 5);
         self.requests[class - 1].fetch_add(1, Relaxed);
@@ -29,24 +66,30 @@ impl Counter {
         Traffic {
             namespace: ingress.namespace.clone(),
             ingress: ingress.name.clone(),
+            route: None,
             service: service.to_owned(),
             requests: self.requests.each_ref().map(|it| it.load(Relaxed)),
             seconds: self.micros.load(Relaxed) as f64 / 1e6,
+            in_flight_seconds: self.in_flight.lock().advance().total.as_secs_f64(),
         }
     }
 }
 
-/// Never returns. A successor takes the socket's path over.
-pub(crate) async fn serve(run_dir: &Path, read: impl Fn() -> Vec<Traffic>) {
-    let path = run_dir.join(SOCKET);
-    _ = std::fs::remove_file(&path);
-    let listener = match UnixListener::bind(&path) {
+/// Takes the path over from an earlier proxy. Never returns if that fails.
+pub(crate) async fn bind(path: &Path) -> UnixListener {
+    _ = std::fs::remove_file(path);
+    match UnixListener::bind(path) {
         Ok(listener) => listener,
         Err(error) => {
             tracing::warn!(%error, path = %path.display(), "Ingresses have no metrics on this node");
-            return std::future::pending().await;
+            std::future::pending().await
         }
-    };
+    }
+}
+
+/// Never returns.
+pub(crate) async fn serve(run_dir: &Path, read: impl Fn() -> Vec<Traffic>) {
+    let listener = bind(&run_dir.join(SOCKET)).await;
     loop {
         let Ok((mut stream, _)) = listener.accept().await else {
             tokio::time::sleep(WITHIN).await;
@@ -54,5 +97,26 @@ pub(crate) async fn serve(run_dir: &Path, read: impl Fn() -> Vec<Traffic>) {
         };
         let json = caravel_threads::blocking(|| serde_json::to_vec(&read())).unwrap_or_default();
         _ = tokio::time::timeout(WITHIN, stream.write_all(&json)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_in_flight_count_while_they_are_open() {
+        let counter = Arc::<Counter>::default();
+        let after = async |seconds| {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            let traffic = counter.read(&ObjectName::default(), "");
+            traffic.in_flight_seconds as u32
+        };
+        let first = counter.begin();
+        assert_eq!(after(2).await, 2);
+        let second = counter.begin();
+        assert_eq!(after(3).await, 8);
+        drop((first, second));
+        assert_eq!(after(9).await, 8);
     }
 }

@@ -5,9 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
+use caravel_api::storage::annotation;
 use caravel_endpoints::ServiceIndex;
 use caravel_ingress_rules::{Backend, Port};
+use caravel_net::{ASLEEP, SCALE_TO_ZERO};
 use parking_lot::RwLock;
+
+use crate::load::Load;
 
 /// The pods behind one port of a Service.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -15,6 +19,9 @@ pub(crate) struct Upstream {
     pub addresses: Vec<SocketAddr>,
     /// Whether they speak HTTP/2 without TLS.
     pub h2c: bool,
+    /// Whether an autoscaler starts a pod when a request waits for one.
+    pub can_sleep: bool,
+    pub load: Arc<Load>,
 }
 
 /// Shared by all Ingresses that route to one port of a Service.
@@ -37,7 +44,7 @@ impl Upstreams {
         port: &Port,
         index: &ServiceIndex,
     ) -> Slot {
-        let resolve = || (Arc::new(resolve(index, service, port).into()), 0);
+        let resolve = || (Arc::new(resolve(index, Load::of(service), port).into()), 0);
         let ports = self.0.entry(service.clone()).or_default();
         let (slot, users) = ports.entry(port.clone()).or_insert_with(resolve);
         *users += 1;
@@ -66,18 +73,20 @@ impl Upstreams {
     pub fn update(&self, index: &mut ServiceIndex) {
         for service in index.take_changed() {
             for (port, (slot, _)) in self.0.get(&service).into_iter().flatten() {
-                let upstream = resolve(index, &service, port);
+                let upstream = resolve(index, slot.read().load.clone(), port);
                 *slot.write() = upstream;
             }
         }
     }
 }
 
-fn resolve(index: &ServiceIndex, service: &ObjectName, port: &Port) -> Arc<Upstream> {
-    Arc::new(upstream(index, service, port).unwrap_or_default())
+fn resolve(index: &ServiceIndex, load: Arc<Load>, port: &Port) -> Arc<Upstream> {
+    let upstream = upstream(index, &load.service, port).unwrap_or_default();
+    load.publish(upstream.can_sleep, &upstream.addresses);
+    Arc::new(Upstream { load, ..upstream })
 }
 
-/// Ready pods, or if there are none, those that still serve while they terminate.
+/// Ready pods, or if there are none, those that still serve while they terminate. A Service that can sleep waits for a new pod instead.
 fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> Option<Upstream> {
     let service = index.service(service_name)?;
     let ports = service.spec.as_ref()?.ports.iter().flatten();
@@ -88,12 +97,18 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
     })?;
     let name = port.name.as_deref().unwrap_or_default();
     let (mut ready, mut serving) = (Vec::new(), Vec::new());
+    let mut can_sleep = false;
     // A dual-stack Service has each pod twice.
     let family = caravel_net::balancer::families(service)[0];
     for slice in index
         .slices(service_name)
         .filter(|it| it.address_type == family.name())
     {
+        let sleep = annotation(&slice.metadata, SCALE_TO_ZERO);
+        can_sleep |= sleep.is_some();
+        if sleep == Some(ASLEEP) {
+            continue;
+        }
         let mut ports = slice.ports.iter().flatten();
         let number = ports.find(|it| it.name.as_deref().unwrap_or_default() == name);
         let Some(number) = number.and_then(|it| u16::try_from(it.port?).ok()) else {
@@ -105,6 +120,9 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
                 .filter(is_reachable)
                 .map(|ip| SocketAddr::new(ip, number));
             let conditions = endpoint.conditions.clone().unwrap_or_default();
+            if sleep.is_some() && conditions.terminating == Some(true) {
+                continue;
+            }
             if conditions.ready != Some(false) {
                 ready.extend(address);
             } else if conditions.serving == Some(true) {
@@ -119,7 +137,12 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
         port.app_protocol.as_deref(),
         Some("kubernetes.io/h2c" | "h2c" | "grpc")
     );
-    Some(Upstream { addresses, h2c })
+    Some(Upstream {
+        addresses,
+        h2c,
+        can_sleep,
+        load: Arc::default(),
+    })
 }
 
 /// The proxy runs in the node's network, whose loopback and link-local services must stay private.

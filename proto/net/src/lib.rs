@@ -18,3 +18,8 @@ pub use resolv::{Nameserver, ResolvConf};
 
 /// On an EndpointSlice: the name of its Service.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+/// On the EndpointSlices of a Service that a request can wake from zero replicas (ADR 62): [`AWAKE`] or [`ASLEEP`].
+pub const SCALE_TO_ZERO: &str = "caravel.io/scale-to-zero";
+pub const AWAKE: &str = "awake";
+/// Its pods are gone or about to be stopped, and get no new requests.
+pub const ASLEEP: &str = "asleep";

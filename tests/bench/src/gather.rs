@@ -39,6 +39,7 @@ pub async fn run(args: Args) -> Result<()> {
         tls: client(&Shared::below(&args.dir))?,
         progress: progress.clone(),
         hurry: Arc::default(),
+        listener: None,
     };
     let stop = CancellationToken::new();
     let _end = stop.clone().drop_guard();

@@ -18,7 +18,8 @@ use super::measure::{Reading, measure};
 use super::memory::{Memory, Moment};
 use super::replicas::{ReplicaCalculator, Tolerance};
 use super::selection::{AMBIGUOUS, Unselected};
-use super::status::Draft;
+use super::sleep::{DRAIN, Sleep};
+use super::status::{Draft, is_scaled_to_zero};
 
 /// The scale of an autoscaler's target.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -36,6 +37,9 @@ pub struct Observed {
     /// The target's pods, and what was read of each metric; of no account where no metric is needed.
     pub pods: Result<Vec<Arc<Pod>>, Unselected>,
     pub readings: Vec<Result<Reading, String>>,
+    /// The Services whose requests wake it, and whether one of them has requests.
+    pub services: Vec<String>,
+    pub is_in_use: bool,
 }
 
 /// Something to tell as an event.
@@ -67,6 +71,7 @@ pub struct Rescale {
 pub struct Decision {
     pub rescale: Option<Rescale>,
     pub notes: Vec<Note>,
+    pub sleep: Sleep,
     draft: Draft,
     metrics: Vec<MetricStatus>,
 }
@@ -80,16 +85,19 @@ pub enum First {
     Bound(i32, &'static str),
 }
 
-pub fn first(hpa: &HorizontalPodAutoscaler, scale: &Scale) -> First {
+pub fn first(seen: &Observed, scale: &Scale) -> First {
+    let hpa = &seen.hpa;
     let (min, max) = (hpa.spec.min_replicas.unwrap_or(1), hpa.spec.max_replicas);
     match scale.asked {
-        0 => First::Disabled,
+        0 if !is_scaled_to_zero(hpa) => First::Disabled,
         asked if asked > max => {
             First::Bound(max, "Current number of replicas above Spec.MaxReplicas")
         }
         asked if asked < min => {
             First::Bound(min, "Current number of replicas below Spec.MinReplicas")
         }
+        // Like a bound, this needs no metrics and is subject to no policy.
+        0 if seen.is_in_use => First::Bound(1, "A request is waiting for a pod"),
         _ => First::Measure,
     }
 }
@@ -105,12 +113,16 @@ pub fn decide(
     let mut decision = Decision {
         rescale: None,
         notes: Vec::new(),
+        sleep: Sleep::default(),
         draft: Draft::of(&seen.hpa, now),
         metrics: Vec::new(),
     };
+    let (draining, was_asleep) = (memory.draining.take(), Sleep::of(&seen.hpa).is_asleep);
+    let sleep = |is_asleep| Sleep::new(seen.services.clone(), is_asleep);
     let scale = match &seen.scale {
         Ok(scale) => scale,
         Err(error) => {
+            decision.sleep = sleep(was_asleep);
             let why =
                 format!("the HPA controller was unable to get the target's current scale: {error}");
             decision
@@ -124,14 +136,24 @@ pub fn decide(
     decision
         .draft
         .condition("AbleToScale", true, "SucceededGetScale", found);
+    decision.sleep = sleep(scale.asked == 0);
+    if scale.asked > 0 && is_scaled_to_zero(&seen.hpa) {
+        decision.draft.scaled_to_zero(false);
+    }
     // Two autoscalers with other bounds would pull at one target for ever.
     let first = match &seen.pods {
         Err(why) if why.reason == AMBIGUOUS => First::Measure,
-        _ => first(&seen.hpa, scale),
+        _ => first(seen, scale),
     };
-    let (to, why) = match first {
-        First::Bound(to, why) => (to, why.to_owned()),
+    let (mut to, why) = match first {
+        First::Bound(to, why) => {
+            if scale.asked == 0 {
+                memory.recommend(at, to);
+            }
+            (to, why.to_owned())
+        }
         First::Disabled => {
+            decision.sleep = Sleep::default();
             let why = "scaling is disabled since the replica count of the target is zero";
             decision
                 .draft
@@ -140,6 +162,7 @@ pub fn decide(
         }
         First::Measure => match decision.measure(seen, scale, tuning, now) {
             Ok((wanted, metric)) => {
+                let wanted = wanted.max(i32::from(seen.is_in_use));
                 decision.limit(&seen.hpa, scale, (wanted, metric), memory, tuning, at)
             }
             Err(why) => {
@@ -152,12 +175,23 @@ pub fn decide(
             }
         },
     };
+    if to == 0 && scale.asked > 0 && !seen.services.is_empty() {
+        // The time counts only once the annotation is stored.
+        let since = draining.filter(|_| was_asleep).unwrap_or(at);
+        decision.sleep = sleep(true);
+        if at < since + DRAIN {
+            (to, memory.draining) = (scale.asked, Some(since));
+        }
+    }
     if to == scale.asked {
         let metrics = std::mem::take(&mut decision.metrics);
         decision.draft.found(to, Some(to), metrics);
     } else {
         let from = scale.asked;
         decision.rescale = Some(Rescale { from, to, why });
+        if to == 0 {
+            decision.draft.scaled_to_zero(true);
+        }
     }
     decision
 }
@@ -180,6 +214,8 @@ impl Decision {
                     format!("the HPA controller was able to update the target scale to {to}");
                 self.draft
                     .condition("AbleToScale", true, "SucceededRescale", &done);
+                self.draft.scaled_to_zero(to == 0);
+                self.sleep.is_asleep &= to == 0;
                 self.draft.found(from, Some(to), metrics);
                 self.notes.push(Note {
                     warning: false,
@@ -192,6 +228,7 @@ impl Decision {
                     format!("the HPA controller was unable to update the target scale: {error}");
                 self.draft
                     .condition("AbleToScale", false, "FailedUpdateScale", &failed);
+                self.sleep.is_asleep &= from == 0;
                 self.draft.found(from, None, metrics);
                 let message = format!("New size: {to}; reason: {why}; error: {error}");
                 self.notes.push(warning("FailedRescale", message));
@@ -315,5 +352,7 @@ fn tolerance(hpa: &HorizontalPodAutoscaler, tuning: &Tuning) -> Tolerance {
     }
 }
 
+#[cfg(test)]
+mod noise_tests;
 #[cfg(test)]
 mod tests;

@@ -13,8 +13,8 @@ use super::history::History;
 
 /// The longest window that the API takes.
 pub const LONGEST: Duration = Duration::from_secs(3600);
-/// More looks than a window has at the usual period; the oldest go.
-const MOST: usize = 1024;
+/// More evaluations than the longest window has, even if nodes report a change every second; the oldest go.
+const MOST: usize = 4096;
 
 /// Since some beginning.
 pub type Moment = Duration;
@@ -27,6 +27,8 @@ pub struct Memory {
     changes: VecDeque<(Moment, i32)>,
     /// The same changes by the wall clock, for the next leader.
     pub history: History,
+    /// Since when the proxies hold requests so that the last pods can stop.
+    pub draining: Option<Moment>,
 }
 
 impl Memory {
@@ -64,6 +66,14 @@ impl Memory {
     }
 
     pub fn recommend(&mut self, at: Moment, replicas: i32) {
+        // Of equal ones in a row, the last is in every window that the others are in.
+        if self
+            .recommended
+            .back()
+            .is_some_and(|(_, last)| *last == replicas)
+        {
+            self.recommended.pop_back();
+        }
         keep(&mut self.recommended, (at, replicas));
     }
 
@@ -125,7 +135,7 @@ mod tests {
         );
         assert_eq!(memory.recommended(at, Duration::ZERO).count(), 0);
         assert_eq!(memory.change(at, S * 4), 2);
-        assert_eq!(memory.recommended.len(), MOST);
+        assert_eq!(memory.recommended.len(), 3601);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::api::{self, Api};
 use super::decide::{First, Observed, first};
 use super::selection::{self, Selectors};
+use super::{Signals, sleep};
 
 /// Metrics of one autoscaler that are read at a time. All autoscalers share one identity, and so its queue at the API.
 const AT_ONCE: usize = 4;
@@ -22,11 +23,14 @@ pub async fn observe(
     own: &ObjectName,
     hpa: Arc<HorizontalPodAutoscaler>,
     selectors: &Mutex<Selectors>,
+    signals: &Signals,
 ) -> (Option<String>, Observed) {
     let mut seen = Observed {
         scale: Err(String::new()),
         pods: Ok(Vec::new()),
         readings: Vec::new(),
+        services: Vec::new(),
+        is_in_use: false,
         hpa,
     };
     let path = match api::scale_path(api, &own.namespace, &seen.hpa.spec.scale_target_ref).await {
@@ -40,6 +44,7 @@ pub async fn observe(
         .await
         .map_err(|error| error.to_string());
     let Ok(scale) = &seen.scale else {
+        seen.services = sleep::services(cluster, &seen.hpa, None);
         return (Some(path), seen);
     };
     let selector = selection::parse(&scale.selector);
@@ -58,13 +63,25 @@ pub async fn observe(
                 &selectors,
             )
         });
-    let (Ok(selector), Ok(_), First::Measure) = (&selector, &seen.pods, first(&seen.hpa, scale))
-    else {
+    let usable = selector.as_ref().ok().filter(|_| seen.pods.is_ok());
+    signals.watch(own, &seen.hpa, usable);
+    if usable.is_some() {
+        seen.services = caravel_threads::blocking(|| sleep::services(cluster, &seen.hpa, usable));
+    }
+    seen.is_in_use = !seen.services.is_empty() && signals.is_in_use(own);
+    let (Some(selector), First::Measure) = (usable, first(&seen, scale)) else {
         return (Some(path), seen);
     };
     let metrics = seen.hpa.spec.metrics.iter().flatten();
     let reading = metrics.map(|metric| api::read(api, &own.namespace, selector, metric));
     let reading: Vec<_> = reading.collect();
-    seen.readings = stream::iter(reading).buffered(AT_ONCE).collect().await;
+    let readings = stream::iter(reading).buffered(AT_ONCE).collect();
+    let can_wake = scale.asked == 0 && !seen.services.is_empty();
+    tokio::select! {
+        readings = readings => seen.readings = readings,
+        // A slow metric must not delay a request.
+        () = signals.until_in_use(own), if can_wake => {}
+    }
+    seen.is_in_use |= !seen.services.is_empty() && signals.is_in_use(own);
     (Some(path), seen)
 }

@@ -1,12 +1,12 @@
 //! Evaluates every HorizontalPodAutoscaler on the leader: when it is created or changed, and then whenever newer metrics can be
-//! available, normally every 15 seconds.
+//! available: normally every 15 seconds, and at once when a node reports a change of load.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::{Kind, ObjectName, clock, time};
+use caravel_api::{ApiError, Kind, ObjectName, clock, time};
 use caravel_store::{Epoch, Event, EventKind, Store, WatchItem};
 use futures::FutureExt;
 use jiff::Timestamp;
@@ -25,7 +25,8 @@ use super::measure::Reading;
 use super::memory::{LONGEST, Memory};
 use super::observe::observe;
 use super::selection::Selectors;
-use super::{IDENTITY, Timelines, Tuning, status};
+use super::sleep::{BY_SERVICE, DRAIN};
+use super::{IDENTITY, Signals, Timelines, Tuning, status};
 use crate::engine::action::{Action, name_of, reference};
 use crate::engine::events::EventRecord;
 use crate::engine::executor::Executor;
@@ -38,6 +39,11 @@ const TOGETHER: usize = 16;
 const LOOK: Duration = Duration::from_secs(30);
 /// Before a watch that was refused is asked for again.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
+/// Between two evaluations of an autoscaler that nodes' reports set off, and before a failed wake-up is tried again.
+const SIGNAL_GAP: Duration = Duration::from_secs(1);
+/// Until a new leader has metrics, and the time that each autoscaler adds to the spread of their first evaluations.
+const WARM_UP: Duration = Duration::from_secs(4);
+const SPREAD_EACH: Duration = Duration::from_millis(20);
 
 struct Shared {
     store: Store,
@@ -45,6 +51,7 @@ struct Shared {
     api: Arc<dyn Api>,
     tuning: Tuning,
     timelines: Arc<Timelines>,
+    signals: Arc<Signals>,
     epoch: Epoch,
     began: Instant,
     selectors: Mutex<Selectors>,
@@ -58,6 +65,7 @@ pub async fn run(
     api: Arc<dyn Api>,
     tuning: Tuning,
     timelines: Arc<Timelines>,
+    signals: Arc<Signals>,
     cancel: CancellationToken,
 ) {
     let mut leadership = store.leadership();
@@ -72,6 +80,7 @@ pub async fn run(
                 api: api.clone(),
                 tuning: tuning.clone(),
                 timelines: timelines.clone(),
+                signals: signals.clone(),
                 epoch,
                 began: Instant::now(),
                 selectors: Mutex::default(),
@@ -91,6 +100,7 @@ pub async fn run(
         };
         leader_tasks.shutdown().await;
         timelines.clear();
+        signals.clear();
         if ended {
             return;
         }
@@ -101,6 +111,8 @@ async fn control(shared: Arc<Shared>) {
     let mut queue = Queue::default();
     let mut memories: BTreeMap<ObjectName, Memory> = BTreeMap::new();
     let mut workers: JoinSet<(ObjectName, Option<Evaluated>)> = JoinSet::new();
+    // When a report last set each one off, or will.
+    let mut signalled: BTreeMap<ObjectName, Instant> = BTreeMap::new();
     let range = HorizontalPodAutoscaler::resource_type().prefix(None);
     loop {
         let snapshot = shared.store.snapshot();
@@ -108,12 +120,15 @@ async fn control(shared: Arc<Shared>) {
             sleep(WATCH_AGAIN).await;
             continue;
         };
-        // Those that are there already have their turns spread over the period.
+        // Those that are there already have their turns spread over at most the period.
+        let count = u32::try_from(snapshot.count(&range)).unwrap_or(u32::MAX);
+        let period = shared.tuning.period;
+        let (warm_up, spread) = (WARM_UP.min(period), (SPREAD_EACH * count).min(period));
         for entry in snapshot.list(&range) {
             let name = ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone());
             queue.later(
                 &name,
-                Instant::now() + shared.tuning.period.mul_f64(rand::rng().random()),
+                Instant::now() + warm_up + spread.mul_f64(rand::rng().random()),
             );
         }
         drop(snapshot);
@@ -137,6 +152,15 @@ async fn control(shared: Arc<Shared>) {
                     Ok(_) => {}
                     Err(_) => break,
                 },
+                names = shared.signals.next() => {
+                    let now = Instant::now();
+                    signalled.retain(|_, at| *at + SIGNAL_GAP > now);
+                    for name in names {
+                        let at = signalled.entry(name.clone());
+                        let at = at.and_modify(|at| if *at <= now { *at += SIGNAL_GAP });
+                        queue.later(&name, *at.or_insert(now));
+                    }
+                }
                 Some(ended) = workers.join_next(), if !workers.is_empty() => match ended {
                     Ok((name, Some(looked))) => {
                         let next = Instant::now() + looked.next;
@@ -155,7 +179,13 @@ async fn control(shared: Arc<Shared>) {
 /// Is it new, gone, or changed by others than this controller?
 fn is_news(event: &Event) -> bool {
     let before = event.previous.as_ref().map(|before| before.meta.generation);
-    event.kind != EventKind::Modified || before != Some(event.entry.meta.generation)
+    // As `kubectl replace` does.
+    let can_sleep = |entry| !BY_SERVICE.terms(entry).is_empty();
+    let lost_annotation =
+        || event.previous.as_ref().is_some_and(can_sleep) && !can_sleep(&event.entry);
+    event.kind != EventKind::Modified
+        || before != Some(event.entry.meta.generation)
+        || lost_annotation()
 }
 
 /// What a look leaves behind, and when to look again; of an autoscaler that is gone, nothing.
@@ -187,6 +217,7 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
         Ok(None) => {
             shared.selectors.lock().remove(name);
             shared.timelines.remove(name);
+            shared.signals.remove(name);
             return None;
         }
         Err(error) => {
@@ -201,6 +232,7 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
         name,
         hpa.clone(),
         &shared.selectors,
+        &shared.signals,
     )
     .await;
     drop(snapshot);
@@ -219,7 +251,15 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
             name.namespace.as_str(),
             hpa.spec.scale_target_ref.name.as_str(),
         );
-        let told = api::rescale(&*shared.api, shared.epoch, path, target, rescale.to).await;
+        // The condition comes first: if the leader died in between, the target would look as if a person had scaled it to zero.
+        let told = match rescale.to {
+            0 => write_status(shared, &hpa, &decision, &kept.history).await,
+            _ => Ok(()),
+        };
+        let told = match told {
+            Ok(()) => api::rescale(&*shared.api, shared.epoch, path, target, rescale.to).await,
+            failed => failed,
+        };
         if told.is_ok() {
             tracing::info!(autoscaler = %name, from = rescale.from, to = rescale.to, why = rescale.why, "rescaled");
             kept.changed(at, rescale.to - rescale.from);
@@ -229,7 +269,13 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     }
     shared.timelines.record(&hpa, &decision, now.as_second());
     tell(shared, &hpa, &decision, &kept.history).await;
-    let next = next(&seen, shared.tuning.period, clock::now());
+    let next = if kept.draining.is_some() {
+        DRAIN
+    } else if decision.sleep.is_asleep && shared.signals.is_in_use(name) {
+        SIGNAL_GAP
+    } else {
+        next(&seen, shared.tuning.period, clock::now())
+    };
     Some(Evaluated { memory, next })
 }
 
@@ -250,6 +296,19 @@ async fn tell(
     for note in &decision.notes {
         emit(note.warning, note.reason, &note.message);
     }
+    if let Err(error) = write_status(shared, hpa, decision, history).await
+        && !error.is_not_found()
+    {
+        emit(true, "FailedUpdateStatus", &error.to_string());
+    }
+}
+
+async fn write_status(
+    shared: &Shared,
+    hpa: &HorizontalPodAutoscaler,
+    decision: &Decision,
+    history: &History,
+) -> Result<(), ApiError> {
     // Annotations are written with a status, and may have changed while the metrics were read.
     let newest = shared
         .store
@@ -257,11 +316,16 @@ async fn tell(
         .get::<HorizontalPodAutoscaler>(&name_of(hpa));
     let newest = newest.ok().flatten();
     let Some(newest) = newest.filter(|newest| newest.metadata.uid == hpa.metadata.uid) else {
-        return;
+        let name = hpa.metadata.name.as_deref().unwrap_or_default();
+        return Err(ApiError::not_found(
+            HorizontalPodAutoscaler::resource_type(),
+            name,
+        ));
     };
     let mut new = (*newest).clone();
-    if !history.store(&mut new) && status::is_said(hpa, decision.status()) {
-        return;
+    let is_annotated = history.store(&mut new) | decision.sleep.store(&mut new);
+    if !is_annotated && status::is_said(&newest, decision.status()) {
+        return Ok(());
     }
     new.status = Some(decision.status().clone());
     // Whatever else changed meanwhile, this is what was seen.
@@ -270,11 +334,7 @@ async fn tell(
         .executor
         .apply(shared.epoch, IDENTITY, Action::update_status(&new))
         .await;
-    if let Err(error) = written.map(|_| ())
-        && !error.is_not_found()
-    {
-        emit(true, "FailedUpdateStatus", &error.to_string());
-    }
+    written.map(|_| ())
 }
 
 /// How long until a newer measurement of a pod can be there: what was measured just before a look is used right after the next
@@ -293,5 +353,7 @@ fn next(seen: &Observed, period: Duration, now: Timestamp) -> Duration {
     (period - oldest).max(period / 3) + period.mul_f64(rand::rng().random_range(0.02..0.08))
 }
 
+#[cfg(test)]
+mod sleep_tests;
 #[cfg(test)]
 mod tests;

@@ -7,6 +7,14 @@ use k8s_openapi::api::autoscaling::v2::{
     MetricStatus,
 };
 
+/// The condition that tells a target that its autoscaler scaled to zero from one that a person did.
+const SCALED_TO_ZERO: &str = "ScaledToZero";
+
+pub fn is_scaled_to_zero(hpa: &HorizontalPodAutoscaler) -> bool {
+    let mut conditions = hpa.status.iter().flat_map(|it| &it.conditions).flatten();
+    conditions.any(|it| it.type_ == SCALED_TO_ZERO && it.status == "True")
+}
+
 /// A status that is being written.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Draft {
@@ -46,6 +54,21 @@ impl Draft {
         condition.reason = Some(reason.to_owned());
         condition.message = Some(message.to_owned());
         condition.observed_generation = self.generation;
+    }
+
+    pub fn scaled_to_zero(&mut self, is_true: bool) {
+        let (reason, message) = if is_true {
+            (
+                "ScaledToZero",
+                "the HPA controller scaled the workload to zero",
+            )
+        } else {
+            (
+                "NotScaledToZero",
+                "the HPA controller did not scale the workload to zero",
+            )
+        };
+        self.condition(SCALED_TO_ZERO, is_true, reason, message);
     }
 
     /// Sizes and metrics as they were found; `to`: the target was told to have so many.

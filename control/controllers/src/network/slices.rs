@@ -6,14 +6,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use caravel_api::storage::annotation;
 use caravel_api::{Kind, ObjectMetaExt, ObjectName};
-use caravel_net::{Family, balancer};
+use caravel_net::{Family, SCALE_TO_ZERO, balancer};
 use caravel_store::Undecodable;
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
 
+use crate::autoscaling::sleep;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
@@ -30,6 +33,7 @@ pub const CONTROLLER: Controller = Controller {
         on::<Pod>(backends::of_pod),
         on::<Node>(super::cluster_dns::of_node),
         on::<Node>(if_zone_differs),
+        on::<HorizontalPodAutoscaler>(sleep::changed_services),
         on::<EndpointSlice>(|changed| service_slices::services(changed, Some(MANAGER))),
     ],
     reconcile,
@@ -69,6 +73,7 @@ fn reconcile(
     let mut existing = service_slices::managed(cluster, key, MANAGER);
     let publish = backends::publishes_unready(&service);
     let distribution = (service.spec.as_ref()).and_then(|it| it.traffic_distribution.as_deref());
+    let sleep = sleep::state_of(cluster, key);
     let mut actions = Vec::new();
     for family in balancer::families(&service) {
         let mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
@@ -80,7 +85,13 @@ fn reconcile(
             wanted.entry(ports).or_default().push(endpoint);
         }
         let own = existing.extract_if(.., |slice| slice.address_type == family.name());
-        actions.extend(arrange(&service, family, &Vec::from_iter(own), wanted));
+        actions.extend(arrange(
+            &service,
+            family,
+            sleep,
+            &Vec::from_iter(own),
+            wanted,
+        ));
     }
     actions.extend(existing.iter().map(|slice| Action::delete(&**slice)));
     Ok(Plan::of(actions))
@@ -122,6 +133,7 @@ fn endpoint(backend: Backend, publish_unready: bool, zone: Option<String>) -> En
 fn arrange(
     service: &Arc<Service>,
     family: Family,
+    sleep: Option<&'static str>,
     existing: &[Arc<EndpointSlice>],
     mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>>,
 ) -> Vec<Action> {
@@ -166,12 +178,14 @@ fn arrange(
                 continue;
             }
             if slice.metadata.labels.as_ref() != Some(&*labels)
+                || annotation(&slice.metadata, SCALE_TO_ZERO) != sleep
                 || held != slice.endpoints.as_deref().unwrap_or_default()
             {
                 let labels = labels.clone();
                 updates.push(Action::update_later(slice.clone(), move |slice| {
                     slice.metadata.labels = Some((*labels).clone());
                     slice.endpoints = Some(held.clone());
+                    annotate(slice, sleep);
                 }));
             }
         }
@@ -183,13 +197,22 @@ fn arrange(
         creates.extend(chunks.into_iter().map(|chunk| {
             let (service, ports) = (service.clone(), ports.clone());
             Action::create_later(move || {
-                Action::create(&slice(&service, family, ports.clone(), chunk.clone()))
+                let mut slice = slice(&service, family, ports.clone(), chunk.clone());
+                annotate(&mut slice, sleep);
+                Action::create(&slice)
             })
         }));
     }
     let deletes = left.into_iter().map(|slice| Action::delete(&**slice));
     // New ones first, so that nothing is unreachable in between.
     creates.into_iter().chain(updates).chain(deletes).collect()
+}
+
+fn annotate(slice: &mut EndpointSlice, sleep: Option<&str>) {
+    let mut annotations = slice.metadata.annotations.take().unwrap_or_default();
+    annotations.remove(SCALE_TO_ZERO);
+    annotations.extend(sleep.map(|state| (SCALE_TO_ZERO.to_owned(), state.to_owned())));
+    slice.metadata.annotations = (!annotations.is_empty()).then_some(annotations);
 }
 
 fn identity(endpoint: &Endpoint) -> String {

@@ -1,7 +1,7 @@
 //! HorizontalPodAutoscalers.
 //!
 //! Follows `pkg/registry/autoscaling/horizontalpodautoscaler/strategy.go`, `pkg/apis/autoscaling/{v2/defaults.go,validation}`.
-//! Scaling to zero is upstream's alpha feature `HPAScaleToZero`: it is off, so `minReplicas` is at least 1.
+//! Upstream's feature `HPAScaleToZero` is on.
 
 use caravel_api::{FieldErrors, names, versions};
 use k8s_openapi::api::autoscaling::v2::{
@@ -146,8 +146,8 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
     let mut errors = ErrorList::new();
     let (spec, at) = (&hpa.spec, At::Root.child("spec"));
     let (min, max) = (spec.min_replicas, spec.max_replicas);
-    if min.is_some_and(|min| min < 1) {
-        let why = "must be greater than or equal to 1";
+    if min.is_some_and(|min| min < 0) {
+        let why = "must be greater than or equal to 0";
         errors.invalid(&at.child("minReplicas"), min, why);
     }
     match max {
@@ -180,6 +180,11 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
             &at.child("metrics").index(index),
             group,
         );
+    }
+    let needs_no_pods = |metric: &MetricSpec| matches!(&*metric.type_, "Object" | "External");
+    if min == Some(0) && !spec.metrics.iter().flatten().any(needs_no_pods) {
+        let why = "must specify at least one Object or External metric to support scaling to zero replicas";
+        errors.forbidden(&at.child("metrics"), why);
     }
     if let Some(behavior) = &spec.behavior {
         let at = at.child("behavior");
@@ -329,7 +334,15 @@ mod tests {
             (json!({}), "[]"),
             (
                 json!({"minReplicas": 0}),
-                "spec.minReplicas: Invalid value: 0: must be greater than or equal to 1",
+                "spec.metrics: Forbidden: must specify at least one Object or External metric to support scaling to zero replicas",
+            ),
+            (
+                json!({"minReplicas": 0, "metrics": [{"type": "External", "external": {"metric": {"name": "m"}, "target": {"type": "Value", "value": "1"}}}]}),
+                "[]",
+            ),
+            (
+                json!({"minReplicas": -1}),
+                "spec.minReplicas: Invalid value: -1: must be greater than or equal to 0",
             ),
             (
                 json!({"maxReplicas": 0, "minReplicas": 1}),

@@ -34,6 +34,10 @@ impl Inventory for Stored {
         let snapshot = self.0.snapshot();
         let ours = snapshot.lookup(&BUILT_IN, None, "");
         let mut namespaces = Vec::from_iter(ours.map(|entry| entry.meta.namespace.clone()));
+        namespaces.extend(caravel_controllers::autoscaling::gateway_namespaces(
+            &snapshot,
+        ));
+        namespaces.sort_unstable();
         namespaces.dedup();
         *self.1.lock() = Some((Instant::now(), namespaces.clone()));
         namespaces

@@ -19,7 +19,7 @@ pub trait Inventory: Send + Sync {
     /// Whether the Service of this name in the pod's namespace selects it.
     fn selects(&self, service: &str, pod: &Meta) -> bool;
 
-    /// The namespaces that have an Ingress of the built-in class, whose traffic any node may report.
+    /// The namespaces that have an Ingress of the built-in class or a backend of a Gateway, whose traffic any node may report.
     fn ingress_namespaces(&self) -> Vec<String> {
         Vec::new()
     }

@@ -1,6 +1,6 @@
 //! What a [`Query`] comes to, over whatever can find series. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use caravel_scrape::{NAME, Selector, is_missing};
 
@@ -82,7 +82,44 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
         Query::Arithmetic(operator, left, right) => {
             arithmetic(*operator, value(left, find), value(right, find))
         }
+        Query::Above(left, right) => {
+            let (mut left, right) = (samples(value(left, find)), value(right, find));
+            if let Value::Number(limit) = right {
+                left.retain(|sample| sample.value > limit);
+            } else {
+                let limits = samples(right)
+                    .into_iter()
+                    .map(|it| (nameless(&it), it.value));
+                let limits = BTreeMap::from_iter(limits);
+                left.retain(|it| {
+                    limits
+                        .get(&nameless(it))
+                        .is_some_and(|limit| it.value > *limit)
+                });
+            }
+            Value::Vector(left)
+        }
+        Query::Or(left, right) => {
+            let mut left = samples(value(left, find));
+            let known = BTreeSet::from_iter(left.iter().map(nameless));
+            let right = samples(value(right, find)).into_iter();
+            left.extend(right.filter(|sample| !known.contains(&nameless(sample))));
+            Value::Vector(left)
+        }
     }
+}
+
+fn samples(value: Value) -> Vec<Sample> {
+    match value {
+        Value::Vector(samples) => samples,
+        Value::Number(_) => Vec::new(),
+    }
+}
+
+fn nameless(sample: &Sample) -> Labels {
+    let mut labels = sample.labels.clone();
+    labels.remove(NAME);
+    labels
 }
 
 fn aggregate(how: Aggregate, grouping: &Grouping, samples: Vec<Sample>) -> Vec<Sample> {
@@ -229,6 +266,11 @@ mod tests {
             ("2 + 3 * 4", "14"),
             ("load + odd", "code=,pod=a NaN"),
             ("sum(absent)", ""),
+            ("max(hits) by (pod) > 60 + 5", "pod=a 160"),
+            (
+                "sum(hits) by (pod) > max(hits) by (pod) or count(hits) by (pod)",
+                "pod=a 280; pod=b 1",
+            ),
         ] {
             let told = match evaluate(&Query::parse(text).unwrap(), &page()) {
                 Value::Number(number) => number.to_string(),

@@ -19,7 +19,7 @@ pub(super) fn query(text: &str) -> Result<Query, BadQuery> {
         depth: 0,
         operands: 0,
     };
-    let query = reader.sum()?;
+    let query = reader.union()?;
     reader.end()?;
     Ok(query)
 }
@@ -41,6 +41,16 @@ pub(super) fn selector(text: &str) -> Result<Selector, BadQuery> {
     Ok(selector)
 }
 
+fn vector(query: Query, operator: &str) -> Result<Box<Query>, BadQuery> {
+    let mut has_series = false;
+    query.selectors(&mut |_| has_series = true);
+    if has_series {
+        Ok(query.into())
+    } else {
+        Err(BadQuery(format!("{operator} needs series, not a number")))
+    }
+}
+
 struct Reader<'a> {
     rest: &'a str,
     depth: usize,
@@ -48,6 +58,24 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    /// `a or b`
+    fn union(&mut self) -> Result<Query, BadQuery> {
+        let mut left = self.comparison()?;
+        while self.takes("or") {
+            left = Query::Or(vector(left, "or")?, vector(self.comparison()?, "or")?);
+        }
+        Ok(left)
+    }
+
+    /// `a > b`
+    fn comparison(&mut self) -> Result<Query, BadQuery> {
+        let mut left = self.sum()?;
+        while self.takes(">") {
+            left = Query::Above(vector(left, ">")?, self.sum()?.into());
+        }
+        Ok(left)
+    }
+
     /// `a + b - c`
     fn sum(&mut self) -> Result<Query, BadQuery> {
         self.depth += 1;
@@ -91,7 +119,7 @@ impl<'a> Reader<'a> {
             return Err(BadQuery(format!("more than {MOST_OPERANDS} operands")));
         }
         if self.takes("(") {
-            let inner = self.sum()?;
+            let inner = self.union()?;
             self.expects(")")?;
             return Ok(inner);
         }
@@ -137,7 +165,7 @@ impl<'a> Reader<'a> {
     fn aggregate(&mut self, aggregate: Aggregate) -> Result<Query, BadQuery> {
         let before = self.grouping()?;
         self.expects("(")?;
-        let inner = self.sum()?;
+        let inner = self.union()?;
         self.expects(")")?;
         let grouping = match before {
             Some(grouping) => grouping,
@@ -370,7 +398,7 @@ impl<'a> Reader<'a> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err(self.wrong("the end, or +, -, * or /"))
+            Err(self.wrong("the end, or one of + - * / > or"))
         }
     }
 
@@ -427,7 +455,12 @@ mod tests {
                 "! a series must be called by its whole name here",
             ),
             ("sum(a", "! expected ), not the end"),
-            ("a > 1", "! expected the end, or +, -, * or / at \"> 1\""),
+            (
+                "a < 1",
+                "! expected the end, or one of + - * / > or at \"< 1\"",
+            ),
+            ("a > b + 1 or orders", " a,  b,  orders 0 pod=false"),
+            ("a or 1", "! or needs series, not a number"),
             ("a{b=\"\\q\"}", "! a value has the unknown escape \\q"),
             (
                 "",

@@ -42,6 +42,12 @@ fn increase(points: &[Point], range_ms: u64) -> Option<f64> {
     let covered = seconds(oldest.checked_sub(*newest).filter(|ms| *ms > 0)?);
     #[allow(clippy::cast_precision_loss)]
     let step = covered / steps as f64;
+    // Extra samples after a rise do not mean that scrapes are missing at the edges.
+    let longest = points
+        .windows(2)
+        .map(|pair| pair[0].0.saturating_sub(pair[1].0))
+        .max();
+    let step = step.max(seconds(longest?).min(caravel_gather::PERIOD.as_secs_f64()));
     let edge = |gap: f64| if gap >= step * 1.1 { step / 2.0 } else { gap };
     let mut before = edge(seconds(range_ms.saturating_sub(*oldest)));
     if grown > 0.0 && *first >= 0.0 {
@@ -83,6 +89,11 @@ mod tests {
             (Increase, "30:2 15:32 0:62", Some(62.0)),
             // A pod that has just begun: half a step is added to what was seen.
             (Rate, "15:100 0:115", Some(0.375)),
+            (
+                Rate,
+                "45:1000 30:1030 20:1050 19:1052 15:1060 0:1090",
+                Some(2.0),
+            ),
             (Rate, "0:5", None),
             (Rate, "", None),
             (InstantRate, "30:0 15:10 0:40", Some(2.0)),

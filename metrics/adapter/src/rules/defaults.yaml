@@ -1,12 +1,35 @@
 # As prometheus-adapter's own defaults (cmd/config-gen).
 rules:
-# These two are Caravel's own: the traffic of built-in Ingresses. An idle Ingress has the latency 0.
+# These three are Caravel's own: the traffic of the built-in proxy. The latest rate counts if it is well above the average.
+# An idle route has the latency 0.
 - seriesQuery: 'caravel_ingress_requests_total{namespace!=""}'
-  resources: {overrides: {namespace: {resource: namespace}, service: {resource: service}, ingress: {group: networking.k8s.io, resource: ingress}}}
+  resources:
+    overrides:
+      namespace: {resource: namespace}
+      service: {resource: service}
+      ingress: {group: networking.k8s.io, resource: ingress}
+      httproute: {group: gateway.networking.k8s.io, resource: httproute}
+      grpcroute: {group: gateway.networking.k8s.io, resource: grpcroute}
   name: {as: requests-per-second}
-  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>)'
+  metricsQuery: 'sum(irate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) > sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) + 5 or sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>)'
+- seriesQuery: 'caravel_ingress_in_flight_seconds_total{namespace!=""}'
+  resources:
+    overrides:
+      namespace: {resource: namespace}
+      service: {resource: service}
+      ingress: {group: networking.k8s.io, resource: ingress}
+      httproute: {group: gateway.networking.k8s.io, resource: httproute}
+      grpcroute: {group: gateway.networking.k8s.io, resource: grpcroute}
+  name: {as: requests-in-flight}
+  metricsQuery: 'sum(irate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>)'
 - seriesQuery: 'caravel_ingress_request_seconds_total{namespace!=""}'
-  resources: {overrides: {namespace: {resource: namespace}, service: {resource: service}, ingress: {group: networking.k8s.io, resource: ingress}}}
+  resources:
+    overrides:
+      namespace: {resource: namespace}
+      service: {resource: service}
+      ingress: {group: networking.k8s.io, resource: ingress}
+      httproute: {group: gateway.networking.k8s.io, resource: httproute}
+      grpcroute: {group: gateway.networking.k8s.io, resource: grpcroute}
   name: {as: request-latency-seconds}
   metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) / (sum(rate(caravel_ingress_requests_total{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) + 0.000001)'
 - seriesQuery: '{__name__=~"^container_.*",container!="POD",namespace!="",pod!=""}'

@@ -127,9 +127,23 @@ pub(crate) async fn watch(mut watched: Watched) {
     let mut told = None;
     let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    // Commands are too costly to repeat, and several successes in a row are meant to be a period apart.
+    let is_eager =
+        watched.which != ProbeType::Liveness && probe.exec.is_none() && tally.success == 1;
+    let mut starting_since = is_eager.then(tokio::time::Instant::now);
     loop {
-        tick.tick().await;
+        let pause = starting_since.and_then(|since| early_pause(since.elapsed(), period));
+        let is_early = tokio::select! {
+            biased;
+            _ = tick.tick() => false,
+            () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => true,
+        };
         let answer = ask(&watched, &probe, timeout).await;
+        if answer.is_ok() {
+            starting_since = None;
+        } else if is_early {
+            continue;
+        }
         watched.context.pods.count_probe(
             &watched.pod,
             (
@@ -166,6 +180,13 @@ pub(crate) async fn watch(mut watched: Watched) {
             return;
         }
     }
+}
+
+/// Until its first success, a container is also probed between periods, ever less often, so that it is ready as soon as it
+/// serves. Failures of these probes do not count.
+fn early_pause(starting_for: Duration, period: Duration) -> Option<Duration> {
+    let pause = (starting_for / 4).max(Duration::from_millis(10));
+    (pause < period).then_some(pause)
 }
 
 async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), String> {
@@ -230,6 +251,14 @@ async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_container_that_never_starts_gets_few_early_probes() {
+        let next = |at: &Duration| Some(*at + early_pause(*at, Duration::from_secs(10))?);
+        let probes = Vec::from_iter(std::iter::successors(Some(Duration::ZERO), next));
+        assert_eq!(probes[1], Duration::from_millis(10));
+        assert!(probes.len() < 40, "{probes:?}");
+    }
 
     #[test]
     fn answers_in_a_row() {

@@ -6,41 +6,97 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use caravel_exporter::text::family;
-use caravel_ingress_rules::traffic::{SOCKET, Traffic};
+use caravel_ingress_rules::traffic::{LOAD_PERIOD, LOAD_SOCKET, Load, SOCKET, Traffic};
 use caravel_scrape::{INGRESS_PREFIX, Recorded, Series};
+use serde::de::DeserializeOwned;
 use tokio::io::AsyncReadExt as _;
 
-pub(super) const PERIOD: Duration = Duration::from_secs(15);
+/// The proxy is sampled for each scrape, unless the last sample is this young; and after this long without a scrape.
+pub(super) const FRESH: Duration = Duration::from_secs(10);
+pub(super) const PERIOD: Duration = Duration::from_secs(17);
+/// Before the namespace, in the key of its page.
+pub(super) const KEY: &str = "ingress ";
 const WITHIN: Duration = Duration::from_secs(2);
 const MAX_BYTES: u64 = 32 << 20;
 
 const REQUESTS: &str = "requests_total";
 const SECONDS: &str = "request_seconds_total";
+const IN_FLIGHT: &str = "in_flight_seconds_total";
 const CODES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 pub(crate) struct Proxy(PathBuf);
 
+/// The label that names the Ingress or the route. A route of another namespace is no object of this one.
+fn origin(it: &Traffic) -> (&'static str, String) {
+    match &it.route {
+        None => ("ingress", it.ingress.clone()),
+        Some(route) => match (route.name.namespace == it.namespace, route.is_grpc) {
+            (true, false) => ("httproute", route.name.name.clone()),
+            (true, true) => ("grpcroute", route.name.name.clone()),
+            (false, false) => ("remote_httproute", route.name.to_string()),
+            (false, true) => ("remote_grpcroute", route.name.to_string()),
+        },
+    }
+}
+
 /// The name without its prefix, the labels and the value. Every class has a series from the start, so that no increase is missed.
-fn series(it: &Traffic) -> impl Iterator<Item = (&'static str, Vec<(&str, &str)>, f64)> {
-    let labels = || vec![("ingress", &*it.ingress), ("service", &*it.service)];
+fn series<'a>(
+    it: &'a Traffic,
+    (label, origin): &'a (&str, String),
+) -> impl Iterator<Item = (&'static str, Vec<(&'a str, &'a str)>, f64)> {
+    let labels = move || vec![(*label, &**origin), ("service", &*it.service)];
     let with_code = move |code| [labels(), vec![("code", code)]].concat();
     let requests = CODES.into_iter().zip(it.requests);
-    (requests.map(move |(code, count)| (REQUESTS, with_code(code), count as f64))).chain([(
-        SECONDS,
-        labels(),
-        it.seconds,
-    )])
+    (requests.map(move |(code, count)| (REQUESTS, with_code(code), count as f64))).chain([
+        (SECONDS, labels(), it.seconds),
+        (IN_FLIGHT, labels(), it.in_flight_seconds),
+    ])
+}
+
+/// One page for each namespace.
+pub(super) fn pages(traffic: Vec<Traffic>) -> Vec<(Recorded, HashMap<Series, f64>)> {
+    let mut pages = BTreeMap::<String, HashMap<Series, f64>>::new();
+    for it in traffic {
+        let named = |(name, labels, value)| {
+            Some((
+                Series::new(&format!("{INGRESS_PREFIX}{name}"), labels)?,
+                value,
+            ))
+        };
+        pages
+            .entry(it.namespace.clone())
+            .or_default()
+            .extend(series(&it, &origin(&it)).filter_map(named));
+    }
+    let of = |namespace| Recorded {
+        key: format!("{KEY}{namespace}"),
+        namespace,
+        ..Recorded::default()
+    };
+    pages
+        .into_iter()
+        .map(|(namespace, page)| (of(namespace), page))
+        .collect()
 }
 
 impl Proxy {
     pub fn new(run_dir: &Path) -> Self {
-        Self(run_dir.join(SOCKET))
+        Self(run_dir.to_owned())
     }
 
     /// Empty while no proxy runs.
-    async fn traffic(&self) -> Vec<Traffic> {
+    pub(super) async fn traffic(&self) -> Vec<Traffic> {
+        self.read(SOCKET, WITHIN).await.unwrap_or_default()
+    }
+
+    /// Waits for the proxy's next report. `None` while no proxy runs, or one of an earlier release.
+    pub(super) async fn load(&self) -> Option<Load> {
+        self.read(LOAD_SOCKET, LOAD_PERIOD + WITHIN).await
+    }
+
+    async fn read<T: DeserializeOwned>(&self, socket: &str, within: Duration) -> Option<T> {
         let read = async {
-            let socket = caravel_privileges::SharedFile::open(&self.0).ok()?;
+            let socket = caravel_privileges::SharedFile::open(&self.0.join(socket)).ok()?;
             let (stream, mut json) = (
                 tokio::net::UnixStream::connect(socket.path()).await.ok()?,
                 Vec::new(),
@@ -48,47 +104,25 @@ impl Proxy {
             stream.take(MAX_BYTES).read_to_end(&mut json).await.ok()?;
             caravel_threads::blocking_if_large(json.len(), || serde_json::from_slice(&json).ok())
         };
-        (tokio::time::timeout(WITHIN, read).await.ok().flatten()).unwrap_or_default()
-    }
-
-    /// One page for each namespace, in the order of their keys.
-    pub(super) async fn samples(&self) -> Vec<(Recorded, HashMap<Series, f64>)> {
-        let mut pages = BTreeMap::<String, HashMap<Series, f64>>::new();
-        for it in self.traffic().await {
-            let named = |(name, labels, value)| {
-                Some((
-                    Series::new(&format!("{INGRESS_PREFIX}{name}"), labels)?,
-                    value,
-                ))
-            };
-            pages
-                .entry(it.namespace.clone())
-                .or_default()
-                .extend(series(&it).filter_map(named));
-        }
-        let of = |namespace| Recorded {
-            key: format!("ingress {namespace}"),
-            namespace,
-            ..Recorded::default()
-        };
-        pages
-            .into_iter()
-            .map(|(namespace, page)| (of(namespace), page))
-            .collect()
+        tokio::time::timeout(within, read).await.ok().flatten()
     }
 
     /// The label values are names of objects, which need no escaping.
     pub async fn page(&self) -> String {
         let (traffic, mut text) = (self.traffic().await, String::new());
         let kinds = [
-            (REQUESTS, "Requests that Ingresses routed to a Service."),
+            (
+                REQUESTS,
+                "Requests that Ingresses and Gateways routed to a Service.",
+            ),
             (SECONDS, "Time until the heads of their responses."),
+            (IN_FLIGHT, "Requests in flight, integrated over time."),
         ];
         for (wanted, help) in kinds.into_iter().filter(|_| !traffic.is_empty()) {
             let name = format!("{INGRESS_PREFIX}{wanted}");
             family(&mut text, &name, "counter", help);
             for it in &traffic {
-                for (_, labels, value) in series(it).filter(|it| it.0 == wanted) {
+                for (_, labels, value) in series(it, &origin(it)).filter(|it| it.0 == wanted) {
                     let labels: String = labels
                         .iter()
                         .map(|(key, value)| format!(",{key}={value:?}"))

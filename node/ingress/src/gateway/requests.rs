@@ -172,6 +172,7 @@ impl Routed<'_> {
         };
         Some(Destination {
             upstream: target.upstream.read().clone(),
+            counter: target.counter.clone(),
             tls,
             is_grpc: compiled.route.is_grpc,
             max_body: u64::MAX,
@@ -237,14 +238,17 @@ impl Routed<'_> {
             request,
             modify,
         );
-        let Some(millis) = self.found.rule.timeout_ms.filter(|millis| *millis > 0) else {
-            return passed.await;
+        let started = Instant::now();
+        let millis = self.found.rule.timeout_ms.filter(|millis| *millis > 0);
+        let response = match millis.map(|millis| started + Duration::from_millis(millis)) {
+            None => passed.await,
+            Some(deadline) => match timeout_at(deadline, passed).await {
+                Ok(response) => response.map(|body| body::until(body, deadline)),
+                Err(_) => proxy::timed_out(),
+            },
         };
-        let deadline = Instant::now() + Duration::from_millis(millis);
-        match timeout_at(deadline, passed).await {
-            Ok(response) => response.map(|body| body::until(body, deadline)),
-            Err(_) => proxy::timed_out(),
-        }
+        (destination.counter).count(response.status(), started.elapsed());
+        response
     }
 }
 

@@ -70,8 +70,11 @@ async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
             &ServiceIndex::default(),
         );
         let addresses = vec![pod().await];
-        *routes.route(name, "/").unwrap().1.upstream.write() =
-            Arc::new(Upstream { addresses, h2c });
+        *routes.route(name, "/").unwrap().1.upstream.write() = Arc::new(Upstream {
+            addresses,
+            h2c,
+            ..Upstream::default()
+        });
     }
     let current = Current::new(Some(Arc::new(State {
         routes,

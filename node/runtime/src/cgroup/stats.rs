@@ -83,6 +83,20 @@ pub(super) fn keyed(text: &str, key: &str) -> u64 {
         .unwrap_or(0)
 }
 
+/// Only [`Stats::cpu_nanos`], for which one file is read.
+pub fn cpu_nanos(hierarchy: &Hierarchy, group: &str) -> u64 {
+    let file = |controller, name| {
+        let directory = hierarchy.directory(controller, group);
+        let text = directory.and_then(|it| std::fs::read_to_string(it.join(name)).ok());
+        text.unwrap_or_default()
+    };
+    if matches!(hierarchy, Hierarchy::V2 { .. }) {
+        keyed(&file("cpu", "cpu.stat"), "usage_usec") * 1000
+    } else {
+        file("cpuacct", "cpuacct.usage").trim().parse().unwrap_or(0)
+    }
+}
+
 /// How many processes of the group the kernel has killed for want of memory.
 pub fn oom_kills(hierarchy: &Hierarchy, group: &str) -> u64 {
     let Some(directory) = hierarchy.directory("memory", group) else {

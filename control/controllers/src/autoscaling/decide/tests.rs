@@ -41,7 +41,7 @@ fn pods(count: i32) -> Vec<Arc<Pod>> {
         .collect()
 }
 
-fn samples(values: &[i64]) -> Result<Reading, String> {
+pub(super) fn samples(values: &[i64]) -> Result<Reading, String> {
     let sample = |value| Sample {
         value,
         at: now(),
@@ -55,7 +55,7 @@ fn samples(values: &[i64]) -> Result<Reading, String> {
     Ok(Reading::Pods(all))
 }
 
-fn seen(spec: Value, asked: i32, readings: Vec<Result<Reading, String>>) -> Observed {
+pub(super) fn seen(spec: Value, asked: i32, readings: Vec<Result<Reading, String>>) -> Observed {
     Observed {
         hpa: hpa(spec),
         scale: Ok(Scale {
@@ -65,6 +65,8 @@ fn seen(spec: Value, asked: i32, readings: Vec<Result<Reading, String>>) -> Obse
         }),
         pods: Ok(pods(asked)),
         readings,
+        services: Vec::new(),
+        is_in_use: false,
     }
 }
 
@@ -112,6 +114,7 @@ fn the_largest_metric_counts_and_is_named() {
         "AbleToScale True SucceededRescale: the HPA controller was able to update the target scale to 6
 ScalingActive True ValidMetricFound: the HPA was able to successfully calculate a replica count from cpu resource utilization (percentage of request)
 ScalingLimited False DesiredWithinRange: the desired count is within the acceptable range
+ScaledToZero False NotScaledToZero: the HPA controller did not scale the workload to zero
 event SuccessfulRescale: New size: 6; reason: cpu resource utilization (percentage of request) above target
 "
     );

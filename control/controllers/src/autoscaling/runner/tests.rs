@@ -18,7 +18,7 @@ metadata: {name: web, namespace: a, uid: d}
 spec: {replicas: 1, selector: {matchLabels: {app: web}}, template: {}}
 ";
 
-fn autoscaler(name: &str, more: &str) -> String {
+pub(super) fn autoscaler(name: &str, more: &str) -> String {
     format!(
         "
 apiVersion: autoscaling/v2
@@ -34,35 +34,47 @@ spec:
     )
 }
 
-struct Scene {
-    store: Store,
-    api: Arc<FakeApi>,
+pub(super) struct Scene {
+    pub store: Store,
+    pub api: Arc<FakeApi>,
+    pub signals: Arc<Signals>,
     cancel: CancellationToken,
     running: tokio::task::JoinHandle<()>,
 }
 
-async fn scene(objects: &[String]) -> Scene {
-    let (store, executor): (Store, Arc<FakeExecutor>) = cluster(objects).await;
-    let api = FakeApi::new(store.clone(), executor.clone());
-    let cancel = CancellationToken::new();
-    let all = run(
-        store.clone(),
-        executor,
-        api.clone(),
-        Tuning::default(),
-        Arc::default(),
-        cancel.clone(),
-    );
-    Scene {
-        store,
-        api,
-        cancel,
-        running: tokio::spawn(all),
-    }
+pub(super) async fn scene(objects: &[String]) -> Scene {
+    let (store, executor) = cluster(objects).await;
+    Scene::start(store.clone(), FakeApi::new(store, executor))
 }
 
 impl Scene {
-    fn queue(&self, length: &str) {
+    fn start(store: Store, api: Arc<FakeApi>) -> Self {
+        let (signals, cancel) = (Arc::<Signals>::default(), CancellationToken::new());
+        let all = run(
+            store.clone(),
+            Arc::new(FakeExecutor::new(store.clone())),
+            api.clone(),
+            Tuning::default(),
+            Arc::default(),
+            signals.clone(),
+            cancel.clone(),
+        );
+        Scene {
+            store,
+            api,
+            signals,
+            cancel,
+            running: tokio::spawn(all),
+        }
+    }
+
+    pub async fn change_leader(self) -> Self {
+        let (store, api) = (self.store.clone(), self.api.clone());
+        self.end().await;
+        Self::start(store, api)
+    }
+
+    pub fn queue(&self, length: &str) {
         let list = json!({"items": [{"metricName": "queue", "timestamp": "2026-01-01T00:00:00Z", "value": length}]});
         self.api.answer(
             "/apis/external.metrics.k8s.io/v1beta1/namespaces/a/queue",
@@ -71,7 +83,7 @@ impl Scene {
     }
 
     /// Waits for something, however long it takes by the jumping clock, and says how long that was.
-    async fn until(&self, what: &str, holds: impl Fn(&Snapshot) -> bool) -> u64 {
+    pub async fn until(&self, what: &str, holds: impl Fn(&Snapshot) -> bool) -> u64 {
         let begun = Instant::now();
         while !holds(&self.store.snapshot()) {
             assert!(
@@ -83,19 +95,19 @@ impl Scene {
         begun.elapsed().as_secs()
     }
 
-    async fn end(self) {
+    pub async fn end(self) {
         self.cancel.cancel();
         self.running.await.unwrap();
     }
 }
 
-fn replicas(snapshot: &Snapshot) -> i32 {
+pub(super) fn replicas(snapshot: &Snapshot) -> i32 {
     let name = ObjectName::new("a", "web");
     let target = snapshot.get::<k8s_openapi::api::apps::v1::Deployment>(&name);
     target.unwrap().unwrap().spec.replicas.unwrap()
 }
 
-fn condition(snapshot: &Snapshot, name: &str, kind: &str) -> String {
+pub(super) fn condition(snapshot: &Snapshot, name: &str, kind: &str) -> String {
     let hpa = snapshot
         .get::<HorizontalPodAutoscaler>(&ObjectName::new("a", name))
         .unwrap()
@@ -187,25 +199,7 @@ async fn a_policy_holds_across_a_change_of_leader() {
         .await;
     // Later statuses no longer show that change.
     sleep(Duration::from_secs(60)).await;
-    first.cancel.cancel();
-    first.running.await.unwrap();
-
-    let (store, api, cancel) = (first.store, first.api, CancellationToken::new());
-    let executor = Arc::new(FakeExecutor::new(store.clone()));
-    let all = run(
-        store.clone(),
-        executor,
-        api.clone(),
-        Tuning::default(),
-        Arc::default(),
-        cancel.clone(),
-    );
-    let second = Scene {
-        store,
-        api,
-        cancel,
-        running: tokio::spawn(all),
-    };
+    let second = first.change_leader().await;
     let waited = second
         .until("the next", |snapshot| replicas(snapshot) == 3)
         .await;

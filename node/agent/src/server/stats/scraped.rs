@@ -12,15 +12,29 @@ use crate::server::{Body, State};
 const MOST: usize = 1024 * 1024;
 
 pub(crate) async fn answer(state: &State, request: Request<Incoming>) -> Response<Body> {
+    encode(match decode::<SeriesRequest>(request).await {
+        Ok(ask) => Ok(state.scraped.answer(&ask).await),
+        Err(error) => Err(error),
+    })
+}
+
+/// `/metrics/changes`, a long poll.
+pub(crate) async fn changes(state: &State, request: Request<Incoming>) -> Response<Body> {
+    encode(match decode(request).await {
+        Ok(poll) => Ok(state.scraped.reports.poll(poll).await),
+        Err(error) => Err(error),
+    })
+}
+
+async fn decode<T: Message + Default>(request: Request<Incoming>) -> Result<T, String> {
     let body = Limited::new(request.into_body(), MOST).collect().await;
-    let ask = body
-        .map_err(|error| error.to_string())
-        .and_then(|body| SeriesRequest::decode(body.to_bytes()).map_err(|error| error.to_string()));
-    match ask {
-        Ok(ask) => {
-            let answer = state.scraped.answer(&ask).encode_to_vec();
-            crate::server::answer(StatusCode::OK, "application/protobuf", answer)
-        }
+    let body = body.map_err(|error| error.to_string())?;
+    T::decode(body.to_bytes()).map_err(|error| error.to_string())
+}
+
+fn encode(result: Result<impl Message, String>) -> Response<Body> {
+    match result {
+        Ok(it) => crate::server::answer(StatusCode::OK, "application/protobuf", it.encode_to_vec()),
         Err(error) => crate::server::text(StatusCode::BAD_REQUEST, &error),
     }
 }

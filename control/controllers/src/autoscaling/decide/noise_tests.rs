@@ -1,0 +1,92 @@
+//! An hour of noisy load with one step, through the nodes' detector of rises and the autoscaler's decisions.
+
+use std::collections::VecDeque;
+
+use caravel_scrape::rise::{Detector, MEASURED_TICKS, TICK};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use serde_json::{Value, json};
+
+use super::tests::{samples, seen};
+use super::*;
+use crate::autoscaling::memory::LONGEST;
+
+const SCRAPE: u32 = 30;
+const STEP: u32 = 3607;
+const END: u32 = 7200;
+
+/// The ticks at which the size changed, with the new sizes. The load goes from 1.8 to 4.8 cores, at a target of half a core each.
+fn simulate(seed: u64, behavior: &Value) -> Vec<(u32, i32)> {
+    let mut random = StdRng::seed_from_u64(seed);
+    let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}}});
+    let spec = json!({"maxReplicas": 50, "metrics": [cpu], "behavior": behavior});
+    let (mut replicas, mut memory, mut changes) = (4, Memory::default(), Vec::new());
+    let (mut detector, mut measured, mut recent) =
+        (Detector::starting_at(0.45), None, VecDeque::new());
+    for tick in 1..END {
+        let load = if tick < STEP { 1.8 } else { 4.8 } * random.random_range(0.5..1.5);
+        recent.push_front(load);
+        recent.truncate(SCRAPE as usize);
+        if detector.observe(load / f64::from(replicas), 0.02).is_some() {
+            measured = Some(tick + MEASURED_TICKS);
+        }
+        let window = match measured.take_if(|end| *end == tick) {
+            Some(_) => MEASURED_TICKS,
+            None if tick % SCRAPE == 0 => SCRAPE,
+            None => continue,
+        };
+        let total: f64 = recent.iter().take(window as usize).sum();
+        let each = (1000.0 * total / f64::from(window) / f64::from(replicas)) as i64;
+        let seen = seen(
+            spec.clone(),
+            replicas,
+            vec![samples(&vec![each; replicas as usize])],
+        );
+        let at = LONGEST + TICK * tick;
+        let decision = decide(
+            &seen,
+            &mut memory,
+            &Tuning::default(),
+            at,
+            crate::testing::now(),
+        );
+        if let Some(Rescale { from, to, .. }) = decision.rescale {
+            memory.changed(at, to - from);
+            replicas = to;
+            changes.push((tick, to));
+        }
+    }
+    changes
+}
+
+#[test]
+fn noise_does_not_flap_and_a_step_is_followed_within_seconds() {
+    for seed in 0..8 {
+        let changes = simulate(seed, &Value::Null);
+        let story = format!("seed {seed}: {changes:?}");
+        let first = changes.iter().find(|(tick, _)| *tick >= STEP).unwrap();
+        assert!(first.0 <= STEP + 6, "{story}");
+        assert!(changes.len() <= 8, "{story}");
+        assert!((10..=13).contains(&changes.last().unwrap().1), "{story}");
+        for pair in changes.windows(2).filter(|pair| pair[1].1 < pair[0].1) {
+            assert!(
+                TICK * (pair[1].0 - pair[0].0) >= Tuning::default().downscale_window,
+                "{story}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_policy_limits_a_reported_rise() {
+    let policy = json!({"type": "Pods", "value": 1, "periodSeconds": 60});
+    let changes = simulate(1, &json!({"scaleUp": {"policies": [policy]}}));
+    let growth = Vec::from_iter(changes.windows(2).filter(|pair| pair[0].0 >= STEP));
+    assert!(growth.len() >= 4, "{changes:?}");
+    for pair in growth {
+        assert!(
+            pair[1].1 - pair[0].1 <= 1 && pair[1].0 - pair[0].0 >= 120,
+            "{changes:?}"
+        );
+    }
+}

@@ -1,0 +1,148 @@
+//! Scaling to zero and back, against an in-memory store, on a paused clock.
+
+use caravel_store::Snapshot;
+
+use super::tests::{Scene, autoscaler, condition, replicas, scene};
+use super::*;
+use crate::autoscaling::sleep::state_of;
+
+const TARGET: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web, namespace: a, uid: d}
+spec: {replicas: 1, selector: {matchLabels: {app: web}}, template: {metadata: {labels: {app: web, tier: front}}}}
+";
+const INGRESS: &str = "
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: web, namespace: a, uid: i}
+spec: {ingressClassName: caravel, defaultBackend: {service: {name: web, port: {number: 80}}}}
+";
+const OTHER_POD: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: other, namespace: a, uid: p, labels: {tier: front}}
+spec: {containers: []}
+";
+
+/// Only `web` has a route, and `shared` also selects a pod of another workload.
+async fn site(behavior: &str) -> Scene {
+    let service = |(name, selector)| {
+        format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, namespace: a, uid: s-{name}}}, spec: {{selector: {{{selector}}}}}}}"
+        )
+    };
+    let services = [
+        ("web", "app: web, tier: front"),
+        ("internal", "app: web"),
+        ("shared", "tier: front"),
+    ];
+    let mut objects = Vec::from(services.map(service));
+    objects.extend([TARGET, INGRESS, OTHER_POD].map(str::to_owned));
+    objects.push(autoscaler("web", behavior).replace("minReplicas: 1", "minReplicas: 0"));
+    scene(&objects).await
+}
+
+fn state(snapshot: &Snapshot, service: &str) -> Option<&'static str> {
+    state_of(&snapshot.clone().into(), &ObjectName::new("a", service))
+}
+
+fn request(scene: &Scene, service: &str, is_waiting: bool) {
+    let service = ObjectName::new("a", service);
+    scene
+        .signals
+        .in_use(&scene.store.snapshot(), &service, is_waiting);
+}
+
+async fn scale_by_hand(scene: &Scene, replicas: i32) {
+    let target = TARGET.replace("replicas: 1", &format!("replicas: {replicas}"));
+    let target = caravel_yaml::from_str(&target).unwrap();
+    scene.api.executor().put(&target).await.unwrap();
+}
+
+async fn asleep(behavior: &str) -> Scene {
+    let scene = site(behavior).await;
+    scene.queue("0");
+    scene.until("zero", |it| replicas(it) == 0).await;
+    scene
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_metric_scales_to_zero_and_back() {
+    let scene = asleep("").await;
+    let snapshot = scene.store.snapshot();
+    assert_eq!(
+        condition(&snapshot, "web", "ScaledToZero"),
+        "True ScaledToZero"
+    );
+    let states = ["web", "internal", "shared"].map(|service| state(&snapshot, service));
+    assert_eq!(states, [Some("asleep"), Some("asleep"), None]);
+    scene.queue("25");
+    scene
+        .until("awake", |it| state(it, "web") == Some("awake"))
+        .await;
+    assert_eq!(
+        condition(&scene.store.snapshot(), "web", "ScaledToZero"),
+        "False NotScaledToZero"
+    );
+    assert_eq!(*scene.api.told.lock(), [0, 3]);
+    scene.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_wakes_under_a_new_leader_without_metrics_and_only_through_a_route() {
+    let scene = asleep("behavior: {scaleUp: {stabilizationWindowSeconds: 600}, scaleDown: {policies: [{type: Pods, value: 9, periodSeconds: 1}]}}").await;
+    scene.queue("NaN");
+    request(&scene, "internal", true);
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(replicas(&scene.store.snapshot()), 0);
+    let scene = scene.change_leader().await;
+    request(&scene, "web", true);
+    assert!(scene.until("one", |it| replicas(it) == 1).await <= 1);
+    scene.queue("0");
+    let awake = scene.until("zero", |it| replicas(it) == 0).await;
+    assert!((300..330).contains(&awake), "{awake}");
+    scene.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_pod_stops_only_after_a_drain_without_requests() {
+    let scene = site("behavior: {scaleDown: {stabilizationWindowSeconds: 0, policies: [{type: Percent, value: 100, periodSeconds: 1}]}}").await;
+    scene.queue("0");
+    scene
+        .until("draining", |it| state(it, "web") == Some("asleep"))
+        .await;
+    for _ in 0..20 {
+        request(&scene, "web", false);
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(state(&scene.store.snapshot(), "web"), Some("awake"));
+    }
+    assert!(scene.api.told.lock().is_empty());
+    scene.until("zero", |it| replicas(it) == 0).await;
+    scene.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_a_person_scaled_to_zero_stays_there() {
+    let scene = asleep("").await;
+    scale_by_hand(&scene, 2).await;
+    scene.queue("20");
+    scene
+        .until("awake", |it| state(it, "web") == Some("awake"))
+        .await;
+    scale_by_hand(&scene, 0).await;
+    request(&scene, "web", true);
+    assert!(
+        scene
+            .until("released", |it| state(it, "web").is_none())
+            .await
+            <= 1
+    );
+    sleep(Duration::from_secs(600)).await;
+    assert_eq!(
+        condition(&scene.store.snapshot(), "web", "ScalingActive"),
+        "False ScalingDisabled"
+    );
+    assert_eq!(*scene.api.told.lock(), [0]);
+    scene.end().await;
+}

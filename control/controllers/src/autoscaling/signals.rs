@@ -1,0 +1,189 @@
+//! What nodes report between scrapes, turned into autoscalers to evaluate at once (ADR 62).
+//!
+//! A node is believed only about Services that the built-in proxy routes to: it could send those a request just as well.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::{Kind as _, Meta, ObjectName, Selector};
+use caravel_gateway::config::{Config, KEY};
+use caravel_ingress_rules::traffic::LOAD_PERIOD;
+use caravel_ingress_rules::{gateways, is_ours};
+use caravel_store::{Entry, Index, Snapshot};
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
+use k8s_openapi::api::networking::v1::Ingress;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::selection::Selectors;
+use super::sleep::BY_SERVICE;
+
+/// For how long a report keeps a Service in use. Nodes repeat it meanwhile.
+const IN_USE: Duration = LOAD_PERIOD.saturating_add(Duration::from_secs(3));
+
+/// By `Kind/name` of the objects whose metrics it reads.
+static BY_OBJECT: Index<HorizontalPodAutoscaler> = Index::new(|hpa| {
+    let sources = hpa.spec.metrics.iter().flatten();
+    let objects = sources.filter_map(|it| Some(&it.object.as_ref()?.described_object));
+    objects
+        .map(|it| format!("{}/{}", it.kind, it.name))
+        .collect()
+});
+
+static INGRESSES_BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
+    let Some(spec) = ingress.spec.as_ref().filter(|_| is_ours(ingress)) else {
+        return Vec::new();
+    };
+    let paths = spec
+        .rules
+        .iter()
+        .flatten()
+        .flat_map(|rule| &rule.http)
+        .flat_map(|http| &http.paths);
+    let backends = paths.map(|path| &path.backend).chain(&spec.default_backend);
+    backends
+        .filter_map(|it| Some(it.service.as_ref()?.name.clone()))
+        .collect()
+});
+
+/// The published routes of Gateways, by `namespace/name` and by the namespace of each of their Services.
+static ROUTES_BY_SERVICE: Index<ConfigMap> = Index::of_entry(|entry| {
+    let services = route_services(entry).unwrap_or_default().into_iter();
+    services
+        .flat_map(|it| [it.to_string(), it.namespace])
+        .collect()
+});
+
+fn route_services(entry: &Arc<Entry>) -> Option<Vec<ObjectName>> {
+    gateways::is_config(&entry.meta).then_some(())?;
+    let config_map = entry.decode::<ConfigMap>().ok()?;
+    match serde_json::from_str(config_map.data.as_ref()?.get(KEY)?).ok()? {
+        Config::Route(route) => Some(route.services.into_iter().map(|it| it.name).collect()),
+        Config::Gateway(_) => None,
+    }
+}
+
+fn has_route(snapshot: &Snapshot, term: &str) -> bool {
+    let mut routes = snapshot.lookup(&ROUTES_BY_SERVICE, Some(gateways::NAMESPACE), term);
+    routes.next().is_some()
+}
+
+/// The namespaces with a Service that a Gateway routes to.
+pub fn gateway_namespaces(snapshot: &Snapshot) -> Vec<String> {
+    let namespaces = snapshot.list(&Namespace::resource_type().prefix(None));
+    let names = namespaces.map(|entry| &entry.meta.name);
+    names
+        .filter(|name| has_route(snapshot, name))
+        .cloned()
+        .collect()
+}
+
+#[derive(Default)]
+pub struct Signals {
+    /// Of the autoscalers that read CPU.
+    by_cpu: Mutex<Selectors>,
+    in_use_until: Mutex<BTreeMap<ObjectName, Instant>>,
+    due: Mutex<BTreeSet<ObjectName>>,
+    arrived: Notify,
+    came_into_use: Notify,
+}
+
+impl Signals {
+    /// The autoscalers that read a pod's CPU.
+    pub fn autoscalers_of(&self, pod: &Meta) -> Vec<ObjectName> {
+        let selectors = self.by_cpu.lock().trie();
+        selectors.matching(&pod.namespace, &pod.labels)
+    }
+
+    /// The autoscalers that read a metric of an object.
+    pub fn autoscalers_describing(
+        snapshot: &Snapshot,
+        kind: &str,
+        object: &ObjectName,
+    ) -> Vec<ObjectName> {
+        let term = format!("{kind}/{}", object.name);
+        let entries = snapshot.lookup(&BY_OBJECT, Some(&object.namespace), &term);
+        entries.map(|entry| entry.key.object()).collect()
+    }
+
+    pub fn evaluate(&self, autoscalers: impl IntoIterator<Item = ObjectName>) {
+        let mut due = self.due.lock();
+        due.extend(autoscalers);
+        if !due.is_empty() {
+            self.arrived.notify_one();
+        }
+    }
+
+    /// A Service has requests, so its autoscaler needs a replica. With `is_waiting`, it has no pod for them.
+    pub fn in_use(&self, snapshot: &Snapshot, service: &ObjectName, is_waiting: bool) {
+        let (namespace, name) = (Some(&*service.namespace), &*service.name);
+        let mut ingresses = snapshot.lookup(&INGRESSES_BY_SERVICE, namespace, name);
+        if ingresses.next().is_none() && !has_route(snapshot, &service.to_string()) {
+            return;
+        }
+        for entry in snapshot.lookup(&BY_SERVICE, namespace, name) {
+            let (autoscaler, now) = (entry.key.object(), Instant::now());
+            let before = self
+                .in_use_until
+                .lock()
+                .insert(autoscaler.clone(), now + IN_USE);
+            if is_waiting || before <= Some(now) {
+                self.came_into_use.notify_waiters();
+                self.evaluate([autoscaler]);
+            }
+        }
+    }
+
+    pub(super) fn is_in_use(&self, autoscaler: &ObjectName) -> bool {
+        self.in_use_until.lock().get(autoscaler) > Some(&Instant::now())
+    }
+
+    pub(super) async fn until_in_use(&self, autoscaler: &ObjectName) {
+        loop {
+            let changed = self.came_into_use.notified();
+            if self.is_in_use(autoscaler) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// `selector` is that of its target's pods.
+    pub(super) fn watch(
+        &self,
+        name: &ObjectName,
+        hpa: &HorizontalPodAutoscaler,
+        selector: Option<&Selector>,
+    ) {
+        let reads_cpu = hpa.spec.metrics.iter().flatten().any(|metric| {
+            metric.resource.as_ref().is_some_and(|it| it.name == "cpu")
+                || metric
+                    .container_resource
+                    .as_ref()
+                    .is_some_and(|it| it.name == "cpu")
+        });
+        match selector.filter(|_| reads_cpu) {
+            Some(selector) => self.by_cpu.lock().insert(name, selector),
+            None => self.by_cpu.lock().remove(name),
+        }
+    }
+
+    pub(super) fn remove(&self, name: &ObjectName) {
+        self.by_cpu.lock().remove(name);
+        self.in_use_until.lock().remove(name);
+    }
+
+    pub(super) fn clear(&self) {
+        *self.by_cpu.lock() = Selectors::default();
+        self.in_use_until.lock().clear();
+    }
+
+    /// Loses nothing if it is cancelled.
+    pub(super) async fn next(&self) -> BTreeSet<ObjectName> {
+        self.arrived.notified().await;
+        std::mem::take(&mut self.due.lock())
+    }
+}

@@ -1,0 +1,182 @@
+//! Scaling to zero behind the built-in proxy: which Services wake an autoscaler, and whether they are asleep (ADR 62).
+//!
+//! Both are stored in an annotation of the autoscaler, such as `asleep:api,web`, and copied to those Services' EndpointSlices.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use caravel_api::storage::annotation;
+use caravel_api::{Meta, ObjectName, Selector};
+use caravel_net::{ASLEEP, AWAKE, SCALE_TO_ZERO};
+use caravel_store::{Index, required_terms};
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use serde_json::Value;
+
+use crate::cluster::{Cluster, decoded};
+use crate::engine::controller::Changed;
+use crate::query::selectors::{Selects as _, selecting};
+use crate::query::summary::versions;
+
+/// From telling the proxies to hold new requests until the last pods are stopped. Earlier requests are reported meanwhile.
+pub const DRAIN: Duration = Duration::from_secs(2);
+const MAX_SERVICES: usize = 100;
+
+pub(super) static BY_SERVICE: Index<HorizontalPodAutoscaler> =
+    Index::new(|hpa| Sleep::of(hpa).services);
+
+/// The default stands for no annotation.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Sleep {
+    pub services: Vec<String>,
+    pub is_asleep: bool,
+}
+
+impl Sleep {
+    pub fn of(hpa: &HorizontalPodAutoscaler) -> Self {
+        let text = annotation(&hpa.metadata, SCALE_TO_ZERO).unwrap_or_default();
+        let (state, names) = text.split_once(':').unwrap_or_default();
+        let names = names.split(',').filter(|name| !name.is_empty());
+        Self::new(
+            names.take(MAX_SERVICES).map(str::to_owned).collect(),
+            state == ASLEEP,
+        )
+    }
+
+    pub fn new(services: Vec<String>, is_asleep: bool) -> Self {
+        Self {
+            is_asleep: is_asleep && !services.is_empty(),
+            services,
+        }
+    }
+
+    /// Writes the annotation, and returns whether that changed it.
+    pub fn store(&self, hpa: &mut HorizontalPodAutoscaler) -> bool {
+        if *self == Self::of(hpa) {
+            return false;
+        }
+        let annotations = hpa.metadata.annotations.get_or_insert_default();
+        if self.services.is_empty() {
+            annotations.remove(SCALE_TO_ZERO);
+        } else {
+            let state = if self.is_asleep { ASLEEP } else { AWAKE };
+            let text = format!("{state}:{}", self.services.join(","));
+            annotations.insert(SCALE_TO_ZERO.to_owned(), text);
+        }
+        true
+    }
+}
+
+/// The annotation of a Service's EndpointSlices.
+pub fn state_of(cluster: &Cluster, service: &ObjectName) -> Option<&'static str> {
+    let autoscalers = cluster.lookup(&BY_SERVICE, Some(&service.namespace), &service.name);
+    let states =
+        decoded::<HorizontalPodAutoscaler, _>(autoscalers).map(|hpa| Sleep::of(&hpa).is_asleep);
+    states
+        .min()
+        .map(|is_asleep| if is_asleep { ASLEEP } else { AWAKE })
+}
+
+/// The Services for which a changed autoscaler may change [`state_of`].
+pub fn changed_services(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let [before, after] = versions::<HorizontalPodAutoscaler>(changed)
+        .map(|hpa| hpa.map(|hpa| Sleep::of(&hpa)).unwrap_or_default());
+    if before == after {
+        return Vec::new();
+    }
+    let names = before.services.into_iter().chain(after.services);
+    names
+        .map(|name| ObjectName::new(&changed.meta().namespace, name))
+        .collect()
+}
+
+/// The Services that select the target's pods and no others, if the autoscaler may scale to zero and back. `selector` is that of
+/// the target's scale, if it could be read.
+pub(super) fn services(
+    cluster: &Cluster,
+    hpa: &HorizontalPodAutoscaler,
+    selector: Option<&Selector>,
+) -> Vec<String> {
+    let up = hpa
+        .spec
+        .behavior
+        .as_ref()
+        .and_then(|it| it.scale_up.as_ref());
+    let never_grows = up.is_some_and(|up| up.select_policy.as_deref() == Some("Disabled"));
+    if hpa.spec.min_replicas != Some(0) || never_grows {
+        return Vec::new();
+    }
+    let namespace = hpa.metadata.namespace.clone().unwrap_or_default();
+    let target = target(cluster, &namespace, hpa);
+    let Some(selector) = selector else {
+        // A passing failure must not turn held requests away.
+        return target.map(|_| Sleep::of(hpa).services).unwrap_or_default();
+    };
+    let template = target.and_then(|it| {
+        serde_json::from_value(it.pointer("/spec/template/metadata/labels")?.clone()).ok()
+    });
+    let pod = Meta {
+        labels: template.unwrap_or_else(|| required_labels(selector)),
+        namespace,
+        ..Meta::default()
+    };
+    let has_no_other_pods = |name: &ObjectName| {
+        cluster
+            .get::<Service>(name)
+            .ok()
+            .flatten()
+            .is_some_and(|service| {
+                let of_service = service.selector();
+                let others = cluster.select::<Pod>(&pod.namespace, &of_service);
+                let others = others.filter(|other| !selector.matches(&other.meta.labels));
+                !decoded::<Pod, _>(others).any(|other| crate::workload::pods::is_active(&other))
+            })
+    };
+    let names = selecting::<Service>(cluster, &pod)
+        .into_iter()
+        .take(MAX_SERVICES);
+    names
+        .filter(has_no_other_pods)
+        .map(|name| name.name)
+        .collect()
+}
+
+fn target(cluster: &Cluster, namespace: &str, hpa: &HorizontalPodAutoscaler) -> Option<Value> {
+    let (target, catalog) = (&hpa.spec.scale_target_ref, cluster.catalog());
+    let (group, _) = caravel_api::kinds::split_api_version(target.api_version.as_deref()?);
+    let kind = catalog
+        .stored()
+        .find(|it| it.group == group && it.kind == target.kind)?;
+    serde_json::from_slice(&cluster.entry(&kind.key(namespace, &target.name))?.json).ok()
+}
+
+/// For a custom resource without a pod template.
+fn required_labels(selector: &Selector) -> BTreeMap<String, String> {
+    let terms = required_terms(selector)
+        .into_iter()
+        .filter(|terms| terms.len() == 1)
+        .flatten();
+    let labels = terms.filter_map(|term| {
+        term.split_once('=')
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+    });
+    labels.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_is_stable() {
+        let stored = include_str!("../../../../tests/upgrade/timers/sleeping-autoscaler.json");
+        let stored: HorizontalPodAutoscaler = serde_json::from_str(stored).unwrap();
+        let sleep = Sleep::new(vec!["api".into(), "web".into()], true);
+        assert_eq!(Sleep::of(&stored), sleep);
+        let mut hpa = HorizontalPodAutoscaler::default();
+        assert!(sleep.store(&mut hpa) && !sleep.store(&mut hpa));
+        assert_eq!(hpa.metadata.annotations, stored.metadata.annotations);
+        assert!(Sleep::default().store(&mut hpa));
+        assert_eq!(annotation(&hpa.metadata, SCALE_TO_ZERO), None);
+    }
+}

@@ -1,0 +1,79 @@
+//! Takes the changes of load that nodes report between scrapes to the metrics and the autoscalers (ADR 62).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::{Kind as _, ObjectName};
+use caravel_controllers::autoscaling::Signals;
+use caravel_gather::{AfterRound, Listener};
+use caravel_scrape::changes::{Changes, LONGEST_POLL, MAX_BYTES, MAX_ITEMS, PATH, Poll};
+use caravel_store::Store;
+use caravel_usage::Usages;
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
+use k8s_openapi::api::core::v1::Pod;
+
+/// Beyond the wait, for connecting and reading.
+const SLACK: Duration = Duration::from_secs(5);
+
+pub(super) struct LoadChanges {
+    pub store: Store,
+    pub usages: Arc<Usages>,
+    pub signals: Arc<Signals>,
+}
+
+impl Listener for LoadChanges {
+    fn path(&self) -> &str {
+        PATH
+    }
+
+    fn limits(&self) -> (usize, Duration) {
+        (MAX_BYTES, LONGEST_POLL + SLACK)
+    }
+
+    fn is_needed(&self) -> bool {
+        let autoscalers = HorizontalPodAutoscaler::resource_type().prefix(None);
+        self.store.snapshot().list(&autoscalers).next().is_some()
+    }
+
+    fn request(&self, node: &str, is_first: bool) -> Vec<u8> {
+        let (snapshot, pods) = (self.store.snapshot(), Pod::resource_type().prefix(None));
+        let autoscaled = snapshot.on_node(node).filter(|entry| {
+            pods.contains(&entry.key) && !self.signals.autoscalers_of(&entry.meta).is_empty()
+        });
+        let uids = autoscaled
+            .take(MAX_ITEMS)
+            .map(|entry| entry.meta.uid.to_string());
+        let poll = Poll {
+            pods: uids.collect(),
+            is_first,
+            wait_seconds: LONGEST_POLL.as_secs() as u32,
+        };
+        poll.to_bytes()
+    }
+
+    fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, String> {
+        let (changes, snapshot) = (Changes::parse(response)?, self.store.snapshot());
+        for service in changes.in_use {
+            let name = ObjectName::new(service.namespace, service.name);
+            self.signals.in_use(&snapshot, &name, service.is_waiting);
+        }
+        self.usages.rose(node, &changes.pods);
+        for rise in &changes.pods {
+            let pod = snapshot.entry(&Pod::resource_type().key(&rise.namespace, &rise.name));
+            if let Some(pod) = pod.filter(|pod| pod.meta.node.as_deref() == Some(node)) {
+                self.signals
+                    .evaluate(self.signals.autoscalers_of(&pod.meta));
+            }
+        }
+        let objects = std::collections::BTreeSet::from_iter(changes.objects);
+        let autoscalers = Vec::from_iter(objects.into_iter().flat_map(|object| {
+            let name = ObjectName::new(object.namespace, object.name);
+            Signals::autoscalers_describing(&snapshot, &object.kind, &name)
+        }));
+        if autoscalers.is_empty() {
+            return Ok(None);
+        }
+        let signals = self.signals.clone();
+        Ok(Some(Box::new(move || signals.evaluate(autoscalers))))
+    }
+}

@@ -1,0 +1,156 @@
+//! The long poll in which a node reports changes of load between rounds (ADR 62). It has a connection of its own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+/// Between two polls of a node, and more for each byte of its response: this bounds what a node can cost the leader.
+const PAUSE: Duration = Duration::from_millis(20);
+const PAUSE_PER_BYTE: Duration = Duration::from_micros(1);
+/// After a failure; doubled each time. A node of an earlier release always fails.
+const FIRST_RETRY: Duration = Duration::from_millis(250);
+const LAST_RETRY: Duration = Duration::from_secs(8);
+
+/// Runs after an extra round of the readings that hurry.
+pub type AfterRound = Box<dyn FnOnce() + Send>;
+
+/// The contents of the polls. Calls are quick.
+pub trait Listener: Send + Sync + 'static {
+    fn path(&self) -> &str;
+
+    /// The longest response in bytes, and the longest wait for it.
+    fn limits(&self) -> (usize, Duration);
+
+    /// Nodes are polled only while this holds.
+    fn is_needed(&self) -> bool;
+
+    /// The body of a poll, which is not empty. `is_first`: the previous one failed, or there was none.
+    fn request(&self, node: &str, is_first: bool) -> Vec<u8>;
+
+    /// # Errors
+    /// Why the response cannot be used.
+    fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, String>;
+}
+
+/// Sends one poll, and returns the body of the response.
+pub(crate) trait Transport {
+    async fn post(&mut self, body: Vec<u8>, places: &Semaphore) -> Result<bytes::Bytes, String>;
+    fn close(&mut self);
+}
+
+/// Never returns.
+pub(crate) async fn listen(
+    listener: &Arc<dyn Listener>,
+    node: &str,
+    mut transport: impl Transport,
+    places: &Semaphore,
+    mut is_needed: watch::Receiver<bool>,
+    rounds: mpsc::Sender<AfterRound>,
+) {
+    let (mut is_first, mut retry) = (true, FIRST_RETRY);
+    loop {
+        if !*is_needed.borrow() {
+            transport.close();
+            is_first = true;
+            if is_needed.wait_for(|is_needed| *is_needed).await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+        let request = caravel_threads::blocking(|| listener.request(node, is_first));
+        let response = timeout(listener.limits().1, transport.post(request, places)).await;
+        let response = response.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
+        let taken = response.and_then(|body| {
+            let take = || listener.take(node, &body);
+            Ok((body.len(), caravel_threads::blocking(take)?))
+        });
+        is_first = taken.is_err();
+        match taken {
+            Ok((size, after_round)) => {
+                // If the queue is full, the next regular round does it.
+                _ = after_round.map(|it| rounds.try_send(it));
+                retry = FIRST_RETRY;
+                sleep(PAUSE + PAUSE_PER_BYTE * u32::try_from(size).unwrap_or(u32::MAX)).await;
+            }
+            Err(why) => {
+                tracing::debug!(node, why, "cannot poll a node for changes of load");
+                transport.close();
+                sleep(retry).await;
+                retry = (retry * 2).min(LAST_RETRY);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use parking_lot::Mutex;
+
+    /// Fails twice, and then responds with one byte.
+    struct Flaky(u32);
+
+    impl Transport for Flaky {
+        async fn post(&mut self, _: Vec<u8>, _: &Semaphore) -> Result<bytes::Bytes, String> {
+            self.0 += 1;
+            if self.0 > 2 {
+                Ok("x".into())
+            } else {
+                Err("404".into())
+            }
+        }
+
+        fn close(&mut self) {}
+    }
+
+    #[derive(Default)]
+    struct Polls(Mutex<Vec<bool>>);
+
+    impl Listener for Polls {
+        fn path(&self) -> &'static str {
+            "/"
+        }
+
+        fn limits(&self) -> (usize, Duration) {
+            (1, Duration::from_secs(1))
+        }
+
+        fn is_needed(&self) -> bool {
+            true
+        }
+
+        fn request(&self, _: &str, is_first: bool) -> Vec<u8> {
+            self.0.lock().push(is_first);
+            Vec::new()
+        }
+
+        fn take(&self, _: &str, _: &[u8]) -> Result<Option<AfterRound>, String> {
+            Ok(None)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_is_polled_only_when_needed_and_at_a_bounded_rate() {
+        let polls = Arc::new(Polls::default());
+        let listener: Arc<dyn Listener> = polls.clone();
+        let (needed, places) = (watch::Sender::new(false), Semaphore::new(1));
+        let (rounds, _receiver) = mpsc::channel(1);
+        let listening = listen(
+            &listener,
+            "n",
+            Flaky(0),
+            &places,
+            needed.subscribe(),
+            rounds,
+        );
+        let mut listening = std::pin::pin!(listening);
+        _ = timeout(Duration::from_secs(60), &mut listening).await;
+        assert!(polls.0.lock().is_empty());
+        needed.send_replace(true);
+        _ = timeout(Duration::from_secs(2), &mut listening).await;
+        let polls = polls.0.lock();
+        assert_eq!(polls[..4], [true, true, true, false]);
+        assert!(polls.len() < 70, "{}", polls.len());
+    }
+}

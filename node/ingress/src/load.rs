@@ -1,0 +1,111 @@
+//! The requests to one port of a Service, and the list of the ports that have had any of late (ADR 62).
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use caravel_api::ObjectName;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+/// It lasts while a route uses the port, whatever becomes of the pods.
+#[derive(Debug, Default)]
+pub(crate) struct Load {
+    pub service: ObjectName,
+    pub pods: watch::Sender<Pods>,
+    /// Whether a pod has accepted a connection since the Service last had none.
+    pub is_listening: AtomicBool,
+    /// Held by the one request that tries.
+    pub probe: tokio::sync::Mutex<()>,
+    pub requests: AtomicU64,
+    pub open: AtomicU64,
+    pub waiting: AtomicU64,
+    /// Whether the reporter samples it, or is about to.
+    pub is_sampled: AtomicBool,
+}
+
+/// The latest endpoints, for requests that wait.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Pods {
+    pub can_sleep: bool,
+    pub addresses: Arc<[SocketAddr]>,
+}
+
+impl PartialEq for Load {
+    fn eq(&self, other: &Self) -> bool {
+        self.service == other.service
+    }
+}
+
+impl Eq for Load {}
+
+impl Load {
+    pub fn of(service: &ObjectName) -> Arc<Self> {
+        Arc::new(Self {
+            service: service.clone(),
+            ..Self::default()
+        })
+    }
+
+    pub fn publish(&self, can_sleep: bool, addresses: &[SocketAddr]) {
+        if addresses.is_empty() {
+            self.is_listening.store(false, SeqCst);
+        }
+        let addresses = addresses.into();
+        self.pods.send_replace(Pods {
+            can_sleep,
+            addresses,
+        });
+    }
+}
+
+/// From requests to the reporter.
+#[derive(Default)]
+pub(crate) struct Loads {
+    /// Those that were idle until now.
+    pub started: Mutex<Vec<Arc<Load>>>,
+    /// Whether a Service has got its first waiting request.
+    pub is_urgent: AtomicBool,
+    pub changed: Notify,
+}
+
+/// A request that is open, until it is dropped.
+pub(crate) struct Open(Arc<Load>);
+
+/// A request that waits for a pod, until it is dropped.
+pub(crate) struct Waiting<'a>(&'a Load);
+
+impl Loads {
+    pub fn open(&self, load: &Arc<Load>) -> Open {
+        load.requests.fetch_add(1, SeqCst);
+        load.open.fetch_add(1, SeqCst);
+        if !load.is_sampled.load(SeqCst) && !load.is_sampled.swap(true, SeqCst) {
+            self.started.lock().push(load.clone());
+            self.changed.notify_one();
+        }
+        Open(load.clone())
+    }
+
+    /// `None` if `most` requests wait already.
+    pub fn wait<'a>(&self, load: &'a Load, most: u64) -> Option<Waiting<'a>> {
+        let (earlier, waiting) = (load.waiting.fetch_add(1, SeqCst), Waiting(load));
+        if earlier == 0 {
+            self.is_urgent.store(true, SeqCst);
+            self.changed.notify_one();
+        }
+        (earlier < most).then_some(waiting)
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.0.open.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, SeqCst);
+    }
+}

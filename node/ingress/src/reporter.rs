@@ -1,0 +1,165 @@
+//! Tells the node's daemon at once when requests wait for a sleeping Service, or traffic rises sharply (ADR 62).
+//!
+//! Only Services with recent requests are sampled, so an idle proxy samples nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+use caravel_api::ObjectName;
+use caravel_ingress_rules::traffic::{self, LOAD_PERIOD, LOAD_SOCKET};
+use caravel_scrape::changes::MAX_ITEMS;
+use caravel_scrape::rise::{Detector, REMEMBERED_TICKS, TICK};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::UnixStream;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+
+use crate::load::{Load, Loads};
+
+/// The least rises that are reported: of the requests in one tick, and of those in flight.
+const REQUESTS_MARGIN: f64 = 2.5;
+const OPEN_MARGIN: f64 = 1.5;
+
+struct Sampled {
+    load: Arc<Load>,
+    requests: Detector,
+    open: Detector,
+    idle_ticks: usize,
+    was_in_use: bool,
+}
+
+impl Sampled {
+    /// It lasts until a scrape has seen the last request, which would otherwise wake the Service once more.
+    fn is_in_use(&self) -> bool {
+        self.load.pods.borrow().can_sleep
+    }
+
+    /// Whether to go on sampling. A request that arrives meanwhile either is seen here or adds the load again.
+    fn stays(&self) -> bool {
+        if self.idle_ticks < REMEMBERED_TICKS {
+            return true;
+        }
+        self.load.is_sampled.store(false, SeqCst);
+        self.load.requests.load(SeqCst) > 0 && !self.load.is_sampled.swap(true, SeqCst)
+    }
+}
+
+#[derive(Default)]
+struct Reporter {
+    sampled: Vec<Sampled>,
+    risen: BTreeSet<ObjectName>,
+    has_news: bool,
+}
+
+impl Reporter {
+    fn adopt(&mut self, loads: &Loads) {
+        self.has_news |= loads.is_urgent.swap(false, SeqCst);
+        let started = std::mem::take(&mut *loads.started.lock());
+        self.sampled.extend(started.into_iter().map(|load| Sampled {
+            load,
+            requests: Detector::default(),
+            open: Detector::default(),
+            idle_ticks: 0,
+            was_in_use: false,
+        }));
+    }
+
+    fn tick(&mut self) {
+        for it in &mut self.sampled {
+            let (requests, open) = (it.load.requests.swap(0, SeqCst), it.load.open.load(SeqCst));
+            it.idle_ticks = if requests + open == 0 {
+                it.idle_ticks + 1
+            } else {
+                0
+            };
+            let rate = it.requests.observe(requests as f64, REQUESTS_MARGIN);
+            let concurrency = it.open.observe(open as f64, OPEN_MARGIN);
+            if rate.or(concurrency).is_some() && self.risen.len() < MAX_ITEMS {
+                self.has_news |= self.risen.insert(it.load.service.clone());
+            }
+            let is_in_use = it.is_in_use();
+            self.has_news |= is_in_use && !it.was_in_use;
+            it.was_in_use = is_in_use;
+        }
+        self.sampled.retain(Sampled::stays);
+    }
+
+    fn report(&self) -> traffic::Load {
+        let mut services = BTreeMap::<&ObjectName, bool>::new();
+        for it in self.sampled.iter().filter(|it| it.is_in_use()) {
+            *services.entry(&it.load.service).or_default() |= it.load.waiting.load(SeqCst) > 0;
+        }
+        // If they do not all fit, namespaces take turns.
+        let mut counts = BTreeMap::<&str, usize>::new();
+        let mut ranked = Vec::from_iter(services.into_iter().map(|(name, is_waiting)| {
+            let rank = counts.entry(&name.namespace).or_default();
+            *rank += 1;
+            (*rank, (name.clone(), is_waiting))
+        }));
+        ranked.sort_by_key(|(rank, _)| *rank);
+        traffic::Load {
+            in_use: Vec::from_iter(ranked.into_iter().take(MAX_ITEMS).map(|(_, it)| it)),
+            risen: Vec::from_iter(self.risen.iter().cloned()),
+        }
+    }
+
+    async fn send(&mut self, mut stream: UnixStream) {
+        let json = serde_json::to_vec(&self.report()).unwrap_or_default();
+        if let Ok(Ok(())) = timeout(TICK, stream.write_all(&json)).await {
+            (self.risen, self.has_news) = (BTreeSet::new(), false);
+        }
+    }
+}
+
+/// Never returns. A successor takes the socket's path over.
+pub(crate) async fn serve(run_dir: PathBuf, loads: Arc<Loads>) {
+    let listener = crate::traffic::bind(&run_dir.join(LOAD_SOCKET)).await;
+    let mut ticks = interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut reporter, mut daemon, mut due) = (Reporter::default(), None, Instant::now());
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok((stream, _)) => (daemon, due) = (Some(stream), Instant::now() + LOAD_PERIOD),
+                Err(_) => sleep(TICK).await,
+            },
+            () = loads.changed.notified() => reporter.adopt(&loads),
+            _ = ticks.tick(), if !reporter.sampled.is_empty() => reporter.tick(),
+            () = sleep_until(due), if daemon.is_some() => reporter.has_news = true,
+        }
+        if let Some(stream) = daemon.take_if(|_| reporter.has_news) {
+            reporter.send(stream).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_is_in_use_while_a_request_is_open_and_an_idle_one_is_not_sampled() {
+        let (loads, mut reporter) = (Loads::default(), Reporter::default());
+        let [sleeper, plain] =
+            ["sleeper", "plain"].map(|name| Load::of(&ObjectName::new("a", name)));
+        sleeper.publish(true, &[]);
+        let (request, waiting) = (loads.open(&sleeper), loads.wait(&sleeper, 1));
+        (0..10).for_each(|_| drop(loads.open(&plain)));
+        reporter.adopt(&loads);
+        assert!(reporter.has_news);
+        assert_eq!(reporter.report().in_use, [(sleeper.service.clone(), true)]);
+        drop(waiting);
+        (0..100).for_each(|_| reporter.tick());
+        let report = reporter.report();
+        assert_eq!(report.in_use, [(sleeper.service.clone(), false)]);
+        assert_eq!(report.risen, std::slice::from_ref(&plain.service));
+        drop(request);
+        (0..REMEMBERED_TICKS).for_each(|_| reporter.tick());
+        assert_eq!(reporter.report().in_use, []);
+        assert!(reporter.sampled.is_empty());
+        drop(loads.open(&sleeper));
+        reporter.adopt(&loads);
+        assert_eq!(reporter.report().in_use.len(), 1);
+    }
+}
