@@ -8,7 +8,7 @@ pub(crate) mod execution;
 pub mod executor;
 pub(crate) mod offload;
 pub mod outcomes;
-pub(crate) mod queue;
+pub mod queue;
 pub mod recorder;
 pub(crate) mod revision_clock;
 pub mod runner;

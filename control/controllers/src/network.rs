@@ -1,5 +1,7 @@
 //! Controllers of what lies behind a Service.
 
+pub mod acme;
+pub mod acme_request;
 pub mod backends;
 pub mod cluster_dns;
 pub mod endpoints;

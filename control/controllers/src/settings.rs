@@ -41,6 +41,8 @@ pub struct Settings {
     pub ingress: bool,
     /// The nodes that serve it (`--ingress-node-selector`).
     pub ingress_nodes: Selector,
+    /// Whether the servers have an ACME account (`--acme-directory`).
+    pub acme: bool,
     /// `None` with `--disable load-balancer`.
     pub load_balancer: Option<LoadBalancer>,
     /// The group versions that are served and not stored: the metrics APIs.
@@ -84,6 +86,7 @@ impl Default for Settings {
             api: None,
             ingress: false,
             ingress_nodes: Selector::everything(),
+            acme: false,
             load_balancer: None,
             answered: Vec::new(),
             queues: QueueMetrics::default(),

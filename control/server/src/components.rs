@@ -114,6 +114,16 @@ impl Running {
         });
     }
 
+    /// Orders certificates from the ACME CA, while this server leads.
+    pub(crate) fn acme(&mut self, store: Store, executor: Arc<ApiExecutor>, config: &ServerConfig) {
+        let (stop, config) = (self.stop.clone(), config.acme.clone());
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(Box::pin(caravel_acme::run(store, executor, config)))
+                .await;
+            Ok("ACME controller")
+        });
+    }
+
     /// Saves backups by the clock.
     pub(crate) fn backups(&mut self, api: Arc<ApiServer>, config: &ServerConfig) {
         let (stop, config) = (self.stop.clone(), config.clone());

@@ -79,6 +79,8 @@ pub struct ServerConfig {
     pub ingress: bool,
     /// The nodes that serve Ingresses (`--ingress-node-selector`).
     pub ingress_nodes: Selector,
+    /// The CA for automatic certificates (`--acme-*`).
+    pub acme: Option<caravel_acme::Config>,
     /// The pools of the built-in load balancer; `None` if it is disabled.
     pub load_balancer: Option<Vec<Pool>>,
     /// The address that one of the servers holds (`--api-address`).
@@ -180,6 +182,7 @@ impl Default for ServerConfig {
                 .terminated_pod_threshold,
             ingress: true,
             ingress_nodes: Selector::everything(),
+            acme: None,
             load_balancer: Some(Vec::new()),
             api_address: None,
             quorum_contact: watch::Sender::default(),

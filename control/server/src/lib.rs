@@ -31,6 +31,7 @@ mod start;
 mod tests;
 mod ui;
 
+pub use caravel_acme::{Config as AcmeConfig, ExternalAccount as AcmeExternalAccount};
 pub use caravel_adapter::PrometheusConfig;
 pub use caravel_apiserver::AdmissionSettings;
 pub use caravel_apiserver::AuditLog;

@@ -122,6 +122,7 @@ async fn serve(
         gathering.signals(),
     );
     running.backups(api.clone(), config);
+    running.acme(store.clone(), executor.clone(), config);
     running.manifests(api.clone(), config);
     running.kubeconfig(kubeconfig, store.clone(), authority.clone());
     let follower = CaFollower {
@@ -318,6 +319,7 @@ fn settings(config: &ServerConfig, store: &Store, authority: &Arc<Authority>) ->
     Settings {
         signer: Some(Signer(Arc::new(sign))),
         cluster_cidr: config.cluster_cidr,
+        acme: config.acme.is_some(),
         api: Some(ApiService {
             ip: config.kubernetes_ip(),
             servers: Arc::new(move || crate::liveness::servers(&store)),

@@ -1,5 +1,6 @@
 //! Every command and flag. Help texts are documentation: they say units, defaults and what a flag is for.
 
+pub(crate) mod acme;
 pub(crate) mod admission;
 pub(crate) mod audit;
 pub(crate) mod autoscaler;
@@ -351,6 +352,8 @@ pub struct ServerArgs {
     /// Directory of manifests that this server applies and keeps applied. Default: manifests in --server-data-dir.
     #[arg(long, env = "CARAVEL_MANIFESTS_DIR", value_name = "DIR")]
     pub manifests_dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub acme: crate::cli::acme::AcmeArgs,
     #[command(flatten)]
     pub s3: crate::cli::snapshot_s3::S3Args,
     #[command(flatten)]

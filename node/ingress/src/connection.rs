@@ -23,6 +23,7 @@ const STALL: Duration = Duration::from_secs(60);
 pub(crate) struct Shared {
     pub pool: Arc<Pool>,
     pub access_log: AccessLog,
+    pub challenges: crate::http01::Challenges,
     pub certificates: Loaded,
     pub mirrors: Mirrors,
     pub held: crate::hold::Queue,

@@ -16,6 +16,7 @@ mod destination;
 mod gateway;
 mod headers;
 mod hold;
+mod http01;
 mod load;
 mod pool;
 mod proxy;

@@ -42,6 +42,10 @@ pub(crate) async fn handle(
         Err(refusal) => return *refusal,
     };
     let name = headers::host_name(&host);
+    let (challenges, account) = (&connection.shared.challenges, &connection.account);
+    if let Some(response) = challenges.respond(account, None, &name, &head).await {
+        return response;
+    }
     let Some((backend, target)) = state.routes.route(&name, head.uri.path()) else {
         return not_found();
     };

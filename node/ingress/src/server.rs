@@ -140,6 +140,7 @@ impl Server {
 
     /// Keeps the ports open while they are needed. Returns after `shutdown`, or once they are not needed and no connection is left.
     pub async fn serve(self: &Arc<Self>, config: &Config, shutdown: impl Future<Output = bool>) {
+        self.shared.challenges.connect(&config.client);
         let stop = Stop::default();
         let end = async {
             tokio::select! {

@@ -2,6 +2,7 @@
 //!
 //! Pure. The nodes' proxies route by it and the leader reports its problems, so both agree on who owns a host.
 
+pub mod acme;
 pub mod budget;
 pub mod certificate;
 pub mod claims;

@@ -3,6 +3,7 @@
 //!
 //! A key is one object, named `KIND/NAME`. Nothing happens until the CRDs are installed, and other controllers' classes are left alone.
 
+pub(super) mod acme;
 mod backend_tls;
 mod class;
 mod condition;

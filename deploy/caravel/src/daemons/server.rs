@@ -78,6 +78,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         scheduler: caravel_scheduler::Config::load(args.scheduler_config.as_deref())?.into(),
         audit_log: args.audit.into_log()?,
         authentication: args.sign_in.into_settings()?,
+        acme: args.acme.into_config()?,
         snapshot_s3: args.s3.into_config()?,
         ui: crate::commands::ui::embedded::config(),
         manifests_dir: args.manifests_dir,

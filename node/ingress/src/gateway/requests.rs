@@ -53,6 +53,11 @@ pub(crate) async fn handle(
         Err(refusal) => return *refusal,
     };
     let name = headers::host_name(&host);
+    let (challenges, uid) = (&connection.shared.challenges, Some(frontend.uid.as_str()));
+    let challenge = challenges.respond(&connection.account, uid, &name, &head);
+    if let Some(response) = challenge.await {
+        return response;
+    }
     let Some(listener) = frontend.port.listener(&name) else {
         return proxy::not_found();
     };

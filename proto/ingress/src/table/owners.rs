@@ -64,6 +64,11 @@ impl Table {
         idle.map(|other| other.rank).min().map(Rank::previous)
     }
 
+    /// The namespace that has a host, by its name or by a wildcard.
+    pub fn namespace_of(&self, host: &str) -> Option<&str> {
+        Some(self.named(host).next()?.namespace())
+    }
+
     pub(super) fn owner(&self, host: &str) -> Option<Claimant<'_>> {
         let slot = Slot::Host(host).into();
         self.index.first(slot)?;

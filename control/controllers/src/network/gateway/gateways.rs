@@ -15,7 +15,7 @@ use super::listeners::Listener;
 use super::object::{GROUP, Kind, Object};
 use super::references::Referrer;
 use super::service::{self, Frontend};
-use super::{class, spec};
+use super::{acme, class, spec};
 use crate::cluster::Cluster;
 use crate::engine::action::Plan;
 use crate::engine::controller::ReconcileContext;
@@ -44,20 +44,21 @@ pub fn reconcile(
     let client = reference.map(|it| referrer.certificate(it, "InvalidClientCertificateRef"));
     let client = client.transpose();
     let frontend = Frontend::observe(cluster, &gateway)?;
-    let config = config(
+    let mut config = config(
         &gateway,
         &listeners,
         &frontend,
         client.clone().unwrap_or(None),
     );
+    let is_port_80_taken = acme::open_port(cluster, &gateway, &frontend, context, &mut config);
     let ports = BTreeSet::from_iter(config.ports.iter().map(|port| port.port));
     let config = Config::Gateway(config);
     let mut refusal = refusal(&gateway.spec, &listeners);
     if refusal.is_none() {
         refusal = configs::admit(cluster, &key, &config).err();
-        plan.again_at = refusal
-            .as_ref()
-            .map(|_| time::after(context.now, configs::RETRY_SECONDS));
+        if refusal.is_some() || is_port_80_taken {
+            plan.again(time::after(context.now, configs::RETRY_SECONDS));
+        }
     }
     let invalid = refusal.as_ref().map(|it| problem("Invalid", &it.message));
     let pending = invalid.or_else(|| frontend.problem(&ports, context));

@@ -1,0 +1,134 @@
+//! The cluster's account at the CA: registered for the first order, and kept in a Secret of `kube-system` for each directory.
+
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use caravel_controllers::Action;
+use caravel_ingress_rules::acme::NAMESPACE;
+use instant_acme::{Account, NewAccount};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use tokio::time::Instant;
+
+use crate::config::Config;
+use crate::context::{Ca, Context, digest};
+use crate::failure::Failure;
+use crate::ledger::MAX_RETRY_AFTER;
+use crate::transport::Session;
+
+const URL: &str = "url";
+/// P-256, as PKCS #8 in DER.
+const KEY: &str = "key";
+const EMAIL: &str = "email";
+
+fn name(config: &Config) -> ObjectName {
+    let directory = digest([config.directory.as_str()]);
+    ObjectName::new(NAMESPACE, format!("acme-account-{directory}"))
+}
+
+fn stored(context: &Context, config: &Config) -> Option<Arc<Secret>> {
+    context.cluster().get(&name(config)).ok().flatten()
+}
+
+fn field<'a>(secret: &'a Secret, key: &str) -> &'a [u8] {
+    let value = secret.data.as_ref().and_then(|data| data.get(key));
+    value.map_or(&[], |value| &value.0)
+}
+
+fn set(secret: &mut Secret, key: &str, value: impl AsRef<[u8]>) {
+    let data = secret.data.get_or_insert_default();
+    data.insert(key.to_owned(), ByteString(value.as_ref().to_vec()));
+}
+
+pub async fn open(context: &Context, ca: &Ca, session: &Session) -> Result<Account, Failure> {
+    let config = &ca.config;
+    let email = config.email.as_deref().unwrap_or_default();
+    let contact = config.email.as_ref().map(|it| format!("mailto:{it}"));
+    let contacts = Vec::from_iter(contact.as_deref());
+    let secret = match stored(context, config) {
+        Some(secret) => secret,
+        None => register(context, ca, session, &contacts).await?,
+    };
+    let url = String::from_utf8_lossy(field(&secret, URL)).into_owned();
+    let (key, directory) = (field(&secret, KEY).into(), config.directory.to_string());
+    let account = match session.account().from_parts(url, key, directory).await {
+        Err(instant_acme::Error::KeyRejected) => {
+            let why = format!("the account in Secret {} is damaged", name(config));
+            return Err(Failure::transient(why));
+        }
+        result => result?,
+    };
+    if field(&secret, EMAIL) != email.as_bytes() {
+        let mut updated = (*secret).clone();
+        set(&mut updated, EMAIL, email);
+        // Certificates matter more, and the next order tries again.
+        match account.update_contacts(&contacts).await {
+            Ok(()) => _ = context.apply(Action::update(&updated)).await,
+            Err(error) => tracing::warn!(%error, "cannot change the email of the ACME account"),
+        }
+    }
+    Ok(account)
+}
+
+async fn register(
+    context: &Context,
+    ca: &Ca,
+    session: &Session,
+    contact: &[&str],
+) -> Result<Arc<Secret>, Failure> {
+    let (config, mut refusal) = (&ca.config, ca.registration.lock().await);
+    if let Some(secret) = stored(context, config) {
+        return Ok(secret);
+    }
+    if let Some((until, failure)) = refusal.as_ref().filter(|it| it.0 > Instant::now()) {
+        return Err(Failure {
+            retry_after: Some(*until - Instant::now()),
+            ..failure.clone()
+        });
+    }
+    let external = caravel_threads::blocking(|| config.external_key());
+    let external = external.map_err(|error| Failure::transient(error.to_string()))?;
+    let new = NewAccount {
+        contact,
+        terms_of_service_agreed: true,
+        only_return_existing: false,
+    };
+    let directory = config.directory.to_string();
+    let created = session.account().create(&new, directory, external.as_ref());
+    let (account, credentials) = created.await.map_err(|error| {
+        let mut failure = session.with_retry_after(error.into());
+        failure.message = format!("cannot register an account: {}", failure.message);
+        // No tenant can repair this, so none should wait for a day once it is repaired.
+        failure.is_refusal = false;
+        let until = |pause| Instant::now() + MAX_RETRY_AFTER.min(pause);
+        *refusal = failure.retry_after.map(|it| (until(it), failure.clone()));
+        failure
+    })?;
+    let (mut secret, name) = (Secret::default(), name(config));
+    (secret.metadata.namespace, secret.metadata.name) = (Some(name.namespace), Some(name.name));
+    secret.type_ = Some("caravel.io/acme-account".to_owned());
+    set(&mut secret, "directory", config.directory.as_str());
+    set(&mut secret, URL, account.id());
+    set(
+        &mut secret,
+        KEY,
+        credentials.private_key().secret_pkcs8_der(),
+    );
+    set(
+        &mut secret,
+        EMAIL,
+        config.email.as_deref().unwrap_or_default(),
+    );
+    let written = context.apply(Action::create(&secret)).await;
+    written.map_err(|error| Failure::of_write("the account", &error))?;
+    tracing::info!(account = account.id(), "registered an ACME account");
+    Ok(secret.into())
+}
+
+/// After the CA has lost the account, as a test CA does when it restarts. The next order registers another.
+pub async fn forget(context: &Context, config: &Config, account: &Account) {
+    let stored = stored(context, config).filter(|it| field(it, URL) == account.id().as_bytes());
+    if let Some(secret) = stored {
+        _ = context.apply(Action::delete(&*secret)).await;
+    }
+}

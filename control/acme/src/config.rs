@@ -1,0 +1,129 @@
+//! The CA, the account at it, and each namespace's share of the CA's rate limits.
+
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use caravel_http::{Roots, Tls, describe};
+use instant_acme::ExternalAccountKey;
+use url::Url;
+
+#[derive(Clone, Debug)]
+pub struct Config {
+    pub directory: Url,
+    pub email: Option<String>,
+    /// PEM. Trusted beside the system's CAs, for connections to the directory.
+    pub ca_file: Option<PathBuf>,
+    pub external_account: Option<ExternalAccount>,
+    pub profile: Option<String>,
+    /// Of one namespace, in three hours.
+    pub max_orders: usize,
+    /// New ones of one namespace, for each domain and week.
+    pub max_certificates: usize,
+}
+
+#[derive(Clone, Debug)]
+pub struct ExternalAccount {
+    pub key_id: String,
+    /// Holds the HMAC key in base64url.
+    pub key_file: PathBuf,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: {1}")]
+pub struct ConfigError(&'static str, String);
+
+fn read(flag: &'static str, path: &Path) -> Result<Vec<u8>, ConfigError> {
+    let describe = |error| ConfigError(flag, format!("read {}: {error}", path.display()));
+    std::fs::read(path).map_err(describe)
+}
+
+impl Config {
+    /// # Errors
+    /// What is known to be wrong without contacting the CA.
+    pub fn check(&self) -> Result<(), ConfigError> {
+        let url = &self.directory;
+        if url.scheme() != "https" || !url.username().is_empty() || url.password().is_some() {
+            let why = "must start with https://, and hold no login";
+            return Err(ConfigError("acme-directory", why.to_owned()));
+        }
+        if let Some(email) = self.email.as_ref().filter(|it| !is_email(it)) {
+            let why = format!("{email:?} is not an email address");
+            return Err(ConfigError("acme-email", why));
+        }
+        self.external_key()?;
+        self.client().map(drop)
+    }
+
+    pub(crate) fn client(&self) -> Result<reqwest::Client, ConfigError> {
+        const FLAG: &str = "acme-ca-file";
+        let roots = match &self.ca_file {
+            Some(path) => Roots::SystemAnd(read(FLAG, path)?),
+            None => Roots::System,
+        };
+        let tls = Tls {
+            roots,
+            ..Tls::default()
+        };
+        let builder = caravel_http::client(&tls).map_err(|it| ConfigError(FLAG, describe(&it)))?;
+        let client = builder.https_only(true).build();
+        client.map_err(|error| ConfigError(FLAG, describe(&error)))
+    }
+
+    pub(crate) fn external_key(&self) -> Result<Option<ExternalAccountKey>, ConfigError> {
+        const FLAG: &str = "acme-eab-key-file";
+        let Some(account) = &self.external_account else {
+            return Ok(None);
+        };
+        // Some CAs show the key in standard base64.
+        let text = String::from_utf8_lossy(&read(FLAG, &account.key_file)?)
+            .replace('+', "-")
+            .replace('/', "_");
+        match BASE64_URL_SAFE_NO_PAD.decode(text.trim().trim_end_matches('=')) {
+            Ok(key) if !key.is_empty() => {
+                Ok(Some(ExternalAccountKey::new(account.key_id.clone(), &key)))
+            }
+            _ => Err(ConfigError(
+                FLAG,
+                "must hold the HMAC key in base64url".into(),
+            )),
+        }
+    }
+}
+
+fn is_email(text: &str) -> bool {
+    let parts = text.split_once('@');
+    parts.is_some_and(|(user, domain)| !user.is_empty() && !domain.is_empty())
+        && !text.contains([' ', ',', ':'])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::config;
+
+    #[test]
+    fn a_wrong_setting_is_named() {
+        let prose = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"));
+        let external = |key_file| {
+            Some(ExternalAccount {
+                key_id: "id".into(),
+                key_file,
+            })
+        };
+        #[rustfmt::skip] // a table
+        let cases = [
+            (Config { directory: "http://ca.test".parse().unwrap(), ..config() }, "acme-directory: must start"),
+            (Config { directory: "https://a:b@ca.test".parse().unwrap(), ..config() }, "acme-directory: must start"),
+            (Config { email: Some("mailto:a@b.test".into()), ..config() }, "acme-email: "),
+            (Config { ca_file: Some("/absent".into()), ..config() }, "acme-ca-file: read /absent"),
+            (Config { ca_file: Some(prose.clone()), ..config() }, "acme-ca-file: the CA bundle holds no"),
+            (Config { external_account: external(prose), ..config() }, "acme-eab-key-file: must hold"),
+        ];
+        for (config, expected) in cases {
+            let error = config.check().unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{error}");
+        }
+        config().check().unwrap();
+    }
+}

@@ -1,0 +1,248 @@
+//! A namespace's recent orders, back-offs and proved hosts, from which its limits follow. Pure.
+//!
+//! It is stored where the tenant cannot write (ADR 61). An order is recorded as failed before it is placed, so that no change of
+//! leader forgets one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use caravel_api::time::after;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::config::Config;
+use crate::context::digest;
+use crate::failure::Failure;
+use crate::secret::Leaf;
+use crate::wanted::Wanted;
+
+pub const MINUTE: i64 = 60;
+pub const HOUR: i64 = 3600;
+pub const DAY: i64 = 24 * HOUR;
+/// The windows of Let's Encrypt's limits.
+const ORDER_WINDOW: i64 = 3 * HOUR;
+const WEEK: i64 = 7 * DAY;
+/// Of one host in an hour. Let's Encrypt allows an account five, so one is left for another namespace.
+const MAX_FAILED_VALIDATIONS: usize = 4;
+pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(WEEK.unsigned_abs());
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Ledger {
+    pub directory: String,
+    /// Those that the namespace has proved and still requests. No other gets a certificate for them.
+    pub hosts: BTreeSet<String>,
+    /// Both by the name of the Secret.
+    pub issued: BTreeMap<String, Issued>,
+    pub backoffs: BTreeMap<String, Backoff>,
+    /// The oldest first.
+    orders: Vec<Order>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Issued {
+    pub at: Timestamp,
+    /// A digest.
+    pub hosts: String,
+    /// As RFC 9773 identifies the certificate.
+    pub id: Option<String>,
+    /// When the CA suggests to renew, and when it is asked again.
+    pub renew_at: Option<Timestamp>,
+    pub check_at: Timestamp,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Backoff {
+    /// A digest of the hosts and the retry annotation. The back-off ends when it changes.
+    pub request: String,
+    pub failures: u32,
+    pub until: Timestamp,
+    pub message: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Order {
+    at: Timestamp,
+    /// A digest.
+    hosts: String,
+    /// Digests of the domains under which it got a new certificate, and of the hosts that failed validation.
+    domains: BTreeSet<String>,
+    failed: BTreeSet<String>,
+    /// From the CA's `Retry-After`.
+    retry_at: Option<Timestamp>,
+}
+
+/// The last two labels. Below a suffix such as `co.uk`, that is stricter than the CA's registered domain.
+fn domain(host: &str) -> &str {
+    let dot = host.rmatch_indices('.').nth(1);
+    dot.map_or(host, |(index, _)| &host[index + 1..])
+}
+
+fn request(wanted: &Wanted) -> String {
+    digest([&wanted.hosts_digest(), &wanted.retry])
+}
+
+impl Ledger {
+    pub fn is_empty(&self) -> bool {
+        self.hosts.is_empty()
+            && self.issued.is_empty()
+            && self.backoffs.is_empty()
+            && self.orders.is_empty()
+    }
+
+    /// Drops what no limit needs any more, and what was written by a clock that was far ahead.
+    pub fn prune(&mut self, wanted: &[Wanted], config: &Config, now: Timestamp) {
+        if self.directory != config.directory.as_str() {
+            *self = Self {
+                directory: config.directory.to_string(),
+                hosts: std::mem::take(&mut self.hosts),
+                ..Self::default()
+            };
+        }
+        let hosts = BTreeSet::from_iter(wanted.iter().flat_map(|it| it.hosts.keys()));
+        let secrets = BTreeMap::from_iter(wanted.iter().map(|it| (&it.secret, it)));
+        let tomorrow = after(now, DAY);
+        self.hosts.retain(|host| hosts.contains(host));
+        self.issued
+            .retain(|secret, it| secrets.contains_key(secret) && it.at <= tomorrow);
+        self.backoffs.retain(|secret, backoff| {
+            let is_same = |wanted: &&Wanted| request(wanted) == backoff.request;
+            secrets.get(secret).is_some_and(is_same) && backoff.until <= after(tomorrow, WEEK)
+        });
+        self.orders.retain(|order| {
+            let window = if order.domains.is_empty() {
+                ORDER_WINDOW
+            } else {
+                WEEK
+            };
+            order.at <= tomorrow && (after(order.at, window) > now || order.retry_at > Some(now))
+        });
+    }
+
+    /// CAs do not count a certificate for the same hosts as new.
+    fn is_renewal(&self, wanted: &Wanted) -> bool {
+        let issued = self.issued.get(&wanted.secret);
+        issued.is_some_and(|it| it.hosts == wanted.hosts_digest())
+    }
+
+    /// Until when a limit forbids an order, and which. The tenant can end a back-off, but none of these.
+    pub fn limit(
+        &self,
+        wanted: &Wanted,
+        config: &Config,
+        now: Timestamp,
+    ) -> Option<(Timestamp, String)> {
+        let hosts = wanted.hosts_digest();
+        let same = self.orders.iter().filter(|order| order.hosts == hosts);
+        let asked = same.filter_map(|order| order.retry_at).max();
+        let mut limits =
+            Vec::from_iter(asked.map(|at| (at, "the CA has asked to wait".to_owned())));
+        if let Some(at) = self.room_at(config.max_orders, ORDER_WINDOW, |_| true) {
+            let count = config.max_orders;
+            let why = format!(
+                "this namespace has placed {count} orders in 3 hours (acme-namespace-orders)"
+            );
+            limits.push((at, why));
+        }
+        for host in wanted.hosts.keys() {
+            let (own, parent) = (digest([host]), digest([domain(host)]));
+            let failed = self.room_at(MAX_FAILED_VALIDATIONS, HOUR, |it| it.failed.contains(&own));
+            let why =
+                || format!("{host} has failed {MAX_FAILED_VALIDATIONS} validations in an hour");
+            limits.extend(failed.map(|at| (at, why())));
+            let count = config.max_certificates;
+            let full = self.room_at(count, WEEK, |it| it.domains.contains(&parent));
+            if let Some(at) = full.filter(|_| !self.is_renewal(wanted)) {
+                let why = format!(
+                    "this namespace got {count} new certificates under {} in a week (acme-namespace-certificates)",
+                    domain(host)
+                );
+                limits.push((at, why));
+            }
+        }
+        limits.into_iter().max().filter(|(at, _)| *at > now)
+    }
+
+    /// When fewer than `max` of the orders that count are within the window.
+    fn room_at(
+        &self,
+        max: usize,
+        window: i64,
+        counts: impl Fn(&Order) -> bool,
+    ) -> Option<Timestamp> {
+        let mut newest_first = self.orders.iter().rev().filter(|order| counts(order));
+        Some(after(newest_first.nth(max.saturating_sub(1))?.at, window))
+    }
+
+    /// `expires` is that of the certificate which the order renews.
+    pub fn begin(&mut self, wanted: &Wanted, expires: Option<Timestamp>, now: Timestamp) {
+        let new_hosts = wanted.hosts.keys().filter(|_| !self.is_renewal(wanted));
+        let domains = new_hosts.map(|host| digest([domain(host)])).collect();
+        self.orders.push(Order {
+            at: now,
+            hosts: wanted.hosts_digest(),
+            domains,
+            ..Order::default()
+        });
+        let backoff = self.backoffs.entry(wanted.secret.clone()).or_default();
+        backoff.request = request(wanted);
+        backoff.failures = backoff.failures.saturating_add(1);
+        backoff.until = after(now, delay(backoff.failures, false, expires, now));
+        backoff.message = "the order was interrupted".to_owned();
+    }
+
+    /// The CA has issued the certificate of the last order, whether or not it can be stored.
+    pub fn record_issued(&mut self, wanted: &Wanted, leaf: &Leaf, now: Timestamp) {
+        self.hosts.extend(wanted.hosts.keys().cloned());
+        let issued = Issued {
+            at: now,
+            hosts: wanted.hosts_digest(),
+            id: leaf.id.clone(),
+            renew_at: None,
+            check_at: now,
+        };
+        self.issued.insert(wanted.secret.clone(), issued);
+    }
+
+    /// Of the last order.
+    pub fn record_failure(
+        &mut self,
+        wanted: &Wanted,
+        failure: &Failure,
+        expires: Option<Timestamp>,
+        now: Timestamp,
+    ) {
+        let pause = failure.retry_after.map(|it| it.min(MAX_RETRY_AFTER));
+        let retry_at = pause.map(|pause| after(now, pause.as_secs().cast_signed()));
+        let was_issued = self.is_renewal(wanted);
+        if let Some(order) = self.orders.last_mut() {
+            order.domains.retain(|_| was_issued);
+            order.failed = failure.hosts.iter().map(|host| digest([host])).collect();
+            order.retry_at = retry_at;
+        }
+        if let Some(backoff) = self.backoffs.get_mut(&wanted.secret) {
+            let own = after(
+                now,
+                delay(backoff.failures, failure.is_refusal, expires, now),
+            );
+            backoff.until = retry_at.map_or(own, |at| at.max(own));
+            backoff.message.clone_from(&failure.message);
+        }
+    }
+}
+
+/// In seconds: 1, 4, 16 minutes and so on. It shrinks as a certificate nears its expiry.
+fn delay(failures: u32, is_refusal: bool, expires: Option<Timestamp>, now: Timestamp) -> i64 {
+    let longest = if is_refusal { DAY } else { HOUR };
+    let left = expires.map(|at| at.as_second() - now.as_second());
+    let longest = left
+        .filter(|left| *left > 0)
+        .map_or(longest, |left| (left / 4).clamp(MINUTE, longest));
+    (MINUTE << (2 * failures.saturating_sub(1).min(8))).min(longest)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,106 @@
+//! The limits of a namespace, against a tenant that orders as often as it may.
+
+use super::*;
+use crate::tests::config;
+
+fn at(second: i64) -> Timestamp {
+    Timestamp::from_second(1_800_000_000 + second).unwrap()
+}
+
+fn wanted(secret: &str, hosts: &[&str]) -> Wanted {
+    Wanted {
+        secret: secret.to_owned(),
+        hosts: hosts
+            .iter()
+            .map(|it| ((*it).to_owned(), [].into()))
+            .collect(),
+        ..Wanted::default()
+    }
+}
+
+/// Tries once a minute, ignoring back-offs. Returns how many orders were placed.
+fn orders(minutes: i64, request: impl Fn(i64) -> Wanted, failure: Option<&Failure>) -> usize {
+    let (mut ledger, mut placed) = (Ledger::default(), 0);
+    for minute in 0..minutes {
+        let (wanted, now) = (request(minute), at(minute * MINUTE));
+        ledger.prune(std::slice::from_ref(&wanted), &config(), now);
+        if ledger.limit(&wanted, &config(), now).is_some() {
+            continue;
+        }
+        ledger.begin(&wanted, None, now);
+        let leaf = Leaf {
+            hosts: [].into(),
+            not_before: now,
+            not_after: now,
+            id: None,
+        };
+        match failure {
+            Some(failure) => ledger.record_failure(&wanted, failure, None, now),
+            None => ledger.record_issued(&wanted, &leaf, now),
+        }
+        placed += 1;
+        ledger = serde_json::from_str(&serde_json::to_string(&ledger).unwrap()).unwrap();
+    }
+    placed
+}
+
+#[test]
+fn no_renaming_gets_a_namespace_more_than_its_share_of_orders() {
+    let same = |_| wanted("tls", &["a.example.com"]);
+    let new_host = |minute| wanted("tls", &[&format!("{minute}.example.com")]);
+    let new_domain = |minute| wanted("tls", &[&format!("a.{minute}.com")]);
+    let new_secret = |minute| wanted(&format!("{minute}"), &["a.test", &format!("{minute}.test")]);
+    let invalid = Failure {
+        hosts: vec!["a.test".into()],
+        ..Failure::refusal("")
+    };
+    let limited = Failure {
+        retry_after: Some(Duration::from_secs(7200)),
+        ..Failure::transient("")
+    };
+    assert_eq!(orders(180, same, None), 50);
+    assert_eq!(orders(181, same, None), 51);
+    assert_eq!(orders(180, new_domain, None), 50);
+    assert_eq!(orders(600, new_host, None), 20);
+    assert_eq!(orders(180, new_host, Some(&Failure::refusal(""))), 50);
+    assert_eq!(orders(60, new_secret, Some(&invalid)), 4);
+    assert_eq!(orders(240, same, Some(&limited)), 2);
+}
+
+#[test]
+fn the_back_off_grows_and_shrinks_before_expiry() {
+    for (failures, is_refusal, expires, expected) in [
+        (1, true, None, MINUTE),
+        (3, true, None, 16 * MINUTE),
+        (u32::MAX, true, None, DAY),
+        (9, false, None, HOUR),
+        (9, true, Some(30 * DAY), DAY),
+        (9, true, Some(4 * HOUR), HOUR),
+        (9, true, Some(5), MINUTE),
+        (9, true, Some(-5), DAY),
+    ] {
+        assert_eq!(
+            delay(failures, is_refusal, expires.map(at), at(0)),
+            expected
+        );
+    }
+}
+
+#[test]
+fn the_stored_ledger_is_read_whole_and_still_limits() {
+    let stored = include_str!("../../../../tests/upgrade/acme/ledger.json");
+    let mut ledger: Ledger = serde_json::from_str(stored).unwrap();
+    let requests = [wanted("web", &["a.test"]), wanted("shop", &["b.test"])];
+    ledger.prune(&requests, &config(), at(60));
+    let expected: serde_json::Value = stored.parse().unwrap();
+    assert_eq!(serde_json::to_value(&ledger).unwrap(), expected);
+    assert!(ledger.is_renewal(&requests[0]));
+    let limits = requests
+        .each_ref()
+        .map(|it| ledger.limit(it, &config(), at(60)).map(|it| it.0));
+    assert_eq!(limits, [None, Some(at(HOUR))]);
+    // As after a clock that was years ahead.
+    ledger.prune(&requests, &config(), at(-400 * DAY));
+    assert_eq!(ledger.limit(&requests[1], &config(), at(-400 * DAY)), None);
+    assert!(ledger.backoffs.is_empty());
+}

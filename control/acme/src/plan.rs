@@ -1,0 +1,143 @@
+//! Decides the next step for one certificate. Pure.
+
+use caravel_api::time::after;
+use caravel_controllers::EventRecord;
+use jiff::Timestamp;
+
+use crate::config::Config;
+use crate::ledger::{DAY, HOUR, Issued, Ledger};
+use crate::secret::{Content, Leaf};
+use crate::wanted::{PENDING, Wanted};
+
+/// Let's Encrypt advises renewing such a certificate at half of its lifetime, and others at two thirds.
+const SHORT_LIFETIME: i64 = 10 * DAY;
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Step {
+    Order(Renewal),
+    /// Asks the CA when to renew the certificate with this identifier (RFC 9773).
+    CheckRenewal(String),
+    /// Until then, or until something changes.
+    Wait(Option<Timestamp>, Vec<EventRecord>),
+}
+
+/// The certificate that an order replaces, if there is one.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Renewal {
+    pub expires: Option<Timestamp>,
+    pub replaces: Option<String>,
+}
+
+pub fn next(
+    wanted: &Wanted,
+    content: &Content,
+    ledger: &Ledger,
+    config: &Config,
+    now: Timestamp,
+) -> Step {
+    let mut renewal = Renewal::default();
+    match content {
+        Content::Nothing => {}
+        Content::Foreign(why) => {
+            let message = format!(
+                "{why}, so it is left alone. To get a certificate, delete it or name another Secret"
+            );
+            return Step::Wait(None, wanted.events(true, "SecretNotManaged", &message));
+        }
+        Content::Certificate(leaf) => {
+            // The tenant can write any identifier into its Secret, but not into the ledger.
+            let issued = ledger
+                .issued
+                .get(&wanted.secret)
+                .filter(|it| it.id == leaf.id);
+            let (due, id) = (renew_at(leaf, issued), issued.and_then(|it| it.id.clone()));
+            if due > now && wanted.hosts.keys().all(|host| leaf.hosts.contains(host)) {
+                return match issued.map(|it| it.check_at).zip(id) {
+                    Some((check_at, id)) if check_at <= now => Step::CheckRenewal(id),
+                    Some((check_at, _)) => Step::Wait(Some(due.min(check_at)), Vec::new()),
+                    None => Step::Wait(Some(due), Vec::new()),
+                };
+            }
+            (renewal.expires, renewal.replaces) = (Some(leaf.not_after), id);
+        }
+    }
+    let limit = ledger.limit(wanted, config, now);
+    if let Some(backoff) = ledger
+        .backoffs
+        .get(&wanted.secret)
+        .filter(|it| it.until > now)
+    {
+        let until = limit.map_or(backoff.until, |(at, _)| at.max(backoff.until));
+        let message = format!(
+            "{}. Next attempt at {until}",
+            backoff.message.trim_end_matches('.')
+        );
+        Step::Wait(
+            Some(until),
+            wanted.events(true, "CertificateFailed", &message),
+        )
+    } else if let Some((until, why)) = limit {
+        let message = format!("{why}. Next attempt at {until}");
+        Step::Wait(
+            Some(until),
+            wanted.events(true, "CertificateDelayed", &message),
+        )
+    } else if wanted.hosts.values().any(|frontends| frontends.is_empty()) {
+        Step::Wait(None, wanted.events(false, PENDING, wanted.unreachable))
+    } else {
+        Step::Order(renewal)
+    }
+}
+
+fn renew_at(leaf: &Leaf, issued: Option<&Issued>) -> Timestamp {
+    let lifetime = leaf.lifetime();
+    let usual = if lifetime < SHORT_LIFETIME {
+        lifetime / 2
+    } else {
+        lifetime / 3 * 2
+    };
+    let usual = after(leaf.not_before, usual);
+    let Some(issued) = issued else {
+        return usual;
+    };
+    let latest = after(leaf.not_after, -lifetime / 10);
+    // Neither a wrong clock nor a CA that always says "now" may renew in a loop.
+    let earliest = after(issued.at, (lifetime / 4).min(HOUR));
+    issued.renew_at.unwrap_or(usual).min(latest).max(earliest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_of_renewal() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        for (lifetime, issued_at, suggested, expected) in [
+            (90 * DAY, 0, None, 60 * DAY),
+            (6 * DAY, 0, None, 3 * DAY),
+            (60, 0, None, 30),
+            (90 * DAY, 0, Some(70 * DAY), 70 * DAY),
+            (90 * DAY, 0, Some(999 * DAY), 81 * DAY),
+            (90 * DAY, 0, Some(-DAY), HOUR),
+            (90 * DAY, 100 * DAY, None, 100 * DAY + HOUR),
+        ] {
+            let leaf = Leaf {
+                hosts: [].into(),
+                not_before: at(0),
+                not_after: at(lifetime),
+                id: None,
+            };
+            let issued = Issued {
+                at: at(issued_at),
+                renew_at: suggested.map(at),
+                ..Issued::default()
+            };
+            assert_eq!(
+                renew_at(&leaf, Some(&issued)),
+                at(expected),
+                "{lifetime} {suggested:?}"
+            );
+        }
+    }
+}

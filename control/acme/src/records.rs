@@ -1,0 +1,133 @@
+//! The two ConfigMaps of `kube-system` that a namespace has: its ledger, and the challenges of its running order.
+
+use std::sync::Arc;
+
+use caravel_api::{ApiError, Kind as _, ObjectName};
+use caravel_controllers::{Action, Cluster};
+use caravel_ingress_rules::acme::{CHALLENGES, Challenge, KEY, NAMESPACE};
+use caravel_store::{Entry, Index, Snapshot};
+use k8s_openapi::api::core::v1::ConfigMap;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::context::Context;
+use crate::ledger::Ledger;
+
+/// Its value is the namespace, as for [`CHALLENGES`].
+const LEDGER: &str = "acme.caravel.io/ledger";
+
+static BY_PROVED_HOST: Index<ConfigMap> =
+    Index::of_entry(|entry| parse::<Ledger>(entry, LEDGER).hosts.into_iter().collect());
+
+static BY_CHALLENGED_HOST: Index<ConfigMap> = Index::of_entry(|entry| {
+    let challenges = parse::<Vec<Challenge>>(entry, CHALLENGES).into_iter();
+    challenges.map(|challenge| challenge.host).collect()
+});
+
+fn parse<T: DeserializeOwned + Default>(entry: &Arc<Entry>, label: &str) -> T {
+    if entry.meta.namespace != NAMESPACE || !entry.meta.labels.contains_key(label) {
+        return T::default();
+    }
+    let object = entry.decode::<ConfigMap>().unwrap_or_default();
+    let json = object.data.as_ref().and_then(|data| data.get(KEY));
+    let parsed = serde_json::from_str(json.map_or("", String::as_str));
+    let log = |error: &_| tracing::warn!(key = %entry.key, %error, "an ACME record is damaged, and starts anew");
+    parsed.inspect_err(log).unwrap_or_default()
+}
+
+/// Those that have a record.
+pub fn namespaces(snapshot: &Snapshot) -> impl Iterator<Item = &String> {
+    let all = snapshot.list(&ConfigMap::resource_type().prefix(Some(NAMESPACE)));
+    all.filter_map(|it| {
+        it.meta
+            .labels
+            .get(LEDGER)
+            .or(it.meta.labels.get(CHALLENGES))
+    })
+}
+
+/// The namespaces that have proved a host.
+pub fn holders<'a>(cluster: &'a Cluster, host: &str) -> impl Iterator<Item = &'a String> + use<'a> {
+    let ledgers = cluster.lookup(&BY_PROVED_HOST, Some(NAMESPACE), host);
+    ledgers.filter_map(|entry| entry.meta.labels.get(LEDGER))
+}
+
+pub fn is_challenged(cluster: &Cluster, host: &str) -> bool {
+    let mut all = cluster.lookup(&BY_CHALLENGED_HOST, Some(NAMESPACE), host);
+    all.next().is_some()
+}
+
+/// One of the ConfigMaps, as it was last read or written. A write fails if it has changed since.
+pub struct Record {
+    label: &'static str,
+    namespace: String,
+    stored: Option<Arc<Entry>>,
+}
+
+impl Record {
+    pub fn ledger(cluster: &Cluster, namespace: &str) -> Self {
+        Self::new(cluster, LEDGER, namespace)
+    }
+
+    pub fn challenges(cluster: &Cluster, namespace: &str) -> Self {
+        Self::new(cluster, CHALLENGES, namespace)
+    }
+
+    fn new(cluster: &Cluster, label: &'static str, namespace: &str) -> Self {
+        let mut record = Self {
+            label,
+            namespace: namespace.to_owned(),
+            stored: None,
+        };
+        record.stored =
+            cluster.entry(&ConfigMap::resource_type().key(NAMESPACE, &record.name().name));
+        record
+    }
+
+    /// `acme-ledger.shop`
+    fn name(&self) -> ObjectName {
+        let kind = self.label.rsplit('/').next().unwrap_or_default();
+        ObjectName::new(NAMESPACE, format!("acme-{kind}.{}", self.namespace))
+    }
+
+    pub fn read<T: DeserializeOwned + Default>(&self) -> T {
+        let stored = self.stored.as_ref();
+        stored.map_or_else(T::default, |entry| parse(entry, self.label))
+    }
+
+    pub async fn write(
+        &mut self,
+        context: &Context,
+        value: &impl Serialize,
+    ) -> Result<(), ApiError> {
+        let (stored, name) = (self.object(), self.name());
+        let mut object = stored.as_deref().cloned().unwrap_or_default();
+        (object.metadata.namespace, object.metadata.name) = (Some(name.namespace), Some(name.name));
+        let labels = object.metadata.labels.get_or_insert_default();
+        labels.insert(self.label.to_owned(), self.namespace.clone());
+        let json = serde_json::to_string(value).map_err(ApiError::internal)?;
+        object.data = Some([(KEY.to_owned(), json)].into());
+        match stored {
+            Some(stored) if *stored == object => Ok(()),
+            Some(_) => self.apply(context, Action::update(&object)).await,
+            None => self.apply(context, Action::create(&object)).await,
+        }
+    }
+
+    pub async fn delete(&mut self, context: &Context) -> Result<(), ApiError> {
+        match self.object() {
+            Some(stored) => self.apply(context, Action::delete(&*stored)).await,
+            None => Ok(()),
+        }
+    }
+
+    fn object(&self) -> Option<Arc<ConfigMap>> {
+        self.stored.as_ref()?.decode().ok()
+    }
+
+    async fn apply(&mut self, context: &Context, action: Action) -> Result<(), ApiError> {
+        context.apply(action).await?;
+        *self = Self::new(&context.cluster(), self.label, &self.namespace);
+        Ok(())
+    }
+}

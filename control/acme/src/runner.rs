@@ -1,0 +1,171 @@
+//! Reconciles each namespace that requests certificates, while this server leads. Its tasks end with the leadership.
+
+use std::collections::HashMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::{Kind as _, ObjectName, time};
+use caravel_controllers::Executor;
+use caravel_controllers::engine::queue::Queue;
+use caravel_controllers::engine::recorder;
+use caravel_controllers::network::acme::{may_request, ranges};
+use caravel_store::{Event, Snapshot, Store, Watch, WatchFilter, WatchItem};
+use futures::FutureExt as _;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Secret;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::config::Config;
+use crate::context::{Ca, Context};
+use crate::reconcile::{Reported, reconcile};
+use crate::records;
+use crate::transport::Network;
+
+/// The queue adds as many for namespaces that have none, so twice this many run at once.
+const WORKERS: usize = 16;
+/// Changes within this time make one reconcile.
+const GATHER: Duration = Duration::from_secs(1);
+
+/// Returns when the store shuts down. Without a `config`, it only tells annotated objects so.
+pub async fn run(store: Store, executor: Arc<dyn Executor>, config: Option<Config>) {
+    let mut leadership = store.leadership();
+    loop {
+        let epoch = *leadership.borrow_and_update();
+        let lead = async {
+            let Some(epoch) = epoch else {
+                return std::future::pending().await;
+            };
+            let (events, records) = mpsc::channel(recorder::WAITING);
+            let ca = config.clone().map(|config| {
+                let client = caravel_threads::blocking(|| config.client());
+                Ca::new(
+                    config,
+                    Arc::new(Network(client.map_err(|it| it.to_string()))),
+                )
+            });
+            let context = Context {
+                store: store.clone(),
+                executor: executor.clone(),
+                epoch,
+                events,
+                clock: Box::new(time::now),
+                ca,
+            };
+            let recorder = recorder::record(store.clone(), executor.clone(), epoch, records);
+            tokio::join!(Box::pin(recorder), Box::pin(control(context.into())));
+        };
+        tokio::select! {
+            () = lead => return,
+            changed = leadership.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// When to reconcile again, or `Err` after a failure.
+type Outcome = Result<Option<Timestamp>, ()>;
+
+/// Never returns.
+pub(crate) async fn control(context: Arc<Context>) {
+    let (mut queue, mut workers) = (Queue::default(), JoinSet::new());
+    // The namespaces whose Secrets matter.
+    let mut active = HashMap::<String, Reported>::new();
+    let key = |namespace: &str| ObjectName::new(namespace, "");
+    loop {
+        let snapshot = context.store.snapshot();
+        let Some([mut ingresses, mut gateways, mut secrets]) =
+            watch(&context.store, &snapshot).await
+        else {
+            sleep(GATHER).await;
+            continue;
+        };
+        caravel_threads::blocking(|| {
+            let requesters = ranges()
+                .map(|range| snapshot.list(&range))
+                .into_iter()
+                .flatten();
+            let requesting = requesters
+                .filter(|it| may_request(it))
+                .map(|it| &it.meta.namespace);
+            let all = requesting.chain(records::namespaces(&snapshot));
+            all.chain(active.keys())
+                .for_each(|namespace| queue.add(key(namespace)));
+        });
+        drop(snapshot);
+        loop {
+            queue.wake(Instant::now());
+            while let Some(key) = queue.take(WORKERS) {
+                let reported = std::mem::take(active.entry(key.namespace.clone()).or_default());
+                workers.spawn(guarded(context.clone(), key, reported));
+            }
+            let due = queue.next_due();
+            let (item, is_secret) = tokio::select! {
+                item = ingresses.next() => (item, false),
+                item = gateways.next() => (item, false),
+                item = secrets.next() => (item, true),
+                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => continue,
+                Some(Ok((key, reported, outcome))) = workers.join_next() => {
+                    let now = Instant::now();
+                    let wait = |at: Timestamp| Duration::try_from(at.duration_since(context.now())).unwrap_or_default();
+                    let again = outcome.ok().flatten().map(|at| now + wait(at));
+                    queue.done(&key, outcome.is_ok(), again, now);
+                    if outcome == Ok(None) {
+                        active.remove(&key.namespace);
+                    } else {
+                        active.insert(key.namespace, reported);
+                    }
+                    continue;
+                }
+            };
+            match item {
+                Ok(WatchItem::Event(event)) => {
+                    let namespace = &event.entry.meta.namespace;
+                    if !is_secret || active.contains_key(namespace) {
+                        queue.later(&key(namespace), Instant::now() + GATHER);
+                    }
+                }
+                Ok(_) => {}
+                Err(_) => break,
+            }
+        }
+    }
+}
+
+/// Of annotated Ingresses and Gateways, and of Secrets.
+async fn watch(store: &Store, snapshot: &Snapshot) -> Option<[Watch; 3]> {
+    let is_annotated = |event: &Event| {
+        may_request(&event.entry) || event.previous.as_deref().is_some_and(may_request)
+    };
+    let annotated = |range| {
+        let filter = WatchFilter::default().when("may request certificates", is_annotated);
+        store.watch_where(range, filter, snapshot.revision())
+    };
+    let [ingresses, gateways] = ranges();
+    let secrets = Secret::resource_type().prefix(None);
+    Some([
+        annotated(ingresses).await.ok()?,
+        annotated(gateways).await.ok()?,
+        store.watch(secrets, snapshot.revision()).await.ok()?,
+    ])
+}
+
+async fn guarded(
+    context: Arc<Context>,
+    key: ObjectName,
+    mut reported: Reported,
+) -> (ObjectName, Reported, Outcome) {
+    let namespace = &key.namespace;
+    let step = Box::pin(reconcile(&context, namespace, &mut reported));
+    let outcome = match AssertUnwindSafe(step).catch_unwind().await {
+        Ok(result) => {
+            result.map_err(|error| tracing::warn!(namespace, %error, "cannot write an ACME record"))
+        }
+        Err(_) => {
+            tracing::error!(namespace, "the ACME controller panicked; this is a bug");
+            Err(())
+        }
+    };
+    (key, reported, outcome)
+}

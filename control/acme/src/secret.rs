@@ -1,0 +1,115 @@
+//! A tenant's TLS Secret. Only one that still holds what was issued here is ever overwritten.
+
+use std::collections::BTreeSet;
+
+use caravel_api::ObjectName;
+use caravel_api::storage::annotation;
+use caravel_controllers::Action;
+use caravel_ingress_rules::certificate;
+use instant_acme::CertificateIdentifier;
+use jiff::Timestamp;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
+use x509_parser::extensions::GeneralName;
+
+use crate::context::digest;
+
+/// Of `tls.crt` and `tls.key`.
+const CHECKSUM: &str = "caravel.io/acme-checksum";
+const DIRECTORY: &str = "caravel.io/acme-directory";
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Content {
+    /// There is no Secret, or it holds a certificate of another CA that was issued here.
+    Nothing,
+    /// Why it is left alone.
+    Foreign(&'static str),
+    Certificate(Leaf),
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Leaf {
+    pub hosts: BTreeSet<String>,
+    pub not_before: Timestamp,
+    pub not_after: Timestamp,
+    /// As RFC 9773 identifies it.
+    pub id: Option<String>,
+}
+
+impl Leaf {
+    pub fn parse(chain: &[u8]) -> Option<Self> {
+        let der = CertificateDer::from_pem_slice(chain).ok()?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
+        let names = &parsed.subject_alternative_name().ok()??.value.general_names;
+        let host = |name: &GeneralName<'_>| match name {
+            GeneralName::DNSName(host) => Some(host.to_ascii_lowercase()),
+            _ => None,
+        };
+        let validity = parsed.validity();
+        let not_after = Timestamp::from_second(validity.not_after.timestamp());
+        let id = CertificateIdentifier::try_from(&der).ok();
+        Some(Self {
+            hosts: names.iter().filter_map(host).collect(),
+            not_before: Timestamp::from_second(validity.not_before.timestamp()).ok()?,
+            not_after: not_after.unwrap_or(Timestamp::MAX),
+            id: id.map(|id| id.to_string()),
+        })
+    }
+
+    /// In seconds.
+    pub fn lifetime(&self) -> i64 {
+        (self.not_after.as_second() - self.not_before.as_second()).max(0)
+    }
+}
+
+pub fn content(secret: Option<&Secret>, directory: &str) -> Content {
+    let Some(secret) = secret else {
+        return Content::Nothing;
+    };
+    let annotation = |key| annotation(&secret.metadata, key);
+    if annotation("cert-manager.io/certificate-name").is_some() {
+        return Content::Foreign("it belongs to cert-manager");
+    }
+    let Some(checksum) = annotation(CHECKSUM) else {
+        return Content::Foreign("somebody else created it");
+    };
+    match certificate::pem(secret) {
+        Ok(pem) if digest(pem) == checksum => {
+            let leaf = Leaf::parse(pem[0]).filter(|_| annotation(DIRECTORY) == Some(directory));
+            leaf.map_or(Content::Nothing, Content::Certificate)
+        }
+        _ => Content::Foreign("somebody else changed its certificate"),
+    }
+}
+
+/// Keeps the other keys and the metadata of `stored`.
+///
+/// # Errors
+/// Why the proxies could not use the chain.
+pub fn write(
+    name: &ObjectName,
+    stored: Option<&Secret>,
+    (chain, key): &(String, String),
+    directory: &str,
+) -> Result<Action, String> {
+    let mut secret = stored.cloned().unwrap_or_default();
+    secret.metadata.namespace = Some(name.namespace.clone());
+    secret.metadata.name = Some(name.name.clone());
+    secret
+        .type_
+        .get_or_insert_with(|| "kubernetes.io/tls".into());
+    secret.metadata.annotations.get_or_insert_default().extend([
+        (CHECKSUM.to_owned(), digest([chain, key])),
+        (DIRECTORY.to_owned(), directory.to_owned()),
+    ]);
+    let data = [("tls.crt", chain), ("tls.key", key)];
+    let data = data.map(|(name, pem)| (name.to_owned(), ByteString(pem.clone().into())));
+    secret.data.get_or_insert_default().extend(data);
+    certificate::pem(&secret).and_then(|[chain, key]| certificate::from_pem(chain, key))?;
+    Ok(match stored {
+        Some(_) => Action::update(&secret),
+        None => Action::create(&secret),
+    })
+}

@@ -1,0 +1,171 @@
+//! A CA for what Pebble cannot do: renewal information, rate limits, and hanging. It checks no signature and validates every host.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use rcgen::{CertificateParams, CertificateSigningRequestParams, Issuer, KeyPair};
+use serde_json::{Value, json};
+
+use crate::ledger::DAY;
+use crate::transport::Transport;
+
+#[derive(Default)]
+pub struct FakeCa {
+    /// Unix time.
+    pub now: Arc<AtomicI64>,
+    pub state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub struct State {
+    /// The payloads of all requests for an order, each of which has one host.
+    pub orders: Vec<Value>,
+    /// The start of the renewal window, which lasts a second.
+    pub renew_at: i64,
+    /// Counts every host as proved.
+    pub skips_validation: bool,
+    authorizations: BTreeMap<String, &'static str>,
+    certificates: BTreeMap<String, String>,
+}
+
+fn decode(text: &Value) -> Vec<u8> {
+    BASE64_URL_SAFE_NO_PAD
+        .decode(text.as_str().unwrap_or_default())
+        .unwrap()
+}
+
+fn url(path: &str) -> String {
+    format!("https://ca.test/{path}")
+}
+
+impl State {
+    fn status(&self, host: &str) -> &'static str {
+        if self.skips_validation {
+            "valid"
+        } else {
+            self.authorizations[host]
+        }
+    }
+
+    fn order(&self, host: &str) -> Value {
+        let status = match self.status(host) {
+            "valid" if self.certificates.contains_key(host) => "valid",
+            "valid" => "ready",
+            _ => "pending",
+        };
+        json!({
+            "status": status, "authorizations": [url(&format!("authorization/{host}"))],
+            "finalize": url(&format!("finalize/{host}")), "certificate": url(&format!("certificate/{host}")),
+            "replaces": self.orders.last().unwrap()["replaces"],
+        })
+    }
+
+    fn challenge(&self, host: &str) -> Value {
+        let status = if self.status(host) == "valid" {
+            "valid"
+        } else {
+            "pending"
+        };
+        json!({"type": "http-01", "url": url(&format!("challenge/{host}")), "token": "token", "status": status})
+    }
+
+    fn issue(&mut self, host: &str, request: Vec<u8>, now: i64) {
+        let mut request = CertificateSigningRequestParams::from_der(&request.into()).unwrap();
+        let at = |second: i64| {
+            rcgen::date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(second.unsigned_abs())
+        };
+        (request.params.not_before, request.params.not_after) = (at(now), at(now + 90 * DAY));
+        request.params.use_authority_key_identifier_extension = true;
+        let issuer = Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
+        self.certificates
+            .insert(host.to_owned(), request.signed_by(&issuer).unwrap().pem());
+    }
+}
+
+impl FakeCa {
+    /// `None` hangs.
+    fn respond(&self, request: &Request<Bytes>) -> Option<Response<Bytes>> {
+        let signed: Value = serde_json::from_slice(request.body()).unwrap_or_default();
+        let payload: Value =
+            serde_json::from_slice(&decode(&signed["payload"])).unwrap_or_default();
+        let path = &request.uri().path()[1..];
+        let (kind, mut host) = path.split_once('/').unwrap_or((path, ""));
+        let (mut state, mut response) = (self.state.lock(), Response::builder());
+        let body = match kind {
+            "directory" => {
+                json!({"newNonce": url("nonce"), "newAccount": url("account"), "newOrder": url("new"), "renewalInfo": url("renewal")})
+            }
+            "nonce" | "account" => json!({"status": "valid"}),
+            "new" => {
+                host = payload["identifiers"][0]["value"].as_str().unwrap();
+                state.orders.push(payload.clone());
+                state.certificates.remove(host);
+                let authorization = state.authorizations.entry(host.to_owned()).or_default();
+                *authorization = if *authorization == "valid" {
+                    "valid"
+                } else {
+                    "pending"
+                };
+                if host.starts_with("hangs.") {
+                    return None;
+                } else if host.starts_with("limited.") {
+                    response = response.status(429).header("retry-after", "7200");
+                    json!({"type": "urn:ietf:params:acme:error:rateLimited", "detail": "too many certificates"})
+                } else {
+                    state.order(host)
+                }
+            }
+            "hangs" => return None,
+            "order" => state.order(host),
+            "authorization" => {
+                if payload["status"] == "deactivated" {
+                    state.authorizations.insert(host.to_owned(), "deactivated");
+                }
+                json!({"identifier": {"type": "dns", "value": host}, "status": state.status(host), "challenges": [state.challenge(host)]})
+            }
+            "challenge" => {
+                state.authorizations.insert(host.to_owned(), "valid");
+                state.challenge(host)
+            }
+            "finalize" => {
+                state.issue(
+                    host,
+                    decode(&payload["csr"]),
+                    self.now.load(Ordering::Relaxed),
+                );
+                state.order(host)
+            }
+            "certificate" => state.certificates[host].clone().into(),
+            "renewal" => {
+                response = response.header("retry-after", "21600");
+                let at = |offset| Timestamp::from_second(state.renew_at + offset).unwrap();
+                json!({"suggestedWindow": {"start": at(0), "end": at(1)}})
+            }
+            other => panic!("{other}"),
+        };
+        let text = body
+            .as_str()
+            .map_or_else(|| body.to_string(), str::to_owned);
+        let response = response
+            .header("replay-nonce", "nonce")
+            .header("location", url(&format!("order/{host}")));
+        Some(response.body(text.into()).unwrap())
+    }
+}
+
+impl Transport for FakeCa {
+    fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, String>> {
+        match self.respond(&request) {
+            Some(response) => Box::pin(std::future::ready(Ok(response))),
+            None => Box::pin(std::future::pending()),
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Turns the requests of a namespace's objects into one certificate for each Secret, with the hosts that it may have. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use caravel_api::field::abbreviated;
+use caravel_api::names;
+use caravel_controllers::EventRecord;
+use caravel_controllers::network::acme_request::Requester;
+use caravel_ingress_rules::MAX_SECRETS_OF_NAMESPACE;
+use caravel_ingress_rules::acme::Frontend;
+use k8s_openapi::api::core::v1::ObjectReference;
+
+use crate::context::{IDENTITY, digest};
+
+/// Let's Encrypt's limit.
+const MAX_HOSTS: usize = 100;
+const MAX_HOSTS_OF_NAMESPACE: usize = 2048;
+/// Of one host, and objects that get the events of one certificate.
+const MAX_SHARERS: usize = 4;
+/// Of one object.
+const MAX_EVENTS: usize = 8;
+
+pub const PENDING: &str = "CertificatePending";
+pub const NOT_OWNED: &str = "HostNotOwned";
+const INVALID: &str = "InvalidCertificateRequest";
+
+#[derive(Clone, Debug, Default)]
+pub struct Wanted {
+    pub secret: String,
+    /// Each with where its challenge is answered.
+    pub hosts: BTreeMap<String, BTreeSet<Frontend>>,
+    /// Why a host has no frontend.
+    pub unreachable: &'static str,
+    pub objects: Vec<ObjectReference>,
+    /// A digest of the objects' retry annotations.
+    pub retry: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    Nobody,
+    Own,
+    Other,
+}
+
+/// Which namespace a host belongs to.
+#[derive(Clone, Copy, Debug)]
+pub struct Ownership {
+    /// By the routing table.
+    pub ingress: Owner,
+    /// By having proved it to the CA, and still requesting it.
+    pub certificate: Owner,
+}
+
+impl Wanted {
+    pub fn hosts_digest(&self) -> String {
+        digest(self.hosts.keys())
+    }
+
+    pub fn events(&self, is_warning: bool, reason: &str, message: &str) -> Vec<EventRecord> {
+        let message = format!("Secret {}: {message}", self.secret);
+        let event = |object: &ObjectReference| EventRecord {
+            warning: is_warning,
+            ..EventRecord::normal(object.clone(), IDENTITY, reason, &message)
+        };
+        self.objects.iter().map(event).collect()
+    }
+
+    fn add(&mut self, host: &str, requester: &Requester) {
+        let frontends = self.hosts.entry(host.to_owned()).or_default();
+        match &requester.frontend {
+            Ok(frontend) if frontends.len() < MAX_SHARERS => _ = frontends.insert(frontend.clone()),
+            Ok(_) => {}
+            Err(why) => self.unreachable = why,
+        }
+        if !self.objects.contains(&requester.object) && self.objects.len() < MAX_SHARERS {
+            self.objects.push(requester.object.clone());
+            self.retry = digest([&self.retry, &requester.retry]);
+        }
+    }
+}
+
+/// An event's reason and message.
+type Problem = (&'static str, String);
+
+/// A host that cannot be had is left out with an event, so that the others are still renewed.
+pub fn collect(
+    requesters: &[Requester],
+    ownership: impl Fn(&str) -> Ownership,
+) -> (Vec<Wanted>, Vec<EventRecord>) {
+    let (mut all, mut events) = (BTreeMap::<&str, Wanted>::new(), Vec::new());
+    let mut budget = MAX_HOSTS_OF_NAMESPACE;
+    for requester in requesters {
+        let object = || requester.object.clone();
+        if let Some(why) = &requester.refusal {
+            events.push(EventRecord::warning(object(), IDENTITY, INVALID, why));
+            continue;
+        }
+        if !requester.is_served {
+            let why = "it gets certificates once the built-in proxy serves it: check its class";
+            events.push(EventRecord::normal(object(), IDENTITY, PENDING, why));
+            continue;
+        }
+        let mut problems =
+            Vec::from_iter(requester.problems.iter().map(|it| (INVALID, it.clone())));
+        let secrets = requester.secrets.iter();
+        for (secret, host) in secrets.flat_map(|it| it.1.iter().map(|host| (&it.0, host))) {
+            let known = all.get(secret.as_str());
+            if budget == 0 || known.is_none() && all.len() >= MAX_SECRETS_OF_NAMESPACE {
+                problems.push((INVALID, format!(
+                    "a namespace gets certificates for at most {MAX_HOSTS_OF_NAMESPACE} hosts, in {MAX_SECRETS_OF_NAMESPACE} Secrets"
+                )));
+                break;
+            }
+            budget -= 1;
+            let is_full = |it: &Wanted| it.hosts.len() >= MAX_HOSTS && !it.hosts.contains_key(host);
+            let refusal = name_problem(secret, host, known.is_some_and(is_full));
+            match refusal.or_else(|| ownership_problem(requester, host, ownership(host))) {
+                Some(problem) => problems.push(problem),
+                None => {
+                    let wanted = all.entry(secret).or_default();
+                    wanted.secret.clone_from(secret);
+                    wanted.add(host, requester);
+                }
+            }
+        }
+        problems.dedup();
+        let event = |(reason, why): Problem| EventRecord::warning(object(), IDENTITY, reason, why);
+        events.extend(problems.into_iter().take(MAX_EVENTS).map(event));
+    }
+    (all.into_values().collect(), events)
+}
+
+fn name_problem(secret: &str, host: &str, is_full: bool) -> Option<Problem> {
+    let shown = abbreviated(host);
+    if host.starts_with("*.") {
+        let why =
+            "HTTP-01 cannot prove a wildcard. List each host, or use cert-manager with DNS-01";
+        Some(("WildcardNotSupported", format!("{shown}: {why}")))
+    } else if !names::dns_subdomain(host).is_empty() {
+        Some((INVALID, format!("{shown:?} is not a DNS name")))
+    } else if !names::dns_subdomain(secret).is_empty() {
+        let shown = abbreviated(secret);
+        Some((
+            INVALID,
+            format!("{shown:?} is not a valid name for a Secret"),
+        ))
+    } else {
+        let why = || format!("Secret {secret}: a certificate has at most {MAX_HOSTS} hosts");
+        is_full.then(|| (INVALID, why()))
+    }
+}
+
+/// A Gateway has its own address, so one that has proved a host keeps it when another namespace's Ingress names it later.
+fn ownership_problem(requester: &Requester, host: &str, owners: Ownership) -> Option<Problem> {
+    let is_ingress = requester.object.kind.as_deref() == Some("Ingress");
+    let shares_ports = is_ingress || requester.frontend == Ok(Frontend::Ingress);
+    let why = match (owners.ingress, owners.certificate) {
+        (_, Owner::Other) => "another namespace has a certificate for it",
+        (Owner::Other, Owner::Own) if !shares_ports => return None,
+        (Owner::Other, _) => "an Ingress of another namespace has it",
+        (Owner::Nobody, _) if is_ingress => "no rule serves it; add one with this host",
+        _ => return None,
+    };
+    Some((NOT_OWNED, format!("{host} gets no certificate: {why}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Owner::{Nobody, Other, Own};
+    use super::*;
+
+    fn requester(kind: &str, frontend: Frontend, secrets: Vec<(String, Vec<String>)>) -> Requester {
+        let object = ObjectReference {
+            kind: Some(kind.to_owned()),
+            ..ObjectReference::default()
+        };
+        let annotations = [("caravel.io/acme".to_owned(), "true".to_owned())].into();
+        Requester {
+            is_served: true,
+            frontend: Ok(frontend),
+            secrets,
+            ..Requester::new(object, &annotations).unwrap()
+        }
+    }
+
+    #[test]
+    fn a_namespace_gets_only_its_own_hosts() {
+        let own_address = || Frontend::Gateway("uid".into());
+        #[rustfmt::skip] // a table
+        let cases = [
+            ("Ingress", Frontend::Ingress, "a.test", Own, Nobody, ""),
+            ("Ingress", Frontend::Ingress, "a.test", Nobody, Own, "no rule serves it"),
+            ("Ingress", Frontend::Ingress, "a.test", Other, Own, "an Ingress of another namespace"),
+            ("Ingress", Frontend::Ingress, "a.test", Own, Other, "another namespace has a certificate"),
+            ("Gateway", own_address(), "a.test", Nobody, Nobody, ""),
+            ("Gateway", own_address(), "a.test", Other, Nobody, "an Ingress of another namespace"),
+            ("Gateway", own_address(), "a.test", Other, Own, ""),
+            ("Gateway", Frontend::Ingress, "a.test", Other, Own, "an Ingress of another namespace"),
+            ("Gateway", own_address(), "a.test", Nobody, Other, "another namespace has a certificate"),
+            ("Gateway", own_address(), "A.test.", Nobody, Nobody, "is not a DNS name"),
+            ("Ingress", Frontend::Ingress, "*.test", Own, Nobody, "cannot prove a wildcard"),
+        ];
+        for (kind, frontend, host, ingress, certificate, expected) in cases {
+            let requester = requester(kind, frontend, vec![("tls".into(), vec![host.into()])]);
+            let (wanted, events) = collect(&[requester], |_| Ownership {
+                ingress,
+                certificate,
+            });
+            let said = String::from_iter(events.iter().map(ToString::to_string));
+            assert!(
+                said.contains(expected),
+                "{kind} {ingress:?} {certificate:?}: {said}"
+            );
+            assert_eq!(
+                (wanted.len(), said.is_empty()),
+                (expected.is_empty().into(), expected.is_empty())
+            );
+        }
+    }
+
+    #[test]
+    fn requested_hosts_and_secrets_are_bounded() {
+        let own = |_: &str| Ownership {
+            ingress: Own,
+            certificate: Nobody,
+        };
+        for (secrets, hosts, expected) in [
+            (1, 101, (1, 100)),
+            (600, 1, (512, 512)),
+            (30, 100, (21, 2048)),
+        ] {
+            let secret = |it| {
+                (
+                    format!("s{it}"),
+                    Vec::from_iter((0..hosts).map(|host| format!("h{host}.s{it}"))),
+                )
+            };
+            let requester = requester(
+                "Ingress",
+                Frontend::Ingress,
+                (0..secrets).map(secret).collect(),
+            );
+            let (wanted, events) = collect(&[requester], own);
+            assert_eq!(
+                (wanted.len(), wanted.iter().map(|it| it.hosts.len()).sum()),
+                expected
+            );
+            assert_eq!(events.len(), 1);
+        }
+    }
+}

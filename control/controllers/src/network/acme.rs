@@ -1,0 +1,72 @@
+//! The certificates that a namespace's Ingresses and Gateways request from the ACME CA. `control/acme` orders them.
+
+use std::sync::Arc;
+
+use caravel_api::{KeyRange, Kind as _};
+use caravel_ingress_rules::acme::{ANNOTATION, Frontend};
+use caravel_store::{Entry, Index};
+use k8s_openapi::api::networking::v1::Ingress;
+
+use super::acme_request::Requester;
+use super::gateway;
+use super::ingress_routes::Routes;
+use crate::cluster::{Cluster, decoded};
+use crate::engine::action::{name_of, reference};
+
+/// The keys of all Ingresses, and of all Gateways whether or not their CRD exists.
+pub fn ranges() -> [KeyRange; 2] {
+    [
+        Ingress::resource_type().prefix(None),
+        gateway::acme::range(),
+    ]
+}
+
+/// False for an object without the annotation, except for one that quotes it. It decodes nothing.
+pub fn may_request(entry: &Entry) -> bool {
+    str::from_utf8(&entry.json).is_ok_and(|json| json.contains(ANNOTATION))
+}
+
+fn terms(entry: &Arc<Entry>) -> Vec<String> {
+    Vec::from_iter(may_request(entry).then(|| entry.meta.namespace.clone()))
+}
+
+/// The annotated objects of a namespace.
+pub fn requesters(cluster: &Cluster, namespace: &str) -> Vec<Requester> {
+    static ANNOTATED: Index<Ingress> = Index::of_entry(terms);
+    let ingresses = decoded(cluster.lookup(&ANNOTATED, Some(namespace), namespace));
+    let mut all = Vec::from_iter(ingresses.filter_map(|it| of_ingress(cluster, &it)));
+    all.extend(gateway::acme::requesters(cluster, &terms, namespace));
+    all
+}
+
+/// The namespace whose Ingresses get the requests for a host.
+pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
+    let routes = cluster.view::<Routes>();
+    routes.0.namespace_of(host).map(str::to_owned)
+}
+
+fn of_ingress(cluster: &Cluster, ingress: &Ingress) -> Option<Requester> {
+    let annotations = ingress.metadata.annotations.as_ref()?;
+    let mut requester = Requester::new(reference(ingress), annotations)?;
+    requester.is_served = cluster.view::<Routes>().0.get(&name_of(ingress)).is_some();
+    let status = ingress.status.as_ref();
+    let addresses = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_ref());
+    requester.frontend = match addresses {
+        Some(addresses) if !addresses.is_empty() => Ok(Frontend::Ingress),
+        _ => Err("the Ingress has no address"),
+    };
+    let entries = ingress.spec.iter().flat_map(|spec| &spec.tls).flatten();
+    for (index, tls) in entries.enumerate() {
+        let hosts = tls.hosts.as_deref().unwrap_or_default();
+        match &tls.secret_name {
+            Some(secret) if !hosts.is_empty() => {
+                requester.secrets.push((secret.clone(), hosts.to_vec()));
+            }
+            _ => requester.report(format!("spec.tls[{index}] needs hosts and a secretName")),
+        }
+    }
+    if requester.secrets.is_empty() && requester.problems.is_empty() {
+        requester.report("add an entry with hosts and a secretName to spec.tls".to_owned());
+    }
+    Some(requester)
+}

@@ -1,0 +1,145 @@
+//! A Gateway's request for certificates, and the port 80 that HTTP-01 needs where the Gateway has no listener on it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use caravel_api::{KeyRange, key};
+use caravel_gateway::config::{self, Mode};
+use caravel_ingress_rules::acme;
+use caravel_net::balancer::granted_ports;
+use caravel_store::{Entry, Index};
+use k8s_openapi::api::core::v1::{ObjectReference, Service};
+use serde::Deserialize as _;
+
+use super::configs::Configs;
+use super::object::{GROUP, Kind, Object};
+use super::service::{self, Frontend};
+use super::spec;
+use crate::cluster::Cluster;
+use crate::engine::controller::ReconcileContext;
+use crate::network::acme_request::Requester;
+use crate::network::ingress::built_in;
+
+const HTTP: u16 = 80;
+
+static WITH_NODES_PORT_80: Index<Service> = Index::new(|service| {
+    let has_it = granted_ports(service).contains(&caravel_net::Port::tcp(HTTP));
+    Vec::from_iter(has_it.then(String::new))
+});
+
+pub fn range() -> KeyRange {
+    KeyRange::prefix(&format!("{}{GROUP}/gateways/", key::ROOT))
+}
+
+/// Adds port 80, without listeners, if the Gateway requests certificates and can have it. A port that is taken would leave the whole
+/// Service pending. Returns whether it is taken.
+pub fn open_port(
+    cluster: &Cluster,
+    gateway: &Object<spec::Gateway>,
+    frontend: &Frontend<'_>,
+    context: &ReconcileContext<'_>,
+    config: &mut config::Gateway,
+) -> bool {
+    let is_requested = || requester(gateway).is_some_and(|it| it.refusal.is_none());
+    if !context.settings.acme || config.ports.iter().any(|it| it.port == HTTP) || !is_requested() {
+        return false;
+    }
+    let balancer = context.settings.load_balancer.as_ref();
+    let is_free = balancer.is_none_or(|it| !it.pools.is_empty())
+        || match cluster.lookup(&WITH_NODES_PORT_80, None, "").next() {
+            Some(holder) => holder.key.object() == service::name(&gateway.name()),
+            None => built_in(cluster).next().is_none(),
+        };
+    if is_free {
+        config.ports.push(config::Port {
+            port: HTTP,
+            node_port: frontend.node_port(HTTP).unwrap_or(0),
+            ..config::Port::default()
+        });
+    }
+    !is_free
+}
+
+/// `terms` indexes the Gateways that may have the annotation by their namespace.
+pub fn requesters(
+    cluster: &Cluster,
+    terms: &(impl Fn(&Arc<Entry>) -> Vec<String> + Clone + Send + Sync + 'static),
+    namespace: &str,
+) -> Vec<Requester> {
+    let Some(resource_type) = Kind::Gateway.resource_type(cluster) else {
+        return Vec::new();
+    };
+    let configs = cluster.view::<Configs>();
+    let observe = |entry: &Arc<Entry>| {
+        let gateway = Object::<spec::Gateway>::parse(entry)?;
+        let (mut requester, name) = (requester(&gateway)?, gateway.name());
+        requester.is_served = configs.gateways().any(|served| *served == name);
+        requester.frontend = frontend(cluster, &gateway);
+        add_listeners(&mut requester, &gateway);
+        Some(requester)
+    };
+    let annotated = cluster.search(&resource_type, "acme", terms, namespace);
+    annotated.filter_map(observe).collect()
+}
+
+fn requester(gateway: &Object<spec::Gateway>) -> Option<Requester> {
+    let annotations = BTreeMap::deserialize(&gateway.whole["metadata"]["annotations"]).ok()?;
+    let object = ObjectReference {
+        api_version: Some(format!("{GROUP}/v1")),
+        kind: Some(Kind::Gateway.name().to_owned()),
+        namespace: Some(gateway.meta.namespace.clone()),
+        name: Some(gateway.meta.name.clone()),
+        uid: Some(gateway.meta.uid.to_string()),
+        ..ObjectReference::default()
+    };
+    Requester::new(object, &annotations)
+}
+
+fn add_listeners(requester: &mut Requester, gateway: &Object<spec::Gateway>) {
+    let ends_tls = |it: &&spec::Listener| matches!(it.mode(), Some(Mode::Https | Mode::Terminate));
+    let namespace = &gateway.meta.namespace;
+    for listener in gateway.spec.listeners.iter().filter(ends_tls) {
+        let is_own_secret = |it: &&spec::Reference| {
+            it.is("", "Secret") && it.target(namespace).namespace == *namespace
+        };
+        match listener.tls.certificate_refs.first().filter(is_own_secret) {
+            Some(secret) if !listener.hostname.is_empty() => {
+                let hosts = vec![listener.hostname.clone()];
+                requester.secrets.push((secret.name.clone(), hosts));
+            }
+            _ => requester.report(format!(
+                "the listener {} needs a hostname, and a Secret of the Gateway's namespace as the first of tls.certificateRefs",
+                listener.name
+            )),
+        }
+    }
+    if requester.secrets.is_empty() && requester.problems.is_empty() {
+        requester.report("add an HTTPS listener with a hostname and a Secret".to_owned());
+    }
+}
+
+fn frontend(
+    cluster: &Cluster,
+    gateway: &Object<spec::Gateway>,
+) -> Result<acme::Frontend, &'static str> {
+    let own = Frontend::observe(cluster, gateway).ok();
+    let own = own.filter(|it| !it.addresses().is_empty());
+    let own = own.ok_or("the Gateway has no address")?;
+    let is_tls =
+        |it: &spec::Listener| it.port == HTTP && it.mode().is_some_and(|it| it != Mode::Http);
+    let is_on_nodes = || {
+        let service = cluster.get::<Service>(&service::name(&gateway.name()));
+        matches!(service, Ok(Some(service)) if !granted_ports(&service).is_empty())
+    };
+    if gateway.spec.listeners.iter().any(is_tls) {
+        Err("HTTP-01 needs plain HTTP on port 80, where the Gateway has a TLS listener")
+    } else if own.node_port(HTTP).is_some() {
+        Ok(acme::Frontend::Gateway(gateway.meta.uid.to_string()))
+    } else if is_on_nodes() && built_in(cluster).next().is_some() {
+        Ok(acme::Frontend::Ingress)
+    } else {
+        Err(
+            "HTTP-01 needs port 80 of the Gateway's address. If another Service has it, give the servers a --load-balancer-pool",
+        )
+    }
+}
