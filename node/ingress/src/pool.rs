@@ -17,8 +17,8 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::net::TcpSocket;
+use tokio::time::{Instant, timeout};
 
 use crate::backend_tls::BackendTls;
 use crate::body::{self, Body, BoxError};
@@ -214,7 +214,7 @@ async fn connect(
     protocol: Option<&[u8]>,
     account: &Arc<Account>,
 ) -> Result<Box<dyn Io>, BoxError> {
-    let stream = timeout(CONNECT, TcpStream::connect(pod.address)).await??;
+    let stream = timeout(CONNECT, identified(pod.address)?.connect(pod.address)).await??;
     stream.set_nodelay(true)?;
     socket2::SockRef::from(&stream).set_recv_buffer_size(RECEIVE_BUFFER)?;
     let socket = Socket::new(stream, account.clone());
@@ -224,6 +224,20 @@ async fn connect(
     Ok(Box::new(
         timeout(HANDSHAKE, Box::pin(tls.connect(socket, protocol))).await??,
     ))
+}
+
+/// A socket by which NetworkPolicies know the proxy.
+fn identified(to: SocketAddr) -> std::io::Result<TcpSocket> {
+    let ttl = caravel_net::ingress_identity::TTL.into();
+    if to.is_ipv4() {
+        let socket = TcpSocket::new_v4()?;
+        socket2::SockRef::from(&socket).set_ttl_v4(ttl)?;
+        Ok(socket)
+    } else {
+        let socket = TcpSocket::new_v6()?;
+        socket2::SockRef::from(&socket).set_unicast_hops_v6(ttl)?;
+        Ok(socket)
+    }
 }
 
 fn repeatable(request: &Request<Body>) -> Option<Request<Body>> {

@@ -16,7 +16,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
@@ -73,6 +73,8 @@ pub struct Machine {
     pub api: SocketAddr,
     /// The addresses of the Service `default/kubernetes` and of its endpoints: a rule that allows one of them allows `api`.
     pub api_aliases: Vec<SocketAddr>,
+    /// The addresses from which the other nodes' own processes reach this node's pods.
+    pub nodes: Arc<BTreeSet<IpAddr>>,
 }
 
 impl Machine {

@@ -5,6 +5,7 @@ pub mod balancer;
 mod cidrs;
 pub mod external;
 mod family;
+pub mod ingress_identity;
 pub mod node;
 mod pool;
 mod port;

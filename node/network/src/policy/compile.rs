@@ -172,7 +172,11 @@ fn policy_chain(
     let accept = |matched: &String| format!("{matched}accept");
     let mut body = Vec::new();
     for (index, (peers, ports)) in rules.iter().enumerate() {
-        let of_peers = builder.peers(namespace, peers, &direction.peer_field(builder.family))?;
+        let mut of_peers =
+            builder.peers(namespace, peers, &direction.peer_field(builder.family))?;
+        if direction == Direction::Ingress {
+            of_peers.extend(builder.ingress_proxies(namespace, peers));
+        }
         let of_ports = builder.ports(ports)?;
         let of_node = match direction {
             Direction::Egress => builder.node_services(namespace, peers, ports),

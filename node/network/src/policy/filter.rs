@@ -111,6 +111,8 @@ impl Filter {
             }
         }
         dispatch(&mut frame, &isolated, self.family);
+        let nodes = machine.nodes.iter().filter(|ip| self.family.has(**ip));
+        frame.set("nodes", self.family.addr(), nodes.map(IpAddr::to_string));
         change.new.merge(frame.clone());
         change.old.merge(std::mem::replace(&mut self.frame, frame));
         isolated.into_iter().map(|(_, ip)| ip).collect()

@@ -7,6 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 
 use caravel_api::selector::Selector;
+use caravel_net::ingress_identity;
 use caravel_net::{Family, number};
 use caravel_pod::policy_feed::Peer;
 use k8s_openapi::api::networking::v1::{NetworkPolicyPeer, NetworkPolicyPort};
@@ -196,6 +197,21 @@ impl<'a> Builder<'a> {
             name: port.to_owned(),
         };
         self.add_set(name, members)
+    }
+
+    /// The match for the other nodes' Ingress proxies, if a peer selects the pod that they stand in for.
+    pub fn ingress_proxies(&self, namespace: &str, peers: &[NetworkPolicyPeer]) -> Option<String> {
+        let (key, value) = ingress_identity::LABEL;
+        let labels = BTreeMap::from([(key.to_owned(), value.to_owned())]);
+        let is_selected = selections(namespace, peers).any(|it| {
+            it.covers(self.objects, ingress_identity::NAMESPACE) && it.pods.matches(&labels)
+        });
+        // This node has taken one off already.
+        let ttl = ingress_identity::TTL - 1;
+        is_selected.then(|| match self.family {
+            Family::V4 => format!("ip saddr @nodes ip ttl {ttl} "),
+            Family::V6 => format!("ip6 saddr @nodes ip6 hoplimit {ttl} "),
+        })
     }
 
     /// Matches for the node's DNS server and API load balancer, where an egress rule allows what they stand in for.

@@ -59,7 +59,7 @@ impl State {
             stale.extend(filter.outgrown(objects).cloned());
         }
         let local = BTreeSet::from_iter(machine.local_pods().map(|pod| pod.namespace.as_str()));
-        // The rules for the node's DNS server and API load balancer depend on these.
+        // The rules for the node's DNS server, its API load balancer and the Ingress proxies depend on these.
         let concerns_all = old_objects.namespaces.get("kube-system")
             != objects.namespaces.get("kube-system")
             || (old_machine.dns, old_machine.api, &old_machine.api_aliases)

@@ -68,6 +68,7 @@ fn cluster(spec: Value) -> (Objects, Machine) {
         dns: "10.43.0.10".parse().unwrap(),
         api: "10.43.0.10:6444".parse().unwrap(),
         api_aliases: vec!["192.0.2.1:6443".parse().unwrap()],
+        nodes: Arc::new(["192.0.2.2".parse().unwrap()].into()),
     };
     (objects, machine)
 }
@@ -124,6 +125,9 @@ fn rules_allow_their_peers_and_ports() {
         ("ingress", json!([{"from": [{"podSelector": web}]}]), &["ip saddr [10.42.1.2] accept"]),
         ("ingress", json!([{"from": [{"namespaceSelector": b}]}]), &["ip saddr [10.42.0.3, 10.42.1.3] accept"]),
         ("ingress", json!([{"from": [{"namespaceSelector": b, "podSelector": web}]}]), &["ip saddr [10.42.1.3] accept"]),
+        ("ingress", json!([{"from": [{"namespaceSelector": {}, "podSelector": {"matchLabels": {"app.kubernetes.io/name": "caravel-ingress"}}}]}]),
+            &["ip saddr [] accept", "ip saddr [192.0.2.2] ip ttl 254 accept"]),
+        ("ingress", json!([{"from": [{"namespaceSelector": {}, "podSelector": web}]}]), &["ip saddr [10.42.1.2, 10.42.1.3] accept"]),
         ("ingress", json!([{"from": [{"ipBlock": {"cidr": "::/0"}}]}]), &[]),
         ("ingress", json!([{"from": [{"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}}]}]),
             &["ip saddr { 10.0.0.0-10.0.255.255, 10.2.0.0-10.255.255.255 } accept"]),

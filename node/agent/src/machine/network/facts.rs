@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use tokio::sync::watch;
@@ -10,6 +11,8 @@ use tokio::sync::watch;
 pub(crate) struct NetworkFacts {
     /// The machine's addresses beside those of the Node: see `Uplink::other_addresses`.
     pub other_addresses: watch::Sender<Vec<IpAddr>>,
+    /// The next hops to the other nodes' pods. Those nodes' own packets to pods come from there.
+    pub next_hops: watch::Sender<Arc<BTreeSet<IpAddr>>>,
     /// The ranges of cluster IPs.
     pub service_ranges: watch::Sender<BTreeSet<IpNet>>,
 }

@@ -133,6 +133,9 @@ impl Reconciler {
             &wanted.peers,
             config.cluster_cidr,
         );
+        let next_hops = Arc::new(plan.routes.iter().map(|route| route.via).collect());
+        (self.context.network_facts.next_hops)
+            .send_if_modified(|known| std::mem::replace(known, next_hops) != *known);
         let (end, is_tunnelled) = (self.uplink.tunnel.as_ref(), !plan.remotes.is_empty());
         let mtu = self.uplink.pod_mtu(config.mtu, is_tunnelled);
         let current = self.opened.borrow().clone();

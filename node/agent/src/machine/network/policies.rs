@@ -76,6 +76,7 @@ pub(crate) async fn cover(
 pub(crate) async fn keep(context: Arc<NodeContext>, slices: Store<EndpointSlice>) {
     let events = Events::new(Monitor::policies());
     let mut network = context.network.clone();
+    let mut next_hops = context.network_facts.next_hops.subscribe();
     let mut enforcer = Enforcer::new(Nft);
     let mut warnings = Warnings::default();
     let mut timer = tokio::time::interval(PERIOD);
@@ -140,6 +141,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, slices: Store<EndpointSlice>
             () = context.policy_feed.changed.notified(), if error.is_none() => {}
             () = tokio::time::sleep(RETRY), if error.is_some() => {}
             Ok(()) = network.changed() => {}
+            Ok(()) = next_hops.changed() => {}
             () = events.changed() => {
                 tracing::warn!("another process changed the nftables tables `caravel-policy`: restoring them");
                 enforcer.invalidate();
@@ -192,6 +194,7 @@ async fn machine(
         dns: context.config.cluster_dns,
         api: context.config.api_for_pods,
         api_aliases: Vec::new(),
+        nodes: context.network_facts.next_hops.borrow().clone(),
     };
     if needs_rules {
         if !context.pods.are_known() {
