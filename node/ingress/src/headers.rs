@@ -51,6 +51,11 @@ pub(crate) fn check(head: &Parts) -> Result<Authority, &'static str> {
         return Err("the length of the body is ambiguous\n");
     }
     let mut hosts = headers.get_all(header::HOST).iter();
+    // As health checks send it. No rule has this host, so those without one apply.
+    let is_hostless = head.uri.authority().is_none() && !headers.contains_key(header::HOST);
+    if is_hostless && head.version == Version::HTTP_10 {
+        return Ok(Authority::from_static("_"));
+    }
     let host = hosts
         .next()
         .and_then(|host| host.as_bytes().try_into().ok());
@@ -116,6 +121,15 @@ pub(crate) fn is_grpc(head: &Parts) -> bool {
 }
 
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    // Most messages have none, or only this one. A scan is cheaper than a lookup of each.
+    let is_listed = |name: &HeaderName| HOP_BY_HOP.contains(&name.as_str());
+    let is_plain = |(name, value): (&HeaderName, &HeaderValue)| {
+        !is_listed(name) || name == header::CONNECTION && value == "keep-alive"
+    };
+    if headers.iter().all(is_plain) {
+        headers.remove(header::CONNECTION);
+        return;
+    }
     let listed = headers.get_all(header::CONNECTION).iter();
     let listed = listed.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     let listed: Vec<_> = listed

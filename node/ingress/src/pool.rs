@@ -31,6 +31,10 @@ const TRIES: usize = 4;
 const CONNECT: Duration = Duration::from_secs(2);
 const HANDSHAKE: Duration = Duration::from_secs(10);
 const MAX_IDLE_PER_POD: usize = 256;
+/// A request that cannot be repeated takes no connection that has been idle for longer: the pod may be closing it.
+const FRESH: Duration = Duration::from_millis(900);
+/// Of a response.
+const MAX_HEADERS: usize = 400;
 /// The kernel would grow it to megabytes, which stay filled while a client does not read.
 const RECEIVE_BUFFER: usize = 256 << 10;
 
@@ -57,7 +61,7 @@ type Http1 = (http1::SendRequest<Body>, Arc<Account>);
 
 #[derive(Default)]
 pub(crate) struct Pool {
-    idle: Mutex<HashMap<Key, Vec<Http1>>>,
+    idle: Mutex<HashMap<Key, Vec<(Http1, Instant)>>>,
     backends: Backends,
     shared: http2::Connections,
     turn: AtomicUsize,
@@ -103,7 +107,7 @@ impl Pool {
                     }
                 }
             } else {
-                match self.http1(namespace, pod).await {
+                match self.http1(namespace, pod, copy.is_some()).await {
                     Ok((mut sender, account)) => {
                         let target = request
                             .uri()
@@ -179,9 +183,15 @@ impl Pool {
         self.shared.clear();
     }
 
-    async fn http1(&self, namespace: &str, pod: Peer<'_>) -> Result<Http1, BoxError> {
-        let open = |idle: &mut Vec<Http1>| {
-            std::iter::from_fn(|| idle.pop())
+    async fn http1(
+        &self,
+        namespace: &str,
+        pod: Peer<'_>,
+        is_repeatable: bool,
+    ) -> Result<Http1, BoxError> {
+        let is_safe = |(_, since): &mut (Http1, Instant)| is_repeatable || since.elapsed() < FRESH;
+        let open = |idle: &mut Vec<(Http1, Instant)>| {
+            std::iter::from_fn(|| Some(idle.pop_if(is_safe)?.0))
                 .find(|(sender, account)| sender.is_ready() && !account.end.is_cancelled())
         };
         if let Some(idle) = self.idle.lock().get_mut(&pod.key()).and_then(open) {
@@ -190,6 +200,11 @@ impl Pool {
         let account = self.backends.admit(namespace)?;
         let socket = TokioIo::new(connect(pod, Some(b"http/1.1"), &account).await?);
         let mut builder = http1::Builder::new();
+        (builder.title_case_headers(true))
+            .max_headers(MAX_HEADERS)
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .ignore_invalid_headers_in_responses(true);
         let (sender, connection) = builder.max_buf_size(MAX_BUFFER).handshake(socket).await?;
         spawn::serving(account.clone(), connection.with_upgrades());
         Ok((sender, account))
@@ -202,7 +217,10 @@ impl Pool {
             if sender.ready().await.is_ok() && pool.backends.has_room_for_idle() {
                 let mut idle = pool.idle.lock();
                 let idle = idle.entry(pod).or_default();
-                idle.extend((idle.len() < MAX_IDLE_PER_POD).then_some((sender, account)));
+                if idle.len() == MAX_IDLE_PER_POD {
+                    idle.remove(0);
+                }
+                idle.push(((sender, account), Instant::now()));
             }
         });
     }

@@ -113,6 +113,7 @@ impl Server {
         http.http1()
             .timer(TokioTimer::new())
             .header_read_timeout(requests::KEEP_ALIVE)
+            .title_case_headers(true)
             .max_buf_size(MAX_BUFFER);
         (http
             .http2()
