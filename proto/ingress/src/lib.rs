@@ -14,12 +14,17 @@ mod problem;
 mod rules;
 mod secrets;
 pub mod served;
+pub mod settings;
 mod table;
 mod tls;
 pub mod traffic;
 
 pub use class::{CLASS, CONTROLLER, NODE_SELECTOR, is_built_in, is_ours, node_selector};
-pub use options::Options;
+pub use class::{class_name, has_our_controller, record_alias};
+pub use options::{
+    AuthUrl, Basic, External, Features, Limits, Options, Rewritten, is_routable, pod_for,
+};
+pub use path_pattern::Refusal;
 pub use problem::Problem;
 pub use rules::{Backend, Port, Rules, annotation_problems};
 pub use secrets::{MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, SecretNames};

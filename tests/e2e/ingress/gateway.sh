@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Two Gateways on one port get pool addresses, and serve HTTP, HTTPS and passed-through TLS to outside clients and to pods, also after
-# the node that announced an address has died. Upstream's suite checks the API itself (docs/conformance.md).
+# the node that announced an address has died. So do Ingresses at theirs. Upstream's suite checks the API itself (docs/conformance.md).
 # seconds: 45
 # tags: own-lab
 # shellcheck disable=SC2154 # own-lab.bash sets $work
@@ -64,12 +64,25 @@ for target in "$second" second-caravel; do
 done
 ok "pods reach a Gateway by its address and by its Service"
 
+kubectl create ingress web --rule='/*=one:80' > /dev/null
+kubectl annotate ingressclass caravel ingress.caravel.io/address=auto > /dev/null
+has_pool_address() {
+  shared=$(kubectl get service caravel-ingress --namespace kube-system --output 'jsonpath={.status.loadBalancer.ingress[*].ip}')
+  [[ -n $shared ]] && gives "$shared" kubectl get ingress web --output 'jsonpath={.status.loadBalancer.ingress[*].ip}'
+}
+eventually 60 has_pool_address && has_pool_address
+eventually 60 gives one get "http://$shared/"
+ok "the Ingresses get one address of the pool"
+
 lab reboot node-2 --no-start
+eventually 30 gives one get "http://$shared/"
 eventually 30 gives one get "http://$first/"
 eventually 30 gives two get "http://$second/"
 ok "the addresses are served without node-2"
 
-kubectl delete gateway first second > /dev/null
+kubectl annotate ingressclass caravel ingress.caravel.io/address- > /dev/null
+eventually 30 shows NotFound kubectl get service caravel-ingress --namespace kube-system
+kubectl delete ingress/web gateway/first gateway/second > /dev/null
 eventually 30 gives '' kubectl get configmaps --namespace kube-system --selector gateway.caravel.io/config --output name
 eventually 30 shows NotFound kubectl get service first-caravel
 has_no_proxy() { [[ ! -e /proc/$(lab exec node-1 -- cut -d' ' -f1 /run/caravel/ingress.pid)/exe ]]; }

@@ -1,9 +1,11 @@
-//! Gives an Ingress the default class, and says so if nothing will serve it. Upstream: plugin/pkg/admission/network/defaultingressclass.
+//! Gives an Ingress the default class, and says so if nothing will serve it. Warns of malformed settings of the built-in class.
+//! Upstream: plugin/pkg/admission/network/defaultingressclass.
 
 use super::{Admission, New, Old};
 use caravel_api::ApiError;
 use caravel_api::field::abbreviated;
 use caravel_api::storage::annotation;
+use caravel_ingress_rules::settings::Settings;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 pub(super) fn class(
@@ -11,6 +13,16 @@ pub(super) fn class(
     object: &mut New<'_>,
     _: Old<'_>,
 ) -> Result<(), ApiError> {
+    if let Some(class) = object
+        .as_deref()
+        .and_then(|new| new.typed::<IngressClass>())
+    {
+        for problem in Settings::of(class).1 {
+            if !write.warnings.contains(&problem) {
+                write.warnings.push(problem);
+            }
+        }
+    }
     let Some(ingress) = write.created::<Ingress>(object) else {
         return Ok(());
     };

@@ -1,13 +1,14 @@
 //! Records which rules of an Ingress are within its namespace's budget (ADR 46), and since when it claims each of their hosts (ADR 44).
 //!
-//! It refuses nothing, and warns of what is not served.
+//! It also records a class that is an alias of the built-in one (ADR 63). It refuses nothing, and warns of what is not served.
 
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectMetaExt as _, ObjectName};
 use caravel_ingress_rules::{Rules, Table, annotation_problems, budget, claims, is_ours, served};
+use caravel_ingress_rules::{has_our_controller, record_alias};
 use caravel_store::{Entry, View};
 use caravel_threads::blocking;
-use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use std::sync::Arc;
 
 #[derive(Clone, Default)]
@@ -41,6 +42,10 @@ pub(super) fn record(
         return Ok(());
     };
     let old = old.and_then(|old| old.typed());
+    record_alias(ingress, |name| {
+        let class = (write.snapshot).get::<IngressClass>(&ObjectName::cluster(name));
+        class.is_ok_and(|class| class.is_some_and(|it| has_our_controller(&it)))
+    });
     if !is_ours(ingress) {
         served::record(ingress, None);
         claims::record(ingress, old, |_| None);

@@ -12,16 +12,20 @@ use caravel_api::{ObjectName, Selector};
 use caravel_ingress_rules::{
     CLASS, NODE_SELECTOR, budget, claims, gateways, is_built_in, is_ours, node_selector, served,
 };
+use caravel_ingress_rules::{class_name, has_our_controller, settings::Settings};
 use caravel_net::external::INGRESS_PORTS;
 use caravel_net::{Family, node};
 use caravel_store::{Entry, Index, Undecodable};
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{
     Ingress, IngressClass, IngressClassSpec, IngressLoadBalancerIngress, IngressLoadBalancerStatus,
 };
 
 use super::gateway::configs::Configs;
+use super::ingress_address;
 use super::ingress_routes::Routes;
+use super::proxy_endpoints::MAX_NODES;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
@@ -37,6 +41,12 @@ pub const CONTROLLER: Controller = Controller {
         on::<IngressClass>(of_class),
         on::<Ingress>(of_ingress),
         on::<Node>(of_node),
+        on::<Service>(of_service),
+        on::<EndpointSlice>(|changed| {
+            let (meta, own) = (changed.meta(), ingress_address::name());
+            let is_own = meta.namespace == own.namespace && meta.name.starts_with(&own.name);
+            Vec::from_iter(is_own.then(key))
+        }),
         on::<ConfigMap>(|changed| {
             Vec::from_iter(gateways::is_gateway_config(changed.meta()).then(key))
         }),
@@ -45,9 +55,8 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// While the class has this annotation, it is the default exactly if there is no other class.
+/// While the class has this annotation, it is the default exactly if no other class is, and none has another controller.
 const AUTOMATIC: &str = "ingress.caravel.io/default-if-only-class";
-const MAX_NODES: usize = 32;
 
 fn key() -> ObjectName {
     ObjectName::cluster(CLASS)
@@ -64,6 +73,7 @@ pub(super) fn built_in(cluster: &Cluster) -> impl Iterator<Item = &Arc<Entry>> {
 #[derive(PartialEq)]
 struct ProxyAddresses {
     addresses: Vec<IpAddr>,
+    internal: Vec<IpAddr>,
     labels: BTreeMap<String, String>,
 }
 
@@ -77,17 +87,37 @@ impl Summary for ProxyAddresses {
         let addresses = Family::BOTH.map(|family| node::public_address(node, family));
         (node::is_ready(node) && !is_blocked).then(|| Self {
             addresses: addresses.into_iter().flatten().collect(),
+            internal: node::addresses(node, "InternalIP"),
             labels: node.metadata.labels.clone().unwrap_or_default(),
         })
     }
 }
 
 fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let mut keys = vec![key()];
-    if changed.meta().name == CLASS {
+    static OF_OTHER_CLASS: Index<Ingress> = Index::new(|ingress| {
+        let other = class_name(ingress).filter(|name| *name != CLASS);
+        Vec::from_iter(other.map(str::to_owned))
+    });
+    let (mut keys, name) = (vec![key()], &changed.meta().name);
+    if name == CLASS {
         keys.extend(outdated(changed.cluster));
     }
+    // An alias counts only while the built-in class exists.
+    let classes = changed.cluster.small::<IngressClass>(None);
+    let aliases = classes.filter(|it| name == CLASS && has_our_controller(it));
+    let aliases = aliases.filter_map(|it| it.metadata.name.clone());
+    for class in aliases.chain([name.clone()]) {
+        let ingresses = changed.cluster.lookup(&OF_OTHER_CLASS, None, &class);
+        keys.extend(ingresses.map(|entry| entry.key.object()));
+    }
     keys
+}
+
+fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if changed.name() != ingress_address::name() {
+        return Vec::new();
+    }
+    [vec![key()], outdated(changed.cluster)].concat()
 }
 
 /// Budget that becomes free goes to the namespace's Ingresses that lack it.
@@ -124,7 +154,7 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     if last_listed.is_some_and(|(last, _)| last.name < changed.meta().name) {
         return Vec::new();
     }
-    outdated(changed.cluster)
+    [vec![key()], outdated(changed.cluster)].concat()
 }
 
 /// The built-in Ingresses whose status has other addresses than it should.
@@ -171,14 +201,22 @@ fn reconcile(
     let Some(selector) = selector(cluster).filter(|_| is_enabled) else {
         return Ok(Plan::nothing());
     };
-    let Some(ingress) = cluster.get::<Ingress>(key)?.filter(|it| is_ours(it)) else {
+    let Some(ingress) = cluster.get::<Ingress>(key)? else {
         return Ok(Plan::nothing());
     };
+    let class = ObjectName::cluster(class_name(&ingress).unwrap_or_default());
+    let class = cluster.get::<IngressClass>(&class)?;
+    if !class.is_some_and(|class| has_our_controller(&class)) {
+        // Its class was an alias, and is deleted.
+        let update = is_ours(&ingress).then(|| with_addresses(&ingress, &[]));
+        return Ok(Plan::of(Vec::from_iter(update)));
+    }
     let addresses = addresses(cluster, &selector);
     // Budget has become free, or concurrent writes were given the same.
     let others = cluster.view::<Routes>().0.cost_of_others(key);
     let is_outdated = budget::limit(&ingress, Some(&ingress), others) != served::limit(&ingress)
         || claims::has_new(&ingress)
+        || !is_ours(&ingress)
         || reported(&ingress) != addresses;
     let update = is_outdated.then(|| with_addresses(&ingress, &addresses));
     Ok(Plan::of(Vec::from_iter(update)))
@@ -191,11 +229,18 @@ fn reconcile_class(
 ) -> Result<Plan, Undecodable> {
     let mut plan = Plan::nothing();
     let stored = cluster.get::<IngressClass>(&key())?;
+    let settings = stored.as_deref().filter(|_| is_enabled).map(Settings::of);
+    let address = settings.and_then(|(settings, _)| settings.address);
+    let summaries = cluster.view::<Summaries<ProxyAddresses>>();
+    let proxies = summaries.iter().filter(|(_, it)| nodes.matches(&it.labels));
+    let proxies = proxies.map(|(node, it)| (node.name.as_str(), it.internal.as_slice()));
+    let proxies = proxies.take(address.as_ref().map_or(0, |_| MAX_NODES));
+    let of_address = ingress_address::reconcile(cluster, address.as_deref(), proxies.collect())?;
     let Some(class) = stored
         .or_else(|| is_enabled.then(new_class))
         .filter(|class| is_built_in(class))
     else {
-        return Ok(plan);
+        return Ok(Plan::of(of_address));
     };
     if !is_enabled {
         let ingresses = built_in(cluster).filter_map(|entry| entry.decode::<Ingress>().ok());
@@ -203,13 +248,15 @@ fn reconcile_class(
         plan.actions
             .extend(outdated.map(|ingress| with_addresses(&ingress, &[])));
         plan.push(Action::delete(&*class));
+        plan.actions.extend(of_address);
         return Ok(plan);
     }
     let mut wanted = (*class).clone();
     if annotation(&class.metadata, AUTOMATIC) == Some("true") {
-        let is_only = cluster
-            .small::<IngressClass>(None)
-            .all(|class| class.metadata.name.as_deref() == Some(CLASS));
+        let is_only = cluster.small::<IngressClass>(None).all(|class| {
+            let is_default = annotation(&class.metadata, IS_DEFAULT) == Some("true");
+            is_built_in(&class) || has_our_controller(&class) && !is_default
+        });
         let annotations = wanted.metadata.annotations.get_or_insert_default();
         annotations.insert(IS_DEFAULT.to_owned(), is_only.to_string());
     }
@@ -233,6 +280,7 @@ fn reconcile_class(
     } else if wanted != *class {
         plan.push(Action::update(&wanted));
     }
+    plan.actions.extend(of_address);
     Ok(plan)
 }
 
@@ -251,7 +299,12 @@ fn addresses(cluster: &Cluster, selector: &Selector) -> Vec<IngressLoadBalancerI
     let nodes = cluster.view::<Summaries<ProxyAddresses>>();
     let selected = nodes.values().filter(|node| selector.matches(&node.labels));
     let listed = selected.take(MAX_NODES);
-    let ips: BTreeSet<_> = listed.flat_map(|node| &node.addresses).collect();
+    let own = ingress_address::assigned(cluster);
+    let ips: BTreeSet<_> = if own.is_empty() {
+        listed.flat_map(|node| &node.addresses).collect()
+    } else {
+        own.iter().collect()
+    };
     let entry = |ip: &IpAddr| IngressLoadBalancerIngress {
         ip: Some(ip.to_string()),
         ..IngressLoadBalancerIngress::default()
@@ -301,6 +354,11 @@ mod tests {
             )
         };
         let ours = || class("caravel", "caravel.io/ingress");
+        let alias = || class("nginx", "caravel.io/ingress").replace("'true'", "'false'");
+        let recorded = || {
+            let record = "annotations: {caravel.io/ingress-class-alias: nginx}, namespace";
+            ingress("nginx").replace("namespace", record)
+        };
         for (enabled, objects, expected) in [
             (true, vec![], "create ingressclass caravel\n"),
             (true, vec![ours()], ""),
@@ -327,6 +385,18 @@ mod tests {
                 "update ingressclass caravel\n",
             ),
             (true, vec![ours(), node("Unknown"), ingress("caravel")], ""),
+            (
+                true,
+                vec![ours(), alias(), ingress("nginx")],
+                "status ingress a/nginx\n",
+            ),
+            (true, vec![ours(), alias(), recorded()], ""),
+            (true, vec![ours(), recorded()], "status ingress a/nginx\n"),
+            (
+                true,
+                vec![ours().replace("ns: {", "ns: {ingress.caravel.io/address: auto, ")],
+                "create service kube-system/caravel-ingress\n",
+            ),
             (
                 true,
                 vec![class("caravel", "a/b"), node("True"), ingress("caravel")],

@@ -22,7 +22,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::Value;
 
-use super::{ingress, service_slices};
+use super::{ingress, ingress_address, service_slices};
 use crate::cluster::Cluster;
 use crate::engine::action::{Attempts, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
@@ -139,7 +139,8 @@ fn reconcile(
         requests.sort_by_key(|it| it.service.metadata.creation_timestamp.clone());
         let nodes = cluster.view::<Summaries<NodeNetwork>>();
         let nodes = Vec::from_iter(nodes.values());
-        let has_ingress = settings.ingress && ingress::built_in(cluster).next().is_some();
+        let has_ingress = settings.ingress && ingress::built_in(cluster).next().is_some()
+            || (requests.iter()).any(|it| ingress_address::is_own(&it.service));
         let servers = settings.api.iter().flat_map(|api| (api.servers)());
         foreign.extend(servers.map(|it| it.address.ip()));
         let (from_pool, others): (Vec<_>, Vec<_>) =

@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use caravel_api::{ObjectName, names};
-use caravel_net::{Family, SERVICE_NAME_LABEL, balancer, node};
+use caravel_api::{ObjectName, Selector, names};
+use caravel_net::{balancer, node};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort};
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::condition::{Problem, problem};
 use super::object::{GROUP, Object};
@@ -20,6 +19,7 @@ use crate::engine::action::Action;
 use crate::engine::controller::ReconcileContext;
 use crate::engine::outcomes::Verb;
 use crate::network::ingress;
+use crate::network::proxy_endpoints::{MAX_NODES, Proxies, controller};
 use crate::query::summary::{Summaries, Summary};
 
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
@@ -28,8 +28,6 @@ const REQUESTED: &str = "caravel.io/load-balancer-ips";
 const MANAGED: &str = "gateway.caravel.io/managed-keys";
 /// Of a Gateway's status.
 const MAX_ADDRESSES: usize = 16;
-/// As many as a LoadBalancer Service lists.
-const MAX_NODES: usize = 32;
 
 #[derive(PartialEq)]
 pub struct ProxyNode {
@@ -179,9 +177,16 @@ impl<'a> Frontend<'a> {
             return Ok(vec![Action::create(&wanted)]);
         };
         let mut actions = Vec::from_iter((**stored != wanted).then(|| Action::update(&wanted)));
-        for family in balancer::families(stored) {
-            actions.extend(self.slice(stored, family)?);
-        }
+        let selector = ingress::selector(self.cluster).unwrap_or_else(Selector::nothing);
+        let nodes = self.cluster.view::<Summaries<ProxyNode>>();
+        let nodes = nodes.iter().filter(|(_, it)| selector.matches(&it.labels));
+        let nodes = nodes.map(|(node, it)| (node.name.as_str(), it.addresses.as_slice()));
+        let proxies = Proxies {
+            manager: "gateway.caravel.io",
+            port: |port| port.node_port,
+            nodes: nodes.take(MAX_NODES).collect(),
+        };
+        actions.extend(proxies.slices(self.cluster, stored)?);
         Ok(actions)
     }
 
@@ -247,77 +252,4 @@ impl<'a> Frontend<'a> {
         spec.ports = Some(ports.iter().map(port).collect());
         service
     }
-
-    fn slice(&self, service: &Service, family: Family) -> Result<Option<Action>, Undecodable> {
-        let name = format!("{}-{}", self.name.name, family.name().to_ascii_lowercase());
-        let stored = self
-            .cluster
-            .get::<EndpointSlice>(&ObjectName::new(&self.name.namespace, &name))?;
-        let mut slice = stored.as_deref().cloned().unwrap_or_default();
-        let metadata = &mut slice.metadata;
-        (metadata.namespace, metadata.name) = (Some(self.name.namespace.clone()), Some(name));
-        metadata.labels.get_or_insert_default().extend([
-            (SERVICE_NAME_LABEL.to_owned(), self.name.name.clone()),
-            (
-                "endpointslice.kubernetes.io/managed-by".to_owned(),
-                "gateway.caravel.io".to_owned(),
-            ),
-        ]);
-        let uid = service.metadata.uid.as_deref().unwrap_or_default();
-        metadata.owner_references = Some(vec![controller("v1", "Service", &self.name.name, uid)]);
-        slice.address_type = family.name().to_owned();
-        let ports = service.spec.iter().flat_map(|spec| &spec.ports).flatten();
-        let ports = ports.map(|port| EndpointPort {
-            name: port.name.clone(),
-            port: port.node_port,
-            protocol: Some("TCP".to_owned()),
-            app_protocol: None,
-        });
-        slice.ports = Some(ports.collect());
-        let endpoints = endpoints(self.cluster, family);
-        if slice.endpoints.as_deref().unwrap_or_default() != endpoints {
-            slice.endpoints = Some(endpoints);
-        }
-        Ok(match stored {
-            None => Some(Action::create(&slice)),
-            Some(stored) => (*stored != slice).then(|| Action::update(&slice)),
-        })
-    }
-}
-
-fn controller(api_version: &str, kind: &str, name: &str, uid: &str) -> OwnerReference {
-    OwnerReference {
-        api_version: api_version.to_owned(),
-        kind: kind.to_owned(),
-        name: name.to_owned(),
-        uid: uid.to_owned(),
-        controller: Some(true),
-        block_owner_deletion: None,
-    }
-}
-
-fn endpoints(cluster: &Cluster, family: Family) -> Vec<Endpoint> {
-    let Some(selector) = ingress::selector(cluster) else {
-        return Vec::new();
-    };
-    let endpoint = |(name, node): (&ObjectName, &ProxyNode)| {
-        let address = node
-            .addresses
-            .iter()
-            .find(|ip| Family::of(**ip) == family)?;
-        Some(Endpoint {
-            addresses: vec![address.to_string()],
-            node_name: Some(name.name.clone()),
-            conditions: Some(EndpointConditions {
-                ready: Some(true),
-                ..EndpointConditions::default()
-            }),
-            ..Endpoint::default()
-        })
-    };
-    let nodes = cluster.view::<Summaries<ProxyNode>>();
-    let selected = nodes
-        .iter()
-        .filter(|(_, node)| selector.matches(&node.labels));
-    selected.filter_map(endpoint).take(MAX_NODES).collect()
 }

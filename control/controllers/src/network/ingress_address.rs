@@ -1,0 +1,95 @@
+//! The Service of type LoadBalancer that gives all built-in Ingresses one address, which fails over. The class asks for it.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use caravel_api::storage::annotation;
+use caravel_net::balancer;
+use caravel_store::Undecodable;
+use k8s_openapi::api::core::v1::{Service, ServicePort};
+
+use super::proxy_endpoints::Proxies;
+use crate::cluster::Cluster;
+use crate::engine::action::Action;
+
+const MANAGER: &str = "ingress.caravel.io";
+const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+const REQUESTED: &str = "caravel.io/load-balancer-ips";
+
+pub fn name() -> ObjectName {
+    ObjectName::new("kube-system", "caravel-ingress")
+}
+
+/// Another Service of that name is left alone.
+pub fn is_own(service: &Service) -> bool {
+    let mut labels = service.metadata.labels.iter().flatten();
+    crate::engine::action::name_of(service) == name()
+        && labels.any(|(key, value)| key == MANAGED_BY && value == MANAGER)
+}
+
+fn stored(cluster: &Cluster) -> Option<Arc<Service>> {
+    cluster.get::<Service>(&name()).ok().flatten()
+}
+
+/// Empty without the Service, and while it is pending.
+pub fn assigned(cluster: &Cluster) -> Vec<IpAddr> {
+    let service = stored(cluster).filter(|it| is_own(it));
+    Vec::from_iter(service.iter().flat_map(|it| balancer::addresses(it)))
+}
+
+/// Without `requested`, the Service is deleted. `nodes` run the proxy.
+pub fn reconcile(
+    cluster: &Cluster,
+    requested: Option<&[IpAddr]>,
+    nodes: Vec<(&str, &[IpAddr])>,
+) -> Result<Vec<Action>, Undecodable> {
+    Ok(match (stored(cluster), requested) {
+        (Some(it), _) if !is_own(&it) || it.metadata.deletion_timestamp.is_some() => Vec::new(),
+        (None, None) => Vec::new(),
+        (Some(stored), None) => vec![Action::delete(&*stored)],
+        (None, Some(requested)) => vec![Action::create(&requesting(new(), requested))],
+        (Some(stored), Some(requested)) => {
+            let proxies = Proxies {
+                manager: MANAGER,
+                port: |port| Some(port.port),
+                nodes,
+            };
+            let mut actions = proxies.slices(cluster, &stored)?;
+            let wanted = requesting((*stored).clone(), requested);
+            if annotation(&wanted.metadata, REQUESTED) != annotation(&stored.metadata, REQUESTED) {
+                actions.push(Action::update(&wanted));
+            }
+            actions
+        }
+    })
+}
+
+fn requesting(mut service: Service, addresses: &[IpAddr]) -> Service {
+    let annotations = service.metadata.annotations.get_or_insert_default();
+    annotations.remove(REQUESTED);
+    if !addresses.is_empty() {
+        let addresses = Vec::from_iter(addresses.iter().map(IpAddr::to_string));
+        annotations.insert(REQUESTED.to_owned(), addresses.join(","));
+    }
+    service
+}
+
+fn new() -> Service {
+    let (mut service, name) = (Service::default(), name());
+    service.metadata.namespace = Some(name.namespace);
+    service.metadata.name = Some(name.name);
+    service.metadata.labels = Some([(MANAGED_BY.to_owned(), MANAGER.to_owned())].into());
+    let spec = service.spec.get_or_insert_default();
+    spec.type_ = Some("LoadBalancer".to_owned());
+    spec.external_traffic_policy = Some("Local".to_owned());
+    spec.allocate_load_balancer_node_ports = Some(false);
+    spec.ip_family_policy = Some("PreferDualStack".to_owned());
+    let ports = [("http", 80), ("https", 443)].map(|(name, port)| ServicePort {
+        name: Some(name.to_owned()),
+        port,
+        ..ServicePort::default()
+    });
+    spec.ports = Some(ports.into());
+    service
+}

@@ -1,0 +1,99 @@
+//! The EndpointSlices of a Service that leads to the nodes' proxies.
+
+use std::net::IpAddr;
+
+use caravel_api::{ObjectMetaExt as _, ObjectName};
+use caravel_net::{Family, SERVICE_NAME_LABEL};
+use caravel_store::Undecodable;
+use k8s_openapi::api::core::v1::{Service, ServicePort};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+
+use crate::cluster::Cluster;
+use crate::engine::action::Action;
+
+/// As many as a LoadBalancer Service lists.
+pub const MAX_NODES: usize = 32;
+
+pub struct Proxies<'a> {
+    /// For the label `endpointslice.kubernetes.io/managed-by`.
+    pub manager: &'a str,
+    /// Where they listen for a port of the Service.
+    pub port: fn(&ServicePort) -> Option<i32>,
+    /// The names and internal addresses of their nodes.
+    pub nodes: Vec<(&'a str, &'a [IpAddr])>,
+}
+
+impl Proxies<'_> {
+    /// Creates or corrects a slice for each family of a stored Service.
+    pub fn slices(&self, cluster: &Cluster, service: &Service) -> Result<Vec<Action>, Undecodable> {
+        let families = caravel_net::balancer::families(service).into_iter();
+        let actions = families.map(|family| self.slice(cluster, service, family));
+        actions.filter_map(Result::transpose).collect()
+    }
+
+    fn slice(
+        &self,
+        cluster: &Cluster,
+        service: &Service,
+        family: Family,
+    ) -> Result<Option<Action>, Undecodable> {
+        let owner = &service.metadata;
+        let name = format!("{}-{}", owner.name(), family.name().to_ascii_lowercase());
+        let stored = cluster.get::<EndpointSlice>(&ObjectName::new(owner.namespace(), &name))?;
+        let mut slice = stored.as_deref().cloned().unwrap_or_default();
+        let metadata = &mut slice.metadata;
+        (metadata.namespace, metadata.name) = (owner.namespace.clone(), Some(name));
+        let labels = [
+            (SERVICE_NAME_LABEL, owner.name()),
+            ("endpointslice.kubernetes.io/managed-by", self.manager),
+        ];
+        let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        metadata.labels.get_or_insert_default().extend(labels);
+        metadata.owner_references =
+            Some(vec![controller("v1", "Service", owner.name(), owner.uid())]);
+        slice.address_type = family.name().to_owned();
+        let ports = service.spec.iter().flat_map(|spec| &spec.ports).flatten();
+        let ports = ports.map(|port| EndpointPort {
+            name: port.name.clone(),
+            port: (self.port)(port),
+            protocol: Some("TCP".to_owned()),
+            app_protocol: None,
+        });
+        slice.ports = Some(ports.collect());
+        let endpoints = self.endpoints(family);
+        if slice.endpoints.as_deref().unwrap_or_default() != endpoints {
+            slice.endpoints = Some(endpoints);
+        }
+        Ok(match stored {
+            None => Some(Action::create(&slice)),
+            Some(stored) => (*stored != slice).then(|| Action::update(&slice)),
+        })
+    }
+
+    fn endpoints(&self, family: Family) -> Vec<Endpoint> {
+        let endpoint = |(name, addresses): &(&str, &[IpAddr])| {
+            Some(Endpoint {
+                addresses: vec![family.find(addresses.iter().copied())?.to_string()],
+                node_name: Some((*name).to_owned()),
+                conditions: Some(EndpointConditions {
+                    ready: Some(true),
+                    ..EndpointConditions::default()
+                }),
+                ..Endpoint::default()
+            })
+        };
+        self.nodes.iter().filter_map(endpoint).collect()
+    }
+}
+
+pub fn controller(api_version: &str, kind: &str, name: &str, uid: &str) -> OwnerReference {
+    OwnerReference {
+        api_version: api_version.to_owned(),
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        uid: uid.to_owned(),
+        controller: Some(true),
+        block_owner_deletion: None,
+    }
+}
