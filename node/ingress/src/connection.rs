@@ -24,6 +24,7 @@ pub(crate) struct Shared {
     pub pool: Arc<Pool>,
     pub access_log: AccessLog,
     pub challenges: crate::http01::Challenges,
+    pub failures: crate::failure_log::FailureLog,
     pub certificates: Loaded,
     pub mirrors: Mirrors,
     pub held: crate::hold::Queue,
@@ -78,6 +79,12 @@ impl Connection {
             requests: Mutex::default(),
             _open: open,
         }
+    }
+
+    /// The client of one request, which may have come through a trusted proxy.
+    pub fn client_of(&self, head: &http::request::Parts) -> Client {
+        let forwarded = head.extensions.get::<crate::forwarded::Forwarded>();
+        forwarded.map_or(self.client, |it| it.0)
     }
 
     pub fn note_request(&self) {

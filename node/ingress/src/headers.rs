@@ -8,6 +8,7 @@ use http::uri::{Authority, Uri};
 use http::{Method, Request, Version};
 
 use crate::body::{self, Body};
+use crate::forwarded::Forwarded;
 
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
@@ -21,8 +22,13 @@ const HOP_BY_HOP: [&str; 8] = [
 ];
 
 /// One for each pass through a proxy like this one. Not `Via`, which turns off compression in nginx.
-const HOP: &str = "x-caravel-hop";
+const HOP: HeaderName = HeaderName::from_static("x-caravel-hop");
 const MAX_HOPS: usize = 4;
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 #[derive(Clone, Copy)]
 pub(crate) struct Client {
@@ -141,7 +147,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
         .for_each(|name| _ = headers.remove(name));
 }
 
-/// Makes `head` the request to a backend. What the client claims about its origin is replaced.
+/// Makes `head` the request to a backend. What the client claims about its origin is replaced, unless it is a trusted proxy.
 pub(crate) fn forward(
     head: &mut Parts,
     host: &Authority,
@@ -149,6 +155,8 @@ pub(crate) fn forward(
     http2: bool,
 ) -> Result<(), http::Error> {
     let is_websocket = is_websocket(head) && !http2;
+    let forwarded = head.extensions.get::<Forwarded>().map(|it| it.0);
+    let client = forwarded.unwrap_or(client);
     let headers = &mut head.headers;
     let is_chunked = headers.contains_key(header::TRANSFER_ENCODING);
     remove_hop_by_hop(headers);
@@ -156,7 +164,7 @@ pub(crate) fn forward(
     let is_claim = |name: &&HeaderName| {
         let name = name.as_str();
         matches!(name, "forwarded" | "proxy" | "host")
-            || name.starts_with('x') && {
+            || name.starts_with('x') && (forwarded.is_none() || name.contains('_')) && {
                 let name = name.replace('_', "-");
                 name.starts_with("x-forwarded-") || name == "x-real-ip"
             }
@@ -168,11 +176,13 @@ pub(crate) fn forward(
     let (ip, name): (HeaderValue, HeaderValue) =
         (client.ip.to_string().try_into()?, host.as_str().try_into()?);
     headers.append(HOP, HeaderValue::from_static("1"));
-    headers.insert("x-forwarded-for", ip.clone());
-    headers.insert("x-real-ip", ip);
-    headers.insert("x-forwarded-host", name.clone());
-    headers.insert("x-forwarded-proto", HeaderValue::from_static(scheme));
-    headers.insert("x-forwarded-port", client.port.into());
+    headers.insert(FORWARDED_FOR, ip.clone());
+    headers.insert(REAL_IP, ip);
+    headers
+        .entry(FORWARDED_HOST)
+        .or_insert_with(|| name.clone());
+    headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme));
+    headers.insert(FORWARDED_PORT, client.port.into());
     let mut uri = Uri::builder();
     if http2 {
         uri = uri.scheme("http").authority(host.clone());

@@ -13,6 +13,8 @@ mod changes;
 mod connection;
 mod demand;
 mod destination;
+mod failure_log;
+mod forwarded;
 mod gateway;
 mod headers;
 mod hold;

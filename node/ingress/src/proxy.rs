@@ -49,12 +49,12 @@ pub(crate) async fn handle(
     let Some((backend, target)) = state.routes.route(&name, head.uri.path()) else {
         return not_found();
     };
-    let started = Instant::now();
+    let (client, started) = (connection.client_of(&head), Instant::now());
     let logged = (backend.options.access_log).then(|| (head.method.clone(), head.uri.clone()));
     let options = &*backend.options;
     let has_certificate = || state.routes.table.secret(&name).is_some();
     let is_forced = options.force_ssl_redirect && !headers::claims_https(&head);
-    let redirects = !connection.client.is_tls
+    let redirects = !client.is_tls
         && (is_forced || options.ssl_redirect && has_certificate())
         && !head.uri.path().starts_with(ACME_CHALLENGE);
     let cors = options.cors.as_ref();
@@ -62,7 +62,7 @@ pub(crate) async fn handle(
     // `//admin` matches the rule for `/`, and must not pass the one that guards `/admin`.
     let normalized = headers::normalized(head.uri.path());
     let meant = normalized.and_then(|path| state.routes.table.route(&name, &path));
-    let is_admitted = |it: &Backend| it.options.admits(connection.client.ip);
+    let is_admitted = |it: &Backend| it.options.admits(client.ip);
     let mut response = if redirects {
         redirect(&name, &head.uri)
     } else if !is_admitted(backend) || !meant.is_none_or(is_admitted) {
@@ -94,7 +94,7 @@ pub(crate) async fn handle(
     if let Some((method, uri)) = logged {
         connection.shared.access_log.write(&Line {
             ingress: &backend.ingress,
-            client: connection.client.ip,
+            client: client.ip,
             method,
             host: &name,
             uri,

@@ -2,6 +2,7 @@
 
 mod gateways;
 mod ports;
+mod proxy_protocol;
 mod requests;
 
 use std::sync::Arc;
@@ -244,19 +245,51 @@ impl Server {
                 is_tls: port == HTTPS,
                 port,
             };
-            // A refused connection is closed at once: before TLS, there is no way to say why.
-            if let Ok(account) = self.clients.admit(client.ip) {
-                let (shared, open) = (self.shared.clone(), self.open.token());
-                let connection = Connection::new(client, shared, account.clone(), open);
-                if matches!(port, HTTP | HTTPS) {
-                    spawn::serving(account, self.clone().connection(stream, connection.into()));
-                } else {
-                    spawn::serving(
-                        account,
-                        self.clone().gateway_connection(stream, connection, port),
-                    );
-                }
+            let expects_header = |state: &State| state.settings.proxy_protocol.contains(client.ip);
+            if self.current.borrow().as_deref().is_some_and(expects_header) {
+                self.admit_proxied(stream, client);
+            } else {
+                self.admit(stream, client);
             }
+        }
+    }
+
+    /// Until its header is read, the connection counts for the load balancer.
+    fn admit_proxied(self: &Arc<Self>, mut stream: TcpStream, peer: Client) {
+        let Ok(account) = self.clients.admit(peer.ip) else {
+            return;
+        };
+        let (server, open) = (self.clone(), self.open.token());
+        spawn::serving(account, async move {
+            match timeout(HANDSHAKE, proxy_protocol::read(&mut stream)).await {
+                Ok(Ok(ip)) => {
+                    let ip = ip.unwrap_or(peer.ip);
+                    server.admit(stream, Client { ip, ..peer });
+                }
+                // A TCP health check closes without a word.
+                Ok(Err(error)) if error.kind() == std::io::ErrorKind::Other => {
+                    let message = format_args!("closed a connection from {}: {error}", peer.ip);
+                    server.shared.failures.log(message);
+                }
+                _ => {}
+            }
+            drop(open);
+        });
+    }
+
+    /// A refused connection is closed at once: before TLS, there is no way to say why.
+    fn admit(self: &Arc<Self>, stream: TcpStream, client: Client) {
+        let Ok(account) = self.clients.admit(client.ip) else {
+            return;
+        };
+        let (shared, open) = (self.shared.clone(), self.open.token());
+        let connection = Connection::new(client, shared, account.clone(), open);
+        let server = self.clone();
+        if matches!(client.port, HTTP | HTTPS) {
+            spawn::serving(account, server.connection(stream, connection.into()));
+        } else {
+            let serve = server.gateway_connection(stream, connection, client.port);
+            spawn::serving(account, serve);
         }
     }
 

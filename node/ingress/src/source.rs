@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use caravel_client::Api;
 use caravel_endpoints::{Cache, ServiceIndex, events};
+use caravel_ingress_rules::settings::Settings;
 use caravel_ingress_rules::{gateways, is_built_in};
 use caravel_threads::blocking;
 use futures::StreamExt as _;
@@ -19,7 +20,7 @@ use crate::routes::Routes;
 use crate::state::{Current, State};
 use crate::upstreams::Upstreams;
 
-/// Changes within this time make one state.
+/// The shortest time between two states. The first change after a pause is applied at once.
 const GATHER: Duration = Duration::from_millis(20);
 
 /// Only the compiled rules are kept, not the objects.
@@ -31,9 +32,10 @@ struct Ingresses {
 }
 
 impl Ingresses {
-    fn state(&self, has_class: bool) -> State {
+    fn state(&self, class: Option<&IngressClass>) -> State {
         State {
-            has_ingresses: has_class && self.routes.table.ingresses().next().is_some(),
+            settings: class.map(|it| Settings::of(it).0).unwrap_or_default(),
+            has_ingresses: class.is_some() && self.routes.table.ingresses().next().is_some(),
             routes: self.routes.clone(),
             gateways: self.gateways.current.clone(),
         }
@@ -60,7 +62,7 @@ pub(crate) async fn follow(
     let mut ingresses = Ingresses::default();
     let mut services = ServiceIndex::default();
     let mut configs = Configs::default();
-    let mut due = None;
+    let (mut due, mut earliest) = (None, Instant::now());
     loop {
         if classes.iter().any(gateways::are_in_use) {
             configs.start(&client);
@@ -83,7 +85,7 @@ pub(crate) async fn follow(
                         ingresses.gateways.set(name, config, &mut ingresses.upstreams, &services);
                     }
                 });
-                let state = ingresses.state(classes.iter().any(is_built_in));
+                let state = ingresses.state(classes.iter().find(|it| is_built_in(it)));
                 // A process that replaces another must not take its connections before it has the certificates.
                 let is_complete = certificates.borrow().is_some() || !state.is_needed();
                 blocking(|| {
@@ -92,10 +94,11 @@ pub(crate) async fn follow(
                         current.send_replace(Some(Arc::new(state)));
                     }
                 });
+                earliest = Instant::now() + GATHER;
                 continue;
             }
         }
-        due.get_or_insert_with(|| Instant::now() + GATHER);
+        due = Some(earliest);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use caravel_ingress_rules::settings::Settings;
 use tokio::sync::watch;
 
 use crate::gateway::Gateways;
@@ -15,6 +16,7 @@ pub(crate) struct State {
     pub gateways: Gateways,
     /// Whether the class and an Ingress of it exist.
     pub has_ingresses: bool,
+    pub settings: Settings,
 }
 
 impl State {

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Activity, Connection};
+use crate::forwarded;
 use crate::shares::size_of_headers;
 use crate::state::Current;
 use crate::{gateway, proxy};
@@ -31,13 +32,17 @@ pub(super) async fn serve(
     current: &Current,
     draining: &CancellationToken,
 ) {
-    let service = hyper::service::service_fn(|request: http::Request<_>| {
+    let service = hyper::service::service_fn(|mut request: http::Request<_>| {
         let (connection, state) = (connection.clone(), current.borrow().clone());
         let is_http2 = request.version() == http::Version::HTTP_2;
         let closes = draining.is_cancelled() && !is_http2;
         connection.note_request();
         async move {
             let state = state.ok_or("nothing is served")?;
+            let trusted = &state.settings.trusted_proxies;
+            if let Some(origin) = forwarded::read(request.headers(), connection.client, trusted) {
+                request.extensions_mut().insert(origin);
+            }
             let mut response = if connection.gateway.is_some() {
                 Box::pin(gateway::handle(&connection, &state.gateways, request)).await
             } else if state.has_ingresses {

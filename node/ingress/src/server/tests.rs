@@ -80,6 +80,7 @@ async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
         routes,
         gateways: crate::gateway::Gateways::default(),
         has_ingresses: true,
+        settings: caravel_ingress_rules::settings::Settings::default(),
     })));
     _ = rustls::crypto::ring::default_provider().install_default();
     let mut server = Server::new(current, Loaded::default()).unwrap();

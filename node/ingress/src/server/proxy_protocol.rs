@@ -1,0 +1,85 @@
+//! Reads the header of HAProxy's PROXY protocol, version 1 or 2, and no byte beyond it.
+
+use std::io;
+use std::net::IpAddr;
+
+use ppp::{v1, v2};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+/// `PROXY UNKNOWN\r\n`.
+const SHORTEST: usize = 15;
+const LONGEST_LINE: usize = 107;
+/// The part of a binary header that has its length.
+const FIXED: usize = 16;
+/// With its TLVs.
+const LONGEST_BINARY: usize = 4096;
+
+/// The client's address. `None` for a connection of the load balancer itself, such as a health check. The caller limits the time.
+pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<IpAddr>> {
+    let mut header = vec![0; SHORTEST];
+    stream.read_exact(&mut header).await?;
+    if header.starts_with(v2::PROTOCOL_PREFIX) {
+        header.push(stream.read_u8().await?);
+        let length = FIXED + usize::from(u16::from_be_bytes([header[14], header[15]]));
+        if length > LONGEST_BINARY {
+            return Err(io::Error::other("the PROXY protocol header is too long"));
+        }
+        header.resize(length, 0);
+        stream.read_exact(&mut header[FIXED..]).await?;
+        let header = v2::Header::try_from(&header[..]).map_err(io::Error::other)?;
+        return Ok(match (header.command, header.addresses) {
+            (v2::Command::Proxy, v2::Addresses::IPv4(it)) => Some(it.source_address.into()),
+            (v2::Command::Proxy, v2::Addresses::IPv6(it)) => Some(it.source_address.to_canonical()),
+            _ => None,
+        });
+    }
+    if !header.starts_with(b"PROXY ") {
+        return Err(io::Error::other("it sent no PROXY protocol header"));
+    }
+    while !header.ends_with(b"\n") && header.len() < LONGEST_LINE {
+        header.push(stream.read_u8().await?);
+    }
+    let header = v1::Header::try_from(&header[..]).map_err(io::Error::other)?;
+    Ok(match header.addresses {
+        v1::Addresses::Tcp4(it) => Some(it.source_address.into()),
+        v1::Addresses::Tcp6(it) => Some(it.source_address.to_canonical()),
+        v1::Addresses::Unknown => None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_header_is_read_to_its_end_and_no_further() {
+        let binary = |rest: &[u8]| [v2::PROTOCOL_PREFIX, rest].concat();
+        let line = |text: &str| text.as_bytes().to_vec();
+        let ipv4 = [
+            0x21, 0x11, 0, 16, 192, 0, 2, 9, 10, 0, 0, 1, 0, 9, 0, 80, 4, 0, 1, 0,
+        ];
+        for (header, expected) in [
+            (line("PROXY TCP4 192.0.2.9 10.0.0.1 9 80\r\n"), "192.0.2.9"),
+            (line("PROXY TCP6 2001:db8::9 ::1 9 80\r\n"), "2001:db8::9"),
+            (line("PROXY UNKNOWN\r\n"), "own"),
+            (binary(&ipv4), "192.0.2.9"),
+            (binary(&[0x20, 0, 0, 0]), "own"),
+            (binary(&[0x21, 0x11, 0, 0]), "refused"),
+            (binary(&[0x21, 0x11, 255, 255]), "refused"),
+            (line("PROXY TCP4 192.0.2.9\r\n"), "refused"),
+            (line(&"PROXY UNKNOWN ".repeat(20)), "refused"),
+            (line("GET / HTTP/1.1\r\n"), "refused"),
+        ] {
+            let bytes = [&header[..], b"next"].concat();
+            let mut stream = &bytes[..];
+            let found = match read(&mut stream).await {
+                Ok(ip) => {
+                    assert_eq!(stream, b"next");
+                    ip.map_or("own".to_owned(), |ip| ip.to_string())
+                }
+                Err(_) => "refused".to_owned(),
+            };
+            assert_eq!(found, expected, "{header:?}");
+        }
+    }
+}
