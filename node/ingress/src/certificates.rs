@@ -1,4 +1,4 @@
-//! Follows the server's stream of certificates. While it is interrupted, the last ones stay.
+//! Follows the server's stream of certificates and password hashes. While it is interrupted, the last ones stay.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,6 +12,8 @@ use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::guards::basic::{Passwords, Users};
+
 const RETRY: Duration = Duration::from_secs(1);
 
 pub(crate) type Certificates = Arc<HashMap<ObjectName, Arc<CertifiedKey>>>;
@@ -19,29 +21,42 @@ pub(crate) type Certificates = Arc<HashMap<ObjectName, Arc<CertifiedKey>>>;
 pub(crate) type Loaded = watch::Sender<Option<Certificates>>;
 
 /// Never returns.
-pub(crate) async fn follow(client: kube::Client, loaded: Loaded) {
+pub(crate) async fn follow(client: kube::Client, loaded: Loaded, passwords: Arc<Passwords>) {
     loop {
-        if let Err(error) = stream(&client, &loaded).await {
+        if let Err(error) = stream(&client, &loaded, &passwords).await {
             tracing::debug!(%error, "the stream of certificates was interrupted");
         }
         sleep(RETRY).await;
     }
 }
 
-async fn stream(client: &kube::Client, loaded: &Loaded) -> anyhow::Result<()> {
+async fn stream(
+    client: &kube::Client,
+    loaded: &Loaded,
+    passwords: &Passwords,
+) -> anyhow::Result<()> {
     let request = http::Request::get(PATH).body(Vec::new())?;
     let body = timeout(HEARTBEAT * 3, client.request_stream(request)).await??;
     let mut lines = std::pin::pin!(body.lines());
     let (mut all, mut has_changed) = (HashMap::new(), true);
+    let mut all_users = Users::new();
     while let Some(line) = timeout(HEARTBEAT * 3, lines.next()).await? {
         match serde_json::from_str(&line?)? {
             Update::Synced if !std::mem::take(&mut has_changed) => continue,
             Update::Synced => {
+                passwords.set(all_users.clone());
                 loaded.send_replace(Some(Arc::new(all.clone())));
                 continue;
             }
-            Update::Removed(name) => _ = all.remove(&name),
-            Update::Secret { name, chain, key } => {
+            Update::Removed(name) => _ = (all.remove(&name), all_users.remove(&name)),
+            Update::Secret {
+                name,
+                users: Some(users),
+                ..
+            } => _ = all_users.insert(name, users.into()),
+            Update::Secret {
+                name, chain, key, ..
+            } => {
                 let new = caravel_threads::blocking(|| {
                     certificate::from_pem(chain.as_bytes(), key.as_bytes())
                 });

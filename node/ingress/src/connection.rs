@@ -26,6 +26,8 @@ pub(crate) struct Shared {
     pub challenges: crate::http01::Challenges,
     pub failures: crate::failure_log::FailureLog,
     pub certificates: Loaded,
+    pub passwords: Arc<crate::guards::basic::Passwords>,
+    pub egress: Arc<crate::guards::egress::Egress>,
     pub mirrors: Mirrors,
     pub held: crate::hold::Queue,
 }

@@ -71,7 +71,7 @@ pub(crate) fn check(head: &Parts) -> Result<Authority, &'static str> {
 }
 
 /// `/public/../admin` would match the rule for `/public`. Backends also resolve the encoded forms, and some `..;`.
-fn has_dot_segment(path: &str) -> bool {
+pub(crate) fn has_dot_segment(path: &str) -> bool {
     let mut path = std::borrow::Cow::from(path);
     if path.contains('%') {
         path = path
@@ -83,16 +83,6 @@ fn has_dot_segment(path: &str) -> bool {
     }
     path.split(['/', '\\'])
         .any(|segment| matches!(segment.split(';').next(), Some("." | "..")))
-}
-
-/// The path as a backend may read it, decoded and without repeated slashes, if that differs.
-pub(crate) fn normalized(path: &str) -> Option<String> {
-    if !path.contains('%') && !path.contains("//") {
-        return None;
-    }
-    let mut bytes = Vec::from_iter(percent_encoding::percent_decode_str(path));
-    bytes.dedup_by(|one, other| (*one, *other) == (b'/', b'/'));
-    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Whether a load balancer in front says that it has ended TLS. A client that lies only spares itself a redirect.
@@ -271,18 +261,6 @@ mod tests {
                 request.header(*name, *value)
             });
         request.body(()).unwrap().into_parts().0
-    }
-
-    #[test]
-    fn other_spellings_of_a_path_are_normalized() {
-        for (path, expected) in [
-            ("/admin/a", None),
-            ("/%61dmin", Some("/admin")),
-            ("//admin///a", Some("/admin/a")),
-            ("/%2Fadmin%2f%ff", Some("/admin/\u{fffd}")),
-        ] {
-            assert_eq!(normalized(path).as_deref(), expected, "{path}");
-        }
     }
 
     #[test]

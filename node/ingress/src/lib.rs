@@ -2,7 +2,7 @@
 //! and the ports of Gateways.
 //!
 //! `source` follows the cluster into a `State`; `server` accepts connections, `proxy` routes each request and `pool` reaches the pods.
-//! Without the API it goes on with its last state. No text of an Ingress is written to a file or a header.
+//! Without the API it goes on with its last state. No text of an Ingress is written to a file.
 
 mod access_log;
 mod backend_tls;
@@ -16,12 +16,14 @@ mod destination;
 mod failure_log;
 mod forwarded;
 mod gateway;
+mod guards;
 mod headers;
 mod hold;
 mod http01;
 mod load;
 mod pool;
 mod proxy;
+mod rate_limit;
 mod reporter;
 mod routes;
 mod server;
@@ -34,6 +36,7 @@ mod traffic;
 mod upstreams;
 
 pub use demand::{Demand, demand};
+pub use guards::egress::Network;
 pub use server::{Config, LONGEST_EXIT};
 
 use caravel_ingress_rules::traffic::{LISTENERS, LOAD_SOCKET, SOCKET};
@@ -63,7 +66,13 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         let traffic = state.map(|it| [it.routes.traffic(), it.gateways.traffic()].concat());
         traffic.unwrap_or_default()
     };
-    let feed = certificates::follow(config.client.clone(), certificates.clone());
+    let feed = certificates::follow(
+        config.client.clone(),
+        certificates.clone(),
+        server.shared.passwords.clone(),
+    );
+    let egress =
+        (server.shared.egress.clone()).follow(config.client.clone(), config.network.clone());
     let changes = Arc::<changes::Changes>::default();
     let ingresses = changes.clone().follow(config.client.clone());
     let source = source::follow(config.client.clone(), changes, current, certificates);
@@ -71,6 +80,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         () = traffic::serve(&config.run_dir, read) => {}
         () = spawn::source(reporter::serve(config.run_dir.clone(), server.loads())) => {}
         () = spawn::source(Box::pin(feed)) => {}
+        () = spawn::source(Box::pin(egress)) => {}
         () = spawn::source(Box::pin(ingresses)) => {}
         () = spawn::source(Box::pin(source)) => {}
         () = Box::pin(server.serve(&config, shutdown)) => {}

@@ -1,9 +1,12 @@
 //! One request: check it, route it, pass it to a pod and the response back.
 
+mod access;
+mod annotated;
+
 use std::sync::Arc;
 
 use caravel_gateway::cors;
-use caravel_ingress_rules::Backend;
+use caravel_ingress_rules::{Backend, Options, Refusal, Table, path};
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderValue, Request, Response, StatusCode, header};
@@ -20,6 +23,7 @@ use crate::body::{self, Body, Cut};
 use crate::connection::Connection;
 use crate::destination::Destination;
 use crate::headers;
+use crate::routes::Target;
 use crate::shares::{Account, BACKEND_COST, Full, size_of_headers};
 use crate::spawn;
 use crate::state::State;
@@ -46,38 +50,45 @@ pub(crate) async fn handle(
     if let Some(response) = challenges.respond(account, None, &name, &head).await {
         return response;
     }
-    let Some((backend, target)) = state.routes.route(&name, head.uri.path()) else {
+    let (client, table) = (connection.client_of(&head), &state.routes.table);
+    let Some(route) = table.find(&name, head.uri.path()) else {
         return not_found();
     };
-    let (client, started) = (connection.client_of(&head), Instant::now());
+    let (backend, canary) = (route.backend, table.canary(&route));
+    let started = Instant::now();
     let logged = (backend.options.access_log).then(|| (head.method.clone(), head.uri.clone()));
     let options = &*backend.options;
-    let has_certificate = || state.routes.table.secret(&name).is_some();
+    let has_certificate = || table.secret(&name).is_some();
     let is_forced = options.force_ssl_redirect && !headers::claims_https(&head);
     let redirects = !client.is_tls
         && (is_forced || options.ssl_redirect && has_certificate())
         && !head.uri.path().starts_with(ACME_CHALLENGE);
     let cors = options.cors.as_ref();
     let cors = cors.map(|cors| cors.headers(&head.method, &head.headers));
-    // `//admin` matches the rule for `/`, and must not pass the one that guards `/admin`.
-    let normalized = headers::normalized(head.uri.path());
-    let meant = normalized.and_then(|path| state.routes.table.route(&name, &path));
-    let is_admitted = |it: &Backend| it.options.admits(client.ip);
     let mut response = if redirects {
         redirect(&name, &head.uri)
-    } else if !is_admitted(backend) || !meant.is_none_or(is_admitted) {
-        closing(StatusCode::FORBIDDEN, "403 forbidden\n")
+    } else if let Some(why) = route.refusal {
+        refused(why)
+    } else if !options.may_admit(client.ip)
+        || evades(table, backend, &name, head.uri.path(), client.ip)
+    {
+        refused(Refusal::Closed)
     } else if cors.is_some() && cors::is_preflight(&head.method, &head.headers) {
         page(StatusCode::NO_CONTENT, "")
-    } else {
-        let destination = Destination {
-            upstream: target.upstream.read().clone(),
-            counter: target.counter.clone(),
-            tls: options.backend_tls.then(BackendTls::unverified),
-            is_grpc: options.is_grpc,
-            max_body: options.max_body,
-            timeout: options.timeout,
+    } else if options.features.is_some() || canary.is_some() {
+        let (routes, host, name) = (&state.routes, &host, &name);
+        let request = annotated::Annotated {
+            connection,
+            routes,
+            route,
+            canary,
+            host,
+            name,
+            client,
         };
+        Box::pin(request.serve(head, body)).await
+    } else if let Some(target) = state.routes.target(backend) {
+        let destination = destination(options, target);
         let modify = |request: &mut Request<Body>| {
             if let Some(host) = &options.backend_host {
                 headers::set_host(request, host);
@@ -87,6 +98,8 @@ pub(crate) async fn handle(
         let response = pass(connection, namespace, &destination, &host, request, modify).await;
         target.counter.count(response.status(), started.elapsed());
         response
+    } else {
+        not_found()
     };
     if let Some(cors) = cors {
         cors::apply(cors, response.headers_mut());
@@ -103,6 +116,49 @@ pub(crate) async fn handle(
         });
     }
     response
+}
+
+/// `//admin` matches the rule for `/`, and must not get around the one that guards `/admin`.
+fn evades(
+    table: &Table,
+    matched: &Backend,
+    host: &str,
+    path: &str,
+    client: std::net::IpAddr,
+) -> bool {
+    let spellings = path::other_spellings(path);
+    let mut meant = spellings.iter().filter_map(|path| table.find(host, path));
+    meant.any(|route| {
+        let options = &route.backend.options;
+        let is_guarded =
+            route.refusal.is_some() || !options.admits(client) || options.checks_requests();
+        is_guarded && route.backend.ingress != matched.ingress
+    })
+}
+
+fn destination(options: &Options, target: &Target) -> Destination {
+    Destination {
+        upstream: target.upstream.read().clone(),
+        counter: target.counter.clone(),
+        tls: options.backend_tls.then(BackendTls::unverified),
+        is_grpc: options.is_grpc,
+        max_body: options.max_body,
+        timeout: options.timeout,
+    }
+}
+
+fn refused(why: Refusal) -> Response<Body> {
+    match why {
+        Refusal::TooCostly => closing(
+            StatusCode::BAD_REQUEST,
+            "the path is too long for this host's regular expressions\n",
+        ),
+        Refusal::LineBreak => closing(
+            StatusCode::BAD_REQUEST,
+            "the path must not contain a line break\n",
+        ),
+        Refusal::Closed => closing(StatusCode::FORBIDDEN, "403 forbidden\n"),
+    }
 }
 
 /// The host of a request that may be routed, or the response that refuses it.

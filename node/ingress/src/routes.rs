@@ -1,5 +1,7 @@
 //! The routing table, with the pods and the counters of each backend. A changed Ingress replaces only its own part.
 
+pub(crate) mod tenants;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -17,6 +19,7 @@ pub(crate) struct Routes {
     pub table: Table,
     /// For each backend of each Ingress.
     targets: imbl::HashMap<Arc<ObjectName>, Arc<[Target]>>,
+    pub tenants: tenants::Tenants,
 }
 
 pub(crate) struct Target {
@@ -26,10 +29,14 @@ pub(crate) struct Target {
 }
 
 impl Routes {
+    #[cfg(test)]
     pub fn route(&self, host: &str, path: &str) -> Option<(&Backend, &Target)> {
         let backend = self.table.route(host, path)?;
-        let target = self.targets.get(&backend.ingress)?.get(backend.index)?;
-        Some((backend, target))
+        Some((backend, self.target(backend)?))
+    }
+
+    pub fn target(&self, backend: &Backend) -> Option<&Target> {
+        self.targets.get(&backend.ingress)?.get(backend.index)
     }
 
     /// Adds, replaces or removes an Ingress. The Services that it keeps keep their counts.
@@ -57,6 +64,7 @@ impl Routes {
             });
             self.targets.insert(new.name.clone(), targets.collect());
         }
+        (self.tenants).update(&self.table, name, old.as_deref(), upstreams, services);
         old_backends.for_each(|backend| upstreams.release(backend));
     }
 

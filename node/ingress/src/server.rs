@@ -45,13 +45,14 @@ pub struct Config {
     pub client: kube::Client,
     /// `0.0.0.0`, or `::` for both families.
     pub listen: std::net::IpAddr,
+    pub network: crate::guards::egress::Network,
     /// For the lock files by which two proxies know of each other.
     pub run_dir: std::path::PathBuf,
 }
 
 pub(crate) struct Server {
     current: Current,
-    shared: Arc<Shared>,
+    pub shared: Arc<Shared>,
     clients: Clients,
     /// Of the clients' connections. It is closed from the start, so that it can be waited for whenever none is open.
     open: TaskTracker,

@@ -1,9 +1,12 @@
 //! Tenants' regular expressions, in RE2's syntax. A match takes time in proportion to the pattern's size times the text's length, and
 //! keeps no cache. Both are bounded, the time for a whole request.
 
+mod search;
+
 use regex_automata::nfa::thompson::{self, NFA, State, pikevm::PikeVM};
 use regex_automata::util::syntax;
 use regex_automata::{Anchored, Input};
+pub use search::Search;
 
 /// Bytes of a compiled pattern: a few hundred characters and repetitions.
 pub(crate) const MAX_SIZE: usize = 16 << 10;

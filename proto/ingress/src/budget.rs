@@ -8,7 +8,8 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressRule, Ing
 
 use crate::claims;
 use crate::class::is_ours;
-use crate::options::{PREFIX, foreign};
+use crate::options::{NGINX, PREFIX, foreign};
+use crate::path_pattern::{is_literal, looks_like_regex};
 use crate::served;
 
 pub const BUDGET: usize = 16 << 20;
@@ -25,8 +26,12 @@ const PATH: usize = 288;
 /// For time: each segment of a prefix is hashed and looked up.
 const SEGMENT: usize = 32;
 /// A port of a Service, with its counters.
-const BACKEND: usize = 1024;
+const BACKEND: usize = 1408;
 const SECRET: usize = 256;
+/// With another controller's annotation, a path may be a pattern or a canary's, and its host have one.
+const ANNOTATED_PATH: usize = 192;
+/// Twice the largest compiled expression.
+const REGEX: usize = 32 << 10;
 
 /// The cost of what is served.
 pub fn cost(ingress: &Ingress) -> usize {
@@ -64,6 +69,21 @@ fn totals<'a>(
     let mut backends = Backends::default();
     let default = spec.default_backend.as_ref();
     let mut total = common(ingress, spec) + default.map_or(0, |it| backends.cost(it));
+    let keys = || {
+        ingress
+            .metadata
+            .annotations
+            .iter()
+            .flatten()
+            .map(|(key, _)| key)
+    };
+    let is_annotated = keys().any(|key| foreign::is_foreign(key));
+    let has_patterns = keys().any(|key| {
+        matches!(
+            key.strip_prefix(NGINX),
+            Some("use-regex" | "rewrite-target")
+        )
+    });
     let alone = rules.is_empty().then_some(total);
     alone.into_iter().chain(rules.iter().map(move |rule| {
         total += HOST + rule.host.as_ref().map_or(0, String::len);
@@ -71,6 +91,10 @@ fn totals<'a>(
             let text = path.path.as_deref().unwrap_or_default();
             let segments = text.bytes().filter(|byte| *byte == b'/').count();
             total += PATH + text.len() + segments * SEGMENT + backends.cost(&path.backend);
+            if is_annotated {
+                let is_regex = has_patterns && !is_literal(text) || looks_like_regex(text);
+                total += ANNOTATED_PATH + if is_regex { REGEX } else { 0 };
+            }
         }
         total
     }))
@@ -85,6 +109,7 @@ fn common(ingress: &Ingress, spec: &IngressSpec) -> usize {
             total += ANNOTATION + ANNOTATION_BYTE * (key.len() + value.len());
         } else if foreign::is_foreign(key) {
             total += FOREIGN_ANNOTATION + ANNOTATION_BYTE * (key.len() + value.len());
+            total += if key.ends_with("-pattern") { REGEX } else { 0 };
         }
     }
     for tls in spec.tls.iter().flatten() {

@@ -15,7 +15,7 @@ pub const ANNOTATION: &str = "caravel.io/ingress-claims";
 const NEW: &str = "new";
 
 /// Something that only one namespace can have. Their order is part of the stored format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Claim<'a> {
     Host(&'a str),
     /// Of a rule without a host, like the next one.

@@ -1,6 +1,13 @@
 //! The annotations of an Ingress. A value that cannot be parsed is reported, and the default applies.
 
+mod affinity;
+mod auth;
+mod canary;
+mod features;
 pub(crate) mod foreign;
+mod given;
+mod limits;
+mod rewrite;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,6 +19,13 @@ use caravel_gateway::cors::Cors;
 use ipnet::IpNet;
 
 use crate::problem::Problem;
+pub use affinity::pod_for;
+pub(crate) use affinity::service_key;
+pub use auth::{AuthUrl, Basic, External, is_routable};
+pub use features::Features;
+pub(crate) use given::NGINX;
+pub use limits::Limits;
+pub use rewrite::Rewritten;
 
 pub(crate) const PREFIX: &str = "ingress.caravel.io/";
 const MAX_TIMEOUT_SECONDS: u64 = 86_400;
@@ -33,8 +47,7 @@ pub struct Options {
     /// Clients' addresses. Empty allows all that are not denied.
     pub allowed: Vec<IpNet>,
     pub denied: Vec<IpNet>,
-    /// It restricts access, and ingress-nginx would read its paths as regular expressions.
-    pub guards_patterns: bool,
+    pub features: Option<Box<Features>>,
     pub cors: Option<Cors>,
     /// Backends get HTTP/2.
     pub is_grpc: bool,
@@ -55,7 +68,7 @@ impl Default for Options {
             is_closed: false,
             allowed: Vec::new(),
             denied: Vec::new(),
-            guards_patterns: false,
+            features: None,
             cors: None,
             is_grpc: false,
             backend_tls: false,
@@ -90,9 +103,9 @@ impl SharedWith {
 
 impl Options {
     /// What only the annotations of other controllers ask for.
-    pub fn of_other_controllers(annotations: &BTreeMap<String, String>) -> Self {
+    pub fn of_other_controllers(namespace: &str, annotations: &BTreeMap<String, String>) -> Self {
         let mut options = Self::default();
-        foreign::apply(&mut options, annotations);
+        foreign::apply(&mut options, namespace, annotations);
         options
     }
 
@@ -101,13 +114,61 @@ impl Options {
         !self.is_closed && !is_in(&self.denied) && (self.allowed.is_empty() || is_in(&self.allowed))
     }
 
+    /// Whether the address leaves a request a chance: with `satisfy: any`, authentication makes up for it.
+    pub fn may_admit(&self, client: IpAddr) -> bool {
+        let is_enough = |features: &Features| features.satisfy_any && features.authenticates();
+        self.admits(client) || !self.is_closed && self.features.as_deref().is_some_and(is_enough)
+    }
+
+    pub fn authenticates(&self) -> bool {
+        self.features
+            .as_deref()
+            .is_some_and(Features::authenticates)
+    }
+
+    /// Whether it checks more of a request than its address.
+    pub fn checks_requests(&self) -> bool {
+        self.authenticates() || self.features.as_ref().is_some_and(|it| it.limits.is_some())
+    }
+
+    pub fn canary(&self) -> Option<&canary::Canary> {
+        self.features.as_ref()?.canary.as_ref()
+    }
+
+    /// The users of its basic authentication, as the feed names them.
+    pub fn users(&self) -> Option<&caravel_api::ObjectName> {
+        Some(&self.features.as_ref()?.basic.as_ref()?.users)
+    }
+
+    pub(crate) fn is_guarded(&self) -> bool {
+        self.is_closed
+            || !self.allowed.is_empty()
+            || !self.denied.is_empty()
+            || self.authenticates()
+    }
+
+    pub(crate) fn has_guards_of(&self, other: &Self) -> bool {
+        fn guards(options: &Options) -> impl PartialEq {
+            let features = options.features.as_ref().filter(|it| it.authenticates());
+            let authentication = features.map(|it| (&it.basic, &it.external, it.satisfy_any));
+            (
+                options.is_closed,
+                &options.allowed,
+                &options.denied,
+                authentication,
+            )
+        }
+        guards(self) == guards(other)
+    }
+
     /// The options, and a problem for each annotation that has no effect. Caravel's own annotations override other controllers'.
     pub(crate) fn parse(
+        namespace: &str,
         annotations: Option<&BTreeMap<String, String>>,
     ) -> (Self, SharedWith, Vec<Problem>) {
         let (mut options, mut shared_with) = (Self::default(), SharedWith::default());
         let mut ignored =
-            annotations.map_or_else(Vec::new, |all| foreign::apply(&mut options, all));
+            annotations.map_or_else(Vec::new, |all| foreign::apply(&mut options, namespace, all));
         for (key, value) in annotations.into_iter().flatten() {
             let result = match key.strip_prefix(PREFIX) {
                 Some("shared-with") => SharedWith::parse(value).map(|parsed| shared_with = parsed),
@@ -173,7 +234,7 @@ mod tests {
         ];
         for (name, value, expected) in cases {
             let annotations = [(format!("{PREFIX}{name}"), value.to_owned())].into();
-            let (options, _, ignored) = Options::parse(Some(&annotations));
+            let (options, _, ignored) = Options::parse("a", Some(&annotations));
             assert_eq!(
                 options,
                 expected.clone().unwrap_or(default()),

@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use caravel_api::field::abbreviated;
 use caravel_api::{ObjectMetaExt as _, ObjectName};
-use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressRule};
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressRule};
 
 use crate::budget;
 use crate::claims::{self, Claim, Rank};
 use crate::class::is_ours;
-use crate::options::{Options, SharedWith};
+use crate::htpasswd::Layout;
+use crate::options::{NGINX, Options, SharedWith, service_key};
+use crate::path_pattern::{PathPattern, looks_like_regex};
 use crate::problem::Problem;
 use crate::served;
 use crate::tls::certificates;
@@ -38,9 +41,17 @@ pub struct Backend {
     pub index: usize,
 }
 
+impl Backend {
+    /// Stands for its Service in an affinity cookie.
+    pub fn key(&self) -> u64 {
+        service_key(&self.ingress.namespace, &self.service)
+    }
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub struct Rules {
     pub name: Arc<ObjectName>,
+    pub options: Arc<Options>,
     /// Each port of a Service once.
     pub backends: Vec<Backend>,
     /// The Secrets that it gives for its hosts, each once.
@@ -68,13 +79,49 @@ pub(crate) enum Kind {
     Exact(Box<str>, usize),
     /// Without its last slash.
     Prefix(Box<str>, usize),
+    Pattern(Box<PathPattern>, usize),
     Default(usize),
+    /// An exact path, a prefix or a default backend, which names a rule of the main Ingress.
+    Canary(Box<Kind>),
     Certificate(usize),
+}
+
+impl Kind {
+    pub fn backend(&self) -> Option<usize> {
+        match self {
+            Self::Exact(_, index)
+            | Self::Prefix(_, index)
+            | Self::Pattern(_, index)
+            | Self::Default(index) => Some(*index),
+            Self::Canary(kind) => kind.backend(),
+            Self::Host | Self::Certificate(_) => None,
+        }
+    }
+
+    /// The path as it was written.
+    pub fn rule(&self) -> Option<Claim<'_>> {
+        Some(match self {
+            Self::Exact(path, _) => Claim::ExactPath(path),
+            Self::Prefix(path, _) => Claim::PathPrefix(path),
+            Self::Pattern(pattern, _) if pattern.is_exact => Claim::ExactPath(&pattern.text),
+            Self::Pattern(pattern, _) => Claim::PathPrefix(pattern.text.trim_end_matches('/')),
+            Self::Default(_) => Claim::DefaultBackend,
+            Self::Canary(kind) => return kind.rule(),
+            Self::Host | Self::Certificate(_) => return None,
+        })
+    }
+
+    /// For a message.
+    pub fn text(&self) -> &str {
+        match self.rule() {
+            Some(Claim::ExactPath(path) | Claim::PathPrefix(path)) if !path.is_empty() => path,
+            _ => "/",
+        }
+    }
 }
 
 struct Compiler<'a> {
     rules: Rules,
-    options: Arc<Options>,
     ranks: BTreeMap<Claim<'a>, Rank>,
     backends: HashMap<(&'a str, Port), usize>,
     secrets: HashMap<&'a str, usize>,
@@ -90,10 +137,12 @@ impl Rules {
         }
         let meta = &ingress.metadata;
         let part = served::part(ingress);
-        let (options, shared_with, ignored) = Options::parse(part.and(meta.annotations.as_ref()));
+        let (options, shared_with, ignored) =
+            Options::parse(meta.namespace(), part.and(meta.annotations.as_ref()));
         let mut compiler = Compiler {
             rules: Self {
                 name: ObjectName::new(meta.namespace(), meta.name()).into(),
+                options: options.into(),
                 backends: Vec::new(),
                 secrets: Vec::new(),
                 cost: budget::cost(ingress),
@@ -102,7 +151,6 @@ impl Rules {
                 items: Vec::new(),
                 problems: Vec::new(),
             },
-            options: options.into(),
             ranks: claims::ranks(ingress),
             backends: HashMap::new(),
             secrets: HashMap::new(),
@@ -136,22 +184,92 @@ impl<'a> Compiler<'a> {
                 let message = format!("a path of more than {MAX_PATH} bytes is not served");
                 self.report("InvalidPath", message);
             } else if let Some(backend) = self.backend(&path.backend) {
-                let claim = Claim::of_path(path);
-                let kind = match claim {
-                    Claim::PathPrefix(text) if self.options.guards_patterns && *host != *ANY => {
-                        Kind::Prefix(literal_segments(text).into(), backend)
-                    }
-                    Claim::ExactPath(text) => Kind::Exact(text.into(), backend),
-                    Claim::PathPrefix(text) => Kind::Prefix(text.into(), backend),
-                    _ => continue,
+                self.path(&host, path, backend);
+            }
+        }
+    }
+
+    fn path(&mut self, host: &Arc<str>, path: &'a HTTPIngressPath, backend: usize) {
+        let (claim, text) = (Claim::of_path(path), path.path.as_deref().unwrap_or("/"));
+        let literal = match claim {
+            Claim::ExactPath(text) => Kind::Exact(text.into(), backend),
+            Claim::PathPrefix(text) => Kind::Prefix(text.into(), backend),
+            _ => return,
+        };
+        let options = self.rules.options.clone();
+        if options.canary().is_some() {
+            return self.add(host, claim, literal);
+        }
+        let (features, is_exact) = (
+            options.features.as_deref(),
+            matches!(literal, Kind::Exact(..)),
+        );
+        let rewrites = features
+            .and_then(|it| it.rewrite.as_ref())
+            .is_some_and(|it| *it.text != *text);
+        let is_pattern = rewrites || features.is_some_and(|it| it.use_regex) && text != "/";
+        if !is_pattern {
+            self.add(host, claim, literal);
+            if path.path_type != "ImplementationSpecific" || !looks_like_regex(text) {
+                return;
+            }
+            // ingress-nginx reads it as an expression if any Ingress of the host has one, and a guard must not lapse.
+            if !options.is_guarded() {
+                let message = format!(
+                    "path {:?} is compared literally; for a regular expression, set {NGINX}use-regex",
+                    abbreviated(text)
+                );
+                return self.report("LiteralPath", message);
+            }
+        }
+        let pattern = match PathPattern::new(text, is_exact) {
+            Ok(pattern) => pattern,
+            Err(why) => {
+                let effect = if options.is_guarded() {
+                    "what it may guard gets 403"
+                } else {
+                    "it is not served"
                 };
-                self.add(&host, claim, kind);
+                self.report(
+                    "InvalidPath",
+                    format!("path {:?} {why}: {effect}", abbreviated(text)),
+                );
+                if !options.is_guarded() {
+                    return;
+                }
+                PathPattern::closed(text, is_exact)
+            }
+        };
+        self.add(host, claim, Kind::Pattern(pattern.into(), backend));
+    }
+
+    /// `app-root` redirects `/` of a host even if no rule of the Ingress serves that.
+    fn add_roots(&mut self) {
+        let features = self.rules.options.features.as_ref();
+        if features.is_none_or(|it| it.app_root.is_none() || it.canary.is_some()) {
+            return;
+        }
+        let mut roots = BTreeMap::new();
+        for item in self.rules.items.iter().filter(|item| *item.host != *ANY) {
+            if let Some(backend) = item.kind.backend() {
+                let root = roots.entry(item.host.clone()).or_insert(Some(backend));
+                root.take_if(|_| item.kind.text() == "/");
+            }
+        }
+        for (host, backend) in roots {
+            if let Some(backend) = backend {
+                self.add(
+                    &host,
+                    Claim::ExactPath("/"),
+                    Kind::Exact("/".into(), backend),
+                );
             }
         }
     }
 
     /// Gives each host its default backend and its certificate.
     fn finish(&mut self, default: Option<usize>, certificates: &BTreeMap<&'a str, &'a str>) {
+        self.add_roots();
         if self.hosts.contains_key(ANY) {
             for host in certificates.keys() {
                 self.host(host, false);
@@ -187,6 +305,12 @@ impl<'a> Compiler<'a> {
 
     /// `hostless` is what the item claims if it has no host.
     fn add(&mut self, host: &Arc<str>, hostless: Claim<'a>, kind: Kind) {
+        let is_canary = self.rules.options.canary().is_some() && kind.backend().is_some();
+        let kind = if is_canary {
+            Kind::Canary(kind.into())
+        } else {
+            kind
+        };
         let claimed = self.ranks.get(&hostless).filter(|_| **host == *ANY);
         let (host, rank) = (host.clone(), *claimed.unwrap_or(&self.rules.created));
         self.rules.items.push(Item { host, rank, kind });
@@ -207,7 +331,7 @@ impl<'a> Compiler<'a> {
                 ingress: self.rules.name.clone(),
                 service: service.name.clone(),
                 port,
-                options: self.options.clone(),
+                options: self.rules.options.clone(),
                 index,
             });
             index
@@ -231,25 +355,28 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// The first few annotations that have no effect on a built-in Ingress, or that close it.
-pub fn annotation_problems(annotations: Option<&BTreeMap<String, String>>) -> Vec<Problem> {
-    let mut problems = Options::parse(annotations).2;
+/// The first few annotations that have no effect on a built-in Ingress or that close it, and the expressions that are refused.
+pub fn annotation_problems(ingress: &Ingress) -> Vec<Problem> {
+    let meta = &ingress.metadata;
+    let (options, _, mut problems) = Options::parse(meta.namespace(), meta.annotations.as_ref());
+    if options.features.is_some() || options.is_guarded() {
+        let all = Rules::of(ingress)
+            .into_iter()
+            .flat_map(|rules| rules.problems);
+        problems.extend(all.filter(|problem| problem.reason == "InvalidPath"));
+    }
     problems.truncate(MAX_PROBLEMS);
     problems
 }
 
-/// The whole segments before the first special character of a regular expression. A guarded rule takes all paths below them: as a
-/// literal it would match nothing, and a wider rule would serve its requests unguarded.
-fn literal_segments(pattern: &str) -> &str {
-    let Some(special) = pattern.find(|it| r"\^$.|?*+([{".contains(it)) else {
-        return pattern;
-    };
-    let (literal, rest) = pattern.split_at(special);
-    if rest.starts_with("(/") || rest.starts_with('$') {
-        literal.trim_end_matches('/')
-    } else {
-        literal.rsplit_once('/').map_or("", |(whole, _)| whole)
-    }
+/// The Secret with the users of an Ingress's basic authentication.
+pub fn auth_users(ingress: &Ingress) -> Option<(Layout, ObjectName)> {
+    let meta = &ingress.metadata;
+    Layout::of_feed_name(
+        Options::parse(meta.namespace(), meta.annotations.as_ref())
+            .0
+            .users()?,
+    )
 }
 
 /// A wildcard stands for exactly one label.

@@ -20,8 +20,11 @@ pub struct SecretNames(OrdMap<ObjectName, (Rank, Arc<[ObjectName]>)>);
 impl SecretNames {
     /// Adds, replaces or removes an Ingress. Returns whether that changed anything.
     pub fn set(&mut self, ingress: &ObjectName, rules: Option<&Rules>) -> bool {
-        let rules = rules.filter(|rules| !rules.secrets.is_empty());
-        let Some(new) = rules.map(|rules| (rules.created, Arc::from(&*rules.secrets))) else {
+        let secrets = |rules: &Rules| {
+            Arc::from_iter(rules.secrets.iter().chain(rules.options.users()).cloned())
+        };
+        let new = rules.map(|rules| (rules.created, secrets(rules)));
+        let Some(new) = new.filter(|(_, secrets): &(_, Arc<[_]>)| !secrets.is_empty()) else {
             return self.0.remove(ingress).is_some();
         };
         self.0.insert(ingress.clone(), new.clone()) != Some(new)

@@ -2,9 +2,11 @@
 //!
 //! Owners are not stored. They follow from the ranks of the claims when a request is routed, so the order of changes does not matter.
 
+mod canaries;
 mod conflicts;
 mod index;
 mod owners;
+mod patterns;
 
 use std::sync::Arc;
 
@@ -12,6 +14,7 @@ use caravel_api::ObjectName;
 use imbl::OrdMap;
 use k8s_openapi::api::networking::v1::Ingress;
 
+use crate::route::Route;
 use crate::rules::{Backend, Kind, Rules, wildcard_of};
 use index::{Claimant, Index, Scope, Slot};
 
@@ -21,6 +24,9 @@ pub struct Table {
     index: Index,
     /// Of each namespace's Ingresses, summed.
     costs: OrdMap<String, usize>,
+    /// Numbers of Ingresses. While they are zero, no request pays for looking.
+    with_patterns: usize,
+    with_canaries: usize,
 }
 
 impl Table {
@@ -44,10 +50,20 @@ impl Table {
         } else {
             self.costs.insert(name.namespace.clone(), cost);
         }
+        let has_patterns = |rules: &Rules| {
+            rules
+                .items
+                .iter()
+                .any(|it| matches!(it.kind, Kind::Pattern(..)))
+        };
         if let Some(old) = self.ingresses.remove(name) {
+            self.with_patterns -= usize::from(has_patterns(&old));
+            self.with_canaries -= usize::from(old.options.canary().is_some());
             self.index.remove(&old);
         }
         if let Some(new) = rules.map(Arc::new) {
+            self.with_patterns += usize::from(has_patterns(&new));
+            self.with_canaries += usize::from(new.options.canary().is_some());
             self.index.insert(&new);
             self.ingresses.insert(new.name.clone(), new);
         }
@@ -73,8 +89,12 @@ impl Table {
         self.ingresses.values()
     }
 
-    /// The backend of a request. `host` is in lower case and has no port.
     pub fn route(&self, host: &str, path: &str) -> Option<&Backend> {
+        self.find(host, path).map(|route| route.backend)
+    }
+
+    /// The rule of a request. `host` is in lower case and has no port.
+    pub fn find(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let default = || self.index.first(Slot::Default(Scope::HOSTLESS));
         for owner in self.named(host) {
             let users = self.users(owner);
@@ -83,13 +103,22 @@ impl Table {
             if routed.any(|slot| self.index.first(slot).is_some()) {
                 // Another namespace must not get this host's cookies.
                 let own_default = || default().filter(|it| it.namespace() == owner.namespace());
-                return self.route_in(scopes, path).or_else(own_default)?.backend();
+                let host = &owner.item.host;
+                let matched = if users.iter().any(|user| self.has_patterns(user, host)) {
+                    self.search_host(&users, host, path)
+                } else {
+                    self.route_in(&scopes, path).and_then(|it| it.route())
+                };
+                let mut defaults =
+                    scopes.filter_map(|scope| self.index.first(Slot::Default(scope)));
+                return matched.or_else(|| defaults.next().or_else(own_default)?.route());
             }
         }
         let prefixes = self.prefixes(path);
         let exact = self.winner(Slot::Exact(Scope::HOSTLESS, path).into(), &prefixes);
-        let matched = exact.or(prefixes.last().copied());
-        matched.or_else(default)?.backend()
+        let covers = exact.into_iter().chain(prefixes.into_iter().rev());
+        self.search_hostless(covers, path)
+            .or_else(|| default()?.route())
     }
 
     /// The Secret that the host's own namespace gave for it.
@@ -114,7 +143,7 @@ impl Table {
     /// Of equal matches, the earlier scope wins.
     fn route_in<'a>(
         &self,
-        scopes: impl DoubleEndedIterator<Item = Scope<'a>> + Clone,
+        scopes: &(impl DoubleEndedIterator<Item = Scope<'a>> + Clone),
         path: &str,
     ) -> Option<Claimant<'_>> {
         let exact = |scope| self.index.first(Slot::Exact(scope, path));
@@ -123,9 +152,7 @@ impl Table {
             let matches = slots.filter_map(|slot| self.index.first(slot));
             matches.max_by_key(|prefix| prefix.item.path().map(str::len))
         };
-        let default = |scope| self.index.first(Slot::Default(scope));
-        let matched = scopes.clone().find_map(exact).or_else(longest_prefix);
-        matched.or_else(|| scopes.clone().find_map(default))
+        scopes.clone().find_map(exact).or_else(longest_prefix)
     }
 
     fn secret_in(&self, scope: Scope<'_>) -> Option<&ObjectName> {
@@ -137,6 +164,8 @@ impl Table {
     }
 }
 
+#[cfg(test)]
+mod annotation_tests;
 #[cfg(test)]
 mod ownership_tests;
 #[cfg(test)]

@@ -52,6 +52,40 @@ fn yaml() {
     });
 }
 
+/// The first line is a path, and each other one an annotation of ingress-nginx or a user's password hash.
+#[test]
+fn ingress_annotations() {
+    use caravel_ingress_rules::{Table, htpasswd};
+    let seeds = [
+        "/a(/|$)(.*)\nrewrite-target=/$2?b=${host}\nx-forwarded-prefix=/a\napp-root=/a\nlimit-rps=5\naffinity=cookie\nu=$6$rounds=1000$s$d",
+        "/b/[0-9]{2}\nauth-url=http://a.b.svc:80/$uri\nauth-signin=/s?a\nauth-snippet=proxy_set_header A \"$cookie_a\";",
+        "/c\ncanary=true\ncanary-by-header-pattern=a|b\nauth-type=basic\nauth-secret=n/s\nu=$apr1$salt$J/KvyMJJaZgBBpUMUZyU50",
+    ];
+    let target = text(|input| {
+        let path = input.lines().next().unwrap_or_default();
+        let pairs = input.lines().filter_map(|line| line.split_once('='));
+        let annotations = Value::from_iter(pairs.map(|(name, value)| {
+            _ = htpasswd::Hash::parse(value);
+            (format!("nginx.ingress.kubernetes.io/{name}"), value)
+        }));
+        let backend = json!({"service": {"name": "s", "port": {"number": 80}}});
+        let paths =
+            json!([{"path": path, "pathType": "ImplementationSpecific", "backend": backend}]);
+        let spec = json!({"ingressClassName": "caravel", "rules": [{"http": {"paths": paths}}]});
+        let ingress =
+            json!({"metadata": {"namespace": "n", "annotations": annotations}, "spec": spec});
+        let table = Table::build(&[serde_json::from_value(ingress).unwrap()]);
+        for rules in table.ingresses() {
+            _ = (
+                table.problems(&rules.name),
+                table.find("h", path),
+                table.find("h", "/a/%62"),
+            );
+        }
+    });
+    fuzz("ingress-annotations", JSON, &seeds, target);
+}
+
 /// Any pod sends queries to cluster DNS.
 #[test]
 fn dns_queries() {

@@ -76,7 +76,7 @@ fn admit(
         table.inherited(&name.namespace, claim)
     });
     let mut warnings = Vec::from_iter(served::problem(new));
-    let annotations = annotation_problems(new.metadata.annotations.as_ref());
+    let annotations = annotation_problems(new);
     warnings.extend(annotations.into_iter().map(|problem| problem.message));
     if has_new_claims {
         warnings.extend(conflicts(table.clone(), new.clone()));

@@ -1,4 +1,4 @@
-//! Streams to a node the certificates and keys of the built-in Ingresses, over one connection however many there are.
+//! Streams to a node the certificates, keys and password hashes of the built-in Ingresses, over one connection however many there are.
 //!
 //! Only to nodes: a role for all non-resource URLs, as monitoring often has, must not yield private keys.
 //! And only while the node is among those that serve Ingresses.
@@ -17,8 +17,8 @@ use bytes::Bytes;
 use caravel_api::{ApiError, Key, Kind, ObjectName, Revision};
 use caravel_auth::UserInfo;
 use caravel_codec::splice;
-use caravel_ingress_rules::certificate;
 use caravel_ingress_rules::feed::{HEARTBEAT, PATH, Update};
+use caravel_ingress_rules::htpasswd::Layout;
 use caravel_store::{Event, Store, Watch, WatchFilter, WatchItem};
 use caravel_threads::blocking_if_large;
 use futures::future::BoxFuture;
@@ -74,7 +74,7 @@ pub(crate) async fn serve(
     let snapshot = freshness::current(&api.store).await?;
     recipient.check(&snapshot)?;
     let lifetime = Duration::from_secs(LIFETIME + rand::random_range(0..LIFETIME));
-    let certificates = WatchFilter::default().when("has certificate", has_certificate);
+    let certificates = WatchFilter::default().when("has a certificate or users", is_urgent);
     let range = Secret::resource_type().prefix(None);
     let secrets = api
         .store
@@ -131,8 +131,10 @@ impl Feed {
                 }
                 item = self.secrets.next() => if let WatchItem::Event(event) = item.ok()? {
                     let name = event.entry.key.object();
-                    if self.wanted.contains(&name) {
-                        self.pending.push(name);
+                    let users = Layout::ALL.map(|layout| layout.feed_name(&name));
+                    let names = users.into_iter().chain([name]);
+                    self.pending.extend(names.filter(|name| self.wanted.contains(name)));
+                    if !self.pending.is_empty() {
                         return Some(());
                     }
                 },
@@ -170,9 +172,8 @@ impl Feed {
             if self.sent.insert(name.clone(), entry.revision) != Some(entry.revision) {
                 let secret = blocking_if_large(entry.json.len(), || entry.decode::<Secret>());
                 let secret = secret.unwrap_or_default();
-                let pem = certificate::pem(&secret).unwrap_or_default();
-                let [chain, key] = pem.map(|it| String::from_utf8_lossy(it).into());
-                write(&mut out, &Update::Secret { name, chain, key })?;
+                let update = blocking_if_large(entry.json.len(), || Update::of(name, &secret));
+                write(&mut out, &update)?;
             }
         }
         if self.pending.is_empty() {
@@ -182,14 +183,17 @@ impl Feed {
     }
 }
 
-fn key(secret: &ObjectName) -> Key {
+fn key(name: &ObjectName) -> Key {
+    let of_users = Layout::of_feed_name(name);
+    let secret = of_users.as_ref().map_or(name, |(_, secret)| secret);
     Secret::resource_type().key(&secret.namespace, &secret.name)
 }
 
 /// Any other change of a wanted Secret is sent with the next heartbeat.
-fn has_certificate(event: &Event) -> bool {
+fn is_urgent(event: &Event) -> bool {
     let mut versions = std::iter::once(&event.entry).chain(&event.previous);
-    versions.any(|secret| splice::find(&secret.json, &["data", "tls.crt"]).is_some())
+    let has = |json: &[u8], key| splice::find(json, &["data", key]).is_some();
+    versions.any(|secret| has(&secret.json, "tls.crt") || has(&secret.json, "auth"))
 }
 
 fn write(out: &mut Vec<u8>, update: &Update) -> Option<()> {

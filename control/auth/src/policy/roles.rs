@@ -120,7 +120,7 @@ const ROLES: &[(&str, Labels, &[RuleSpec])] = &[
     ("caravel:node", &[], &[(READ, "core", "namespaces"), (READ, "networking.k8s.io", "networkpolicies"), ("get", "url", "/caravel/v1/network-policy"), (READ, "networking.k8s.io", "ingresses ingressclasses"), ("get", "url", "/caravel/v1/ingress-certificates")]),
     ("caravel:dns-server", &[], &[("list watch", "core", "nodes services"), ("list watch", "discovery.k8s.io", "endpointslices")]),
     ("caravel:ingress-proxy", &[], &[
-        ("list watch", "core", "services"), ("list watch", "discovery.k8s.io", "endpointslices"), ("list watch", "networking.k8s.io", "ingresses ingressclasses"),
+        ("list watch", "core", "services"), ("list watch", "discovery.k8s.io", "endpointslices"), ("list watch", "networking.k8s.io", "ingresses ingressclasses networkpolicies servicecidrs"),
         ("get", "url", "/caravel/v1/ingress-certificates"),
     ]),
 ];

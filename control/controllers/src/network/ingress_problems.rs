@@ -9,6 +9,8 @@ mod tests;
 use std::sync::Arc;
 
 use caravel_api::{ObjectName, time};
+use caravel_ingress_rules::auth_users;
+use caravel_ingress_rules::htpasswd::{self, Layout};
 use caravel_ingress_rules::{
     Backend, MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, Port, Rules, SecretNames, certificate, is_ours,
     secret_names,
@@ -51,8 +53,9 @@ const INVALID_CERTIFICATE: &str = "InvalidCertificate";
 const SECRET_LIMITS: &str = "secret-limits";
 
 static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
-    let names = secret_names(ingress).filter(|_| is_ours(ingress));
-    names.map(str::to_owned).collect()
+    let users = auth_users(ingress).map(|(_, secret)| secret.name);
+    let names = secret_names(ingress).map(str::to_owned).chain(users);
+    names.filter(|_| is_ours(ingress)).collect()
 });
 
 static BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
@@ -166,6 +169,14 @@ fn problems(
     };
     let own = table.problems(name).into_iter();
     let mut problems = Vec::from_iter(own.map(|problem| (problem.reason, problem.message)));
+    if let Some((layout, name)) = rules.options.users().and_then(Layout::of_feed_name) {
+        let why = match cluster.get::<Secret>(&name)? {
+            Some(secret) => htpasswd::read(&secret, layout).1,
+            None => Some("it does not exist; requests get 503 until it does".to_owned()),
+        };
+        problems
+            .extend(why.map(|why| ("InvalidAuthSecret", format!("Secret {}: {why}", name.name))));
+    }
     for backend in &rules.backends {
         problems.extend(backend_problem(cluster, backend)?.map(|why| ("BackendNotFound", why)));
     }
@@ -193,7 +204,8 @@ fn secrets_beyond_limits(cluster: &Cluster) -> Vec<Action> {
     );
     let mut actions = Vec::new();
     for rules in table.ingresses() {
-        if !rules.secrets.iter().all(|secret| used.contains(secret))
+        let mut secrets = rules.secrets.iter().chain(rules.options.users());
+        if !secrets.all(|secret| used.contains(secret))
             && let Ok(Some(ingress)) = cluster.get::<Ingress>(&rules.name)
         {
             let problem = (INVALID_CERTIFICATE, message.clone());

@@ -99,6 +99,12 @@ pub struct IngressArgs {
     /// Address to listen on.
     #[arg(long, default_value = "0.0.0.0")]
     pub listen: std::net::IpAddr,
+    /// DNS domain of the cluster, by which an `auth-url` names a Service.
+    #[arg(long, default_value = "cluster.local")]
+    pub cluster_domain: String,
+    /// Ranges of pod addresses, which an `auth-url` may not name.
+    #[arg(long, default_value = "10.42.0.0/16")]
+    pub cluster_cidr: caravel_net::Cidrs,
     /// Kubeconfig for the API server.
     #[arg(long)]
     pub kubeconfig: PathBuf,

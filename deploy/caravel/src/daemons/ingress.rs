@@ -19,6 +19,10 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
     let config = caravel_ingress::Config {
         node: args.node,
         listen: args.listen,
+        network: caravel_ingress::Network {
+            domain: args.cluster_domain,
+            pod_ranges: args.cluster_cidr.iter().collect(),
+        },
         run_dir: OwnFiles(&args.kubeconfig).writable_directory(),
         client: connect::multiplexed_client(&config, &config.servers[0])?,
     };
@@ -41,6 +45,8 @@ pub fn keep(
     let arguments = vec![
         format!("--node={}", config.name),
         format!("--listen={}", config.listen.ip()),
+        format!("--cluster-domain={}", config.cluster_domain),
+        format!("--cluster-cidr={}", config.cluster_cidr),
     ];
     let resident = Resident {
         command: "ingress",

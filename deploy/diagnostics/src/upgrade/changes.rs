@@ -216,7 +216,8 @@ fn ingress_options(ingress: &Value) -> Option<(bool, bool)> {
     let ingress = caravel_codec::from_value(ingress)
         .ok()
         .filter(caravel_ingress_rules::is_ours)?;
-    let options = Options::of_other_controllers(ingress.metadata.annotations.as_ref()?);
+    let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
+    let options = Options::of_other_controllers(namespace, ingress.metadata.annotations.as_ref()?);
     Some((options != Options::default(), options.is_closed))
 }
 
@@ -348,6 +349,10 @@ mod tests {
 
     #[test]
     fn each_rule_tells_an_affected_object_from_a_similar_one() {
+        let ingress = |class: &str, name: &str| {
+            let annotations = json!({format!("nginx.ingress.kubernetes.io/{name}"): "/"});
+            json!({"metadata": {"annotations": annotations}, "spec": {"ingressClassName": class}})
+        };
         #[rustfmt::skip]
         let cases = [
             ("0.2.0", "Role", json!({"rules": [{"resources": ["pods/exec"], "verbs": ["get"]}]}), json!({"rules": [{"resources": ["pods/exec"], "verbs": ["get", "create"]}]})),
@@ -368,6 +373,8 @@ mod tests {
             ("0.4.0", "Service", json!({"spec": {"externalIPs": ["192.0.2.1"]}}), json!({"spec": {}})),
             ("0.4.0", "Service", json!({"spec": {"sessionAffinity": "ClientIP"}}), json!({"spec": {"sessionAffinity": "None"}})),
             ("0.4.0", "Ingress", json!({"spec": {"rules": [{"host": "*.a"}]}}), json!({"spec": {"rules": [{"host": "a"}]}})),
+            ("0.4.0", "Ingress", ingress("caravel", "rewrite-target"), ingress("nginx", "rewrite-target")),
+            ("0.4.0", "Ingress", ingress("caravel", "auth-type"), ingress("caravel", "proxy-buffer-size")),
             ("0.4.0", "NetworkPolicy", json!({"spec": {}}), json!({"spec": {"policyTypes": ["Ingress"]}})),
             ("0.4.0", "MutatingWebhookConfiguration", json!({"webhooks": [{"clientConfig": {"url": "a"}}]}), json!({"webhooks": [{"clientConfig": {"service": "a"}}]})),
             ("0.4.0", "CustomResourceDefinition", json!({"spec": {"conversion": {"webhook": {"clientConfig": {"url": "a"}}}}}), json!({"spec": {}})),

@@ -46,6 +46,17 @@ fn no_ingress_takes_more_memory_than_its_price() {
     let shared = json!({"ingress.caravel.io/shared-with": "*"});
     let unknown = (0..8).map(|n| (format!("ingress.caravel.io/{n}"), "\u{1}".repeat(300)));
     let unknown = Value::from_iter(unknown);
+    let nginx = |all: &[(&str, &str)]| {
+        Value::from_iter(
+            all.iter()
+                .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), *value)),
+        )
+    };
+    let (rewrite, canary) = (
+        nginx(&[("rewrite-target", "/$1")]),
+        nginx(&[("canary", "true")]),
+    );
+    let external = nginx(&[("auth-url", "http://a.b.svc/$uri$uri$uri$uri")]);
     // How many Ingresses, and the annotations and the spec of each.
     #[rustfmt::skip] // a table
     let cases = [
@@ -55,6 +66,10 @@ fn no_ingress_takes_more_memory_than_its_price() {
         ("paths", 1, &shared, json!({"rules": hostless(&|n| (format!("/{n}"), web()))})),
         ("segments", 1, &shared, json!({"rules": [rule("", (0..20).map(|n| (format!("/{n}{}", "/a".repeat(500)), web())))]})),
         ("backends", 1, &shared, json!({"rules": hostless(&|n| (format!("/{n}"), format!("s{n}")))})),
+        ("rewrites", 1, &rewrite, json!({"rules": each(&|n| rule(&format!("h.{n}"), [("/a".to_owned(), web())].into_iter()))})),
+        ("expressions", 1, &rewrite, json!({"rules": [rule("", (0..20).map(|n| (format!("/{n}/(a?){{80}}"), web())))]})),
+        ("canaries", 1, &canary, json!({"rules": hostless(&|n| (format!("/{n}"), web()))})),
+        ("authentication", 100, &external, json!({})),
         ("TLS entries", 1, &shared, json!({"tls": each(&|n| json!({"hosts": [format!("h.{n}")], "secretName": format!("s{n}")}))})),
     ];
     for (case, count, annotations, mut spec) in cases {

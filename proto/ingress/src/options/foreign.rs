@@ -2,17 +2,15 @@
 //! and closes the Ingress if it may restrict access: ignoring it would open the application to everybody.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use caravel_api::field::abbreviated;
 use caravel_gateway::cors::Cors;
-use ipnet::IpNet;
 
-use super::{MAX_TIMEOUT_SECONDS, Options};
+use super::given::{Given, NGINX, boolean, ranges};
+use super::{Features, MAX_TIMEOUT_SECONDS, Options};
 use crate::problem::Problem;
 
-const NGINX: &str = "nginx.ingress.kubernetes.io/";
 /// The prefixes of controllers that run in the cluster.
 const CONTROLLERS: &[&str] = &[
     NGINX,
@@ -48,32 +46,45 @@ const GUARDS: &[&str] = &[
 ];
 /// They look like guards, and restrict nothing.
 const HARMLESS: &[&str] = &[
+    "auth-cache-duration",
+    "auth-cache-key",
+    "auth-keepalive",
+    "auth-keepalive-requests",
+    "auth-keepalive-share-vars",
+    "auth-keepalive-timeout",
     "limit-allowlist",
     "limit-whitelist",
     "modsecurity-transaction-id",
     "proxy-ssl-verify-depth",
 ];
 const ALLOWLIST: &str = "allowlist-source-range";
-const MAX_RANGES: usize = 4096;
 
 pub(crate) fn is_foreign(key: &str) -> bool {
     CONTROLLERS.iter().any(|prefix| key.starts_with(prefix))
 }
 
 /// Applies them, and returns a problem for each that has no effect.
-pub(super) fn apply(options: &mut Options, annotations: &BTreeMap<String, String>) -> Vec<Problem> {
-    let mut problems = Vec::new();
+pub(super) fn apply(
+    options: &mut Options,
+    namespace: &str,
+    annotations: &BTreeMap<String, String>,
+) -> Vec<Problem> {
+    let (mut problems, mut given) = (Vec::new(), Given::new(annotations));
+    if annotations.keys().any(|key| key.starts_with(NGINX)) {
+        options.features = Features::read(&mut given, namespace);
+    }
     for (key, value) in annotations.iter().filter(|(key, _)| is_foreign(key)) {
-        let result = key
-            .strip_prefix(NGINX)
-            .and_then(|name| set(options, name, value.trim(), annotations));
+        let name = key.strip_prefix(NGINX);
+        let read = name.and_then(|name| given.outcomes.get(name).copied());
+        let result = read.or_else(|| set(options, name?, value.trim(), annotations));
         let why = match result {
             Some(Ok(())) => continue,
             Some(Err(why)) => format!("{:?} {why}", abbreviated(value)),
             None => "it is not supported".to_owned(),
         };
         let name = key.rsplit('/').next().unwrap_or_default();
-        let is_off = matches!(value.trim(), "" | "false" | "off") && name != ALLOWLIST;
+        let is_off =
+            matches!(value.trim(), "" | "false" | "off") && name != ALLOWLIST && read.is_none();
         // Traefik's usual entry points are the public ones.
         let is_public = name.ends_with("entrypoints")
             && value
@@ -99,21 +110,7 @@ pub(super) fn apply(options: &mut Options, annotations: &BTreeMap<String, String
             });
         }
     }
-    let given = |name: &str| annotations.get(&format!("{NGINX}{name}"));
-    let has_patterns = given("use-regex").and_then(|it| boolean(it)) == Some(true)
-        || given("rewrite-target").is_some();
-    options.guards_patterns = has_patterns
-        && (options.is_closed || !options.allowed.is_empty() || !options.denied.is_empty());
     problems
-}
-
-/// As Go reads it.
-fn boolean(value: &str) -> Option<bool> {
-    match value {
-        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
-        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
-        _ => None,
-    }
 }
 
 /// `None` for a name that is not supported.
@@ -169,24 +166,6 @@ fn set(
         "proxy-ssl-verify" if value == "off" => Ok(()),
         _ => return None,
     })
-}
-
-fn ranges(value: &str) -> Result<Vec<IpNet>, &'static str> {
-    let range = |text: &str| {
-        text.parse()
-            .or_else(|_| text.parse::<IpAddr>().map(IpNet::from))
-            .ok()
-    };
-    let listed = value.split(',').map(str::trim).filter(|it| !it.is_empty());
-    let ranges = listed
-        .take(MAX_RANGES + 1)
-        .map(range)
-        .collect::<Option<Vec<_>>>();
-    let is_valid =
-        |all: &Vec<IpNet>| all.len() <= MAX_RANGES && (value.is_empty() || !all.is_empty());
-    ranges
-        .filter(is_valid)
-        .ok_or("is not a list of up to 4,096 addresses and CIDRs")
 }
 
 /// As nginx writes it. Zero is no limit.
@@ -251,7 +230,7 @@ mod tests {
             format!("{NGINX}{key}")
         };
         let mut options = Options::default();
-        let problems = apply(&mut options, &[(key, value.to_owned())].into());
+        let problems = apply(&mut options, "a", &[(key, value.to_owned())].into());
         (options, problems.iter().map(|it| it.reason).collect())
     }
 
@@ -269,7 +248,7 @@ mod tests {
             ),
             ("whitelist-source-range", ",", false, "IngressClosed"),
             ("allowlist-source-range", "", false, "IngressClosed"),
-            ("limit-whitelist", "10.0.0.1", true, "UnsupportedAnnotation"),
+            ("limit-whitelist", "10.0.0", true, "UnsupportedAnnotation"),
             (
                 "haproxy.org/route-acl",
                 "src 10.0.0.1",
@@ -297,12 +276,57 @@ mod tests {
                 "UnsupportedAnnotation",
             ),
             ("enable-global-auth", "false", true, "UnsupportedAnnotation"),
-            ("rewrite-target", "/", true, "UnsupportedAnnotation"),
+            ("rewrite-target", "/$unknown", true, "UnsupportedAnnotation"),
             ("cert-manager.io/cluster-issuer", "a", true, ""),
         ] {
             let (options, reasons) = parse(key, value);
             let found = (options.admits([192, 0, 2, 1].into()), &*reasons);
             assert_eq!(found, (admits, reason), "{key}: {value}");
+        }
+    }
+
+    #[test]
+    fn authentication_that_is_not_fully_understood_closes_the_ingress() {
+        let basic = [("auth-type", "basic"), ("auth-secret", "users")];
+        let external = [
+            ("auth-url", "http://sso.b.svc:4180/auth"),
+            ("auth-method", "GET"),
+        ];
+        #[rustfmt::skip] // a table
+        let cases = [
+            (basic, "auth-secret", "a/users", ""),
+            (basic, "auth-realm", "\"\r\n", ""),
+            (basic, "auth-secret", "b/users", "another namespace"),
+            (basic, "auth-secret", "", "needs a valid auth-secret"),
+            (basic, "auth-type", "digest", "is not basic"),
+            (basic, "auth-type", "", "needs auth-type"),
+            (basic, "auth-secret-type", "off", "is not auth-file"),
+            (external, "auth-url", "https://$host/oauth2/auth?a=$request_method", ""),
+            (external, "auth-cache-key", "$cookie_a", ""),
+            (external, "auth-snippet", "# a\nproxy_set_header X-A $http_host;\nproxy_set_header B \"\";", ""),
+            (external, "auth-snippet", "proxy_pass http://b;", "proxy_set_header"),
+            (external, "auth-response-headers", "X-User,Content-Length", "sets itself"),
+            (external, "auth-proxy-set-headers", "a/b", "not supported"),
+            (external, "auth-url", "false", "not an http"),
+            (external, "auth-url", "http://$http_x_target/", "no valid host"),
+            (external, "auth-url", "http://sso.$host/", "no valid host"),
+            (external, "auth-url", "http://a@sso.test/", "no valid host"),
+            (external, "auth-url", "http://sso.test:99999/", "no valid host"),
+            (external, "auth-url", "http://localhost/", "loopback"),
+            (external, "auth-url", "http://[::ffff:127.0.0.1]/", "loopback"),
+            (external, "auth-url", "http://169.254.0.1/", "link-local"),
+        ];
+        for (base, name, value, why) in cases {
+            let all = base.into_iter().chain([(name, value)]);
+            let all = all.map(|(name, value)| (format!("{NGINX}{name}"), value.to_owned()));
+            let mut options = Options::default();
+            let problems = format!("{:?}", apply(&mut options, "a", &all.collect()));
+            assert_eq!(options.is_closed, !why.is_empty(), "{name}: {value}");
+            assert!(
+                options.is_closed || options.authenticates(),
+                "{name}: {value}"
+            );
+            assert!(problems.contains(why), "{problems}");
         }
     }
 

@@ -38,6 +38,9 @@ impl Table {
                 ),
             });
         }
+        if has_host && matches!(item.kind, Kind::Canary(_)) {
+            return self.canary_problem(rules, item);
+        }
         let path = item.path().filter(|_| has_host)?;
         let winner = if host == ANY {
             self.winner(item.slot(namespace), &self.prefixes(path))
@@ -47,10 +50,17 @@ impl Table {
         };
         let why = match winner {
             Some(winner) if std::ptr::eq(winner.item, item) => return None,
+            // Expressions without a host share the slot of their literal segments.
+            Some(winner)
+                if winner.namespace() == namespace
+                    && winner.item.kind.rule() != item.kind.rule() =>
+            {
+                return None;
+            }
             Some(_) => "an older rule has it",
             None => "another namespace had a prefix of it first",
         };
-        let path = if path.is_empty() { "/" } else { path };
+        let path = item.kind.text();
         Some(Problem {
             reason: "PathConflict",
             message: format!("path {host}{path} is not served: {why}"),
@@ -64,6 +74,14 @@ impl Table {
         let mut next_in_line = Vec::new();
         for item in &rules.items {
             slots.extend(self.contested(namespace, item));
+            if self.with_canaries > 0 {
+                let scope = Scope::own(namespace, &item.host);
+                slots.extend(
+                    item.kind
+                        .rule()
+                        .map(|rule| Key::from(Slot::Canary(scope, rule))),
+                );
+            }
             if item.path().is_some() {
                 let mut others = self.index.all(item.slot(namespace));
                 next_in_line.extend(others.find(|other| other.rules.name != rules.name));

@@ -8,8 +8,9 @@ use std::sync::{Arc, LazyLock};
 
 use imbl::OrdSet;
 
-use crate::claims::Rank;
-use crate::rules::{ANY, Backend, Item, Kind, MAX_PATH, Rules, wildcard_of};
+use crate::claims::{Claim, Rank};
+use crate::route::Route;
+use crate::rules::{ANY, Item, Kind, MAX_PATH, Rules, wildcard_of};
 
 /// What entries compete for. Only its hash is kept, which has a secret key so that no tenant can make two collide.
 #[derive(Clone, Copy, Hash)]
@@ -23,6 +24,11 @@ pub(super) enum Slot<'a> {
     Segment(&'a str),
     /// Has one entry for each Ingress with paths or a default backend.
     Routed(Scope<'a>),
+    /// The same for those with regular expressions.
+    Patterns(Scope<'a>),
+    /// With a host. Without one, it competes as the prefix of its literal segments.
+    Pattern(Scope<'a>, Claim<'a>),
+    Canary(Scope<'a>, Claim<'a>),
     Exact(Scope<'a>, &'a str),
     /// Where the chain of [`Scope::prefixes`] starts.
     Prefixes(Scope<'a>),
@@ -52,11 +58,30 @@ impl From<Slot<'_>> for Key {
     }
 }
 
+impl<'a> Slot<'a> {
+    /// The slots in which a rule with this text may be.
+    pub fn rivals(scope: Scope<'a>, rule: Claim<'a>) -> Vec<Key> {
+        let (literal, text) = match rule {
+            Claim::ExactPath(text) => (Slot::Exact(scope, text).into(), text),
+            Claim::PathPrefix(text) => (scope.prefix(text), text),
+            _ => return vec![Slot::Default(scope).into()],
+        };
+        let hostless = scope.prefixes(text).filter(|_| scope.1 == ANY);
+        let patterns = hostless.chain([Slot::Pattern(scope, rule).into()]);
+        patterns.chain([literal]).collect()
+    }
+}
+
 impl<'a> Scope<'a> {
     pub const HOSTLESS: Self = Self("", ANY);
 
     pub fn new(namespace: &'a str, host: &'a str) -> Self {
         Self(if host == ANY { "" } else { namespace }, host)
+    }
+
+    /// One namespace's part of a scope.
+    pub fn own(namespace: &'a str, host: &'a str) -> Self {
+        Self(namespace, host)
     }
 
     /// The slots of the prefixes that match `path`, the shortest first.
@@ -80,34 +105,48 @@ impl<'a> Scope<'a> {
 impl Item {
     pub(super) fn slot(&self, namespace: &str) -> Key {
         let scope = Scope::new(namespace, &self.host);
+        let rule = || self.kind.rule().unwrap_or(Claim::DefaultBackend);
         match &self.kind {
             Kind::Host => Slot::Host(&self.host).into(),
             Kind::Exact(path, _) => Slot::Exact(scope, path).into(),
             Kind::Prefix(path, _) => scope.prefix(path),
+            Kind::Pattern(pattern, _) if *self.host == *ANY => scope.prefix(pattern.segments()),
+            Kind::Pattern(..) => Slot::Pattern(scope, rule()).into(),
+            Kind::Canary(_) => Slot::Canary(Scope::own(namespace, &self.host), rule()).into(),
             Kind::Default(_) => Slot::Default(scope).into(),
             Kind::Certificate(_) => Slot::Certificate(scope).into(),
         }
     }
 
-    pub(super) fn path(&self) -> Option<&str> {
+    pub(crate) fn path(&self) -> Option<&str> {
         match &self.kind {
             Kind::Exact(path, _) | Kind::Prefix(path, _) => Some(path),
+            Kind::Pattern(pattern, _) => Some(pattern.segments()),
             _ => None,
         }
     }
 
     /// The slots in which it stands for its whole Ingress.
     fn groups(&self, namespace: &str) -> Vec<Key> {
-        match (&self.kind, self.path()) {
+        let own = Scope::own(namespace, &self.host);
+        let mut groups = match (&self.kind, self.path()) {
             (Kind::Host, _) => {
                 Vec::from_iter(wildcard_of(&self.host).map(|name| Slot::Domain(&name).into()))
             }
-            (Kind::Certificate(_), _) => Vec::new(),
+            (Kind::Certificate(_) | Kind::Canary(_), _) => Vec::new(),
             (_, Some(path)) if *self.host == *ANY => {
-                vec![Slot::Hostless.into(), segment_of(path).into()]
+                vec![
+                    Slot::Hostless.into(),
+                    segment_of(path).into(),
+                    Slot::Routed(own).into(),
+                ]
             }
-            _ => vec![Slot::Routed(Scope::new(namespace, &self.host)).into()],
+            _ => vec![Slot::Routed(own).into()],
+        };
+        if matches!(self.kind, Kind::Pattern(..)) {
+            groups.push(Slot::Patterns(own).into());
         }
+        groups
     }
 }
 
@@ -166,13 +205,8 @@ impl<'a> Claimant<'a> {
         &self.rules.name.namespace
     }
 
-    pub fn backend(&self) -> Option<&'a Backend> {
-        match self.item.kind {
-            Kind::Exact(_, index) | Kind::Prefix(_, index) | Kind::Default(index) => {
-                self.rules.backends.get(index)
-            }
-            Kind::Host | Kind::Certificate(_) => None,
-        }
+    pub fn route(&self) -> Option<Route<'a>> {
+        Route::new(self.rules, self.item)
     }
 }
 

@@ -35,35 +35,6 @@ fn problems(table: &Table) -> Vec<(&str, &str)> {
 }
 
 #[test]
-fn a_guarded_regular_expression_takes_the_paths_that_it_may_match() {
-    let rules = [
-        [
-            "a.test",
-            "ImplementationSpecific",
-            "/admin(/|$)(.*)",
-            "admin",
-        ],
-        ["a.test", "ImplementationSpecific", "/api/v[0-9]+/x", "api"],
-    ];
-    let mut guarded = ingress("a", 2, &rules, json!({}));
-    let annotations = [("use-regex", "true"), ("auth-type", "basic")];
-    let annotations = annotations.map(|(name, value)| {
-        (
-            format!("nginx.ingress.kubernetes.io/{name}"),
-            value.to_owned(),
-        )
-    });
-    guarded.metadata.annotations = Some(annotations.into());
-    let open = ingress("a", 1, &[["a.test", "Prefix", "/", "open"]], json!({}));
-    let table = Table::build([&open, &guarded]);
-    let urls = ["a.test/admin", "a.test/api/v1/x", "a.test/adminer"];
-    assert_eq!(
-        urls.map(|url| service(&table, url)),
-        ["admin", "api", "open"]
-    );
-}
-
-#[test]
 fn hosts_and_paths() {
     let rules = [
         ["a.test", "Prefix", "/", "root"],

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use caravel_ingress_rules::{MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, is_ours, secret_names};
+use caravel_ingress_rules::{
+    MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, auth_users, is_ours, secret_names,
+};
 use caravel_store::{Entry, View};
 use imbl::{OrdMap, OrdSet};
 use k8s_openapi::api::networking::v1::Ingress;
@@ -31,7 +33,8 @@ impl NamedSecrets {
         let namespace = &entry.meta.namespace;
         let mut references = self.references.remove(namespace).unwrap_or_default();
         self.total -= references.len();
-        for name in secret_names(&ingress) {
+        let users = auth_users(&ingress).map(|(layout, secret)| layout.feed_name(&secret).name);
+        for name in secret_names(&ingress).chain(users.as_deref()) {
             let count = references.remove(name).unwrap_or(0) + step;
             references.extend((count != 0).then(|| (name.to_owned(), count)));
         }

@@ -1,0 +1,6 @@
+//! The mechanisms of an Ingress's authentication: passwords, and the request to an external service.
+
+pub(crate) mod basic;
+pub(crate) mod egress;
+pub(crate) mod external;
+mod hashes;

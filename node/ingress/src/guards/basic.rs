@@ -1,0 +1,144 @@
+//! Basic authentication. Hashing runs off the async workers, on half of the cores at most, and namespaces take turns.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use caravel_api::ObjectName;
+use caravel_ingress_rules::htpasswd;
+use caravel_threads::fair::FairSemaphore;
+use http::{HeaderMap, header};
+use parking_lot::{Mutex, RwLock};
+use sha2::{Digest as _, Sha256};
+use tokio::time::timeout;
+
+use super::hashes;
+
+/// SHA-crypt's time grows with the password's length.
+const MAX_PASSWORD: usize = 256;
+const MAX_WAIT: Duration = Duration::from_secs(10);
+/// Of each of two generations.
+const MAX_VERIFIED: usize = 7000;
+
+/// The lines of each Secret, by its name in the feed.
+pub(crate) type Users = HashMap<ObjectName, Arc<str>>;
+
+pub(crate) struct Passwords {
+    users: RwLock<Users>,
+    hashing: FairSemaphore<String>,
+    /// Digests of the hashes and passwords that matched, the recent ones first. A browser sends its password with every request.
+    verified: Mutex<[HashSet<[u8; 32]>; 2]>,
+    salt: [u8; 16],
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Denial {
+    Unauthorized,
+    NoUsers,
+    Busy,
+}
+
+impl Default for Passwords {
+    fn default() -> Self {
+        Self {
+            users: RwLock::default(),
+            hashing: FairSemaphore::new(caravel_threads::cores().div_ceil(2)),
+            verified: Mutex::default(),
+            salt: rand::random(),
+        }
+    }
+}
+
+impl Passwords {
+    pub fn set(&self, users: Users) {
+        *self.users.write() = users;
+    }
+
+    pub async fn check(&self, users: &ObjectName, headers: &HeaderMap) -> Result<(), Denial> {
+        let lines = self.users.read().get(users).cloned();
+        let lines = lines.filter(|it| !it.is_empty()).ok_or(Denial::NoUsers)?;
+        let (user, password) = credentials(headers).ok_or(Denial::Unauthorized)?;
+        let hash = htpasswd::find(&lines, &user).ok_or(Denial::Unauthorized)?;
+        let digest = Sha256::new_with_prefix(self.salt)
+            .chain_update(hash)
+            .chain_update(":");
+        let key = digest.chain_update(&password).finalize().into();
+        if self.is_verified(key) {
+            return Ok(());
+        }
+        let turn = timeout(MAX_WAIT, self.hashing.acquire(&users.namespace));
+        let permit = turn.await.map_err(|_| Denial::Busy)?;
+        // A page's requests arrive together.
+        if self.is_verified(key) {
+            return Ok(());
+        }
+        let hash = hash.to_owned();
+        // The permit goes along, since the hashing goes on if the client disconnects.
+        let work = move || (hashes::verify(&hash, &password), permit);
+        let (matches, _permit) = caravel_threads::spawn_blocking(work).await;
+        if !matches {
+            return Err(Denial::Unauthorized);
+        }
+        self.remember(key);
+        Ok(())
+    }
+
+    fn is_verified(&self, key: [u8; 32]) -> bool {
+        let is_known = self.verified.lock().iter().any(|keys| keys.contains(&key));
+        if is_known {
+            self.remember(key);
+        }
+        is_known
+    }
+
+    fn remember(&self, key: [u8; 32]) {
+        let [recent, older] = &mut *self.verified.lock();
+        if recent.len() >= MAX_VERIFIED {
+            *older = std::mem::take(recent);
+        }
+        recent.insert(key);
+    }
+}
+
+fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
+    let (scheme, encoded) = headers
+        .get(header::AUTHORIZATION)?
+        .to_str()
+        .ok()?
+        .split_once(' ')?;
+    let mut user = STANDARD.decode(encoded.trim()).ok()?;
+    let password = user.split_off(user.iter().position(|byte| *byte == b':')? + 1);
+    user.pop();
+    (scheme.eq_ignore_ascii_case("basic") && password.len() <= MAX_PASSWORD)
+        .then_some((user, password))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_known_password_needs_no_turn_and_ends_with_its_hash() {
+        let (passwords, name) = (Passwords::default(), ObjectName::new("a", "users"));
+        let check = async |credentials: &str| {
+            let value = format!("basic {}", STANDARD.encode(credentials));
+            let headers = HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().unwrap())]);
+            passwords.check(&name, &headers).await
+        };
+        assert_eq!(check("u:p").await, Err(Denial::NoUsers));
+        passwords.set([(name.clone(), "u:{PLAIN}p\n".into())].into());
+        assert_eq!(check("u:p").await, Ok(()));
+        assert_eq!(check("v:p").await, Err(Denial::Unauthorized));
+        let mut permits = Vec::new();
+        for _ in 0..caravel_threads::cores().div_ceil(2) {
+            permits.push(passwords.hashing.acquire(&"b".to_owned()).await);
+        }
+        assert_eq!(check("u:p").await, Ok(()));
+        assert_eq!(check("u:q").await, Err(Denial::Busy));
+        drop(permits);
+        passwords.set([(name.clone(), "u:{PLAIN}q\n".into())].into());
+        assert_eq!(check("u:p").await, Err(Denial::Unauthorized));
+    }
+}

@@ -1,0 +1,286 @@
+//! Where an `auth-url` may lead. The proxy runs in the node's network, and NetworkPolicies admit it where they admit no tenant's pod.
+//!
+//! It cannot tell which pods a request stands for, so any policy on the way refuses it, unless one there lists the URL's host.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use caravel_api::{ObjectMetaExt as _, ObjectName};
+use caravel_client::Api;
+use caravel_ingress_rules::is_routable;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use ipnet::IpNet;
+use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::runtime::watcher::{self, Config, Event};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::changes::PAGE_SIZE;
+
+/// On a NetworkPolicy: the hosts of `auth-url` that may pass its namespace's policies, separated by commas.
+const AUTH_HOSTS: &str = "ingress.caravel.io/auth-hosts";
+const MAX_AUTH_HOSTS: usize = 1024;
+const MAX_NAMES: usize = 256;
+const MAX_ADDRESSES: usize = 8;
+const KEEP_ADDRESSES: Duration = Duration::from_secs(30);
+const KEEP_FAILURE: Duration = Duration::from_secs(2);
+
+const ISOLATED: &str = "a NetworkPolicy may forbid the request to the authentication service; list its host in the policy's annotation ingress.caravel.io/auth-hosts\n";
+
+/// What the proxy has to know of the cluster's network.
+#[derive(Clone)]
+pub struct Network {
+    /// Such as `cluster.local`.
+    pub domain: String,
+    pub pod_ranges: Vec<IpNet>,
+}
+
+/// The addresses of names, and when they expire.
+pub(crate) type Resolved = HashMap<String, (Vec<IpAddr>, Instant)>;
+
+/// `None` until it has been listed.
+type Listed<T> = watch::Sender<Option<BTreeMap<ObjectName, T>>>;
+
+#[derive(Default)]
+pub(crate) struct Egress {
+    network: OnceLock<Network>,
+    /// Nothing is watched before the first request that needs it.
+    is_needed: Notify,
+    policies: Listed<Policy>,
+    service_ranges: Listed<Vec<IpNet>>,
+}
+
+struct Policy {
+    limits_ingress: bool,
+    limits_egress: bool,
+    auth_hosts: String,
+}
+
+impl Egress {
+    /// Never returns.
+    pub async fn follow(self: Arc<Self>, client: kube::Client, network: Network) {
+        self.network.get_or_init(|| network);
+        self.is_needed.notified().await;
+        let paged = || Config::default().page_size(PAGE_SIZE);
+        let ranges = |cidr: ServiceCIDR| {
+            let texts = cidr.spec.and_then(|spec| spec.cidrs).unwrap_or_default();
+            texts.iter().filter_map(|text| text.parse().ok()).collect()
+        };
+        tokio::join!(
+            follow(
+                Api::all(client.clone()).watcher(paged()),
+                &self.policies,
+                Policy::of
+            ),
+            follow(
+                Api::all(client).watcher(paged()),
+                &self.service_ranges,
+                ranges
+            ),
+        );
+    }
+
+    pub fn is_cluster_domain(&self, domain: &str) -> bool {
+        domain.is_empty() || self.network.get().is_some_and(|it| it.domain == domain)
+    }
+
+    /// Whether the namespace `from` may send to `host`, which is in the namespace `to` or outside the cluster.
+    pub async fn permit(
+        &self,
+        from: &str,
+        to: Option<&str>,
+        host: &str,
+    ) -> Result<(), &'static str> {
+        if to == Some(from) {
+            return Ok(());
+        }
+        self.listed(&self.policies).await;
+        let policies = self.policies.borrow();
+        let passes = |namespace: &str, limits: fn(&Policy) -> bool| {
+            let later = policies
+                .iter()
+                .flat_map(|all| all.range(ObjectName::new(namespace, "")..));
+            let own = later.take_while(|(name, _)| name.namespace == namespace);
+            let mut limiting = own
+                .map(|(_, policy)| policy)
+                .filter(|policy| limits(policy))
+                .peekable();
+            limiting.peek().is_none()
+                || limiting.any(|it| it.auth_hosts.split(',').any(|it| it.trim() == host))
+        };
+        let enters = to.is_none_or(|to| passes(to, |policy| policy.limits_ingress));
+        if enters && passes(from, |policy| policy.limits_egress) {
+            Ok(())
+        } else {
+            Err(ISOLATED)
+        }
+    }
+
+    /// The addresses of a host outside the cluster. Those that were checked are the ones to connect to.
+    pub async fn resolve(
+        &self,
+        resolved: &Arc<tokio::sync::Mutex<Resolved>>,
+        host: &str,
+        port: u16,
+    ) -> Result<Vec<SocketAddr>, &'static str> {
+        let mut resolved = resolved.clone().lock_owned().await;
+        let name = format!("{host}:{port}");
+        let known = resolved
+            .get(&name)
+            .filter(|(_, expires)| Instant::now() < *expires);
+        let mut all = if let Some((all, _)) = known {
+            let all = all.clone();
+            drop(resolved);
+            all
+        } else {
+            caravel_threads::spawn_blocking(move || look_up(&mut resolved, name)).await
+        };
+        self.listed(&self.service_ranges).await;
+        all.retain(|ip| !self.is_in_cluster(*ip));
+        if all.is_empty() {
+            return Err(
+                "the host of auth-url has no address, or only those of this node, of pods or of Services; name a Service as NAME.NAMESPACE.svc\n",
+            );
+        }
+        Ok(all
+            .into_iter()
+            .map(|ip| SocketAddr::new(ip, port))
+            .collect())
+    }
+
+    fn is_in_cluster(&self, ip: IpAddr) -> bool {
+        let services = self.service_ranges.borrow();
+        let pods = self.network.get().into_iter().map(|it| &it.pod_ranges);
+        let ranges = services.iter().flat_map(BTreeMap::values).chain(pods);
+        ranges.flatten().any(|range| range.contains(&ip))
+    }
+
+    async fn listed<T>(&self, listed: &Listed<T>) {
+        if listed.borrow().is_none() {
+            self.is_needed.notify_one();
+            _ = listed.subscribe().wait_for(Option::is_some).await;
+        }
+    }
+}
+
+impl Policy {
+    fn of(policy: NetworkPolicy) -> Self {
+        let types = policy
+            .spec
+            .and_then(|spec| spec.policy_types)
+            .unwrap_or_default();
+        let hosts = policy
+            .metadata
+            .annotations
+            .and_then(|mut all| all.remove(AUTH_HOSTS));
+        Self {
+            limits_ingress: types.iter().any(|kind| kind == "Ingress"),
+            limits_egress: types.iter().any(|kind| kind == "Egress"),
+            auth_hosts: hosts
+                .filter(|it| it.len() <= MAX_AUTH_HOSTS)
+                .unwrap_or_default(),
+        }
+    }
+}
+
+async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
+    watcher: BoxStream<'static, watcher::Result<Event<K>>>,
+    listed: &Listed<T>,
+    reduce: impl Fn(K) -> T,
+) {
+    let name = |it: &K| ObjectName::new(it.metadata().namespace(), it.metadata().name());
+    let (mut events, mut next) = (caravel_endpoints::events(watcher), BTreeMap::new());
+    while let Some(event) = caravel_threads::offload(events.next()).await {
+        listed.send_modify(|listed| match (event, listed) {
+            (Event::Init, _) => next.clear(),
+            (Event::InitApply(object), _) => _ = next.insert(name(&object), reduce(object)),
+            (Event::InitDone, listed) => *listed = Some(std::mem::take(&mut next)),
+            (Event::Apply(object), Some(all)) => _ = all.insert(name(&object), reduce(object)),
+            (Event::Delete(object), Some(all)) => _ = all.remove(&name(&object)),
+            (_, None) => {}
+        });
+    }
+}
+
+/// Blocks. `name` has a port.
+fn look_up(resolved: &mut Resolved, name: String) -> Vec<IpAddr> {
+    let found = std::net::ToSocketAddrs::to_socket_addrs(&name)
+        .into_iter()
+        .flatten();
+    let found = found.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()));
+    let allowed = found
+        .take(MAX_ADDRESSES)
+        .filter(|it| is_routable(it.ip()) && is_remote_or_public(*it));
+    let all = Vec::from_iter(allowed.map(|address| address.ip()));
+    if resolved.len() >= MAX_NAMES {
+        resolved.clear();
+    }
+    let keep = if all.is_empty() {
+        KEEP_FAILURE
+    } else {
+        KEEP_ADDRESSES
+    };
+    resolved.insert(name, (all.clone(), Instant::now() + keep));
+    all
+}
+
+/// A connection to the node's own address passes no firewall, so only the proxy's own ports are open. No packet is sent.
+fn is_remote_or_public(address: SocketAddr) -> bool {
+    let any = if address.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    };
+    let source = UdpSocket::bind(any)
+        .and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr()));
+    source.is_ok_and(|source| source.ip() != address.ip() || matches!(address.port(), 80 | 443))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_policy_on_the_way_refuses_a_host_that_it_does_not_list() {
+        let policy = |namespace, limits_ingress: bool, hosts: &str| {
+            let (limits_egress, auth_hosts) = (!limits_ingress, hosts.to_owned());
+            (
+                ObjectName::new(namespace, "p"),
+                Policy {
+                    limits_ingress,
+                    limits_egress,
+                    auth_hosts,
+                },
+            )
+        };
+        let egress = Egress::default();
+        egress.policies.send_replace(Some(
+            [
+                policy("in", true, "a, listed"),
+                policy("out", false, "listed"),
+            ]
+            .into(),
+        ));
+        for (from, to, host, expected) in [
+            ("free", Some("open"), "h", true),
+            ("free", Some("out"), "h", true),
+            ("in", None, "h", true),
+            ("free", Some("in"), "h", false),
+            ("free", Some("in"), "listed", true),
+            ("out", Some("out"), "h", true),
+            ("out", Some("free"), "h", false),
+            ("out", None, "h", false),
+            ("out", None, "listed", true),
+        ] {
+            assert_eq!(
+                egress.permit(from, to, host).await.is_ok(),
+                expected,
+                "{from} {to:?} {host}"
+            );
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Compares a password with a hash of an htpasswd file. It may take a quarter of a second.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use caravel_ingress_rules::htpasswd::Hash;
+use md5::{Digest as _, Md5};
+use sha_crypt::{Sha256Params, Sha512Params, sha256_crypt_b64, sha512_crypt_b64};
+use sha1::Sha1;
+use subtle::ConstantTimeEq as _;
+
+pub(super) fn verify(hash: &str, password: &[u8]) -> bool {
+    let is_same = |one: &[u8], other: &[u8]| bool::from(one.ct_eq(other));
+    match Hash::parse(hash) {
+        Err(_) => false,
+        Ok(Hash::Plain(expected)) => is_same(expected.as_bytes(), password),
+        Ok(Hash::Bcrypt(hash)) => bcrypt::verify(password, hash).unwrap_or(false),
+        Ok(Hash::Sha1(encoded)) => {
+            let decoded = STANDARD.decode(encoded).unwrap_or_default();
+            decoded.split_at_checked(20).is_some_and(|(digest, salt)| {
+                is_same(
+                    digest,
+                    &Sha1::new_with_prefix(password)
+                        .chain_update(salt)
+                        .finalize(),
+                )
+            })
+        }
+        Ok(Hash::Md5Crypt {
+            prefix,
+            salt,
+            digest,
+        }) => is_same(
+            digest.as_bytes(),
+            &md5_crypt(password, prefix, salt.as_bytes()),
+        ),
+        Ok(Hash::ShaCrypt {
+            is_512,
+            rounds,
+            salt,
+            digest,
+        }) => {
+            let salt = salt.as_bytes();
+            let found = if is_512 {
+                Sha512Params::new(rounds).and_then(|it| sha512_crypt_b64(password, salt, &it))
+            } else {
+                Sha256Params::new(rounds).and_then(|it| sha256_crypt_b64(password, salt, &it))
+            };
+            found.is_ok_and(|found| is_same(digest.as_bytes(), found.as_bytes()))
+        }
+    }
+}
+
+/// Apache's `apr1`, the default of `htpasswd`, is MD5-crypt with another prefix.
+fn md5_crypt(password: &[u8], prefix: &str, salt: &[u8]) -> Vec<u8> {
+    const DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let alternate = Md5::digest([password, salt, password].concat());
+    let mut first = [password, prefix.as_bytes(), salt].concat();
+    first.extend(alternate.iter().cycle().take(password.len()));
+    let mut bits = password.len();
+    while bits > 0 {
+        first.push(if bits & 1 == 1 { 0 } else { password[0] });
+        bits >>= 1;
+    }
+    let mut digest = Md5::digest(first);
+    for round in 0..1000 {
+        let (start, end) = if round % 2 == 1 {
+            (password, &digest[..])
+        } else {
+            (&digest[..], password)
+        };
+        let salt = if round % 3 == 0 { &[] } else { salt };
+        let middle = if round % 7 == 0 { &[] } else { password };
+        digest = Md5::digest([start, salt, middle, end].concat());
+    }
+    let groups: [&[usize]; 6] = [
+        &[0, 6, 12],
+        &[1, 7, 13],
+        &[2, 8, 14],
+        &[3, 9, 15],
+        &[4, 10, 5],
+        &[11],
+    ];
+    let encode = |group: &[usize]| {
+        let bits = group
+            .iter()
+            .fold(0, |bits, index| bits << 8 | usize::from(digest[*index]));
+        (0..=group.len()).map(move |digit| DIGITS[bits >> (6 * digit) & 63])
+    };
+    groups.into_iter().flat_map(encode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashes_of_openssl_and_libcrypt_accept_only_their_password() {
+        for hash in [
+            "$apr1$saltsalt$J/KvyMJJaZgBBpUMUZyU50",
+            "$1$saltsalt$deP6ACMXWkpucnvZ4hZ4c/",
+            "$5$saltsalt$xy1CKeGcb2yz9u/yVt9iRAA0p.xGsGD8M782MTBCch2",
+            "$6$saltsalt$uiz3mh16PvcFgZBsYSgV/4zvnTBtPB1JKa9Dqk6T5V5OdOVF6Li3bqBTt2NQTihpkXTF.aaufLjbBfTXBDSyg0",
+            "$2y$04$abcdefghijklmnopqrstuuT/Lsl8DvihtdfaIMqrSwi9RwSh.1QWK",
+            "$6$rounds=1000$salt$bkxrc.93.sHeb7o.uK7Vv/ybo7CaY.R5L9oSLtDQyknihpuUMq76uTEf9ljV1OPsOIWWtkS3LuotJy8qBp7El0",
+            "{SHA}6P6QoqDBTSm8rwkTZ+v5EfPUOPk=",
+            "{SSHA}E+p78fTCXI7oYm48sWybToJ2NTtzYWx0",
+            "{PLAIN}a long password, of 30 letters",
+        ] {
+            assert!(verify(hash, b"a long password, of 30 letters"), "{hash}");
+            assert!(!verify(hash, b"another") && !verify(hash, b""), "{hash}");
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! A regular expression as nginx uses it: it may match a part of the text, and its groups are captured.
+
+use regex_automata::nfa::thompson::{self, NFA, State, pikevm::PikeVM};
+use regex_automata::util::syntax;
+
+use super::{MAX_SIZE, TooCostly, Work};
+
+/// Each state of a search holds a copy of them.
+const MAX_GROUPS: usize = 16;
+
+#[derive(Debug)]
+pub struct Search {
+    expression: Box<str>,
+    machine: PikeVM,
+    /// What every matching text begins with, in any case.
+    prefix: Vec<u8>,
+}
+
+impl PartialEq for Search {
+    fn eq(&self, other: &Self) -> bool {
+        self.expression == other.expression
+    }
+}
+
+impl Eq for Search {}
+
+impl Search {
+    /// # Errors
+    /// What is wrong with the expression, to follow its text in a message.
+    pub fn new(expression: &str) -> Result<Self, &'static str> {
+        let limits = thompson::Config::new()
+            .utf8(false)
+            .nfa_size_limit(Some(MAX_SIZE));
+        let mut builder = PikeVM::builder();
+        builder.syntax(syntax::Config::new().unicode(false).utf8(false));
+        let machine = builder.thompson(limits).build(expression);
+        let machine = machine.map_err(|error| match error.size_limit() {
+            Some(_) => "is too costly as a regular expression",
+            None => "is not a regular expression in RE2's syntax, which has no lookaround or backreferences",
+        })?;
+        if machine.get_nfa().group_info().all_group_len() > MAX_GROUPS + 1 {
+            return Err("has more than 16 groups");
+        }
+        Ok(Self {
+            expression: expression.into(),
+            prefix: literal_prefix(machine.get_nfa()),
+            machine,
+        })
+    }
+
+    /// The first match and its groups. A group that took no part in it is empty.
+    ///
+    /// # Errors
+    /// The request has no steps left for it.
+    pub fn captures<'a>(
+        &self,
+        text: &'a [u8],
+        work: &mut Work,
+    ) -> Result<Option<Vec<&'a [u8]>>, TooCostly> {
+        let start = text.get(..self.prefix.len());
+        if !start.is_some_and(|start| start.eq_ignore_ascii_case(&self.prefix)) {
+            return Ok(None);
+        }
+        let nfa = self.machine.get_nfa();
+        // The cache has a slot for each state and each end of a group.
+        work.spend(nfa.states().len() * (text.len() + nfa.group_info().slot_len()))?;
+        let (mut cache, mut groups) = (self.machine.create_cache(), self.machine.create_captures());
+        self.machine.captures(&mut cache, text, &mut groups);
+        let texts = groups
+            .iter()
+            .map(|span| span.map_or(&[][..], |span| &text[span.range()]));
+        Ok(groups.is_match().then(|| texts.collect()))
+    }
+}
+
+fn literal_prefix(nfa: &NFA) -> Vec<u8> {
+    let (mut prefix, mut state) = (Vec::new(), nfa.start_anchored());
+    if !nfa.is_always_start_anchored() {
+        return prefix;
+    }
+    for _ in nfa.states() {
+        let ranges = match nfa.state(state) {
+            State::Look { next, .. } | State::Capture { next, .. } => {
+                state = *next;
+                continue;
+            }
+            State::ByteRange { trans } => std::slice::from_ref(trans),
+            State::Sparse(sparse) => &sparse.transitions,
+            _ => break,
+        };
+        let Some(first) = ranges.first() else { break };
+        let is_same = |range: &thompson::Transition| {
+            range.start == range.end
+                && range.start.eq_ignore_ascii_case(&first.start)
+                && range.next == first.next
+        };
+        if !ranges.iter().all(is_same) {
+            break;
+        }
+        prefix.push(first.start);
+        state = first.next;
+    }
+    prefix
+}

@@ -1,0 +1,201 @@
+//! The users of basic authentication: which lines of a Secret are usable, and so are sent to nodes.
+
+use caravel_api::ObjectName;
+use k8s_openapi::api::core::v1::Secret;
+
+/// Of the usable lines, as for a certificate.
+const MAX_BYTES: usize = 32 << 10;
+/// About a quarter of a second for each attempt.
+const MAX_BCRYPT_COST: u32 = 12;
+const MAX_ROUNDS: usize = 100_000;
+const DEFAULT_ROUNDS: usize = 5000;
+
+/// How a Secret holds its users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Layout {
+    /// An htpasswd file under the key `auth`.
+    File,
+    /// A key for each user.
+    Map,
+}
+
+impl Layout {
+    pub const ALL: [Self; 2] = [Self::File, Self::Map];
+
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|layout| layout.name() == name)
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::File => "auth-file",
+            Self::Map => "auth-map",
+        }
+    }
+
+    /// The name of a Secret's users in the feed. No Secret has it, so naming one for its users does not send its TLS key.
+    pub fn feed_name(self, secret: &ObjectName) -> ObjectName {
+        ObjectName::new(
+            &secret.namespace,
+            format!("{}/{}", secret.name, self.name()),
+        )
+    }
+
+    /// The reverse of [`Layout::feed_name`]. `None` for the name of a certificate.
+    pub fn of_feed_name(name: &ObjectName) -> Option<(Self, ObjectName)> {
+        let (secret, layout) = name.name.split_once('/')?;
+        Some((
+            Self::parse(layout)?,
+            ObjectName::new(&name.namespace, secret),
+        ))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hash<'a> {
+    Plain(&'a str),
+    /// Base64 of the digest and the salt, if there is one.
+    Sha1(&'a str),
+    Bcrypt(&'a str),
+    /// `prefix` is `$apr1$` or `$1$`.
+    Md5Crypt {
+        prefix: &'a str,
+        salt: &'a str,
+        digest: &'a str,
+    },
+    ShaCrypt {
+        is_512: bool,
+        rounds: usize,
+        salt: &'a str,
+        digest: &'a str,
+    },
+}
+
+impl<'a> Hash<'a> {
+    /// # Errors
+    /// Why no password is compared with it.
+    pub fn parse(text: &'a str) -> Result<Self, &'static str> {
+        const UNKNOWN: &str =
+            "its hash is not bcrypt, apr1, MD5-crypt, SHA-crypt, {SHA}, {SSHA} or {PLAIN}";
+        match text.split_once('}') {
+            Some(("{PLAIN", password)) => return Ok(Self::Plain(password)),
+            Some(("{SHA" | "{SSHA", digest)) => return Ok(Self::Sha1(digest)),
+            _ => {}
+        }
+        let (kind, rounds, salt, digest) = match Vec::from_iter(text.splitn(6, '$'))[..] {
+            ["", "2a" | "2b" | "2y", cost, digest] if digest.len() == 53 => {
+                return match cost.parse::<u32>() {
+                    Ok(4..=MAX_BCRYPT_COST) => Ok(Self::Bcrypt(text)),
+                    _ => Err("its bcrypt cost is not from 4 to 12"),
+                };
+            }
+            ["", kind @ ("apr1" | "1"), salt, digest] if salt.len() <= 8 && digest.len() == 22 => {
+                let prefix = &text[..kind.len() + 2];
+                return Ok(Self::Md5Crypt {
+                    prefix,
+                    salt,
+                    digest,
+                });
+            }
+            ["", kind @ ("5" | "6"), salt, digest] => (kind, Some(DEFAULT_ROUNDS), salt, digest),
+            ["", kind @ ("5" | "6"), rounds, salt, digest] => {
+                let rounds = rounds
+                    .strip_prefix("rounds=")
+                    .and_then(|it| it.parse().ok());
+                (kind, rounds, salt, digest)
+            }
+            _ => return Err(UNKNOWN),
+        };
+        let rounds = rounds.filter(|rounds| (1000..=MAX_ROUNDS).contains(rounds));
+        let rounds = rounds.ok_or("its rounds are not from 1,000 to 100,000")?;
+        Ok(Self::ShaCrypt {
+            is_512: kind == "6",
+            rounds,
+            salt,
+            digest,
+        })
+    }
+}
+
+/// The usable lines of a Secret, as `user:hash`, and the first problem. That quotes nothing of the Secret.
+pub fn read(secret: &Secret, layout: Layout) -> (String, Option<String>) {
+    let mut data = secret.data.iter().flatten();
+    let file = match layout {
+        Layout::File => match data.find(|(key, _)| *key == "auth") {
+            Some((_, file)) => String::from_utf8_lossy(&file.0).into_owned(),
+            None => return (String::new(), Some("it has no key auth".to_owned())),
+        },
+        Layout::Map => String::from_iter(data.map(|(user, hash)| {
+            let hash = String::from_utf8_lossy(&hash.0);
+            format!("{user}:{}\n", hash.lines().next().unwrap_or_default())
+        })),
+    };
+    let (mut usable, mut problem) = (String::new(), None);
+    let lines = file
+        .lines()
+        .filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
+    for (number, line) in (1..).zip(lines) {
+        let mut fields = line.split(':');
+        let (user, hash) = (
+            fields.next().unwrap_or_default(),
+            fields.next().unwrap_or_default(),
+        );
+        let why = match Hash::parse(hash) {
+            Ok(_) if usable.len() + user.len() + hash.len() + 2 <= MAX_BYTES => {
+                usable.extend([user, ":", hash, "\n"]);
+                continue;
+            }
+            Ok(_) => "the users exceed 32 KiB",
+            Err(why) => why,
+        };
+        problem.get_or_insert_with(|| format!("user number {number} cannot log in: {why}"));
+    }
+    let problem = problem.or_else(|| usable.is_empty().then(|| "it has no users".to_owned()));
+    (usable, problem)
+}
+
+/// The hash of a user, in lines that [`read`] returned.
+pub fn find<'a>(lines: &'a str, user: &[u8]) -> Option<&'a str> {
+    let mut all = lines.lines().filter_map(|line| line.split_once(':'));
+    all.find_map(|(name, hash)| (name.as_bytes() == user).then_some(hash))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k8s_openapi::ByteString;
+
+    #[test]
+    fn nodes_get_only_usable_hashes() {
+        let costly = format!("a:$2y$13${}", "x".repeat(53));
+        let long = format!("a:{{PLAIN}}{}\nb:{{PLAIN}}p", "x".repeat(MAX_BYTES));
+        #[rustfmt::skip] // a table
+        let cases = [
+            (Layout::File, "auth", "# note\r\na:{SHA}x:comment\r\n\n", "a:{SHA}x\n", ""),
+            (Layout::File, "auth", "a:{SHA}x\nb:rl.3StKT.4T8M", "a:{SHA}x\n", "user number 2 cannot log in: its hash is not"),
+            (Layout::File, "auth", &costly, "", "bcrypt cost"),
+            (Layout::File, "auth", "a:$6$rounds=999999999$s$d", "", "rounds"),
+            (Layout::File, "auth", &long, "b:{PLAIN}p\n", "32 KiB"),
+            (Layout::File, "auth", "", "", "no users"),
+            (Layout::File, "users", "a:{SHA}x", "", "no key auth"),
+            (Layout::Map, "a", "$5$s$d\n", "a:$5$s$d\n", ""),
+            (Layout::Map, "token", "a password for something else", "", "its hash is not"),
+        ];
+        for (layout, key, value, lines, why) in cases {
+            let data = Some([(key.to_owned(), ByteString(value.into()))].into());
+            let (usable, problem) = read(
+                &Secret {
+                    data,
+                    ..Secret::default()
+                },
+                layout,
+            );
+            assert_eq!(
+                (&*usable, problem.is_none()),
+                (lines, why.is_empty()),
+                "{why}"
+            );
+            assert!(problem.unwrap_or_default().contains(why), "{why}");
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Cookie affinity and `upstream-hash-by`. Both choose by hashes that every node computes alike, so nothing is stored.
+
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+
+use super::given::{Given, Parsed};
+use crate::template::Variables;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Affinity {
+    name: Box<str>,
+    path: Option<Box<str>>,
+    /// The others, each after `; `.
+    attributes: String,
+    is_secure: bool,
+    /// A client whose pod cannot be reached gets another one's cookie.
+    pub changes_on_failure: bool,
+}
+
+impl Affinity {
+    pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
+        let is_on = given.read("affinity", |kind| {
+            one_of(kind, &["cookie"], "is not cookie")
+        });
+        given.read("affinity-mode", |mode| {
+            one_of(
+                mode,
+                &["balanced", "persistent"],
+                "is not balanced or persistent",
+            )
+        });
+        given.read("affinity-canary-behavior", |it| {
+            one_of(it, &["sticky"], "is not sticky")
+        });
+        let name = given.read("session-cookie-name", |name| {
+            name.parse::<http::HeaderName>()
+                .map(|_| name)
+                .map_err(|_| "is not a cookie's name")
+        });
+        let mut attributes = String::new();
+        let expires = given.number("session-cookie-expires");
+        if let Some(seconds) = given.number("session-cookie-max-age").or(expires) {
+            _ = write!(attributes, "; Max-Age={seconds}");
+        }
+        if let Some(domain) = given.read("session-cookie-domain", attribute) {
+            _ = write!(attributes, "; Domain={domain}");
+        }
+        if let Some(same_site) = given.read("session-cookie-samesite", attribute) {
+            _ = write!(attributes, "; SameSite={same_site}");
+        }
+        let affinity = Self {
+            name: name.unwrap_or("INGRESSCOOKIE").into(),
+            path: given.read("session-cookie-path", attribute).map(Box::from),
+            attributes,
+            is_secure: given.flag("session-cookie-secure").unwrap_or_default(),
+            changes_on_failure: given
+                .flag("session-cookie-change-on-failure")
+                .unwrap_or_default(),
+        };
+        is_on.map(|()| affinity)
+    }
+
+    /// Whether the request's cookie is of this backend, even if its pod is gone.
+    pub fn is_for(&self, request: &Variables<'_>, backend: u64) -> bool {
+        self.keys(request)
+            .is_some_and(|(_, service)| service == backend)
+    }
+
+    /// The pod that the request's cookie names.
+    pub fn pod(&self, request: &Variables<'_>, pods: &[SocketAddr]) -> Option<SocketAddr> {
+        let (wanted, service) = self.keys(request)?;
+        pods.iter()
+            .copied()
+            .find(|pod| pod_key(service, *pod) == wanted)
+    }
+
+    /// The value of `Set-Cookie`. `path` is that of the rule.
+    pub fn cookie(&self, service: u64, pod: SocketAddr, path: &str, is_tls: bool) -> String {
+        let (name, attributes) = (&self.name, &self.attributes);
+        let path = self.path.as_deref().or(attribute(path).ok()).unwrap_or("/");
+        let secure = if self.is_secure || is_tls {
+            "; Secure"
+        } else {
+            ""
+        };
+        let pod = pod_key(service, pod);
+        format!("{name}={pod:016x}.{service:016x}; Path={path}{attributes}{secure}; HttpOnly")
+    }
+
+    fn keys(&self, request: &Variables<'_>) -> Option<(u64, u64)> {
+        let (pod, service) = request.cookie(&self.name)?.split_once('.')?;
+        u64::from_str_radix(pod, 16)
+            .ok()
+            .zip(u64::from_str_radix(service, 16).ok())
+    }
+}
+
+/// Rendezvous hashing: a pod that comes or goes moves only its own keys.
+pub fn pod_for(key: &str, pods: &[SocketAddr]) -> Option<SocketAddr> {
+    let key = hash(0, key.as_bytes());
+    pods.iter().copied().max_by_key(|pod| pod_key(key, *pod))
+}
+
+fn one_of(value: &str, allowed: &[&str], why: &'static str) -> Parsed<()> {
+    if allowed.contains(&value) {
+        Ok(())
+    } else {
+        Err(why)
+    }
+}
+
+fn attribute(value: &str) -> Parsed<&str> {
+    let is_valid = value
+        .bytes()
+        .all(|byte| byte.is_ascii_graphic() && byte != b';');
+    if is_valid && (1..=1024).contains(&value.len()) {
+        Ok(value)
+    } else {
+        Err("is not valid in a cookie")
+    }
+}
+
+pub(crate) fn service_key(namespace: &str, service: &str) -> u64 {
+    hash(hash(0, namespace.as_bytes()), service.as_bytes())
+}
+
+fn pod_key(seed: u64, pod: SocketAddr) -> u64 {
+    let ip = match pod.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+        IpAddr::V6(ip) => ip,
+    };
+    hash(seed, &ip.octets())
+}
+
+/// FNV-1a with `SplitMix64`'s last step. Clients keep its results in cookies, so it must not change.
+fn hash(seed: u64, bytes: &[u8]) -> u64 {
+    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    let hash = bytes.iter().fold(seed ^ 0xcbf2_9ce4_8422_2325, step);
+    let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    hash ^ (hash >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_spread_and_only_those_of_a_removed_pod_move() {
+        let pods = [1, 2, 3, 4].map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
+        let mut counts = [0; 4];
+        for key in (0..1000).map(|number| format!("/{number}")) {
+            let chosen = pod_for(&key, &pods).unwrap();
+            counts[pods.iter().position(|pod| *pod == chosen).unwrap()] += 1;
+            assert!(chosen == pods[3] || pod_for(&key, &pods[..3]) == Some(chosen));
+        }
+        assert!(
+            counts.iter().all(|count| (200..300).contains(count)),
+            "{counts:?}"
+        );
+    }
+}

@@ -1,0 +1,113 @@
+//! Which requests a canary Ingress takes from the main one: by header, then by cookie, then by weight.
+
+use std::sync::Arc;
+
+use caravel_gateway::pattern::{Search, Work};
+use http::HeaderName;
+
+use super::given::Given;
+use crate::template::Variables;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Canary {
+    header: Option<HeaderName>,
+    value: Option<Box<str>>,
+    pattern: Option<Arc<Search>>,
+    cookie: Option<Box<str>>,
+    weight: u32,
+    total: u32,
+}
+
+impl Canary {
+    pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
+        if given.flag("canary") != Some(true) {
+            let names = [
+                "canary-by-header",
+                "canary-by-header-value",
+                "canary-by-header-pattern",
+                "canary-by-cookie",
+                "canary-weight",
+                "canary-weight-total",
+            ];
+            given.orphans(&names, "needs canary: \"true\"");
+            return None;
+        }
+        Some(Self {
+            header: given.read("canary-by-header", |name| {
+                name.parse().map_err(|_| "is not a header's name")
+            }),
+            value: given.read("canary-by-header-value", |value| Ok(value.into())),
+            pattern: given.read("canary-by-header-pattern", |text| match text.len() {
+                ..=1024 => Search::new(text).map(Arc::new),
+                _ => Err("has more than 1,024 bytes"),
+            }),
+            cookie: given.read("canary-by-cookie", |name| Ok(name.into())),
+            weight: given.number("canary-weight").unwrap_or_default(),
+            total: given
+                .number("canary-weight-total")
+                .unwrap_or_default()
+                .max(100),
+        })
+    }
+
+    /// `random` is any number.
+    pub fn takes(&self, request: &Variables<'_>, random: u64) -> bool {
+        let header = self.header.as_ref().and_then(|name| request.header(name));
+        let by_header = header.and_then(|header| match (&self.value, &self.pattern) {
+            (Some(value), _) => (**value == *header).then_some(true),
+            (None, Some(pattern)) => {
+                let groups = pattern.captures(header.as_bytes(), &mut Work::default());
+                groups.ok().flatten().map(|_| true)
+            }
+            (None, None) => always_or_never(header),
+        });
+        let by_cookie = || always_or_never(request.cookie(self.cookie.as_ref()?)?);
+        let by_weight = random % u64::from(self.total) < u64::from(self.weight);
+        by_header.or_else(by_cookie).unwrap_or(by_weight)
+    }
+}
+
+fn always_or_never(value: &str) -> Option<bool> {
+    matches!(value, "always" | "never").then(|| value == "always")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::given::NGINX;
+
+    #[test]
+    fn the_header_decides_before_the_cookie_and_that_before_the_weight() {
+        // A further annotation; the request's header and cookie; how many of 1,000 requests the canary takes.
+        for (name, value, header, cookie, expected) in [
+            ("weight-total", "", "", "", 200),
+            ("weight-total", "1000", "other", "c=other", 20),
+            ("weight-total", "0", "always", "c=never", 1000),
+            ("weight-total", "", "never", "c=always", 0),
+            ("weight-total", "", "", "a=b; c=always", 1000),
+            ("by-header-value", "beta", "beta", "c=never", 1000),
+            ("by-header-value", "beta", "never", "", 200),
+            ("by-header-pattern", "b.ta|x", "a beta", "", 1000),
+            ("by-header-pattern", "^b.ta", "a beta", "c=never", 0),
+        ] {
+            let all = [
+                ("by-header", "H"),
+                ("by-cookie", "c"),
+                ("weight", "20"),
+                (name, value),
+            ];
+            let all = all.map(|(name, value)| (format!("{NGINX}canary-{name}"), value.to_owned()));
+            let all = all
+                .into_iter()
+                .chain([(format!("{NGINX}canary"), "true".into())])
+                .collect();
+            let canary = Canary::read(&mut Given::new(&all)).unwrap();
+            let request = http::Request::get("/")
+                .header("h", header)
+                .header("cookie", cookie);
+            let head = request.body(()).unwrap().into_parts().0;
+            let taken = (0..1000).filter(|random| canary.takes(&Variables::of(&head), *random));
+            assert_eq!(taken.count(), expected, "{name}={value} {header} {cookie}");
+        }
+    }
+}

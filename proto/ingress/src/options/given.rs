@@ -1,0 +1,78 @@
+//! Reads the annotations of ingress-nginx that belong together, and notes what became of each.
+
+use std::collections::BTreeMap;
+
+pub(crate) const NGINX: &str = "nginx.ingress.kubernetes.io/";
+
+/// The error follows the annotation's value in a message.
+pub(super) type Parsed<T> = Result<T, &'static str>;
+
+pub(super) struct Given<'a> {
+    all: &'a BTreeMap<String, String>,
+    /// By name without the prefix.
+    pub outcomes: BTreeMap<&'static str, Parsed<()>>,
+}
+
+impl<'a> Given<'a> {
+    pub fn new(all: &'a BTreeMap<String, String>) -> Self {
+        let outcomes = BTreeMap::new();
+        Self { all, outcomes }
+    }
+
+    /// `None` if it is absent, empty or invalid.
+    pub fn read<T>(
+        &mut self,
+        name: &'static str,
+        parse: impl FnOnce(&'a str) -> Parsed<T>,
+    ) -> Option<T> {
+        let value = self.all.get(&format!("{NGINX}{name}"))?.trim();
+        self.outcomes.insert(name, Ok(()));
+        if value.is_empty() {
+            return None;
+        }
+        parse(value).inspect_err(|why| self.reject(name, why)).ok()
+    }
+
+    pub fn flag(&mut self, name: &'static str) -> Option<bool> {
+        self.read(name, |value| boolean(value).ok_or("is not true or false"))
+    }
+
+    pub fn number(&mut self, name: &'static str) -> Option<u32> {
+        self.read(name, |value| {
+            value.parse().map_err(|_| "is not a whole number")
+        })
+    }
+
+    pub fn reject(&mut self, name: &'static str, why: &'static str) {
+        self.outcomes.insert(name, Err(why));
+    }
+
+    /// Rejects those that are given, since the one that they depend on is not.
+    pub fn orphans(&mut self, names: &[&'static str], why: &'static str) {
+        for name in names {
+            self.read(name, |_| Err::<(), _>(why));
+        }
+    }
+}
+
+/// As Go reads it.
+pub(super) fn boolean(value: &str) -> Option<bool> {
+    match value {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
+}
+
+pub(super) fn ranges(value: &str) -> Parsed<Vec<ipnet::IpNet>> {
+    const MAX_RANGES: usize = 4096;
+    let range = |text: &str| {
+        let address = || text.parse::<std::net::IpAddr>().map(ipnet::IpNet::from);
+        text.parse().or_else(|_| address()).ok()
+    };
+    let listed = value.split(',').map(str::trim).filter(|it| !it.is_empty());
+    let ranges: Option<Vec<_>> = listed.take(MAX_RANGES + 1).map(range).collect();
+    ranges
+        .filter(|all| all.len() <= MAX_RANGES && (value.is_empty() || !all.is_empty()))
+        .ok_or("is not a list of up to 4,096 addresses and CIDRs")
+}

@@ -1,0 +1,64 @@
+//! The rule that a request has matched.
+
+use caravel_gateway::pattern::Work;
+
+use crate::options::Rewritten;
+use crate::path::normalized;
+use crate::path_pattern::Refusal;
+use crate::rules::{Backend, Item, Kind, Rules};
+use crate::template::Variables;
+
+#[derive(Clone, Copy)]
+pub struct Route<'a> {
+    pub backend: &'a Backend,
+    /// With one, the request must not be served.
+    pub refusal: Option<Refusal>,
+    pub(crate) item: &'a Item,
+}
+
+impl<'a> Route<'a> {
+    pub(crate) fn new(rules: &'a Rules, item: &'a Item) -> Option<Self> {
+        let backend = rules.backends.get(item.kind.backend()?)?;
+        Some(Self {
+            backend,
+            refusal: None,
+            item,
+        })
+    }
+
+    /// The rule's path, or the literal segments of its expression. Empty for `/` and for a default backend.
+    pub fn path(&self) -> &'a str {
+        self.item.path().unwrap_or_default()
+    }
+
+    pub fn has_host(&self) -> bool {
+        !self.item.host.is_empty()
+    }
+
+    /// What `rewrite-target` makes of the request that matched. `None` leaves it as it is.
+    ///
+    /// # Errors
+    /// The match or the result is too large.
+    pub fn rewrite(&self, request: &Variables<'_>) -> Result<Option<Rewritten>, Refusal> {
+        let rewrite = self
+            .backend
+            .options
+            .features
+            .as_ref()
+            .and_then(|it| it.rewrite.as_ref());
+        let (Some(rewrite), Kind::Pattern(pattern, _)) = (rewrite, &self.item.kind) else {
+            return Ok(None);
+        };
+        if rewrite.text == pattern.text {
+            return Ok(None);
+        }
+        let path = normalized(request.head.uri.path());
+        let groups = pattern
+            .captures(&path, &mut Work::default())?
+            .unwrap_or_default();
+        rewrite
+            .apply(request, &groups)
+            .map(Some)
+            .ok_or(Refusal::TooCostly)
+    }
+}

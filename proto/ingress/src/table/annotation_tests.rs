@@ -1,0 +1,207 @@
+//! Routing with the annotations of ingress-nginx: regular expressions, rewrites and canaries.
+
+use super::*;
+use crate::options::Rewritten;
+use crate::template::Variables;
+use serde_json::{Map, json};
+
+/// `name` is `NAMESPACE/DAY`. Each rule is a host with its path, and a Service. Annotations are `NAME=VALUE`.
+fn ingress(name: &str, annotations: &[&str], rules: &[(&str, &str)]) -> Ingress {
+    let (namespace, day) = name.split_once('/').unwrap();
+    let rules = rules.iter().map(|(url, service)| {
+        let (host, path) = url.split_at(url.find('/').unwrap());
+        let backend = json!({"service": {"name": service, "port": {"number": 80}}});
+        json!({"host": host, "http": {"paths": [{"pathType": "ImplementationSpecific", "path": path, "backend": backend}]}})
+    });
+    let annotations = annotations.iter().filter_map(|text| text.split_once('='));
+    let annotations = annotations
+        .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), value.into()));
+    let metadata = json!({"namespace": namespace, "name": day, "creationTimestamp": format!("2026-01-0{day}T00:00:00Z"), "annotations": Map::from_iter(annotations)});
+    let spec = json!({"ingressClassName": "caravel", "rules": Vec::from_iter(rules)});
+    serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+}
+
+fn check(table: &Table, cases: &[(&str, &str)]) {
+    for (url, expected) in cases {
+        let (host, path) = url.split_at(url.find('/').unwrap());
+        let found = table
+            .find(host, path)
+            .map_or("404".into(), |route| match route.refusal {
+                Some(refusal) => format!("{refusal:?}"),
+                None => route.backend.service.clone(),
+            });
+        assert_eq!(found, *expected, "{url:.40}");
+    }
+}
+
+fn problems(table: &Table, name: &str) -> String {
+    let (namespace, name) = name.split_once('/').unwrap();
+    let all = table.problems(&ObjectName::new(namespace, name));
+    all.iter()
+        .map(|it| format!("{}: {}\n", it.reason, it.message))
+        .collect()
+}
+
+const REGEX: &str = "use-regex=true";
+const GUARD: &str = "whitelist-source-range=10.0.0.0/8";
+
+#[test]
+fn the_longest_expression_wins_for_every_spelling_of_a_path() {
+    let patterns = [
+        ("a/foo/bar", "literal"),
+        ("a/foo/bar/[A-Z0-9]{3}", "three"),
+        ("a/foo/.*", "foo"),
+        ("a/(.*)", "all"),
+        ("b/x$", "x"),
+    ];
+    let table = Table::build(&[
+        ingress("n/1", &[REGEX], &patterns),
+        ingress("n/2", &[], &[("a/admin", "admin"), ("c/admin", "plain")]),
+        ingress("n/3", &[GUARD], &[("c/v[0-9]/private", "private")]),
+    ]);
+    #[rustfmt::skip] // a table
+    check(&table, &[
+        ("a/foo/bar/abc/d", "three"), ("a/foo/barn", "literal"), ("a/foo/x", "foo"), ("a/adminer", "all"),
+        ("a/admin/x", "admin"), ("a/ADMIN", "admin"), ("a//%61dmin%2fx", "admin"), ("a/foo/%0a", "LineBreak"),
+        ("b/X", "x"), ("b/x/", "404"), ("b/y/x", "404"), ("c/v1/private", "private"), ("c/admin", "plain"),
+    ]);
+}
+
+#[test]
+fn a_costly_expression_is_refused_and_opens_nothing() {
+    let broken = [
+        ("a/big/(a{100}){100}", "big"),
+        ("a/look/(?!public)", "look"),
+        ("a/slow/(a?){50}b", "slow"),
+    ];
+    for (guard, expected) in [("", "open"), (GUARD, "Closed")] {
+        let table = Table::build(&[
+            ingress("n/1", &[REGEX, guard], &broken),
+            ingress("n/2", &[], &[("a/", "open")]),
+        ]);
+        let long = "a".repeat(60_000);
+        #[rustfmt::skip] // a table
+        check(&table, &[
+            ("a/big/x", expected), ("a/LOOK/x", expected), ("a/slow/aab", "slow"),
+            (&format!("a/slow/{long}"), "TooCostly"), (&format!("a/{long}"), "open"),
+        ]);
+        let problems = problems(&table, "n/1");
+        assert!(
+            problems.contains("too costly") && problems.contains("no lookaround"),
+            "{problems}"
+        );
+    }
+}
+
+#[test]
+fn an_expression_takes_only_its_literal_segments_from_other_namespaces() {
+    for host in ["", "a"] {
+        let url = |path: &str| format!("{host}{path}");
+        let mut owner = ingress("n/1", &[], &[(&url("/shop"), "shop")]);
+        owner.metadata.annotations =
+            Some([("ingress.caravel.io/shared-with".into(), "*".into())].into());
+        let greedy = [
+            (&*url("/(.?){50}.*"), "greedy"),
+            (&url("/api(/|$)(.*)"), "api"),
+            (&url("/api/v[0-9]/long"), "v"),
+        ];
+        let table = Table::build(&[owner, ingress("m/2", &[REGEX], &greedy)]);
+        let long = url(&format!("/shop/{}", "a".repeat(60_000)));
+        check(
+            &table,
+            &[
+                ("a/shop/x", "shop"),
+                (&long, "shop"),
+                ("a/api/x", "api"),
+                ("a/api/v1/long", "v"),
+                ("a/x", "greedy"),
+            ],
+        );
+        assert_eq!(problems(&table, "m/2"), "");
+    }
+}
+
+#[test]
+fn targets_are_rewritten_as_by_nginx() {
+    for (path, target, sent, expected) in [
+        ("/app(/|$)(.*)", "/$2", "/App/a/b?c=d", "/a/b?c=d"),
+        ("/app(/|$)(.*)", "/$2", "/app", "/"),
+        (
+            "/app/(.*)",
+            "$1",
+            "/app//a%20b%3F%2525%c3%a9",
+            "/a%20b%3F%2525%C3%A9",
+        ),
+        ("/app/(.*)", "/x?p=$1", "/app/a&b?c", "/x?p=a%26b&c"),
+        ("/app/(.*)", "/$1?", "/app/a?c", "/a"),
+        ("/app", "/", "/app/a", "/"),
+        ("/", "/", "/a", "unchanged"),
+        (
+            "/(.*)",
+            "https://b.test/$1",
+            "/a?c",
+            "to https://b.test/a?c",
+        ),
+    ] {
+        let annotation = format!("rewrite-target={target}");
+        let table = Table::build(&[ingress(
+            "n/1",
+            &[&annotation],
+            &[(&format!("a{path}"), "web")],
+        )]);
+        let head = http::Request::get(sent).body(()).unwrap().into_parts().0;
+        let route = table.find("a", head.uri.path()).unwrap();
+        let found = match route.rewrite(&Variables::of(&head)).unwrap() {
+            Some(Rewritten::Target(target, _)) => target,
+            Some(Rewritten::Redirect(url)) => format!("to {url}"),
+            None => "unchanged".into(),
+        };
+        assert_eq!(found, expected, "{path} {target} {sent}");
+    }
+}
+
+#[test]
+fn a_canary_needs_a_main_ingress_in_its_namespace_with_its_guards() {
+    const CANARY: &str = "canary=true";
+    for host in ["", "a"] {
+        let urls = ["/p", "/r/.*", "/alone"].map(|path| format!("{host}{path}"));
+        let rules = |service| urls.each_ref().map(|url| (&**url, service));
+        for (name, main_guard, canary_guard, expected) in [
+            ("n/1", GUARD, "", ""),
+            ("n/1", GUARD, GUARD, ""),
+            ("n/1", "", GUARD, "access rules differ"),
+            ("m/3", "", "", "no other Ingress"),
+        ] {
+            let main = ingress("n/2", &[REGEX, main_guard], &rules("main")[..2]);
+            let table = Table::build(&[
+                main,
+                ingress(name, &[CANARY, canary_guard], &rules("canary")),
+            ]);
+            check(
+                &table,
+                &[("a/p", "main"), ("a/r/x", "main"), ("a/alone", "404")],
+            );
+            for path in ["/p", "/r/x"] {
+                let canary = table.canary(&table.find("a", path).unwrap());
+                assert_eq!(
+                    canary.is_some(),
+                    expected.is_empty(),
+                    "{host}{path}: {expected}"
+                );
+            }
+            let problems = problems(&table, name);
+            if name == "m/3" && host == "a" {
+                assert!(problems.starts_with("HostConflict"), "{problems}");
+                continue;
+            }
+            assert!(
+                problems.contains(expected) && problems.contains("/alone gets no requests"),
+                "{problems}"
+            );
+            assert!(
+                !expected.is_empty() || problems.lines().count() == 1,
+                "{problems}"
+            );
+        }
+    }
+}

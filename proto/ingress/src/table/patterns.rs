@@ -1,0 +1,117 @@
+//! Routing on a host that has regular expressions. As in ingress-nginx, the longest text that matches wins, and case is ignored.
+//!
+//! The rules of one namespace are compared one by one. Between namespaces only literal segments count, so that an expression
+//! takes no more from another tenant than a prefix could, however long or costly it is.
+
+use caravel_gateway::pattern::Work;
+
+use super::Table;
+use super::index::{Claimant, Scope, Slot};
+use crate::path::normalized;
+use crate::path_pattern::{is_literal, starts_with};
+use crate::route::Route;
+use crate::rules::{ANY, Item, Kind};
+
+impl Table {
+    pub(super) fn has_patterns(&self, namespace: &str, host: &str) -> bool {
+        self.with_patterns > 0
+            && self
+                .index
+                .first(Slot::Patterns(Scope::own(namespace, host)))
+                .is_some()
+    }
+
+    /// Of equal matches, the earlier namespace wins.
+    pub(super) fn search_host(&self, users: &[&str], host: &str, path: &str) -> Option<Route<'_>> {
+        let mut work = Work::default();
+        let found = Vec::from_iter(
+            users
+                .iter()
+                .filter_map(|user| self.search(user, host, path, &mut work)),
+        );
+        let reach = |route: &Route<'_>| {
+            (
+                matches!(route.item.kind, Kind::Exact(..)),
+                route.path().len(),
+            )
+        };
+        found.into_iter().rev().max_by_key(reach)
+    }
+
+    /// `covers` are the served rules whose literal segments match, the closest first.
+    pub(super) fn search_hostless<'a>(
+        &'a self,
+        covers: impl Iterator<Item = Claimant<'a>>,
+        path: &str,
+    ) -> Option<Route<'a>> {
+        let mut searched = Vec::new();
+        for cover in covers {
+            let namespace = cover.namespace();
+            if !self.has_patterns(namespace, ANY) {
+                return cover.route();
+            }
+            if !searched.contains(&namespace) {
+                searched.push(namespace);
+                if let Some(route) = self.search(namespace, ANY, path, &mut Work::default()) {
+                    return Some(route);
+                }
+            }
+        }
+        None
+    }
+
+    fn search(
+        &self,
+        namespace: &str,
+        host: &str,
+        sent: &str,
+        work: &mut Work,
+    ) -> Option<Route<'_>> {
+        let path = normalized(sent);
+        let spellings = [&*path, sent.as_bytes()];
+        let mut best: Option<Route<'_>> = None;
+        for member in self.index.all(Slot::Routed(Scope::own(namespace, host))) {
+            for item in member.rules.items.iter().filter(|item| *item.host == *host) {
+                if best.is_some_and(|best| precedence(item) <= precedence(best.item)) {
+                    continue;
+                }
+                let matches = match &item.kind {
+                    Kind::Exact(text, _) => Ok(spellings
+                        .iter()
+                        .any(|path| path.eq_ignore_ascii_case(text.as_bytes()))),
+                    Kind::Prefix(text, _) => Ok(spellings.iter().any(|path| {
+                        starts_with(path, text)
+                            && path.get(text.len()).is_none_or(|next| *next == b'/')
+                    })),
+                    Kind::Pattern(pattern, _) => {
+                        pattern.captures(&path, work).map(|it| it.is_some())
+                    }
+                    _ => Ok(false),
+                };
+                if matches != Ok(false) {
+                    let refusal = matches.err();
+                    best = Route::new(member.rules, item).map(|route| Route { refusal, ..route });
+                }
+            }
+        }
+        best
+    }
+}
+
+/// The highest wins, and of equal ones the oldest. A prefix counts with its last slash.
+fn precedence(item: &Item) -> (bool, usize, &str) {
+    match &item.kind {
+        Kind::Exact(text, _) => (true, 0, text),
+        Kind::Prefix(text, _) if text.is_empty() => (false, 1, "/"),
+        Kind::Prefix(text, _) => (false, text.len() + 1, text),
+        Kind::Pattern(pattern, _) => {
+            let text = &*pattern.text;
+            (
+                false,
+                text.len() + usize::from(is_literal(text) && !text.ends_with('/')),
+                text,
+            )
+        }
+        _ => (false, 0, ""),
+    }
+}

@@ -1,0 +1,211 @@
+//! A text of an annotation with nginx's variables, such as `https://$host/oauth2/start?rd=$escaped_request_uri`.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+
+use http::request::Parts;
+use http::{HeaderName, header};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+const MAX_TEXT: usize = 4096;
+const MAX_VARIABLES: usize = 16;
+/// That of a request's head.
+const MAX_EXPANDED: usize = 64 << 10;
+const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Template(Box<[Part]>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Part {
+    Text(Box<str>),
+    Capture(usize),
+    Host,
+    HostAndPort,
+    Scheme,
+    Method,
+    Target,
+    EscapedTarget,
+    Path,
+    Query,
+    QuestionMark,
+    Client,
+    Header(HeaderName),
+    Cookie(Box<str>),
+    Argument(Box<str>),
+}
+
+/// A request as the client sent it.
+#[derive(Clone, Copy)]
+pub struct Variables<'a> {
+    pub head: &'a Parts,
+    /// In lower case, without a port.
+    pub host: &'a str,
+    pub authority: &'a str,
+    pub client: IpAddr,
+    pub is_tls: bool,
+}
+
+impl Template {
+    /// # Errors
+    /// What is wrong with the text, to follow it in a message.
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
+        if text.len() > MAX_TEXT || text.matches('$').count() > MAX_VARIABLES {
+            return Err("has more than 4,096 bytes or 16 variables");
+        }
+        if text.contains(char::is_control) {
+            return Err("has a control character");
+        }
+        let mut pieces = text.split('$');
+        let mut parts = Vec::from_iter(pieces.next().map(|first| Part::Text(first.into())));
+        for piece in pieces {
+            let (name, rest) = if let Some(braced) = piece.strip_prefix('{') {
+                braced.split_once('}').unwrap_or_default()
+            } else if piece.starts_with(|first: char| first.is_ascii_digit()) {
+                piece.split_at(1)
+            } else {
+                let end = piece.find(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+                piece.split_at(end.unwrap_or(piece.len()))
+            };
+            parts.push(variable(name).ok_or("has a variable that is not supported")?);
+            parts.push(Part::Text(rest.into()));
+        }
+        parts.retain(|part| !matches!(part, Part::Text(text) if text.is_empty()));
+        Ok(Self(parts.into()))
+    }
+
+    /// `captures` begins with `$0`. `None` if the result is too long.
+    pub fn expand(&self, request: &Variables<'_>, captures: &[String]) -> Option<String> {
+        let (head, mut text) = (request.head, String::new());
+        let query = head.uri.query().unwrap_or_default();
+        for part in &self.0 {
+            let value: Cow<'_, str> = match part {
+                Part::Text(text) => (&**text).into(),
+                Part::Capture(number) => captures.get(*number).map_or("", String::as_str).into(),
+                Part::Host => request.host.into(),
+                Part::HostAndPort => request.authority.into(),
+                Part::Scheme => request.scheme().into(),
+                Part::Method => head.method.as_str().into(),
+                Part::Target => request.target().into(),
+                Part::EscapedTarget => utf8_percent_encode(request.target(), COMPONENT).into(),
+                Part::Path => head.uri.path().into(),
+                Part::Query => query.into(),
+                Part::QuestionMark => if query.is_empty() { "" } else { "?" }.into(),
+                Part::Client => request.client.to_string().into(),
+                Part::Header(name) => request.header(name).unwrap_or_default().into(),
+                Part::Cookie(name) => request.cookie(name).unwrap_or_default().into(),
+                Part::Argument(name) => value_of(name, query.split('&')).unwrap_or_default().into(),
+            };
+            if text.len() + value.len() > MAX_EXPANDED {
+                return None;
+            }
+            text.push_str(&value);
+        }
+        Some(text)
+    }
+}
+
+fn variable(name: &str) -> Option<Part> {
+    Some(match name {
+        "host" | "server_name" => Part::Host,
+        "http_host" | "best_http_host" => Part::HostAndPort,
+        "scheme" | "pass_access_scheme" => Part::Scheme,
+        "request_method" => Part::Method,
+        "request_uri" => Part::Target,
+        "escaped_request_uri" => Part::EscapedTarget,
+        "uri" => Part::Path,
+        "args" | "query_string" => Part::Query,
+        "is_args" => Part::QuestionMark,
+        "remote_addr" | "binary_remote_addr" | "proxy_add_x_forwarded_for" => Part::Client,
+        _ => match name.split_once('_') {
+            Some(("http", name)) => Part::Header(name.replace('_', "-").parse().ok()?),
+            Some(("cookie", name)) => Part::Cookie(name.into()),
+            Some(("arg", name)) => Part::Argument(name.into()),
+            _ => Part::Capture(name.parse().ok()?),
+        },
+    })
+}
+
+fn value_of<'a>(name: &str, pairs: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let mut pairs = pairs.filter_map(|pair| pair.trim().split_once('='));
+    pairs.find_map(|(key, value)| (key == name).then_some(value))
+}
+
+impl<'a> Variables<'a> {
+    pub fn scheme(&self) -> &'static str {
+        if self.is_tls { "https" } else { "http" }
+    }
+
+    /// The path and the query.
+    pub fn target(&self) -> &'a str {
+        self.head.uri.path_and_query().map_or("/", |it| it.as_str())
+    }
+
+    pub fn header(&self, name: &HeaderName) -> Option<&'a str> {
+        str::from_utf8(self.head.headers.get(name)?.as_bytes()).ok()
+    }
+
+    pub fn cookie(&self, name: &str) -> Option<&'a str> {
+        let lines = self.head.headers.get_all(header::COOKIE).iter();
+        let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        value_of(name, pairs.filter_map(|pair| str::from_utf8(pair).ok()))
+    }
+}
+
+#[cfg(test)]
+impl<'a> Variables<'a> {
+    pub(crate) fn of(head: &'a Parts) -> Self {
+        Self {
+            head,
+            host: "a.test",
+            authority: "a.test:8443",
+            client: [192, 0, 2, 1].into(),
+            is_tls: true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_are_expanded_within_limits() {
+        let request = http::Request::post("/a%20b?c=d&e").header("cookie", "x=1; id=7");
+        let request = request
+            .header("x-tenant", "t")
+            .header("long", "l".repeat(40_000));
+        let head = request.body(()).unwrap().into_parts().0;
+        for (text, expected) in [
+            (
+                "$scheme://$http_host$request_uri",
+                "https://a.test:8443/a%20b?c=d&e",
+            ),
+            (
+                "$host/?rd=$escaped_request_uri",
+                "a.test/?rd=%2Fa%2520b%3Fc%3Dd%26e",
+            ),
+            ("${request_method}x $uri$is_args$args", "POSTx /a%20b?c=d&e"),
+            (
+                "$cookie_id $arg_c $http_x_tenant $remote_addr$http_absent",
+                "7 d t 192.0.2.1",
+            ),
+            ("/$10$2", "/one0"),
+            ("$http_long$http_long", "too long"),
+            ("$ssl_client_cert", "not supported"),
+            ("${host", "not supported"),
+            ("a\r\nb", "control character"),
+            (&"$1".repeat(17), "16 variables"),
+        ] {
+            let captures = ["all".to_owned(), "one".to_owned()];
+            match Template::parse(text).map(|it| it.expand(&Variables::of(&head), &captures)) {
+                Ok(found) => assert_eq!(found.as_deref().unwrap_or("too long"), expected),
+                Err(why) => assert!(why.contains(expected), "{text}: {why}"),
+            }
+        }
+    }
+}
