@@ -210,7 +210,7 @@ impl<'a> Compiler<'a> {
         let is_pattern = rewrites || features.is_some_and(|it| it.use_regex) && text != "/";
         if !is_pattern {
             self.add(host, claim, literal);
-            if path.path_type != "ImplementationSpecific" || !looks_like_regex(text) {
+            if is_exact || !looks_like_regex(text) {
                 return;
             }
             // ingress-nginx reads it as an expression if any Ingress of the host has one, and a guard must not lapse.

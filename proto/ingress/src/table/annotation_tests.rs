@@ -68,6 +68,26 @@ fn the_longest_expression_wins_for_every_spelling_of_a_path() {
 }
 
 #[test]
+fn a_guarded_prefix_is_also_read_as_an_expression() {
+    let mut guarded = ingress("n/1", &[GUARD], &[("a/v[0-9]", "private")]);
+    let rules = guarded.spec.as_mut().unwrap().rules.as_mut().unwrap();
+    rules[0].http.as_mut().unwrap().paths[0].path_type = "Prefix".into();
+    let table = Table::build(&[
+        guarded,
+        ingress("n/2", &[], &[("a/", "open"), ("a/x/*", "x")]),
+    ]);
+    check(
+        &table,
+        &[
+            ("a/v1", "private"),
+            ("a/v[0-9]", "private"),
+            ("a/x/y", "open"),
+        ],
+    );
+    assert!(problems(&table, "n/2").starts_with("LiteralPath"));
+}
+
+#[test]
 fn a_costly_expression_is_refused_and_opens_nothing() {
     let broken = [
         ("a/big/(a{100}){100}", "big"),
