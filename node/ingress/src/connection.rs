@@ -11,7 +11,7 @@ use crate::access_log::AccessLog;
 use crate::body::Progress;
 use crate::certificates::Loaded;
 use crate::gateway::{Frontend, Mirrors};
-use crate::headers::Client;
+use crate::headers::{Client, Forwarded};
 use crate::pool::Pool;
 use crate::shares::Account;
 
@@ -85,7 +85,7 @@ impl Connection {
 
     /// The client of one request, which may have come through a trusted proxy.
     pub fn client_of(&self, head: &http::request::Parts) -> Client {
-        let forwarded = head.extensions.get::<crate::forwarded::Forwarded>();
+        let forwarded = head.extensions.get::<Forwarded>();
         forwarded.map_or(self.client, |it| it.0)
     }
 

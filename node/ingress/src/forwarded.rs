@@ -5,14 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use caravel_ingress_rules::settings::Ranges;
 use http::HeaderMap;
 
-use crate::headers::Client;
+use crate::headers::{Client, Forwarded};
 
 /// Of `X-Forwarded-For`, from its end.
 const MAX_PROXIES: usize = 16;
-
-/// In the extensions of a request that a trusted proxy has sent.
-#[derive(Clone, Copy)]
-pub(crate) struct Forwarded(pub Client);
 
 /// `None` unless `peer` is trusted. The client is the last address that is not itself trusted: earlier ones are the client's own claims.
 pub(crate) fn read(headers: &HeaderMap, peer: Client, trusted: &Ranges) -> Option<Forwarded> {

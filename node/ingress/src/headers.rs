@@ -8,7 +8,6 @@ use http::uri::{Authority, Uri};
 use http::{Method, Request, Version};
 
 use crate::body::{self, Body};
-use crate::forwarded::Forwarded;
 
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
@@ -37,6 +36,10 @@ pub(crate) struct Client {
     /// That it has connected to.
     pub port: u16,
 }
+
+/// In the extensions of a request that a trusted proxy has sent.
+#[derive(Clone, Copy)]
+pub(crate) struct Forwarded(pub Client);
 
 /// The host that a request is for.
 ///

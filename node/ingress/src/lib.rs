@@ -13,6 +13,7 @@ mod changes;
 mod connection;
 mod demand;
 mod destination;
+mod external_name;
 mod failure_log;
 mod forwarded;
 mod gateway;

@@ -190,7 +190,7 @@ pub(crate) async fn pass(
     if body.size_hint().lower() > max_body {
         return refusal(Cut::TooLarge);
     }
-    if upstream.addresses.is_empty() && !upstream.can_sleep {
+    if upstream.addresses.is_empty() && !upstream.can_sleep && upstream.external.is_none() {
         return page(StatusCode::SERVICE_UNAVAILABLE, "no endpoints available\n");
     }
     let account = &connection.account;
@@ -212,6 +212,15 @@ pub(crate) async fn pass(
         match Box::pin(destination.wake(&shared.held, &shared.pool, namespace)).await {
             Ok(pods) => woken = Some(pods),
             Err(refusal) => return unwoken(refusal),
+        }
+    }
+    if let Some(external) = &upstream.external {
+        let _busy = connection.track(timeout);
+        let addresses = Box::pin(external.addresses(&connection.shared.egress));
+        match timeout_at(Instant::now() + timeout, addresses).await {
+            Ok(Ok(addresses)) => woken = Some(addresses),
+            Ok(Err(why)) => return page(StatusCode::SERVICE_UNAVAILABLE, why),
+            Err(_) => return timed_out(),
         }
     }
     let pods = woken.as_deref().unwrap_or(&upstream.addresses);
@@ -247,7 +256,10 @@ pub(crate) async fn pass(
             ));
         }
         (Err(error), None) => {
-            tracing::debug!(namespace, %host, %error, "a backend failed");
+            let cause = error.source().map(ToString::to_string).unwrap_or_default();
+            let message =
+                format_args!("a backend of {host} in {namespace} failed: {error} {cause}");
+            connection.shared.failures.log(message);
             return page(StatusCode::BAD_GATEWAY, "the backend cannot be reached\n");
         }
     };

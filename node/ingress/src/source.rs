@@ -89,7 +89,7 @@ pub(crate) async fn follow(
                 // A process that replaces another must not take its connections before it has the certificates.
                 let is_complete = certificates.borrow().is_some() || !state.is_needed();
                 blocking(|| {
-                    ingresses.upstreams.update(&mut services);
+                    ingresses.upstreams.update(&mut services, state.settings.allows_external_names);
                     if is_complete {
                         current.send_replace(Some(Arc::new(state)));
                     }

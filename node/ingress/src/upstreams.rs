@@ -1,6 +1,6 @@
 //! The pod addresses behind each backend of the route table. A changed Service or EndpointSlice replaces only its own.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -11,6 +11,7 @@ use caravel_ingress_rules::{Backend, Port};
 use caravel_net::{ASLEEP, SCALE_TO_ZERO};
 use parking_lot::RwLock;
 
+use crate::external_name::{self, External, ExternalNames, Target};
 use crate::load::Load;
 
 /// The pods behind one port of a Service.
@@ -22,14 +23,21 @@ pub(crate) struct Upstream {
     /// Whether an autoscaler starts a pod when a request waits for one.
     pub can_sleep: bool,
     pub load: Arc<Load>,
+    /// In place of `addresses`.
+    pub external: Option<External>,
 }
 
 /// Shared by all Ingresses that route to one port of a Service.
 pub(crate) type Slot = Arc<RwLock<Arc<Upstream>>>;
 
-/// Each slot with the number of backends that use it.
 #[derive(Default)]
-pub(crate) struct Upstreams(HashMap<ObjectName, HashMap<Port, (Slot, usize)>>);
+pub(crate) struct Upstreams {
+    /// Each with the number of backends that use it.
+    slots: HashMap<ObjectName, HashMap<Port, (Slot, usize)>>,
+    /// Those of their Services that are of type ExternalName.
+    aliases: HashSet<ObjectName>,
+    names: ExternalNames,
+}
 
 impl Upstreams {
     /// The slot is kept current until [`Upstreams::release`]. Only a port that nothing used yet is resolved.
@@ -44,8 +52,15 @@ impl Upstreams {
         port: &Port,
         index: &ServiceIndex,
     ) -> Slot {
-        let resolve = || (Arc::new(resolve(index, Load::of(service), port).into()), 0);
-        let ports = self.0.entry(service.clone()).or_default();
+        (self.aliases).extend(external_name::of(index, service).map(|_| service.clone()));
+        let names = &mut self.names;
+        let resolve = || {
+            (
+                Arc::new(resolve(index, names, Load::of(service), port).into()),
+                0,
+            )
+        };
+        let ports = self.slots.entry(service.clone()).or_default();
         let (slot, users) = ports.entry(port.clone()).or_insert_with(resolve);
         *users += 1;
         slot.clone()
@@ -57,7 +72,7 @@ impl Upstreams {
     }
 
     pub fn release_port(&mut self, service: &ObjectName, port: &Port) {
-        let Some(ports) = self.0.get_mut(service) else {
+        let Some(ports) = self.slots.get_mut(service) else {
             return;
         };
         match ports.get_mut(port) {
@@ -65,23 +80,55 @@ impl Upstreams {
             _ => _ = ports.remove(port),
         }
         if ports.is_empty() {
-            self.0.remove(service);
+            self.slots.remove(service);
+            self.aliases.remove(service);
         }
     }
 
-    /// Resolves the Services that have changed since the last call.
-    pub fn update(&self, index: &mut ServiceIndex) {
-        for service in index.take_changed() {
-            for (port, (slot, _)) in self.0.get(&service).into_iter().flatten() {
-                let upstream = resolve(index, slot.read().load.clone(), port);
+    /// Resolves the Services that have changed since the last call, and the ExternalNames that stand for them.
+    pub fn update(&mut self, index: &mut ServiceIndex, allows_external_names: bool) {
+        let mut changed = index.take_changed();
+        let was_allowed = std::mem::replace(&mut self.names.are_allowed, allows_external_names);
+        let follows = |alias: &&ObjectName| {
+            let target = external_name::of(index, alias).and_then(external_name::in_cluster);
+            was_allowed != allows_external_names || target.is_some_and(|it| changed.contains(&it))
+        };
+        let aliases = Vec::from_iter(self.aliases.iter().filter(follows).cloned());
+        changed.extend(aliases);
+        for service in changed {
+            let Some(ports) = self.slots.get(&service) else {
+                continue;
+            };
+            for (port, (slot, _)) in ports {
+                let upstream = resolve(index, &mut self.names, slot.read().load.clone(), port);
                 *slot.write() = upstream;
             }
+            match external_name::of(index, &service) {
+                Some(_) => self.aliases.insert(service),
+                None => self.aliases.remove(&service),
+            };
         }
     }
 }
 
-fn resolve(index: &ServiceIndex, load: Arc<Load>, port: &Port) -> Arc<Upstream> {
-    let upstream = upstream(index, &load.service, port).unwrap_or_default();
+fn resolve(
+    index: &ServiceIndex,
+    names: &mut ExternalNames,
+    load: Arc<Load>,
+    port: &Port,
+) -> Arc<Upstream> {
+    let upstream = match names.target(index, &load.service, port) {
+        None => upstream(index, &load.service, port).unwrap_or_default(),
+        // Its requests count for the alias, so they could not wake the other Service.
+        Some(Target::Service(service, port)) => Upstream {
+            can_sleep: false,
+            ..upstream(index, &service, &port).unwrap_or_default()
+        },
+        Some(Target::External(external)) => Upstream {
+            external: Some(external),
+            ..Upstream::default()
+        },
+    };
     load.publish(upstream.can_sleep, &upstream.addresses);
     Arc::new(Upstream { load, ..upstream })
 }
@@ -141,7 +188,7 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
         addresses,
         h2c,
         can_sleep,
-        load: Arc::default(),
+        ..Upstream::default()
     })
 }
 
@@ -260,7 +307,7 @@ mod tests {
                 _ => apply(&mut index, slice(draw(6), draw(4), draw(9)), draw(4) > 0),
             }
             if draw(2) == 0 {
-                upstreams.update(&mut index);
+                upstreams.update(&mut index, false);
                 for (backend, slot) in backends.iter().zip(&slots) {
                     let rebuilt = Upstreams::default().acquire(backend, &index);
                     assert_eq!(*slot.read(), *rebuilt.read(), "step {step}");
@@ -268,7 +315,7 @@ mod tests {
             }
         }
         backends.iter().for_each(|old| upstreams.release(old));
-        assert!(upstreams.0.is_empty());
+        assert!(upstreams.slots.is_empty());
     }
 
     #[test]
@@ -285,7 +332,7 @@ mod tests {
             let slots = Vec::from_iter(backends.iter().map(|it| upstreams.acquire(it, &index)));
             let before = Vec::from_iter(slots.iter().map(|slot| slot.read().clone()));
             apply(&mut index, slice(1, 1, 2), true);
-            upstreams.update(&mut index);
+            upstreams.update(&mut index, false);
             let pairs = slots.iter().zip(&before);
             let resolved = pairs.filter(|(slot, old)| !Arc::ptr_eq(&slot.read(), old));
             assert_eq!(resolved.count(), 1);

@@ -9,8 +9,10 @@ mod tests;
 use std::sync::Arc;
 
 use caravel_api::{ObjectName, time};
+use caravel_ingress_rules::CLASS;
 use caravel_ingress_rules::auth_users;
 use caravel_ingress_rules::htpasswd::{self, Layout};
+use caravel_ingress_rules::settings::Settings;
 use caravel_ingress_rules::{
     Backend, MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, Port, Rules, SecretNames, certificate, is_ours,
     secret_names,
@@ -20,7 +22,7 @@ use caravel_net::external::INGRESS_PORTS;
 use caravel_store::{Entry, Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Secret, Service};
-use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 use super::ingress::built_in;
 use super::ingress_routes::Routes;
@@ -39,6 +41,7 @@ pub const CONTROLLER: Controller = Controller {
         on::<Ingress>(of_ingress),
         on::<Secret>(of_secret),
         on::<Service>(of_service),
+        on::<IngressClass>(of_class),
     ],
     reconcile,
 };
@@ -83,6 +86,16 @@ fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
         keys.push(ObjectName::cluster(SECRET_LIMITS));
     }
     keys
+}
+
+fn allows_external_names(class: &IngressClass) -> bool {
+    Settings::of(class).0.allows_external_names
+}
+
+fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let [before, after] =
+        versions(changed).map(|it| it.as_deref().is_some_and(allows_external_names));
+    names(built_in(changed.cluster).take_while(|_| before != after))
 }
 
 fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
@@ -239,9 +252,14 @@ fn backend_problem(cluster: &Cluster, backend: &Backend) -> Result<Option<String
         return Ok(Some(format!("Service {name} does not exist")));
     };
     if spec.type_.as_deref() == Some("ExternalName") {
-        return Ok(Some(format!(
-            "Service {name} is of type ExternalName, which is not supported"
-        )));
+        let class = cluster.get::<IngressClass>(&ObjectName::cluster(CLASS))?;
+        if !class.as_deref().is_some_and(allows_external_names) {
+            return Ok(Some(format!(
+                "Service {name} is of type ExternalName, which needs ingress.caravel.io/allow-external-name=true on the IngressClass {CLASS}"
+            )));
+        } else if matches!(backend.port, Port::Number(_)) {
+            return Ok(None);
+        }
     }
     let mut ports = spec.ports.iter().flatten();
     let (exists, port) = match &backend.port {

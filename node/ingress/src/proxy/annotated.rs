@@ -70,6 +70,7 @@ impl Annotated<'_> {
             destination.upstream = Arc::new(Upstream {
                 addresses,
                 load,
+                external: None,
                 ..*all
             });
         }

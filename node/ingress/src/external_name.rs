@@ -1,0 +1,117 @@
+//! Backends of type ExternalName. They lead out of a namespace, so the class has to allow them.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+
+use caravel_api::ObjectName;
+use caravel_endpoints::ServiceIndex;
+use caravel_ingress_rules::Port;
+use tokio::sync::Mutex;
+
+use crate::guards::egress::{Egress, Resolved};
+
+/// A name outside the cluster, which is resolved when a request needs it.
+#[derive(Clone, Debug)]
+pub(crate) enum External {
+    Forbidden,
+    Host(String, u16, Arc<Mutex<Resolved>>),
+}
+
+pub(crate) enum Target {
+    Service(ObjectName, Port),
+    External(External),
+}
+
+#[derive(Default)]
+pub(crate) struct ExternalNames {
+    pub are_allowed: bool,
+    /// For each namespace, so that a name server that hangs takes one thread.
+    resolved: HashMap<String, Weak<Mutex<Resolved>>>,
+}
+
+impl PartialEq for External {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Host(host, port, _), Self::Host(other, at, _)) => (host, port) == (other, at),
+            (Self::Forbidden, Self::Forbidden) => true,
+            _ => false,
+        }
+    }
+}
+
+impl Eq for External {}
+
+impl External {
+    /// # Errors
+    /// The text of a 503.
+    pub async fn addresses(&self, egress: &Egress) -> Result<Arc<[SocketAddr]>, &'static str> {
+        let Self::Host(host, port, resolved) = self else {
+            return Err("ExternalName backends are not allowed\n");
+        };
+        let found = egress.resolve(resolved, host, *port).await;
+        (found.map(Arc::from)).map_err(|_| "the backend's ExternalName has no usable address\n")
+    }
+}
+
+/// The name that a Service of type ExternalName stands for.
+pub(crate) fn of<'a>(index: &'a ServiceIndex, service: &ObjectName) -> Option<&'a str> {
+    let spec = index.service(service)?.spec.as_ref()?;
+    let is_external = spec.type_.as_deref() == Some("ExternalName");
+    spec.external_name.as_deref().filter(|_| is_external)
+}
+
+/// The Service that a name of the form `NAME.NAMESPACE.svc...` may mean.
+pub(crate) fn in_cluster(name: &str) -> Option<ObjectName> {
+    let mut labels = name.split('.');
+    let (service, namespace) = (labels.next()?, labels.next()?);
+    (labels.next()? == "svc").then(|| ObjectName::new(namespace, service))
+}
+
+impl ExternalNames {
+    /// `None` for a Service of another type, or without that port. It need not list a port that is given by number.
+    pub fn target(
+        &mut self,
+        index: &ServiceIndex,
+        service: &ObjectName,
+        port: &Port,
+    ) -> Option<Target> {
+        let name = of(index, service)?;
+        if !self.are_allowed {
+            return Some(Target::External(External::Forbidden));
+        }
+        let number = match port {
+            Port::Number(number) => *number,
+            Port::Name(name) => {
+                let mut ports = index
+                    .service(service)?
+                    .spec
+                    .as_ref()?
+                    .ports
+                    .iter()
+                    .flatten();
+                ports.find(|it| it.name.as_ref() == Some(name))?.port
+            }
+        };
+        if let Some(other) = in_cluster(name).filter(|it| index.service(it).is_some()) {
+            return Some(Target::Service(other, Port::Number(number)));
+        }
+        let (port, resolved) = (number.try_into().ok()?, self.resolved(&service.namespace));
+        Some(Target::External(External::Host(
+            name.to_owned(),
+            port,
+            resolved,
+        )))
+    }
+
+    fn resolved(&mut self, namespace: &str) -> Arc<Mutex<Resolved>> {
+        if let Some(known) = self.resolved.get(namespace).and_then(Weak::upgrade) {
+            return known;
+        }
+        self.resolved.retain(|_, it| it.strong_count() > 0);
+        let new = Arc::default();
+        self.resolved
+            .insert(namespace.to_owned(), Arc::downgrade(&new));
+        new
+    }
+}
