@@ -11,6 +11,12 @@ network_lab() { # OPTION...
   until kubectl get serviceaccount default > /dev/null 2>&1; do sleep 0.2; done
 }
 node_ip() { kubectl get node "$1" -o jsonpath='{.status.addresses[0].address}'; }
+api_socket() { # at $work/api, which the lab's hosts see too
+  rm -f "$work/api"
+  kubectl proxy --unix-socket "$work/api" > /dev/null &
+  children+=($!)
+  until [[ -S $work/api ]]; do sleep 0.1; done
+}
 
 bench_ingress() {
   local pod node name url traefik=${TRAEFIK:-/var/tmp/caravel-traefik/bin/traefik}
@@ -21,13 +27,16 @@ bench_ingress() {
   kubectl create configmap web --from-file="$work/web.conf" > /dev/null
   kubectl run web --image=nginx:1.23 --port=80 --expose --override-type=strategic --overrides='{"spec": {"volumes": [{"name": "c", "configMap": {"name": "web"}}],
     "containers": [{"name": "web", "resources": {"requests": {"cpu": "1"}}, "volumeMounts": [{"name": "c", "mountPath": "/etc/nginx/conf.d"}]}]}}' > /dev/null
-  kubectl create ingress web --rule='/*=web:80' > /dev/null
+  openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=web -keyout "$work/tls.key" -out "$work/tls.crt" 2> /dev/null
+  kubectl create secret tls web --cert="$work/tls.crt" --key="$work/tls.key" > /dev/null
+  kubectl create ingress web --rule='/*=web:80,tls=web' --annotation=ingress.caravel.io/ssl-redirect=false > /dev/null
   kubectl wait --for=condition=Ready pod/web --timeout=60s > /dev/null
   pod=$(kubectl get pod web -o jsonpath='{.status.podIP}') node=$(node_ip node-1)
   cat > "$work/proxy.conf" << END
 worker_processes $(nproc); pid $work/proxy.pid; events { }
 http { access_log off; keepalive_requests 1000000; upstream pod { server $pod; keepalive 128; keepalive_requests 1000000; }
-  server { listen 8001 reuseport; location / { proxy_pass http://pod; proxy_http_version 1.1; proxy_set_header Connection "";
+  server { listen 8001 reuseport; listen 8443 ssl reuseport; ssl_protocols TLSv1.3; ssl_certificate $work/tls.crt; ssl_certificate_key $work/tls.key;
+    location / { proxy_pass http://pod; proxy_http_version 1.1; proxy_set_header Connection "";
     proxy_set_header Host \$host; proxy_set_header X-Forwarded-For \$remote_addr; proxy_set_header X-Real-IP \$remote_addr;
     proxy_set_header X-Forwarded-Host \$host; proxy_set_header X-Forwarded-Proto \$scheme; proxy_set_header X-Forwarded-Port \$server_port; } } }
 END
@@ -36,15 +45,24 @@ END
   daemon_on node-1 "$traefik" --entrypoints.web.address=:8002 --providers.file.filename="$work/traefik-routes.yaml" --global.checknewversion=false
   echo 'done = function(s, l) print(string.format("{\"per_s\":%.0f,\"p99_ms\":%.2f,\"errors\":%d}", s.requests / s.duration * 1e6, l:percentile(99) / 1e3, s.errors.status)) end' > "$work/wrk.lua"
   for _ in $(rounds); do
-    for name in ours:80 nginx:8001 Traefik:8002; do
+    for name in ours:80 nginx:8001 Traefik:8002 ours-tls:443 nginx-tls:8443; do
       url=http://$node:${name#*:}/
-      on_host server-1 curl -fsS --noproxy '*' --retry 20 --retry-all-errors --retry-delay 1 -o /dev/null "$url" 2> /dev/null || return
+      [[ $name != *-tls:* ]] || url=${url/http/https}
+      on_host server-1 curl -fsSk --noproxy '*' --retry 20 --retry-all-errors --retry-delay 1 -o /dev/null "$url" 2> /dev/null || return
       on_host server-1 wrk -t 1 -c 64 -d 5 -s "$work/wrk.lua" "$url" | grep '"errors":0' >> "$work/proxy-${name%:*}"
     done
   done
   beside 'requests per s' "$work/proxy-ours" "$work/proxy-nginx" per_s '' nginx '>= 1.0 x'
   beside '' "$work/proxy-ours" "$work/proxy-Traefik" per_s '' Traefik '>= 2.0 x'
   for name in nginx Traefik; do beside 'p99, ms' "$work/proxy-ours" "$work/proxy-$name" p99_ms '' $name -; done
+  beside 'with TLS, requests per s' "$work/proxy-ours-tls" "$work/proxy-nginx-tls" per_s '' nginx '>= 1.0 x'
+  kubectl delete ingress web > /dev/null
+  api_socket
+  on_host node-1 python3 "$top/tests/bench/route_change.py" "$work/api" "$node" "$pod" "$work" 10000 > "$work/routes" || return
+  head -n 1 "$work/routes" > "$work/routes-ours"
+  tail -n 1 "$work/routes" > "$work/routes-nginx"
+  beside 'one route changes among 10,000, ms' "$work/routes-ours" "$work/routes-nginx" change_ms '' 'nginx reload' '<= 20 ms'
+  beside 'requests dropped meanwhile' "$work/routes-ours" "$work/routes-nginx" dropped '' 'nginx reload' 0
 }
 
 bench_traffic() {
@@ -77,9 +95,7 @@ bench_traffic() {
 bench_services() {
   section 'Services of 10 endpoints: 10,000 beside 100'
   network_lab --nodes 1 || return
-  kubectl proxy --unix-socket "$work/api" > /dev/null &
-  children+=($!)
-  until [[ -S $work/api ]]; do sleep 0.1; done
+  api_socket
   on_host node-1 python3 "$top/tests/bench/services.py" "$work/api" "$(node_ip node-1)" 100 10000 > "$work/services" || return
   head -n 1 "$work/services" > "$work/services-few"
   tail -n 1 "$work/services" > "$work/services-many"
