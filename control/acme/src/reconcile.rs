@@ -29,6 +29,7 @@ const MAX_EVENTS: usize = 128;
 /// A namespace whose objects take longer than this to read then rests for `PAUSE` times as long.
 const SLOW: Duration = Duration::from_millis(50);
 const PAUSE: u32 = 10;
+const MAX_PAUSE: Duration = Duration::from_secs(10);
 
 const NO_ACCOUNT: &str = "the cluster has no ACME account, so no certificate is ordered. \
     Set acme-directory (such as letsencrypt) and acme-email in each server's config.yaml, and restart it";
@@ -121,7 +122,7 @@ pub async fn reconcile(
     } = caravel_threads::blocking(|| observe(&cluster, namespace, &ca.config, now));
     drop(cluster);
     if started.elapsed() > SLOW {
-        sleep(started.elapsed() * PAUSE).await;
+        sleep(MAX_PAUSE.min(started.elapsed() * PAUSE)).await;
     }
     let mut again = after(now, REPEAT);
     for (_, step) in &mut steps {

@@ -209,6 +209,18 @@ async fn a_proof_that_the_ca_remembers_is_not_accepted() {
         "does not offer a new HTTP-01 challenge",
     );
     assert!(world.secret("shop").is_none());
+
+    // As a leader leaves it that dies before it cleans up.
+    let world = World::new().await;
+    let proved = [("a.test".to_owned(), "valid")];
+    world.ca.state.lock().authorizations = proved.into();
+    world.ingress("shop", "a.test", "").await;
+    has(&world.settle("shop").await, "CertificateIssued");
+    assert_eq!(world.orders().len(), 2);
+    assert_eq!(
+        world.ca.state.lock().authorizations["a.test"],
+        "deactivated"
+    );
 }
 
 #[tokio::test]
@@ -242,6 +254,19 @@ async fn an_order_that_hangs_delays_no_other_namespace_and_counts_after_a_change
         "Next attempt at 2027-01-15T08:01:00Z",
     );
     assert_eq!(world.orders().len(), 21);
+}
+
+#[tokio::test]
+async fn a_namespace_that_is_being_deleted_orders_nothing() {
+    let world = World::new().await;
+    let metadata = json!({"name": "shop", "deletionTimestamp": "2027-01-01T00:00:00Z"});
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+    world.executor.put(&namespace).await.unwrap();
+    world.ingress("shop", "a.test", "").await;
+    assert_eq!(
+        (world.settle("shop").await, world.orders()),
+        Default::default()
+    );
 }
 
 #[tokio::test(start_paused = true)]

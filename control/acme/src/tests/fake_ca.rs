@@ -32,7 +32,8 @@ pub struct State {
     pub renew_at: i64,
     /// Counts every host as proved.
     pub skips_validation: bool,
-    authorizations: BTreeMap<String, &'static str>,
+    /// Their status, by host.
+    pub authorizations: BTreeMap<String, &'static str>,
     certificates: BTreeMap<String, String>,
 }
 

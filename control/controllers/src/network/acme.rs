@@ -5,6 +5,7 @@ use std::sync::Arc;
 use caravel_api::{KeyRange, Kind as _};
 use caravel_ingress_rules::acme::{ANNOTATION, Frontend};
 use caravel_store::{Entry, Index};
+use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::Ingress;
 
 use super::acme_request::Requester;
@@ -30,9 +31,13 @@ fn terms(entry: &Arc<Entry>) -> Vec<String> {
     Vec::from_iter(may_request(entry).then(|| entry.meta.namespace.clone()))
 }
 
-/// The annotated objects of a namespace.
+/// The annotated objects of a namespace. One that is being deleted has none: it could not store a certificate.
 pub fn requesters(cluster: &Cluster, namespace: &str) -> Vec<Requester> {
     static ANNOTATED: Index<Ingress> = Index::of_entry(terms);
+    let own = cluster.entry(&Namespace::resource_type().key("", namespace));
+    if own.is_some_and(|it| it.meta.is_terminating()) {
+        return Vec::new();
+    }
     let ingresses = decoded(cluster.lookup(&ANNOTATED, Some(namespace), namespace));
     let mut all = Vec::from_iter(ingresses.filter_map(|it| of_ingress(cluster, &it)));
     all.extend(gateway::acme::requesters(cluster, &terms, namespace));

@@ -328,3 +328,39 @@ async fn many_references_to_a_large_ca_are_not_all_read() {
     assert!(bundle.unwrap().len() <= 17 << 20);
     assert!(problem.unwrap().message.contains("too many certificates"));
 }
+
+#[tokio::test]
+async fn a_gateway_that_requests_certificates_takes_port_80_only_if_it_is_free() {
+    let mut world = World::new().await;
+    let listener = json!({"name": "https", "port": 8443, "protocol": "HTTPS"});
+    let spec = json!({"gatewayClassName": "caravel", "listeners": [listener]});
+    let metadata = json!({"annotations": {"caravel.io/acme": "true"}});
+    let gateway = json!({"metadata": metadata, "spec": spec});
+    world.put("Gateway infra public", gateway).await;
+    let opens = |world: &World, acme, pools| {
+        let balancer = crate::settings::LoadBalancer {
+            pools,
+            api_address: None,
+            reserved_ports: Vec::new(),
+            node_ports: 30000..=32767,
+        };
+        let settings = Settings {
+            ingress: true,
+            acme,
+            load_balancer: Some(balancer),
+            ..Settings::default()
+        };
+        let key = "infra/Gateway/public";
+        let plan = decide(&CONTROLLER, &world.store.snapshot(), key, &settings);
+        format!("{:?}", plan.actions).contains("\"port-80\"")
+    };
+    assert!(opens(&world, true, Vec::new()));
+    assert!(!opens(&world, false, Vec::new()));
+    let ingress = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+        "metadata": {"namespace": "shop", "name": "web"}, "spec": {"ingressClassName": "caravel"},
+    });
+    world.executor.put(&ingress).await.unwrap();
+    assert!(!opens(&world, true, Vec::new()));
+    assert!(opens(&world, true, vec!["192.0.2.0/24".parse().unwrap()]));
+}
