@@ -20,6 +20,7 @@ use super::replicas::{ReplicaCalculator, Tolerance};
 use super::selection::{AMBIGUOUS, Unselected};
 use super::sleep::{DRAIN, Sleep};
 use super::status::{Draft, is_scaled_to_zero};
+use crate::workload::pods::is_active;
 
 /// The scale of an autoscaler's target.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -72,6 +73,8 @@ pub struct Decision {
     pub rescale: Option<Rescale>,
     pub notes: Vec<Note>,
     pub sleep: Sleep,
+    /// The target is at zero, but has a pod that its controller may yet delete. That one must get no request.
+    has_doomed_pod: bool,
     draft: Draft,
     metrics: Vec<MetricStatus>,
 }
@@ -114,6 +117,7 @@ pub fn decide(
         rescale: None,
         notes: Vec::new(),
         sleep: Sleep::default(),
+        has_doomed_pod: false,
         draft: Draft::of(&seen.hpa, now),
         metrics: Vec::new(),
     };
@@ -137,6 +141,8 @@ pub fn decide(
         .draft
         .condition("AbleToScale", true, "SucceededGetScale", found);
     decision.sleep = sleep(scale.asked == 0);
+    let mut pods = seen.pods.iter().flatten();
+    decision.has_doomed_pod = scale.asked == 0 && pods.any(|pod| is_active(pod));
     if scale.asked > 0 && is_scaled_to_zero(&seen.hpa) {
         decision.draft.scaled_to_zero(false);
     }
@@ -215,7 +221,7 @@ impl Decision {
                 self.draft
                     .condition("AbleToScale", true, "SucceededRescale", &done);
                 self.draft.scaled_to_zero(to == 0);
-                self.sleep.is_asleep &= to == 0;
+                self.sleep.is_asleep &= to == 0 || self.has_doomed_pod;
                 self.draft.found(from, Some(to), metrics);
                 self.notes.push(Note {
                     warning: false,

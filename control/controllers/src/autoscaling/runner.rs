@@ -269,9 +269,10 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     }
     shared.timelines.record(&hpa, &decision, now.as_second());
     tell(shared, &hpa, &decision, &kept.history).await;
+    let is_growing = decision.rescale.as_ref().is_some_and(|it| it.to > 0);
     let next = if kept.draining.is_some() {
         DRAIN
-    } else if decision.sleep.is_asleep && shared.signals.is_in_use(name) {
+    } else if decision.sleep.is_asleep && (shared.signals.is_in_use(name) || is_growing) {
         SIGNAL_GAP
     } else {
         next(&seen, shared.tuning.period, clock::now())

@@ -201,3 +201,18 @@ fn a_metric_that_is_not_known_never_scales_in() {
         }
     }
 }
+
+#[test]
+fn a_wake_up_releases_requests_only_once_the_old_pods_are_deleted() {
+    for (old_pods, is_asleep) in [(0, false), (1, true)] {
+        let mut seen = seen(json!({"minReplicas": 0}), 0, Vec::new());
+        let mut draft = Draft::of(&seen.hpa, now());
+        draft.scaled_to_zero(true);
+        Arc::make_mut(&mut seen.hpa).status = Some(draft.status);
+        (seen.pods, seen.services, seen.is_in_use) = (Ok(pods(old_pods)), vec!["web".into()], true);
+        let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
+        assert_eq!(decision.rescale.as_ref().map(|it| it.to), Some(1));
+        decision.told(Ok(()));
+        assert_eq!(decision.sleep.is_asleep, is_asleep);
+    }
+}
