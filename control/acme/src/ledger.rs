@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use caravel_api::time::after;
+use caravel_ingress_rules::MAX_SECRETS_OF_NAMESPACE;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,7 @@ use crate::config::Config;
 use crate::context::digest;
 use crate::failure::Failure;
 use crate::secret::Leaf;
-use crate::wanted::Wanted;
+use crate::wanted::{MAX_HOSTS_OF_NAMESPACE, Wanted};
 
 pub const MINUTE: i64 = 60;
 pub const HOUR: i64 = 3600;
@@ -24,6 +25,12 @@ const ORDER_WINDOW: i64 = 3 * HOUR;
 const WEEK: i64 = 7 * DAY;
 /// Of one host in an hour. Let's Encrypt allows an account five, so one is left for another namespace.
 const MAX_FAILED_VALIDATIONS: usize = 4;
+/// Certificates for one set of hosts in a week, as Let's Encrypt allows. From the fourth on, each waits as long as it takes to refill one.
+const MAX_DUPLICATES: usize = 5;
+const QUICK_DUPLICATES: usize = 3;
+const DUPLICATE_PAUSE: i64 = 34 * HOUR;
+/// A proof outlasts a gap in its request for this long. An older one could take back a host that has moved.
+const MAX_GAP: i64 = HOUR;
 pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(WEEK.unsigned_abs());
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -32,6 +39,9 @@ pub struct Ledger {
     pub directory: String,
     /// Those that the namespace has proved and still requests. No other gets a certificate for them.
     pub hosts: BTreeSet<String>,
+    /// When it stopped requesting a proved host, by the host's digest. Others may take such a host.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    released: BTreeMap<String, Timestamp>,
     /// Both by the name of the Secret.
     pub issued: BTreeMap<String, Issued>,
     pub backoffs: BTreeMap<String, Backoff>,
@@ -50,6 +60,9 @@ pub struct Issued {
     /// When the CA suggests to renew, and when it is asked again.
     pub renew_at: Option<Timestamp>,
     pub check_at: Timestamp,
+    /// The middle of its lifetime. The Secret cannot tell, because the tenant writes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub half_life: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -73,6 +86,9 @@ struct Order {
     failed: BTreeSet<String>,
     /// From the CA's `Retry-After`.
     retry_at: Option<Timestamp>,
+    /// It got one of the last [`MAX_DUPLICATES`] certificates for its hosts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    issued: bool,
 }
 
 /// The last two labels. Below a suffix such as `co.uk`, that is stricter than the CA's registered domain.
@@ -88,32 +104,70 @@ fn request(wanted: &Wanted) -> String {
 impl Ledger {
     pub fn is_empty(&self) -> bool {
         self.hosts.is_empty()
+            && self.released.is_empty()
             && self.issued.is_empty()
             && self.backoffs.is_empty()
             && self.orders.is_empty()
     }
 
-    /// Drops what no limit needs any more, and what was written by a clock that was far ahead.
-    pub fn prune(&mut self, wanted: &[Wanted], config: &Config, now: Timestamp) {
+    /// Releases the proved hosts that are not requested, and takes back those that are requested again in time.
+    pub fn hold(
+        &mut self,
+        requested: &BTreeSet<&str>,
+        is_taken: impl Fn(&str) -> bool,
+        now: Timestamp,
+    ) {
+        self.released
+            .retain(|_, at| after(*at, MAX_GAP) > now && *at <= after(now, DAY));
+        for host in requested {
+            let key = digest([host]);
+            if self.released.contains_key(&key) && !is_taken(host) {
+                self.released.remove(&key);
+                self.hosts.insert((*host).to_owned());
+            }
+        }
+        self.hosts.retain(|host| {
+            let is_requested = requested.contains(host.as_str());
+            if !is_requested && self.released.len() < MAX_HOSTS_OF_NAMESPACE {
+                self.released.insert(digest([host]), now);
+            }
+            is_requested
+        });
+    }
+
+    /// Drops what no limit needs any more, and what was written by a clock that was far ahead. `leaf` reads a Secret's certificate.
+    pub fn prune(
+        &mut self,
+        wanted: &[Wanted],
+        leaf: impl Fn(&str) -> Option<Leaf>,
+        config: &Config,
+        now: Timestamp,
+    ) {
         if self.directory != config.directory.as_str() {
             *self = Self {
                 directory: config.directory.to_string(),
                 hosts: std::mem::take(&mut self.hosts),
+                released: std::mem::take(&mut self.released),
                 ..Self::default()
             };
         }
-        let hosts = BTreeSet::from_iter(wanted.iter().flat_map(|it| it.hosts.keys()));
         let secrets = BTreeMap::from_iter(wanted.iter().map(|it| (&it.secret, it)));
         let tomorrow = after(now, DAY);
-        self.hosts.retain(|host| hosts.contains(host));
-        self.issued
-            .retain(|secret, it| secrets.contains_key(secret) && it.at <= tomorrow);
+        let mut unwanted = 0;
+        self.issued.retain(|secret, issued| {
+            if secrets.contains_key(secret) {
+                return issued.at <= tomorrow;
+            }
+            let is_stored = leaf(secret).is_some_and(|it| it.id == issued.id && it.not_after > now);
+            unwanted += usize::from(is_stored);
+            is_stored && unwanted <= MAX_SECRETS_OF_NAMESPACE
+        });
         self.backoffs.retain(|secret, backoff| {
             let is_same = |wanted: &&Wanted| request(wanted) == backoff.request;
             secrets.get(secret).is_some_and(is_same) && backoff.until <= after(tomorrow, WEEK)
         });
         self.orders.retain(|order| {
-            let window = if order.domains.is_empty() {
+            let window = if order.domains.is_empty() && !order.issued {
                 ORDER_WINDOW
             } else {
                 WEEK
@@ -147,6 +201,7 @@ impl Ledger {
             );
             limits.push((at, why));
         }
+        limits.extend(self.duplicate_limit(wanted));
         for host in wanted.hosts.keys() {
             let (own, parent) = (digest([host]), digest([domain(host)]));
             let failed = self.room_at(MAX_FAILED_VALIDATIONS, HOUR, |it| it.failed.contains(&own));
@@ -164,6 +219,28 @@ impl Ledger {
             }
         }
         limits.into_iter().max().filter(|(at, _)| *at > now)
+    }
+
+    /// It ends when the Secret's certificate is due, so it never delays a renewal.
+    fn duplicate_limit(&self, wanted: &Wanted) -> Option<(Timestamp, String)> {
+        let hosts = wanted.hosts_digest();
+        let is_same = |order: &Order| order.issued && order.hosts == hosts;
+        let quick = self.room_at(QUICK_DUPLICATES, WEEK, is_same)?;
+        let paused = self.room_at(1, DUPLICATE_PAUSE, is_same)?.min(quick);
+        let full = self.room_at(MAX_DUPLICATES, WEEK, is_same);
+        let until = full.map_or(paused, |at| at.max(paused));
+        let issued = self
+            .issued
+            .get(&wanted.secret)
+            .filter(|it| it.hosts == hosts);
+        let due = issued
+            .into_iter()
+            .flat_map(|it| [it.half_life, it.renew_at]);
+        let count = self.orders.iter().filter(|order| is_same(order)).count();
+        let why = format!(
+            "this namespace got {count} certificates for the same hosts in a week, and CAs allow about {MAX_DUPLICATES}. Keep the Secret instead of deleting it"
+        );
+        Some((due.flatten().fold(until, Timestamp::min), why))
     }
 
     /// When fewer than `max` of the orders that count are within the window.
@@ -197,12 +274,22 @@ impl Ledger {
     /// The CA has issued the certificate of the last order, whether or not it can be stored.
     pub fn record_issued(&mut self, wanted: &Wanted, leaf: &Leaf, now: Timestamp) {
         self.hosts.extend(wanted.hosts.keys().cloned());
+        let hosts = wanted.hosts_digest();
+        if let Some(order) = self.orders.last_mut() {
+            order.issued = true;
+        }
+        let newest_first = self.orders.iter_mut().rev();
+        let same = newest_first.filter(|order| order.issued && order.hosts == hosts);
+        for order in same.skip(MAX_DUPLICATES) {
+            order.issued = false;
+        }
         let issued = Issued {
             at: now,
-            hosts: wanted.hosts_digest(),
+            hosts,
             id: leaf.id.clone(),
             renew_at: None,
             check_at: now,
+            half_life: Some(after(leaf.not_before, leaf.lifetime() / 2)),
         };
         self.issued.insert(wanted.secret.clone(), issued);
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use caravel_api::time::after;
 use caravel_api::{ApiError, ObjectName};
-use caravel_controllers::network::acme::{ingress_owner, requesters};
+use caravel_controllers::network::acme::{gateway_owners, ingress_owner, requesters};
 use caravel_controllers::{Cluster, EventRecord};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
@@ -17,7 +17,7 @@ use crate::issuance::{Issuance, check_renewal};
 use crate::ledger::{Ledger, MINUTE};
 use crate::plan::{self, Step};
 use crate::records::{self, Record};
-use crate::secret;
+use crate::secret::{self, Content};
 use crate::wanted::{self, NOT_OWNED, Owner, Ownership, PENDING, Wanted};
 
 /// Events expire after an hour, and the clock may be corrected.
@@ -62,19 +62,36 @@ struct Observed {
 }
 
 fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) -> Observed {
-    let ownership = |host: &str| Ownership {
-        ingress: owner(ingress_owner(cluster, host).iter(), namespace),
-        certificate: owner(records::holders(cluster, host), namespace),
-    };
-    let (wanted, events) = wanted::collect(&requesters(cluster, namespace), ownership);
+    let requesters = requesters(cluster, namespace);
     let record = Record::ledger(cluster, namespace);
     let mut ledger: Ledger = record.read();
-    ledger.prune(&wanted, config, now);
-    let step = |wanted: Wanted| {
-        let stored = cluster.get::<Secret>(&ObjectName::new(namespace, &wanted.secret));
+    let is_held = |host: &str| records::holders(cluster, host).any(|it| it != namespace);
+    let is_taken = |host: &str| is_held(host) || records::is_challenged(cluster, host);
+    ledger.hold(&wanted::requested(&requesters), is_taken, now);
+    let ownership = |host: &str| Ownership {
+        ingress: owner(ingress_owner(cluster, host).iter(), namespace),
+        gateway: owner(gateway_owners(cluster, host).iter(), namespace),
+        certificate: if ledger.hosts.contains(host) {
+            Owner::Own
+        } else if is_held(host) {
+            Owner::Other
+        } else {
+            Owner::Nobody
+        },
+    };
+    let (wanted, events) = wanted::collect(&requesters, ownership);
+    let content = |name: &str| {
+        let stored = cluster.get::<Secret>(&ObjectName::new(namespace, name));
         let stored = stored.unwrap_or_else(|_| Some(Secret::default().into()));
-        let content = secret::content(stored.as_deref(), config.directory.as_str());
-        let step = plan::next(&wanted, &content, &ledger, config, now);
+        secret::content(stored.as_deref(), config.directory.as_str())
+    };
+    let leaf = |name: &str| match content(name) {
+        Content::Certificate(leaf) => Some(leaf),
+        _ => None,
+    };
+    ledger.prune(&wanted, leaf, config, now);
+    let step = |wanted: Wanted| {
+        let step = plan::next(&wanted, &content(&wanted.secret), &ledger, config, now);
         (wanted, step)
     };
     let steps = wanted.into_iter().map(step).collect();

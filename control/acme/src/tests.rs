@@ -1,6 +1,7 @@
 //! Whole orders, with an in-memory cluster and a fake CA. `tests/e2e/ingress/acme.sh` has the real ones.
 
 mod fake_ca;
+mod tenants;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -82,6 +83,10 @@ impl World {
 
     async fn ingress(&self, namespace: &str, host: &str, retry: &str) {
         let annotations = json!({"caravel.io/acme": "true", "caravel.io/acme-retry": retry});
+        self.annotated_ingress(namespace, host, annotations).await;
+    }
+
+    async fn annotated_ingress(&self, namespace: &str, host: &str, annotations: Value) {
         let ingress = json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
             "metadata": {"namespace": namespace, "name": "web", "uid": namespace, "annotations": annotations},

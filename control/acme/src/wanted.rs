@@ -14,7 +14,7 @@ use crate::context::{IDENTITY, digest};
 
 /// Let's Encrypt's limit.
 const MAX_HOSTS: usize = 100;
-const MAX_HOSTS_OF_NAMESPACE: usize = 2048;
+pub const MAX_HOSTS_OF_NAMESPACE: usize = 2048;
 /// Of one host, and objects that get the events of one certificate.
 const MAX_SHARERS: usize = 4;
 /// Of one object.
@@ -48,6 +48,8 @@ pub enum Owner {
 pub struct Ownership {
     /// By the routing table.
     pub ingress: Owner,
+    /// By a listener or a route that named it before any Ingress did.
+    pub gateway: Owner,
     /// By having proved it to the CA, and still requesting it.
     pub certificate: Owner,
 }
@@ -78,6 +80,16 @@ impl Wanted {
             self.retry = digest([&self.retry, &requester.retry]);
         }
     }
+}
+
+/// The hosts that the objects name, whether or not they can have them now.
+pub fn requested(requesters: &[Requester]) -> BTreeSet<&str> {
+    let mut all = Vec::from_iter(requesters);
+    // So the bound leaves out no host that `collect` takes.
+    all.sort_by_key(|it| it.refusal.is_some() || !it.is_served);
+    let secrets = all.into_iter().flat_map(|it| &it.secrets);
+    let hosts = secrets.flat_map(|(_, hosts)| hosts).map(String::as_str);
+    hosts.take(MAX_HOSTS_OF_NAMESPACE).collect()
 }
 
 /// An event's reason and message.
@@ -151,15 +163,18 @@ fn name_problem(secret: &str, host: &str, is_full: bool) -> Option<Problem> {
     }
 }
 
-/// A Gateway has its own address, so one that has proved a host keeps it when another namespace's Ingress names it later.
+/// A proof comes first, then the earliest claim: on the nodes' addresses, the CA's request reaches whoever asks.
 fn ownership_problem(requester: &Requester, host: &str, owners: Ownership) -> Option<Problem> {
     let is_ingress = requester.object.kind.as_deref() == Some("Ingress");
-    let shares_ports = is_ingress || requester.frontend == Ok(Frontend::Ingress);
-    let why = match (owners.ingress, owners.certificate) {
-        (_, Owner::Other) => "another namespace has a certificate for it",
-        (Owner::Other, Owner::Own) if !shares_ports => return None,
-        (Owner::Other, _) => "an Ingress of another namespace has it",
-        (Owner::Nobody, _) if is_ingress => "no rule serves it; add one with this host",
+    let by_ingress = "an Ingress of another namespace has it";
+    let why = match (owners.certificate, owners.gateway, owners.ingress) {
+        (Owner::Other, ..) => "another namespace has a certificate for it",
+        (.., Owner::Other) if is_ingress => by_ingress,
+        (.., Owner::Nobody) if is_ingress => "no rule serves it; add one with this host",
+        (Owner::Nobody, Owner::Other, _) => {
+            "a Gateway or route of another namespace named it first"
+        }
+        (Owner::Nobody, Owner::Nobody, Owner::Other) => by_ingress,
         _ => return None,
     };
     Some((NOT_OWNED, format!("{host} gets no certificate: {why}")))
@@ -196,7 +211,7 @@ mod tests {
             ("Gateway", own_address(), "a.test", Nobody, Nobody, ""),
             ("Gateway", own_address(), "a.test", Other, Nobody, "an Ingress of another namespace"),
             ("Gateway", own_address(), "a.test", Other, Own, ""),
-            ("Gateway", Frontend::Ingress, "a.test", Other, Own, "an Ingress of another namespace"),
+            ("Gateway", Frontend::Ingress, "a.test", Other, Own, ""),
             ("Gateway", own_address(), "a.test", Nobody, Other, "another namespace has a certificate"),
             ("Gateway", own_address(), "A.test.", Nobody, Nobody, "is not a DNS name"),
             ("Ingress", Frontend::Ingress, "*.test", Own, Nobody, "cannot prove a wildcard"),
@@ -205,6 +220,7 @@ mod tests {
             let requester = requester(kind, frontend, vec![("tls".into(), vec![host.into()])]);
             let (wanted, events) = collect(&[requester], |_| Ownership {
                 ingress,
+                gateway: Nobody,
                 certificate,
             });
             let said = String::from_iter(events.iter().map(ToString::to_string));
@@ -223,6 +239,7 @@ mod tests {
     fn requested_hosts_and_secrets_are_bounded() {
         let own = |_: &str| Ownership {
             ingress: Own,
+            gateway: Nobody,
             certificate: Nobody,
         };
         for (secrets, hosts, expected) in [

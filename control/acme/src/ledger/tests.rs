@@ -23,7 +23,7 @@ fn orders(minutes: i64, request: impl Fn(i64) -> Wanted, failure: Option<&Failur
     let (mut ledger, mut placed) = (Ledger::default(), 0);
     for minute in 0..minutes {
         let (wanted, now) = (request(minute), at(minute * MINUTE));
-        ledger.prune(std::slice::from_ref(&wanted), &config(), now);
+        ledger.prune(std::slice::from_ref(&wanted), |_| None, &config(), now);
         if ledger.limit(&wanted, &config(), now).is_some() {
             continue;
         }
@@ -91,7 +91,7 @@ fn the_stored_ledger_is_read_whole_and_still_limits() {
     let stored = include_str!("../../../../tests/upgrade/acme/ledger.json");
     let mut ledger: Ledger = serde_json::from_str(stored).unwrap();
     let requests = [wanted("web", &["a.test"]), wanted("shop", &["b.test"])];
-    ledger.prune(&requests, &config(), at(60));
+    ledger.prune(&requests, |_| None, &config(), at(60));
     let expected: serde_json::Value = stored.parse().unwrap();
     assert_eq!(serde_json::to_value(&ledger).unwrap(), expected);
     assert!(ledger.is_renewal(&requests[0]));
@@ -100,7 +100,74 @@ fn the_stored_ledger_is_read_whole_and_still_limits() {
         .map(|it| ledger.limit(it, &config(), at(60)).map(|it| it.0));
     assert_eq!(limits, [None, Some(at(HOUR))]);
     // As after a clock that was years ahead.
-    ledger.prune(&requests, &config(), at(-400 * DAY));
+    ledger.prune(&requests, |_| None, &config(), at(-400 * DAY));
     assert_eq!(ledger.limit(&requests[1], &config(), at(-400 * DAY)), None);
     assert!(ledger.backoffs.is_empty());
+}
+
+#[test]
+fn duplicates_are_limited_and_renewals_are_not() {
+    // The certificate's lifetime, the CA's suggestion, how often each Secret wants a new one, and the hours at which one is issued.
+    for (lifetime, suggested, secrets, every, expected) in [
+        (90 * DAY, None, &["a"][..], 1, &[0, 1, 2, 36, 70, 168][..]),
+        (90 * DAY, None, &["a", "b"], 1, &[0, 0, 1, 35, 69, 168]),
+        (160 * HOUR, None, &["a"], 1, &[0, 1, 2, 36, 70, 150]),
+        (
+            2 * DAY,
+            None,
+            &["a"],
+            24,
+            &[0, 24, 48, 72, 96, 120, 144, 168],
+        ),
+        (
+            4 * DAY,
+            None,
+            &["a", "b"],
+            48,
+            &[0, 0, 48, 48, 96, 96, 144, 144],
+        ),
+        (
+            90 * DAY,
+            Some(DAY),
+            &["a"],
+            24,
+            &[0, 24, 48, 72, 96, 120, 144, 168],
+        ),
+    ] {
+        let requests = Vec::from_iter(secrets.iter().map(|it| wanted(it, &["a.test"])));
+        let (mut ledger, mut hours) = (Ledger::default(), Vec::new());
+        for hour in (0..=168).step_by(every) {
+            let now = at(hour * HOUR);
+            ledger.prune(&requests, |_| None, &config(), now);
+            for wanted in &requests {
+                if ledger.limit(wanted, &config(), now).is_some() {
+                    continue;
+                }
+                let leaf = Leaf {
+                    hosts: [].into(),
+                    not_before: now,
+                    not_after: after(now, lifetime),
+                    id: None,
+                };
+                ledger.begin(wanted, None, now);
+                ledger.record_issued(wanted, &leaf, now);
+                let issued = ledger.issued.get_mut(&wanted.secret).unwrap();
+                issued.renew_at = suggested.map(|it| after(now, it));
+                hours.push(hour);
+            }
+        }
+        assert_eq!(hours, expected, "{lifetime} {secrets:?}");
+    }
+}
+
+#[test]
+fn stored_duplicates_and_released_hosts_are_read_whole() {
+    let stored = include_str!("../../../../tests/upgrade/acme/ledger-duplicates.json");
+    let mut ledger: Ledger = serde_json::from_str(stored).unwrap();
+    let expected: serde_json::Value = stored.parse().unwrap();
+    assert_eq!(serde_json::to_value(&ledger).unwrap(), expected);
+    let limit = ledger.limit(&wanted("web", &["a.test"]), &config(), at(60));
+    assert_eq!(limit.unwrap().0, at(34 * HOUR));
+    ledger.hold(&["a.test", "b.test"].into(), |_| false, at(60));
+    assert_eq!(Vec::from_iter(ledger.hosts), ["a.test"]);
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use caravel_api::{KeyRange, Kind as _};
 use caravel_ingress_rules::acme::{ANNOTATION, Frontend};
+use caravel_ingress_rules::claims::{Claim, Rank};
 use caravel_store::{Entry, Index};
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::Ingress;
@@ -48,6 +49,19 @@ pub fn requesters(cluster: &Cluster, namespace: &str) -> Vec<Requester> {
 pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
     let routes = cluster.view::<Routes>();
     routes.0.namespace_of(host).map(str::to_owned)
+}
+
+/// The namespaces whose Gateway or route named a host first. Empty if none names it, or the Ingress that owns it was earlier.
+pub fn gateway_owners(cluster: &Cluster, host: &str) -> Vec<String> {
+    let routes = cluster.view::<Routes>();
+    let owner = routes.0.namespace_of(host);
+    let ingress = owner.and_then(|owner| routes.0.inherited(owner, Claim::Host(host)));
+    match gateway::claims::first(cluster, host) {
+        Some((revision, owners)) if ingress.is_none_or(|it| Rank::Revision(revision) < it) => {
+            owners
+        }
+        _ => Vec::new(),
+    }
 }
 
 fn of_ingress(cluster: &Cluster, ingress: &Ingress) -> Option<Requester> {

@@ -5,6 +5,7 @@
 
 pub(super) mod acme;
 mod backend_tls;
+pub(super) mod claims;
 mod class;
 mod condition;
 pub(super) mod configs;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use caravel_api::{ObjectName, names};
+use caravel_api::{ObjectName, Revision, names};
 use caravel_gateway::budget::{self, BUDGET, MAX_JSON};
 use caravel_gateway::config::{self, Config};
 use caravel_ingress_rules::gateways::{self, LABEL, NAMESPACE, SECRETS};
@@ -18,6 +18,11 @@ use crate::engine::action::Action;
 
 /// The key of the data that names the object, as the controller's key.
 const SOURCE: &str = "source";
+/// The key of the data that has, as JSON for each hostname, the revision at which it was first published.
+const CLAIMS: &str = "claims";
+/// As upstream's CRDs allow. A looser CRD must not overfill the ConfigMap.
+const MAX_HOSTNAMES: usize = 64;
+const MAX_LENGTH: usize = 253;
 /// Nothing wakes an object when its namespace has room again.
 pub const RETRY_SECONDS: i64 = 30;
 
@@ -172,6 +177,30 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
     }
 }
 
+pub fn recorded_claims(stored: Option<&ConfigMap>) -> BTreeMap<String, u64> {
+    let json = stored.and_then(|it| it.data.as_ref()?.get(CLAIMS));
+    json.and_then(|json| serde_json::from_str(json).ok())
+        .unwrap_or_default()
+}
+
+/// The value of [`CLAIMS`]. Hostnames that `stored` has keep their revisions.
+fn record_claims(config: &Config, stored: Option<&ConfigMap>, now: Revision) -> String {
+    let hostnames: BTreeSet<&String> = match config {
+        Config::Gateway(gateway) => {
+            let listeners = gateway.ports.iter().flat_map(|port| &port.listeners);
+            listeners.map(|listener| &listener.hostname).collect()
+        }
+        Config::Route(route) => route.hostnames.iter().collect(),
+    };
+    let earlier = recorded_claims(stored);
+    let claims = hostnames
+        .into_iter()
+        .filter(|hostname| (1..=MAX_LENGTH).contains(&hostname.len()))
+        .take(MAX_HOSTNAMES)
+        .map(|hostname| (hostname, earlier.get(hostname).copied().unwrap_or(now.0)));
+    serde_json::to_string(&BTreeMap::from_iter(claims)).unwrap_or_default()
+}
+
 /// Creates, updates or deletes the ConfigMap of an object.
 pub fn publish(
     cluster: &Cluster,
@@ -191,6 +220,8 @@ pub fn publish(
             serde_json::to_string(config).unwrap_or_default(),
         ),
     ]);
+    let claims = record_claims(config, stored.as_deref(), cluster.revision());
+    data.insert(CLAIMS.to_owned(), claims);
     if let Config::Gateway(gateway) = config {
         data.insert(
             SECRETS.to_owned(),

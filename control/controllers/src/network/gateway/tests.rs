@@ -364,3 +364,31 @@ async fn a_gateway_that_requests_certificates_takes_port_80_only_if_it_is_free()
     assert!(!opens(&world, true, Vec::new()));
     assert!(opens(&world, true, vec!["192.0.2.0/24".parse().unwrap()]));
 }
+
+#[tokio::test]
+async fn a_host_is_claimed_from_when_it_is_named_whatever_the_age_of_the_object() {
+    let mut world = World::new().await;
+    for (gateway, hostnames, expected) in [
+        ("Gateway old web", &["other.example"][..], None),
+        ("Gateway new web", &["bank.example"], Some("new")),
+        ("Gateway old web", &["bank.example"], Some("new")),
+        (
+            "Gateway new web",
+            &["a.example", "bank.example"],
+            Some("new"),
+        ),
+        ("Gateway new web", &["a.example"], Some("old")),
+        ("Gateway new web", &["bank.example"], Some("old")),
+    ] {
+        let listener = |it| json!({"name": it, "hostname": it, "port": 80, "protocol": "HTTP"});
+        let listeners = Value::from_iter(hostnames.iter().map(listener));
+        let spec = json!({"gatewayClassName": "caravel", "listeners": listeners});
+        world.put(gateway, json!({"spec": spec})).await;
+        let first = super::claims::first(&world.store.snapshot().into(), "bank.example");
+        let owner = first.as_ref().map(|(_, namespaces)| namespaces[0].as_str());
+        assert_eq!(owner, expected, "{gateway} {hostnames:?}");
+    }
+    world.route("a.test", json!([{}])).await;
+    let first = super::claims::first(&world.store.snapshot().into(), "a.test");
+    assert_eq!(first.unwrap().1, ["infra", "shop"]);
+}

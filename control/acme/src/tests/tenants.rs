@@ -1,0 +1,222 @@
+//! Histories of two tenants, `a` and `b`, that want one host. An Ingress of a third has the nodes' port 80.
+
+use caravel_api::Kind as _;
+use caravel_store::{Change, Expect, Txn};
+
+use super::*;
+
+const GROUP: &str = "gateway.networking.k8s.io";
+const HOST: &str = "www.shop.test";
+const ISSUED: &str = "CertificateIssued";
+const HELD: &str = "another namespace has a certificate for it";
+const NAMED: &str = "a Gateway or route of another namespace named it first";
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    /// A namespace's object for [`HOST`], with this value of the annotation. It keeps its rank until it is deleted.
+    Ingress(&'static str, &'static str),
+    Gateway(&'static str, &'static str),
+    /// A Gateway without the annotation: its namespace, its hostname, and whether it is on the nodes' addresses.
+    Listener(&'static str, &'static str, bool),
+    /// A route for [`HOST`]: its namespace and that of its Gateway.
+    Route(&'static str, &'static str),
+    DeleteIngress(&'static str),
+    DeleteSecret(&'static str),
+    /// Sets the clock.
+    At(i64),
+    /// The namespace's events have this text, or there is none.
+    Gets(&'static str, &'static str),
+}
+use Step::{At, DeleteIngress, DeleteSecret, Gateway, Gets, Ingress, Listener, Route};
+
+impl World {
+    async fn put(&self, object: Value) {
+        self.executor.put(&object).await.unwrap();
+    }
+
+    async fn delete(&self, key: caravel_api::Key) {
+        let expect = Expect::Any;
+        let deletion = Txn::new().with(Change::Delete { key, expect });
+        self.store.commit(deletion).await.unwrap();
+    }
+
+    /// As the Gateway controller publishes it.
+    async fn publish(&self, namespace: &str, kind: &str, config: Value, claims: Value) {
+        let labels = json!({"gateway.caravel.io/config": "any"});
+        let name = format!("{}.{namespace}.web", kind.to_lowercase());
+        self.put(json!({
+            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": "kube-system", "name": name, "labels": labels},
+            "data": {"source": format!("{namespace}/{kind}/web"), "config": config.to_string(), "claims": claims.to_string()},
+        }))
+        .await;
+    }
+
+    async fn gateway(&self, namespace: &str, host: &str, acme: &str, on_nodes: bool, rank: usize) {
+        let listener = json!({"name": "https", "port": 8443, "protocol": "HTTPS", "hostname": host, "tls": {"certificateRefs": [{"name": "tls"}]}});
+        self.put(json!({
+            "apiVersion": format!("{GROUP}/v1"), "kind": "Gateway",
+            "metadata": {"namespace": namespace, "name": "web", "uid": format!("gateway-{namespace}"), "annotations": {"caravel.io/acme": acme}},
+            "spec": {"gatewayClassName": "caravel", "listeners": [listener]},
+        }))
+        .await;
+        let owner = json!({"apiVersion": format!("{GROUP}/v1"), "kind": "Gateway", "name": "web", "uid": format!("gateway-{namespace}"), "controller": true});
+        let (reason, message) = if on_nodes {
+            ("NodeAddresses", "192.0.2.1. Ports: TCP/8443.")
+        } else {
+            ("PoolAddress", "192.0.2.1.")
+        };
+        let condition = json!({"type": "caravel.io/LoadBalancer", "status": "True", "reason": reason, "message": message, "lastTransitionTime": "2027-01-01T00:00:00Z"});
+        self.put(json!({
+            "apiVersion": "v1", "kind": "Service",
+            "metadata": {"namespace": namespace, "name": "web-caravel", "ownerReferences": [owner], "annotations": {"gateway.caravel.io/managed-keys": ""}},
+            "spec": {"type": "LoadBalancer", "ports": [{"port": 8443, "nodePort": 30000}]},
+            "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}, "conditions": [condition]},
+        }))
+        .await;
+        let config = json!({"gateway": {"name": ObjectName::new(namespace, "web")}});
+        self.publish(namespace, "Gateway", config, json!({host: rank}))
+            .await;
+    }
+}
+
+async fn play(steps: &[Step]) -> Result<World, String> {
+    let world = World::new().await;
+    let names =
+        json!({"plural": "gateways", "singular": "gateway", "kind": "Gateway", "listKind": "List"});
+    let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+    let conditions =
+        ["Established", "NamesAccepted"].map(|it| json!({"type": it, "status": "True"}));
+    let crd = json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": format!("gateways.{GROUP}"), "uid": "gateways"},
+        "spec": {"group": GROUP, "scope": "Namespaced", "names": names, "versions": [version]},
+        "status": {"acceptedNames": names, "conditions": conditions},
+    });
+    world.put(crd).await;
+    world.ingress("third", "third.test", "").await;
+    let mut ranks = std::collections::HashMap::new();
+    for (index, step) in steps.iter().enumerate() {
+        match *step {
+            Ingress(namespace, acme) => {
+                let rank = ranks.entry((namespace, "Ingress")).or_insert(index);
+                let annotations = json!({"caravel.io/acme": acme, "caravel.io/ingress-claims": format!("r{rank}x1")});
+                world.annotated_ingress(namespace, HOST, annotations).await;
+            }
+            Gateway(namespace, acme) => {
+                let rank = *ranks.entry((namespace, "Gateway")).or_insert(index);
+                world.gateway(namespace, HOST, acme, true, rank).await;
+            }
+            Listener(namespace, host, on_nodes) => {
+                world
+                    .gateway(namespace, host, "false", on_nodes, index)
+                    .await;
+            }
+            Route(namespace, parent) => {
+                let config =
+                    json!({"route": {"parents": [{"gateway": ObjectName::new(parent, "web")}]}});
+                let claims = json!({HOST: index});
+                world.publish(namespace, "HTTPRoute", config, claims).await;
+            }
+            DeleteIngress(namespace) => {
+                ranks.remove(&(namespace, "Ingress"));
+                let kind = k8s_openapi::api::networking::v1::Ingress::resource_type();
+                world.delete(kind.key(namespace, "web")).await;
+            }
+            DeleteSecret(namespace) => {
+                let key = Secret::resource_type().key(namespace, "tls");
+                world.delete(key).await;
+            }
+            At(seconds) => world.set_time(seconds),
+            Gets(namespace, expected) => {
+                let said = world.settle(namespace).await;
+                let is_expected = |line: &str| !expected.is_empty() && line.contains(expected);
+                if !said.contains(expected) || !said.lines().all(is_expected) {
+                    return Err(format!("step {index}, {step:?}: {said:?}"));
+                }
+            }
+        }
+    }
+    Ok(world)
+}
+
+async fn check(histories: &[&[Step]]) {
+    let mut failures = Vec::new();
+    for (row, steps) in histories.iter().enumerate() {
+        let failure = Box::pin(play(steps)).await.err();
+        failures.extend(failure.map(|why| format!("row {row}, {why}")));
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[tokio::test]
+#[rustfmt::skip] // a table
+async fn a_proved_host_stays_with_the_namespace_that_requests_it() {
+    check(&[
+        &[Gateway("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), Gets("a", ""), Gets("b", HELD), At(71 * DAY), Gets("a", ISSUED)],
+        &[Ingress("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), Ingress("a", "True"), Gets("a", "must be true or false"), Gets("b", HELD)],
+        // It is moved.
+        &[Ingress("a", "true"), Gets("a", ISSUED), Ingress("b", "true"), DeleteIngress("a"), Gets("a", ""), Gets("b", ISSUED), Gateway("a", "true"), Gets("a", HELD)],
+    ]).await;
+}
+
+#[tokio::test]
+#[rustfmt::skip] // a table
+async fn an_unproved_host_goes_to_the_namespace_that_named_it_first() {
+    check(&[
+        &[Gateway("a", "false"), Gateway("b", "true"), Gets("b", NAMED), Gateway("a", "true"), Gets("a", ISSUED)],
+        &[Gateway("a", "false"), Ingress("b", "true"), Gets("b", NAMED), Gateway("a", "true"), Gets("a", ISSUED)],
+        &[Ingress("a", "false"), Gateway("b", "true"), Gets("b", "an Ingress of another namespace"), Ingress("a", "true"), Gets("a", ISSUED)],
+        &[Listener("a", "", true), Route("a", "a"), Gateway("b", "true"), Gets("b", NAMED)],
+        // A route names a host for its Gateway's namespace too.
+        &[Listener("a", "", true), Route("b", "a"), Gateway("a", "true"), Gets("a", ISSUED)],
+        &[Listener("a", "*.shop.test", true), Ingress("b", "true"), Gets("b", NAMED)],
+        &[Ingress("b", "true"), Listener("a", "*.shop.test", true), Gets("b", ISSUED)],
+        // These reserve nothing.
+        &[Listener("a", "*.shop.test", false), Ingress("b", "true"), Gets("b", ISSUED)],
+        &[Listener("a", "*.test", true), Ingress("b", "true"), Gets("b", ISSUED)],
+        &[Listener("a", "", true), Ingress("b", "true"), Gets("b", ISSUED)],
+        &[Gateway("a", "false"), Ingress("b", "true"), Listener("a", "other.test", true), Gets("b", ISSUED)],
+    ]).await;
+}
+
+#[tokio::test]
+#[rustfmt::skip] // a table
+async fn a_gap_in_a_request_keeps_the_proof_and_the_time_of_renewal() {
+    let issued = [Ingress("a", "true"), Gets("a", ISSUED), Gateway("b", "false")];
+    // Without the CA's suggestion, it would be renewed on day 60.
+    let kept = [Ingress("a", "true"), Gets("a", ""), Gateway("b", "true"), Gets("b", HELD), At(65 * DAY), Gets("a", ""), At(71 * DAY), Gets("a", ISSUED)];
+    let history = |gap: &[Step]| [&issued, gap, &kept].concat();
+    check(&[
+        &history(&[Ingress("a", "True"), Gets("a", "must be true or false")]),
+        &history(&[Ingress("a", "false"), Gets("a", "")]),
+        &history(&[DeleteIngress("a"), Gets("a", ""), At(HOUR - 1), Gets("a", "")]),
+        // An old certificate does not take a host back.
+        &[Ingress("a", "true"), Gets("a", ISSUED), DeleteIngress("a"), Gets("a", ""), Ingress("b", "false"), At(HOUR), Gateway("a", "true"), Gets("a", "an Ingress of another namespace")],
+        &[Ingress("a", "true"), Gets("a", ISSUED), DeleteIngress("a"), Gets("a", ""), At(65 * DAY), Gets("a", ""), Ingress("a", "true"), Gets("a", "")],
+    ]).await;
+}
+
+#[tokio::test]
+#[rustfmt::skip] // a table
+async fn deleting_a_secret_again_and_again_is_delayed() {
+    let again = [DeleteSecret("a"), Gets("a", ISSUED)];
+    let thrice = [[Ingress("a", "true"), Gets("a", ISSUED)], again, again].concat();
+    let delayed = Gets("a", "CertificateDelayed: Secret tls: this namespace got 3 certificates for the same hosts");
+    let history = |rest: &[Step]| [&thrice, rest].concat();
+    check(&[
+        &history(&[DeleteSecret("a"), delayed, At(34 * HOUR - 1), delayed, At(34 * HOUR), Gets("a", ISSUED)]),
+        &history(&[DeleteSecret("a"), DeleteIngress("a"), At(DAY), Gets("a", ""), Ingress("a", "true"), delayed]),
+    ]).await;
+}
+
+#[tokio::test]
+async fn a_stored_claim_keeps_its_rank() {
+    let stored = include_str!("../../../../tests/upgrade/acme/claims.json");
+    for (rank, expected) in [("r811x1", ISSUED), ("r813x1", NAMED)] {
+        let world = World::new().await;
+        world.put(stored.parse().unwrap()).await;
+        let annotations = json!({"caravel.io/acme": "true", "caravel.io/ingress-claims": rank});
+        world.annotated_ingress("b", "a.test", annotations).await;
+        has(&world.settle("b").await, expected);
+    }
+}
