@@ -28,8 +28,8 @@ const SEGMENT: usize = 32;
 /// A port of a Service, with its counters.
 const BACKEND: usize = 1408;
 const SECRET: usize = 256;
-/// With another controller's annotation, a path may be a pattern or a canary's, and its host have one.
-const ANNOTATED_PATH: usize = 192;
+/// With another controller's annotation, a path may be a pattern or a canary's, or be guarded, and so may its host.
+const ANNOTATED_PATH: usize = 512;
 /// Twice the largest compiled expression.
 const REGEX: usize = 32 << 10;
 

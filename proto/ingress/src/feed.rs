@@ -54,6 +54,18 @@ mod tests {
     use serde_json::{json, to_value};
 
     #[test]
+    fn the_lines_of_a_release_are_read_and_written_unchanged() {
+        let stored = include_str!("../../../tests/upgrade/formats/ingress-certificates.jsonl");
+        for line in stored.lines() {
+            let update: Update = serde_json::from_str(line).unwrap();
+            assert_eq!(serde_json::to_string(&update).unwrap(), line);
+            if let Update::Secret { name, users, .. } = update {
+                assert_eq!(Layout::of_feed_name(&name).is_some(), users.is_some());
+            }
+        }
+    }
+
+    #[test]
     fn a_line_has_the_key_or_the_users_and_the_fields_that_older_nodes_need() {
         let data = [("tls.crt", "c"), ("tls.key", "k"), ("auth", "u:{SHA}h")];
         let data = Some(

@@ -7,6 +7,7 @@ mod features;
 pub(crate) mod foreign;
 mod given;
 mod limits;
+mod redirect;
 mod rewrite;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ pub use features::Features;
 pub(crate) use given::NGINX;
 pub use limits::Limits;
 pub use rewrite::Rewritten;
+pub(crate) use rewrite::escaped_in_path;
 
 pub(crate) const PREFIX: &str = "ingress.caravel.io/";
 const MAX_TIMEOUT_SECONDS: u64 = 86_400;
@@ -44,6 +46,8 @@ pub struct Options {
     pub force_ssl_redirect: bool,
     /// It has an access rule that the proxy cannot enforce.
     pub is_closed: bool,
+    /// That rule is one for its whole hosts.
+    pub closes_hosts: bool,
     /// Clients' addresses. Empty allows all that are not denied.
     pub allowed: Vec<IpNet>,
     pub denied: Vec<IpNet>,
@@ -66,6 +70,7 @@ impl Default for Options {
             access_log: false,
             force_ssl_redirect: false,
             is_closed: false,
+            closes_hosts: false,
             allowed: Vec::new(),
             denied: Vec::new(),
             features: None,
@@ -128,7 +133,13 @@ impl Options {
 
     /// Whether it checks more of a request than its address.
     pub fn checks_requests(&self) -> bool {
-        self.authenticates() || self.features.as_ref().is_some_and(|it| it.limits.is_some())
+        self.authenticates()
+            || self.redirect().is_some()
+            || self.features.as_ref().is_some_and(|it| it.limits.is_some())
+    }
+
+    pub fn redirect(&self) -> Option<&redirect::Redirect> {
+        self.features.as_ref()?.redirect.as_ref()
     }
 
     pub fn canary(&self) -> Option<&canary::Canary> {
@@ -145,6 +156,7 @@ impl Options {
             || !self.allowed.is_empty()
             || !self.denied.is_empty()
             || self.authenticates()
+            || self.redirect().is_some()
     }
 
     pub(crate) fn has_guards_of(&self, other: &Self) -> bool {
@@ -156,6 +168,7 @@ impl Options {
                 &options.allowed,
                 &options.denied,
                 authentication,
+                options.redirect(),
             )
         }
         guards(self) == guards(other)

@@ -35,7 +35,7 @@ pub(crate) fn is_literal(path: &str) -> bool {
 
 /// It has characters that are rare in literal paths.
 pub(crate) fn looks_like_regex(path: &str) -> bool {
-    path.contains(['\\', '^', '$', '|', '*', '(', '['])
+    path.contains(['\\', '^', '$', '|', '*', '+', '?', '(', '[', '{'])
 }
 
 impl PathPattern {

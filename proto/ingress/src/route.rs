@@ -1,8 +1,9 @@
 //! The rule that a request has matched.
 
 use caravel_gateway::pattern::Work;
+use http::StatusCode;
 
-use crate::options::Rewritten;
+use crate::options::{Rewritten, escaped_in_path};
 use crate::path::normalized;
 use crate::path_pattern::Refusal;
 use crate::rules::{Backend, Item, Kind, Rules};
@@ -33,6 +34,35 @@ impl<'a> Route<'a> {
 
     pub fn has_host(&self) -> bool {
         !self.item.host.is_empty()
+    }
+
+    /// The status and the URL if `app-root` or a redirect answers the request that matched. No backend may get it then.
+    ///
+    /// # Errors
+    /// The match or the URL is too large.
+    pub fn redirect(
+        &self,
+        request: &Variables<'_>,
+    ) -> Result<Option<(StatusCode, String)>, Refusal> {
+        let Some(features) = &self.backend.options.features else {
+            return Ok(None);
+        };
+        // As it was matched: `//` can reach the rule that `app-root` adds for `/`.
+        let path = normalized(request.head.uri.path());
+        if let Some(root) = features.app_root.as_ref().filter(|_| *path == *b"/") {
+            let url = format!("{}://{}{root}", request.scheme(), request.authority);
+            return Ok(Some((StatusCode::FOUND, url)));
+        }
+        let Some(redirect) = &features.redirect else {
+            return Ok(None);
+        };
+        let groups = match &self.item.kind {
+            Kind::Pattern(pattern, _) => pattern.captures(&path, &mut Work::default())?,
+            _ => None,
+        };
+        let groups = escaped_in_path(&groups.unwrap_or_default());
+        let url = redirect.url.expand(request, &groups);
+        Ok(Some((redirect.status, url.ok_or(Refusal::TooCostly)?)))
     }
 
     /// What `rewrite-target` makes of the request that matched. `None` leaves it as it is.

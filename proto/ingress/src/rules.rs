@@ -62,6 +62,20 @@ pub struct Rules {
     pub(crate) shared_with: SharedWith,
     pub(crate) items: Vec<Item>,
     pub(crate) problems: Vec<Problem>,
+    /// Its paths, if it has an access rule.
+    pub(crate) guarded: Vec<Guarded>,
+    /// Those on which it makes ingress-nginx read every path as a regular expression.
+    pub(crate) regex_hosts: Vec<Arc<str>>,
+}
+
+/// What ingress-nginx knows of a path beside its item.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Guarded {
+    /// Its position in [`Rules::items`].
+    pub item: usize,
+    pub is_implementation_specific: bool,
+    /// A prefix has lost it.
+    pub has_last_slash: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -150,6 +164,8 @@ impl Rules {
                 shared_with,
                 items: Vec::new(),
                 problems: Vec::new(),
+                guarded: Vec::new(),
+                regex_hosts: Vec::new(),
             },
             ranks: claims::ranks(ingress),
             backends: HashMap::new(),
@@ -184,9 +200,27 @@ impl<'a> Compiler<'a> {
                 let message = format!("a path of more than {MAX_PATH} bytes is not served");
                 self.report("InvalidPath", message);
             } else if let Some(backend) = self.backend(&path.backend) {
+                let first = self.rules.items.len();
                 self.path(&host, path, backend);
+                self.note_guarded(path, first);
             }
         }
+    }
+
+    /// The items from `first` on are those of `path`.
+    fn note_guarded(&mut self, path: &HTTPIngressPath, first: usize) {
+        let rules = &mut self.rules;
+        if !rules.options.is_guarded() || rules.options.canary().is_some() {
+            return;
+        }
+        let ends_in_slash = path.path.as_ref().is_some_and(|text| text.ends_with('/'));
+        rules
+            .guarded
+            .extend((first..rules.items.len()).map(|item| Guarded {
+                item,
+                is_implementation_specific: path.path_type == "ImplementationSpecific",
+                has_last_slash: ends_in_slash && path.path_type != "Exact",
+            }));
     }
 
     fn path(&mut self, host: &Arc<str>, path: &'a HTTPIngressPath, backend: usize) {
@@ -207,10 +241,14 @@ impl<'a> Compiler<'a> {
         let rewrites = features
             .and_then(|it| it.rewrite.as_ref())
             .is_some_and(|it| *it.text != *text);
-        let is_pattern = rewrites || features.is_some_and(|it| it.use_regex) && text != "/";
+        let uses_regex = features.is_some_and(|it| it.use_regex);
+        if (rewrites || uses_regex) && self.rules.regex_hosts.last() != Some(host) {
+            self.rules.regex_hosts.push(host.clone());
+        }
+        let is_pattern = rewrites || uses_regex && text != "/";
         if !is_pattern {
             self.add(host, claim, literal);
-            if is_exact || !looks_like_regex(text) {
+            if !looks_like_regex(text) || is_exact && !options.is_guarded() {
                 return;
             }
             // ingress-nginx reads it as an expression if any Ingress of the host has one, and a guard must not lapse.

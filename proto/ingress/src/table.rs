@@ -4,6 +4,7 @@
 
 mod canaries;
 mod conflicts;
+mod guards;
 mod index;
 mod owners;
 mod patterns;
@@ -15,7 +16,7 @@ use imbl::OrdMap;
 use k8s_openapi::api::networking::v1::Ingress;
 
 use crate::route::Route;
-use crate::rules::{Backend, Kind, Rules, wildcard_of};
+use crate::rules::{ANY, Backend, Kind, Rules, wildcard_of};
 use index::{Claimant, Index, Scope, Slot};
 
 #[derive(Clone, Default)]
@@ -27,6 +28,7 @@ pub struct Table {
     /// Numbers of Ingresses. While they are zero, no request pays for looking.
     with_patterns: usize,
     with_canaries: usize,
+    with_guards: usize,
 }
 
 impl Table {
@@ -59,11 +61,13 @@ impl Table {
         if let Some(old) = self.ingresses.remove(name) {
             self.with_patterns -= usize::from(has_patterns(&old));
             self.with_canaries -= usize::from(old.options.canary().is_some());
+            self.with_guards -= usize::from(old.options.is_guarded());
             self.index.remove(&old);
         }
         if let Some(new) = rules.map(Arc::new) {
             self.with_patterns += usize::from(has_patterns(&new));
             self.with_canaries += usize::from(new.options.canary().is_some());
+            self.with_guards += usize::from(new.options.is_guarded());
             self.index.insert(&new);
             self.ingresses.insert(new.name.clone(), new);
         }
@@ -95,6 +99,15 @@ impl Table {
 
     /// The rule of a request. `host` is in lower case and has no port.
     pub fn find(&self, host: &str, path: &str) -> Option<Route<'_>> {
+        let found = self.matched(host, path)?;
+        if self.with_guards == 0 {
+            return Some(found);
+        }
+        let named = self.named(host).next();
+        Some(self.guard(found, named.map_or(ANY, |owner| &owner.item.host), path))
+    }
+
+    fn matched(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let default = || self.index.first(Slot::Default(Scope::HOSTLESS));
         for owner in self.named(host) {
             let users = self.users(owner);
@@ -166,6 +179,8 @@ impl Table {
 
 #[cfg(test)]
 mod annotation_tests;
+#[cfg(test)]
+mod guard_tests;
 #[cfg(test)]
 mod ownership_tests;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A request to a rule with features of ingress-nginx or with a canary. In this order: rewrite, limits, authentication, choice of pod.
+//! A request to a rule with features of ingress-nginx or with a canary. In this order: redirect, rewrite, limits, authentication, choice of pod.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl Annotated<'_> {
             client: self.client.ip,
             is_tls: self.client.is_tls,
         };
-        let (uri, prefix) = self.rewrite(features, &request)?;
+        let (uri, prefix) = self.rewrite(&request)?;
         let open = self.limit(features)?;
         let granted = self.authenticate(features, &request).await?;
         let charge = self.connection.account.charge(2 * granted.size());
@@ -127,19 +127,14 @@ impl Annotated<'_> {
     /// The new target, and the value of `X-Forwarded-Prefix`.
     fn rewrite(
         &self,
-        features: &Features,
         request: &Variables<'_>,
     ) -> Result<(Option<Uri>, Option<HeaderValue>), Early> {
-        if let Some(root) = features
-            .app_root
-            .as_ref()
-            .filter(|_| request.head.uri.path() == "/")
-        {
-            return Err(found(format!("{}://{}{root}", request.scheme(), self.host)));
+        if let Some((status, url)) = self.route.redirect(request).map_err(refused)? {
+            return Err(redirect(status, url));
         }
         let (target, prefix) = match self.route.rewrite(request).map_err(refused)? {
             None => return Ok((None, None)),
-            Some(Rewritten::Redirect(url)) => return Err(found(url)),
+            Some(Rewritten::Redirect(url)) => return Err(redirect(StatusCode::FOUND, url)),
             Some(Rewritten::Target(target, prefix)) => (target, prefix),
         };
         // `/static(.*)` to `/files/$1` would make `/files/../secret` of `/static../secret`.
@@ -256,8 +251,8 @@ fn choose_pod(
     }
 }
 
-fn found(url: String) -> Early {
-    let mut response = page(StatusCode::FOUND, "");
+fn redirect(status: StatusCode, url: String) -> Early {
+    let mut response = page(status, "");
     let location = HeaderValue::try_from(url).map(|url| (header::LOCATION, url));
     response.headers_mut().extend(location);
     response.into()

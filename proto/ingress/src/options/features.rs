@@ -5,6 +5,7 @@ use super::auth::{Basic, External};
 use super::canary::Canary;
 use super::given::Given;
 use super::limits::Limits;
+use super::redirect::Redirect;
 use super::rewrite::Rewrite;
 use crate::template::Template;
 
@@ -14,6 +15,7 @@ pub struct Features {
     pub rewrite: Option<Rewrite>,
     /// Where `/` is redirected.
     pub app_root: Option<Box<str>>,
+    pub redirect: Option<Redirect>,
     pub basic: Option<Basic>,
     pub external: Option<External>,
     /// One of the address list and the two kinds of authentication is enough.
@@ -37,6 +39,7 @@ impl Features {
                     .then(|| path.into())
                     .ok_or("is not a path below /")
             }),
+            redirect: Redirect::read(given),
             basic: Basic::read(given, namespace),
             external: External::read(given),
             satisfy_any: given.read("satisfy", |value| match value {

@@ -43,7 +43,11 @@ const GUARDS: &[&str] = &[
     "-acl",
     "config-backend",
     "config-frontend",
+    "permanent-redirect",
+    "temporal-redirect",
 ];
+/// The starts of the names of those that apply to every Ingress of a host.
+const HOST_GUARDS: &[&str] = &["auth-tls-", "server-snippet"];
 /// They look like guards, and restrict nothing.
 const HARMLESS: &[&str] = &[
     "auth-cache-duration",
@@ -55,7 +59,9 @@ const HARMLESS: &[&str] = &[
     "limit-allowlist",
     "limit-whitelist",
     "modsecurity-transaction-id",
+    "permanent-redirect-code",
     "proxy-ssl-verify-depth",
+    "temporal-redirect-code",
 ];
 const ALLOWLIST: &str = "allowlist-source-range";
 
@@ -93,6 +99,7 @@ pub(super) fn apply(
         let is_guard = GUARDS.iter().any(|it| name.contains(it)) && !HARMLESS.contains(&name);
         if is_guard && !is_off && !is_public {
             options.is_closed = true;
+            options.closes_hosts |= HOST_GUARDS.iter().any(|start| name.starts_with(start));
             let message = format!("{key} may restrict access, and {why}: every request gets 403");
             // First, since only a few problems are kept.
             problems.insert(
@@ -276,6 +283,16 @@ mod tests {
                 "UnsupportedAnnotation",
             ),
             ("enable-global-auth", "false", true, "UnsupportedAnnotation"),
+            ("auth-always-set-cookie", "false", true, ""),
+            ("auth-signin", "off", true, ""),
+            ("auth-signin", "/login", false, "IngressClosed"),
+            ("permanent-redirect", "elsewhere", false, "IngressClosed"),
+            (
+                "permanent-redirect-code",
+                "200",
+                true,
+                "UnsupportedAnnotation",
+            ),
             ("rewrite-target", "/$unknown", true, "UnsupportedAnnotation"),
             ("cert-manager.io/cluster-issuer", "a", true, ""),
         ] {

@@ -47,10 +47,13 @@ impl<'a> Given<'a> {
         self.outcomes.insert(name, Err(why));
     }
 
-    /// Rejects those that are given, since the one that they depend on is not.
+    /// Rejects those that are given, since the one that they depend on is not. One that is off needs nothing.
     pub fn orphans(&mut self, names: &[&'static str], why: &'static str) {
         for name in names {
-            self.read(name, |_| Err::<(), _>(why));
+            self.read(name, |value| {
+                let is_off = value == "off" || boolean(value) == Some(false);
+                is_off.then_some(()).ok_or(why)
+            });
         }
     }
 }

@@ -26,6 +26,18 @@ pub enum Rewritten {
     Redirect(String),
 }
 
+pub(crate) fn escaped_in_path(groups: &[&[u8]]) -> Vec<String> {
+    escaped(groups, PATH)
+}
+
+fn escaped(groups: &[&[u8]], set: &'static AsciiSet) -> Vec<String> {
+    Vec::from_iter(
+        groups
+            .iter()
+            .map(|group| percent_encode(group, set).to_string()),
+    )
+}
+
 impl Rewrite {
     pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
         let Some(mut rewrite) = given.read("rewrite-target", Self::parse) else {
@@ -55,17 +67,10 @@ impl Rewrite {
 
     /// As nginx's `rewrite`: the request's query follows the target's own, unless the target ends in `?`. `None` if it is too long.
     pub(crate) fn apply(&self, request: &Variables<'_>, groups: &[&[u8]]) -> Option<Rewritten> {
-        let escaped = |set| {
-            Vec::from_iter(
-                groups
-                    .iter()
-                    .map(|group| percent_encode(group, set).to_string()),
-            )
-        };
-        let in_path = escaped(PATH);
+        let in_path = escaped_in_path(groups);
         let mut target = self.path.expand(request, &in_path)?;
         let own = match &self.query {
-            Some(query) => query.expand(request, &escaped(QUERY))?,
+            Some(query) => query.expand(request, &escaped(groups, QUERY))?,
             None => String::new(),
         };
         let kept = request

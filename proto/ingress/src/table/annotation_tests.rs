@@ -6,7 +6,7 @@ use crate::template::Variables;
 use serde_json::{Map, json};
 
 /// `name` is `NAMESPACE/DAY`. Each rule is a host with its path, and a Service. Annotations are `NAME=VALUE`.
-fn ingress(name: &str, annotations: &[&str], rules: &[(&str, &str)]) -> Ingress {
+pub(super) fn ingress(name: &str, annotations: &[&str], rules: &[(&str, &str)]) -> Ingress {
     let (namespace, day) = name.split_once('/').unwrap();
     let rules = rules.iter().map(|(url, service)| {
         let (host, path) = url.split_at(url.find('/').unwrap());
@@ -21,7 +21,7 @@ fn ingress(name: &str, annotations: &[&str], rules: &[(&str, &str)]) -> Ingress 
     serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
 }
 
-fn check(table: &Table, cases: &[(&str, &str)]) {
+pub(super) fn check(table: &Table, cases: &[(&str, &str)]) {
     for (url, expected) in cases {
         let (host, path) = url.split_at(url.find('/').unwrap());
         let found = table
@@ -34,7 +34,7 @@ fn check(table: &Table, cases: &[(&str, &str)]) {
     }
 }
 
-fn problems(table: &Table, name: &str) -> String {
+pub(super) fn problems(table: &Table, name: &str) -> String {
     let (namespace, name) = name.split_once('/').unwrap();
     let all = table.problems(&ObjectName::new(namespace, name));
     all.iter()
@@ -42,8 +42,8 @@ fn problems(table: &Table, name: &str) -> String {
         .collect()
 }
 
-const REGEX: &str = "use-regex=true";
-const GUARD: &str = "whitelist-source-range=10.0.0.0/8";
+pub(super) const REGEX: &str = "use-regex=true";
+pub(super) const GUARD: &str = "whitelist-source-range=10.0.0.0/8";
 
 #[test]
 fn the_longest_expression_wins_for_every_spelling_of_a_path() {
@@ -177,6 +177,31 @@ fn targets_are_rewritten_as_by_nginx() {
             None => "unchanged".into(),
         };
         assert_eq!(found, expected, "{path} {target} {sent}");
+    }
+}
+
+#[test]
+fn a_redirected_request_reaches_no_backend() {
+    const ROOT: &[&str] = &["app-root=/pub/", "rewrite-target=/public/$2"];
+    const MOVED: &str = "permanent-redirect=https://b.test$request_uri";
+    #[rustfmt::skip] // a table
+    let cases: &[(&[&str], &str, &str)] = &[
+        (ROOT, "/", "302 https://a.test:8443/pub/"),
+        (ROOT, "//", "302 https://a.test:8443/pub/"),
+        (ROOT, "/%2F", "302 https://a.test:8443/pub/"),
+        (ROOT, "/pub/a", "served"),
+        (&[REGEX, MOVED], "/pub?a", "301 https://b.test/pub?a"),
+        (&[REGEX, MOVED, "permanent-redirect-code=308"], "/pub", "308 https://b.test/pub"),
+        (&[REGEX, MOVED, "permanent-redirect-code=200"], "/pub", "301 https://b.test/pub"),
+        (&[REGEX, MOVED, "temporal-redirect=/new/$2"], "/pub/a%0db", "302 /new/a%0Db"),
+    ];
+    for (annotations, sent, expected) in cases {
+        let table = Table::build(&[ingress("n/1", annotations, &[("a/pub(/|$)(.*)", "web")])]);
+        let head = http::Request::get(*sent).body(()).unwrap().into_parts().0;
+        let route = table.find("a", head.uri.path()).unwrap();
+        let redirect = route.redirect(&Variables::of(&head)).unwrap();
+        let found = redirect.map(|(status, url)| format!("{} {url}", status.as_u16()));
+        assert_eq!(found.as_deref().unwrap_or("served"), *expected, "{sent}");
     }
 }
 

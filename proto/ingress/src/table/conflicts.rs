@@ -23,8 +23,10 @@ impl Table {
             });
             self.conflict(rules, item, users)
         });
-        let all = rules.problems.iter().cloned().chain(conflicts);
-        all.take(MAX_PROBLEMS).collect()
+        let all = self
+            .closed_hosts(rules)
+            .chain(rules.problems.iter().cloned());
+        all.chain(conflicts).take(MAX_PROBLEMS).collect()
     }
 
     fn conflict(&self, rules: &Rules, item: &Item, users: &[&str]) -> Option<Problem> {
@@ -74,6 +76,9 @@ impl Table {
         let mut next_in_line = Vec::new();
         for item in &rules.items {
             slots.extend(self.contested(namespace, item));
+            if rules.options.closes_hosts {
+                slots.insert(Slot::Routed(Scope::own(namespace, &item.host)).into());
+            }
             if self.with_canaries > 0 {
                 let scope = Scope::own(namespace, &item.host);
                 slots.extend(

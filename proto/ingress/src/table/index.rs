@@ -26,6 +26,12 @@ pub(super) enum Slot<'a> {
     Routed(Scope<'a>),
     /// The same for those with regular expressions.
     Patterns(Scope<'a>),
+    /// The same for those that make ingress-nginx read every path as one.
+    RegexHost(Scope<'a>),
+    /// The same for those with guarded paths.
+    Guarded(Scope<'a>),
+    /// The same for those that close the whole host.
+    Closed(Scope<'a>),
     /// With a host. Without one, it competes as the prefix of its literal segments.
     Pattern(Scope<'a>, Claim<'a>),
     Canary(Scope<'a>, Claim<'a>),
@@ -274,17 +280,29 @@ impl Entry {
 fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
     let namespace = &rules.name.namespace;
     let (mut own, mut groups) = (Vec::new(), HashMap::new());
+    // ingress-nginx ignores a canary's annotations for the host.
+    let closes_hosts = rules.options.closes_hosts && rules.options.canary().is_none();
     for (number, item) in (0..).zip(&rules.items) {
         let (key, position) = (item.slot(namespace), (item.rank, number));
         own.push((key, position));
         if !rules.shared_with.is_empty() && (item.kind == Kind::Host || *item.host == *ANY) {
             own.push((Slot::Sharing(namespace, key).into(), position));
         }
-        for group in item.groups(namespace) {
+        let closed = closes_hosts.then(|| Slot::Closed(Scope::own(namespace, &item.host)).into());
+        for group in item.groups(namespace).into_iter().chain(closed) {
             let lowest = groups.entry(group).or_insert(position);
             *lowest = position.min(*lowest);
         }
     }
+    let scope = |host| Scope::own(namespace, host);
+    let guarded =
+        (rules.guarded.iter()).map(|path| Slot::Guarded(scope(&rules.items[path.item].host)));
+    let regex_hosts = (rules.regex_hosts.iter()).map(|host| Slot::RegexHost(scope(host)));
+    groups.extend(
+        guarded
+            .chain(regex_hosts)
+            .map(|slot| (slot.into(), (rules.created, 0))),
+    );
     let all = own.into_iter().chain(groups);
     all.map(|(key, (rank, item))| Entry {
         key,

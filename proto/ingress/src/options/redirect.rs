@@ -1,0 +1,48 @@
+//! `permanent-redirect` and `temporal-redirect`. They also hide a backend, so they count as access rules.
+
+use http::StatusCode;
+
+use super::given::{Given, Parsed};
+use crate::template::Template;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Redirect {
+    pub(crate) status: StatusCode,
+    pub(crate) url: Template,
+}
+
+impl Redirect {
+    /// The temporal one wins.
+    pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
+        let mut read = |name, code, default| {
+            let status = given.read(code, status).unwrap_or(default);
+            given.read(name, url).map(|url| Self { status, url })
+        };
+        let temporal = read(
+            "temporal-redirect",
+            "temporal-redirect-code",
+            StatusCode::FOUND,
+        );
+        let permanent = read(
+            "permanent-redirect",
+            "permanent-redirect-code",
+            StatusCode::MOVED_PERMANENTLY,
+        );
+        temporal.or(permanent)
+    }
+}
+
+fn status(text: &str) -> Parsed<StatusCode> {
+    let status = text.parse::<StatusCode>().ok();
+    status
+        .filter(|status| (300..=308).contains(&status.as_u16()))
+        .ok_or("is not a status from 300 to 308")
+}
+
+fn url(text: &str) -> Parsed<Template> {
+    let starts = ["http://", "https://", "$scheme://", "/"];
+    if !starts.iter().any(|start| text.starts_with(start)) {
+        return Err("is not a URL or a path");
+    }
+    Template::parse(text)
+}

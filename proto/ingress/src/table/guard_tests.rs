@@ -1,0 +1,95 @@
+//! What a guard of ingress-nginx covers beyond its own rule.
+
+use k8s_openapi::api::networking::v1::Ingress;
+
+use super::annotation_tests::{GUARD, REGEX, check, ingress, problems};
+use super::*;
+
+const SPECIFIC: &str = "ImplementationSpecific";
+const REWRITE: &str = "rewrite-target=/";
+
+fn typed(path_type: &str, mut ingress: Ingress) -> Ingress {
+    for rule in ingress.spec.as_mut().unwrap().rules.iter_mut().flatten() {
+        rule.http.as_mut().unwrap().paths[0].path_type = path_type.into();
+    }
+    ingress
+}
+
+#[test]
+fn what_a_guarded_rule_matches_in_ingress_nginx_passes_no_wider_rule() {
+    #[rustfmt::skip] // a table: the guarded rule; the open Ingress's annotation and its path beside `/`; the request
+    let cases = [
+        (SPECIFIC, "/admin", "", "/x", "/admin.php", "guarded"),
+        (SPECIFIC, "/admin", "", "/x", "/ADMIN", "open"),
+        (SPECIFIC, "/admin/", "", "/x", "/admin.php", "open"),
+        (SPECIFIC, "/admin", "", "/adminer", "/adminer", "open"),
+        (SPECIFIC, "/a/b", "", "/a", "/a/bc", "guarded"),
+        ("Prefix", "/admin", "", "/x", "/admin.php", "open"),
+        ("Exact", "/admin", "", "/x", "/admin/", "open"),
+        ("Exact", "/admin", REWRITE, "/", "/admin/", "open"),
+        ("Exact", "/admin", REWRITE, "/x", "/admin/", "guarded"),
+        ("Exact", "/v[0-9]", REWRITE, "/x", "/v1", "guarded"),
+        ("Prefix", "/admin", REWRITE, "/x", "/Admin.php", "guarded"),
+        ("Prefix", "/admin", REWRITE, "/admin/public", "/admin/public", "open"),
+        ("Prefix", "/admin", REGEX, "/", "/ADMIN", "guarded"),
+        ("Prefix", "/a.b", REGEX, "/", "/a/b", "guarded"),
+        (SPECIFIC, "/private/.+", REWRITE, "/x", "/private/x", "guarded"),
+        (SPECIFIC, "/keys?/a", REWRITE, "/x", "/key/a", "guarded"),
+        (SPECIFIC, "/a{2}", REWRITE, "/x", "/aa", "guarded"),
+        (SPECIFIC, "/a.+d", REGEX, "/abc", "/abcd", "guarded"),
+    ];
+    let mut wrong = Vec::new();
+    for case @ (path_type, path, annotation, other, sent, expected) in cases {
+        for (host, guard) in [("a", GUARD), ("", GUARD), ("a", "temporal-redirect=/")] {
+            let [path, root, other] = [path, "/", other].map(|path| format!("{host}{path}"));
+            let table = Table::build(&[
+                typed(path_type, ingress("n/2", &[guard], &[(&path, "guarded")])),
+                ingress("n/1", &[annotation], &[(&root, "open"), (&other, "open")]),
+            ]);
+            if table.route("a", sent).unwrap().service != expected {
+                wrong.push(format!("{case:?} {host} {guard}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn only_a_guard_widens_a_rule_and_only_in_its_namespace() {
+    let table = Table::build(&[
+        ingress("m/1", &[GUARD], &[("/s", "theirs")]),
+        ingress("n/2", &[], &[("/", "open"), ("/a", "plain")]),
+        ingress("n/3", &[GUARD, REGEX, "app-root=/p"], &[("b/p", "p")]),
+        ingress("n/4", &[], &[("b/", "open")]),
+    ]);
+    #[rustfmt::skip] // a table
+    check(&table, &[("a/shop", "open"), ("a/about", "open"), ("a/s", "theirs"), ("b/x", "open")]);
+}
+
+#[test]
+fn a_guard_of_a_whole_host_closes_the_namespace_s_other_rules_there() {
+    for (annotation, expected) in [
+        ("auth-tls-secret=n/ca", "Closed"),
+        ("server-snippet=deny all;", "Closed"),
+        ("auth-tls-verify-client=off", "open"),
+        ("configuration-snippet=deny all;", "open"),
+    ] {
+        let mut open = ingress("n/1", &[], &[("a/", "open"), ("a/x", "open"), ("b/", "b")]);
+        open.metadata.annotations =
+            Some([("ingress.caravel.io/shared-with".into(), "*".into())].into());
+        let closed = ingress("n/2", &[annotation], &[("a/mtls", "mtls")]);
+        let guest = ingress("m/3", &[], &[("a/guest", "guest")]);
+        let stranger = ingress("o/4", &[annotation], &[("b/o", "o")]);
+        let mut table = Table::build([&open, &closed, &guest, &stranger]);
+        #[rustfmt::skip] // a table
+        check(&table, &[("a/", expected), ("a/x", expected), ("a/guest", "guest"), ("b/", "b")]);
+        let events = problems(&table, "n/1").matches("IngressClosed").count();
+        assert_eq!(events, usize::from(expected == "Closed"), "{annotation}");
+
+        let closed = Rules::of(&closed).unwrap();
+        table.set(&closed.name, None);
+        check(&table, &[("a/", "open")]);
+        let affected = table.affected(&closed);
+        assert!(events == 0 || affected.contains(&ObjectName::new("n", "1")));
+    }
+}
