@@ -2,5 +2,6 @@
 
 pub(crate) mod basic;
 pub(crate) mod egress;
+mod exposed;
 pub(crate) mod external;
 mod hashes;

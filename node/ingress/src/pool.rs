@@ -17,7 +17,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpSocket;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout};
 
 use crate::backend_tls::BackendTls;
@@ -45,7 +45,12 @@ type Key = (SocketAddr, Option<u64>);
 struct Peer<'a> {
     address: SocketAddr,
     tls: Option<&'a BackendTls>,
+    is_anonymous: bool,
 }
+
+/// An extension of an HTTP/1.1 request: a new connection for it does not count as the proxy's for NetworkPolicies.
+#[derive(Clone, Copy)]
+pub(crate) struct Anonymous;
 
 impl Peer<'_> {
     fn key(&self) -> Key {
@@ -87,7 +92,9 @@ impl Pool {
             *request.uri_mut() = http::Uri::from_parts(uri)?;
         }
         let mut failure: BoxError = "no endpoints".into();
-        for pod in self.candidates(pods, tls) {
+        let is_anonymous = request.extensions().get::<Anonymous>().is_some();
+        for mut pod in self.candidates(pods, tls) {
+            pod.is_anonymous = is_anonymous;
             let copy = repeatable(&request);
             let (sent, account, stream) = if request.version() == http::Version::HTTP_2 {
                 match self
@@ -173,7 +180,11 @@ impl Pool {
         let first = (turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33) as usize;
         (first..first + TRIES).filter_map(move |index| {
             let address = pods[index.checked_rem(pods.len())?];
-            Some(Peer { address, tls })
+            Some(Peer {
+                address,
+                tls,
+                is_anonymous: false,
+            })
         })
     }
 
@@ -232,7 +243,11 @@ async fn connect(
     protocol: Option<&[u8]>,
     account: &Arc<Account>,
 ) -> Result<Box<dyn Io>, BoxError> {
-    let stream = timeout(CONNECT, identified(pod.address)?.connect(pod.address)).await??;
+    let stream = if pod.is_anonymous {
+        timeout(CONNECT, TcpStream::connect(pod.address)).await??
+    } else {
+        timeout(CONNECT, identified(pod.address)?.connect(pod.address)).await??
+    };
     stream.set_nodelay(true)?;
     socket2::SockRef::from(&stream).set_recv_buffer_size(RECEIVE_BUFFER)?;
     let socket = Socket::new(stream, account.clone());

@@ -78,6 +78,9 @@ warnings=$({
   ingress main h.test / web auth-type=basic auth-secret=users
   ingress canary h.test / next canary=true canary-by-header=X-Next canary-weight=50
   ingress open b.test / web
+  ingress moved b.test /metrics web 'permanent-redirect=https://c.test$request_uri' permanent-redirect-code=308
+  ingress mtls i.test /mtls web "auth-tls-secret=$NS/ca"
+  ingress beside-mtls i.test / web
 } | k apply -f - 2>&1)
 has "$warnings" 'is too costly as a regular expression'
 has "$warnings" 'is in another namespace'
@@ -86,7 +89,11 @@ other=$(address node-2)
 eventually 90 gives 200 code http://b.test/
 eventually 60 shows ' /a%20b?c prefix=/app ' get 'http://a.test/App/a%20b?c'
 is "$(get -w '%{http_code} %{redirect_url}' http://a.test/)" '302 http://a.test/app/'
+is "$(code http://a.test//)" 302
 is "$(code http://a.test/static../secret)" 400
+eventually 60 gives '308 https://c.test/metrics.txt' get -w '%{http_code} %{redirect_url}' http://b.test/metrics.txt
+eventually 60 gives 403 code http://i.test/
+event IngressClosed 'Ingress mtls has an access rule for all of host i.test'
 event InvalidPath 'is too costly'
 ok "paths are rewritten, and a costly expression is refused"
 
@@ -99,7 +106,7 @@ eventually 60 gives 200 code -u bob:secret http://b.test/private
 shows 'Basic realm="Staff"' get -i -u alice:wrong http://a.test/app/admin/x
 codes() { get -o /dev/null -w '%{http_code}\n' "$1" | xargs; }
 is "$(codes 'http://a.test{/app/admin/x,/app//admin/x,/APP/%61dmin%2Fx,/app/admin;a/x,/app/x/../admin/x}')" '401 401 401 403 400'
-is "$(codes 'http://b.test{/,/office,/private,//private,/%70rivate,/private;a,/theirs}')" '200 200 401 403 403 403 403'
+is "$(codes 'http://b.test{/,/office,/private,//private,/%70rivate,/;a/private,/private.php,/theirs}')" '200 200 401 401 401 403 401 403'
 ok "basic authentication guards every spelling of its path"
 
 is "$(get -w '%{redirect_url}' 'http://c.test/a?b=c')" 'https://c.test/oauth2/start?rd=%2Fa%3Fb%3Dc'
@@ -111,6 +118,9 @@ has "${response,,}" 'set-cookie: renewed=1'
 via=$other eventually 60 gives 200 code http://e.test/outside
 via=$other eventually 60 shows 'authentication service did not respond in time' get http://e.test/silent
 is "$(codes 'http://e.test/{self,outside,loopback}')" '503 503 503'
+port=$(kubectl -n "$NS-sso" expose deployment sso --name=public --type=NodePort --port=80 -o jsonpath='{.spec.ports[0].nodePort}')
+ingress node-port e.test /node-port web "auth-url=http://$other:$port/" | k apply -f -
+eventually 60 gives 200 code http://e.test/node-port
 kubectl -n "$NS-sso" apply -f - << 'END'
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -118,6 +128,7 @@ metadata: {name: p}
 spec: {podSelector: {}, ingress: [{}]}
 END
 eventually 60 shows NetworkPolicy get -b session=good http://d.test/a
+shows NetworkPolicy get http://e.test/node-port
 kubectl -n "$NS-sso" annotate networkpolicy p "ingress.caravel.io/auth-hosts=$sso"
 eventually 60 gives 200 code -b session=good http://d.test/a
 ok "external authentication asks only what a pod could reach"

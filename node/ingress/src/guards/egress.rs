@@ -2,7 +2,7 @@
 //!
 //! It cannot tell which pods a request stands for, so any policy on the way refuses it, unless one there lists the URL's host.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,12 +13,14 @@ use caravel_ingress_rules::is_routable;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::watcher::{self, Config, Event};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::exposed::Exposed;
 use crate::changes::PAGE_SIZE;
 
 /// On a NetworkPolicy: the hosts of `auth-url` that may pass its namespace's policies, separated by commas.
@@ -52,6 +54,7 @@ pub(crate) struct Egress {
     is_needed: Notify,
     policies: Listed<Policy>,
     service_ranges: Listed<Vec<IpNet>>,
+    exposed: Listed<Exposed>,
 }
 
 struct Policy {
@@ -68,13 +71,18 @@ impl Egress {
         let paged = || Config::default().page_size(PAGE_SIZE);
         let ranges = |cidr: ServiceCIDR| {
             let texts = cidr.spec.and_then(|spec| spec.cidrs).unwrap_or_default();
-            texts.iter().filter_map(|text| text.parse().ok()).collect()
+            Some(texts.iter().filter_map(|text| text.parse().ok()).collect())
         };
         tokio::join!(
             follow(
                 Api::all(client.clone()).watcher(paged()),
                 &self.policies,
-                Policy::of
+                |policy| Some(Policy::of(policy))
+            ),
+            follow(
+                Api::all(client.clone()).watcher(paged()),
+                &self.exposed,
+                |service: Service| Exposed::of(&service)
             ),
             follow(
                 Api::all(client).watcher(paged()),
@@ -118,6 +126,24 @@ impl Egress {
         } else {
             Err(ISOLATED)
         }
+    }
+
+    /// An address of `host` that nodes translate counts as its Service.
+    pub async fn permit_addresses(
+        &self,
+        from: &str,
+        addresses: &[SocketAddr],
+        host: &str,
+    ) -> Result<(), &'static str> {
+        self.listed(&self.exposed).await;
+        let namespaces: BTreeSet<_> = (self.exposed.borrow().iter().flatten())
+            .filter(|(_, service)| addresses.iter().any(|address| service.has(*address)))
+            .map(|(name, _)| name.namespace.clone())
+            .collect();
+        for namespace in namespaces {
+            self.permit(from, Some(&namespace), host).await?;
+        }
+        Ok(())
     }
 
     /// The addresses of a host outside the cluster. Those that were checked are the ones to connect to.
@@ -187,19 +213,24 @@ impl Policy {
     }
 }
 
+/// Keeps the objects of which `reduce` leaves something.
 async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
     watcher: BoxStream<'static, watcher::Result<Event<K>>>,
     listed: &Listed<T>,
-    reduce: impl Fn(K) -> T,
+    reduce: impl Fn(K) -> Option<T>,
 ) {
     let name = |it: &K| ObjectName::new(it.metadata().namespace(), it.metadata().name());
+    let set = |all: &mut BTreeMap<ObjectName, T>, object: K| match (name(&object), reduce(object)) {
+        (name, Some(reduced)) => _ = all.insert(name, reduced),
+        (name, None) => _ = all.remove(&name),
+    };
     let (mut events, mut next) = (caravel_endpoints::events(watcher), BTreeMap::new());
     while let Some(event) = caravel_threads::offload(events.next()).await {
         listed.send_modify(|listed| match (event, listed) {
             (Event::Init, _) => next.clear(),
-            (Event::InitApply(object), _) => _ = next.insert(name(&object), reduce(object)),
+            (Event::InitApply(object), _) => set(&mut next, object),
             (Event::InitDone, listed) => *listed = Some(std::mem::take(&mut next)),
-            (Event::Apply(object), Some(all)) => _ = all.insert(name(&object), reduce(object)),
+            (Event::Apply(object), Some(all)) => set(all, object),
             (Event::Delete(object), Some(all)) => _ = all.remove(&name(&object)),
             (_, None) => {}
         });
@@ -243,6 +274,56 @@ fn is_remote_or_public(address: SocketAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{from_value, json};
+
+    #[tokio::test]
+    async fn an_address_that_nodes_translate_counts_as_its_service() {
+        let egress = Egress::default();
+        let service = |namespace, name, ip: &str, node_port: u16| {
+            let ports =
+                json!([{"port": 80, "nodePort": node_port}, {"port": 53, "protocol": "UDP"}]);
+            let spec =
+                json!({"type": "LoadBalancer", "ports": ports, "externalIPs": [format!("{ip}0")]});
+            let status = json!({"loadBalancer": {"ingress": [{"ip": ip}]}});
+            let service = json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec, "status": status});
+            Some((
+                ObjectName::new(namespace, name),
+                Exposed::of(&from_value(service).unwrap())?,
+            ))
+        };
+        let services = [
+            service("closed", "s", "192.0.2.1", 30001),
+            service("open", "s", "192.0.2.2", 30002),
+            service("kube-system", "caravel-ingress", "192.0.2.3", 30003),
+        ];
+        egress
+            .exposed
+            .send_replace(Some(services.into_iter().flatten().collect()));
+        let policies = ["closed", "kube-system"].map(|namespace| {
+            let policy = Policy {
+                limits_ingress: true,
+                limits_egress: false,
+                auth_hosts: "listed".into(),
+            };
+            (ObjectName::new(namespace, "p"), policy)
+        });
+        egress.policies.send_replace(Some(policies.into()));
+        for (from, address, host, expected) in [
+            ("a", "192.0.2.1:80", "h", false),
+            ("a", "192.0.2.10:80", "h", false),
+            ("a", "192.0.2.9:30001", "h", false),
+            ("a", "192.0.2.1:80", "listed", true),
+            ("closed", "192.0.2.1:80", "h", true),
+            ("a", "192.0.2.1:53", "h", true),
+            ("a", "192.0.2.2:80", "h", true),
+            ("a", "192.0.2.3:80", "h", true),
+            ("a", "192.0.2.9:80", "h", true),
+        ] {
+            let addresses = [address.parse().unwrap()];
+            let permitted = egress.permit_addresses(from, &addresses, host).await;
+            assert_eq!(permitted.is_ok(), expected, "{from} {address} {host}");
+        }
+    }
 
     #[tokio::test]
     async fn a_policy_on_the_way_refuses_a_host_that_it_does_not_list() {

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::egress::Egress;
 use crate::backend_tls::BackendTls;
 use crate::body;
-use crate::pool::Pool;
+use crate::pool::{Anonymous, Pool};
 use crate::routes::Routes;
 use crate::shares::{Account, MAX_BUFFER, size_of_headers};
 
@@ -57,7 +57,7 @@ impl Call<'_> {
     }
 
     async fn exchange(&self, mut head: Parts) -> Result<(StatusCode, HeaderMap), Failure> {
-        self.prepare(&mut head).ok_or(INVALID)?;
+        prepare(self.external, self.request, &mut head).ok_or(INVALID)?;
         // It is kept twice, for a retry.
         let size = 2
             * (size_of_headers(&head.headers)
@@ -93,61 +93,6 @@ impl Call<'_> {
         let (head, body) = response.into_parts();
         _ = timeout(DRAIN, Limited::new(body, MAX_BUFFER).collect()).await;
         Ok((head.status, head.headers))
-    }
-
-    /// Sets the headers of ingress-nginx.
-    fn prepare(&self, head: &mut Parts) -> Option<()> {
-        let (external, request) = (self.external, self.request);
-        head.method = external.method.clone();
-        head.uri = Uri::try_from(external.url.target.expand(request, &[])?).ok()?;
-        let headers = &mut head.headers;
-        // Some servers read `_` as `-`, and would take the client's word for the headers below.
-        let is_dropped = |name: &&HeaderName| {
-            matches!(
-                name.as_str(),
-                "content-length" | "transfer-encoding" | "expect" | "connection" | "upgrade"
-            ) || name.as_str().contains('_')
-        };
-        for name in Vec::from_iter(headers.keys().filter(is_dropped).cloned()) {
-            headers.remove(name);
-        }
-        // Services choose their rules by these, and a trusted proxy in front may pass on the client's.
-        for name in ["x-forwarded-uri", "x-forwarded-method"] {
-            headers.remove(name);
-        }
-        let url = format!(
-            "{}://{}{}",
-            request.scheme(),
-            request.authority,
-            request.target()
-        );
-        for (name, value) in [
-            (
-                "host",
-                external
-                    .url
-                    .authority
-                    .as_ref()
-                    .map_or(request.host, Authority::as_str),
-            ),
-            ("x-original-url", &url),
-            ("x-original-uri", request.target()),
-            ("x-original-method", request.head.method.as_str()),
-            ("x-auth-request-redirect", request.target()),
-            ("x-scheme", request.scheme()),
-            ("x-sent-from", "nginx-ingress-controller"),
-        ] {
-            headers.insert(name, HeaderValue::try_from(value).ok()?);
-        }
-        for (name, template) in &external.request_headers {
-            let value = template.expand(request, &[])?;
-            if value.is_empty() {
-                headers.remove(name);
-            } else {
-                headers.insert(name, value.try_into().ok()?);
-            }
-        }
-        (size_of_headers(headers) <= 4 * MAX_BUFFER).then_some(())
     }
 
     /// A Service, else a rule of the same namespace, else a host outside the cluster.
@@ -189,6 +134,11 @@ impl Call<'_> {
             .egress
             .resolve(&tenant.resolved, host, url.port())
             .await?;
+        self.egress
+            .permit_addresses(&ingress.namespace, &addresses, host)
+            .await?;
+        // Another node may translate it too, as for a `hostPort`.
+        head.extensions.insert(Anonymous);
         Ok((addresses, verified(url, host)))
     }
 
@@ -208,14 +158,15 @@ impl Call<'_> {
         if !is_open || !is_own || !is_own_host && !route.has_host() {
             return None;
         }
-        if let Some(Rewritten::Target(target, _)) = route
-            .rewrite(&Variables {
-                head,
-                host,
-                ..*self.request
-            })
-            .ok()?
-        {
+        let request = Variables {
+            head,
+            host,
+            ..*self.request
+        };
+        if route.redirect(&request).ok()?.is_some() {
+            return None;
+        }
+        if let Some(Rewritten::Target(target, _)) = route.rewrite(&request).ok()? {
             head.uri = target.try_into().ok()?;
         }
         let addresses = self
@@ -229,6 +180,61 @@ impl Call<'_> {
     }
 }
 
+/// Sets the headers of ingress-nginx.
+fn prepare(external: &External, request: &Variables<'_>, head: &mut Parts) -> Option<()> {
+    head.method = external.method.clone();
+    head.uri = Uri::try_from(external.url.target.expand(request, &[])?).ok()?;
+    let headers = &mut head.headers;
+    // Some servers read `_` as `-`, and would take the client's word for the headers below.
+    let is_dropped = |name: &&HeaderName| {
+        matches!(
+            name.as_str(),
+            "content-length" | "transfer-encoding" | "expect" | "connection" | "upgrade"
+        ) || name.as_str().contains('_')
+    };
+    for name in Vec::from_iter(headers.keys().filter(is_dropped).cloned()) {
+        headers.remove(name);
+    }
+    // Services choose their rules by these, and a trusted proxy in front may pass on the client's.
+    for name in ["x-forwarded-uri", "x-forwarded-method"] {
+        headers.remove(name);
+    }
+    let url = format!(
+        "{}://{}{}",
+        request.scheme(),
+        request.authority,
+        request.target()
+    );
+    for (name, value) in [
+        (
+            "host",
+            external
+                .url
+                .authority
+                .as_ref()
+                .map_or(request.host, Authority::as_str),
+        ),
+        ("x-forwarded-host", request.authority),
+        ("x-original-url", &url),
+        ("x-original-uri", request.target()),
+        ("x-original-method", request.head.method.as_str()),
+        ("x-auth-request-redirect", request.target()),
+        ("x-scheme", request.scheme()),
+        ("x-sent-from", "nginx-ingress-controller"),
+    ] {
+        headers.insert(name, HeaderValue::try_from(value).ok()?);
+    }
+    for (name, template) in &external.request_headers {
+        let value = template.expand(request, &[])?;
+        if value.is_empty() {
+            headers.remove(name);
+        } else {
+            headers.insert(name, value.try_into().ok()?);
+        }
+    }
+    (size_of_headers(headers) <= 4 * MAX_BUFFER).then_some(())
+}
+
 /// By the node's CAs.
 fn verified(url: &AuthUrl, host: &str) -> Option<BackendTls> {
     let hostname = host.trim_matches(['[', ']']).to_owned();
@@ -238,4 +244,43 @@ fn verified(url: &AuthUrl, host: &str) -> Option<BackendTls> {
     };
     url.is_tls
         .then(|| caravel_threads::blocking(|| BackendTls::new(&policy)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_ingress_rules::Options;
+
+    #[test]
+    fn the_service_gets_no_client_s_word_for_what_was_requested() {
+        let annotation = (
+            "nginx.ingress.kubernetes.io/auth-url".into(),
+            "http://sso.test/".into(),
+        );
+        let features = Options::of_other_controllers("a", &[annotation].into()).features;
+        let external = features.unwrap().external.unwrap();
+        for (name, expected) in [
+            ("x-forwarded-host", &["a.test:8443"][..]),
+            ("x-original-url", &["https://a.test:8443/p"]),
+            ("x-forwarded-uri", &[]),
+            ("x_forwarded_host", &[]),
+        ] {
+            let sent = Request::get("/p").header(name, "one").header(name, "two");
+            let head = sent.body(()).unwrap().into_parts().0;
+            let request = Variables {
+                head: &head,
+                host: "a.test",
+                authority: "a.test:8443",
+                client: [192, 0, 2, 1].into(),
+                is_tls: true,
+            };
+            let mut forwarded = head.clone();
+            prepare(&external, &request, &mut forwarded).unwrap();
+            assert_eq!(
+                Vec::from_iter(forwarded.headers.get_all(name)),
+                expected,
+                "{name}"
+            );
+        }
+    }
 }

@@ -151,6 +151,7 @@ async fn connect(
     let pod = Peer {
         address,
         tls: tls.as_ref(),
+        is_anonymous: false,
     };
     let stream = super::connect(pod, Some(b"h2"), &account).await?;
     let (sender, mut connection) = builder
@@ -234,7 +235,11 @@ mod tests {
     #[tokio::test]
     async fn a_pod_at_its_stream_limit_gets_another_connection_up_to_a_limit() {
         let ((address, accepted), connections) = (pod().await, Connections::default());
-        let pod = Peer { address, tls: None };
+        let pod = Peer {
+            address,
+            tls: None,
+            is_anonymous: false,
+        };
         let backends = crate::shares::Backends::default();
         let admit = || backends.admit("a");
         let burst = (0..5).map(|_| connections.stream(pod, admit));

@@ -1,0 +1,49 @@
+//! The addresses outside the cluster's ranges that nodes translate to a Service's pods. Pure.
+
+use std::net::{IpAddr, SocketAddr};
+
+use caravel_api::ObjectMetaExt as _;
+use caravel_net::balancer;
+use k8s_openapi::api::core::v1::Service;
+
+const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
+
+pub(super) struct Exposed {
+    /// Its load balancer's, and its `externalIPs`.
+    addresses: Vec<IpAddr>,
+    ports: Vec<i32>,
+    node_ports: Vec<i32>,
+}
+
+impl Exposed {
+    /// `None` if it has only cluster IPs, or leads to the proxies. A tenant that fakes the latter exposes only its own pods.
+    pub fn of(service: &Service) -> Option<Self> {
+        let (meta, spec) = (&service.metadata, service.spec.as_ref()?);
+        let is_gateway = meta.labels.iter().any(|all| all.contains_key(GATEWAY_NAME));
+        let is_ingress = (meta.namespace(), meta.name()) == ("kube-system", "caravel-ingress");
+        let has_selector = spec.selector.iter().any(|labels| !labels.is_empty());
+        if (is_gateway || is_ingress) && !has_selector {
+            return None;
+        }
+        let external = spec
+            .external_ips
+            .iter()
+            .flatten()
+            .filter_map(|ip| ip.parse().ok());
+        let tcp = (spec.ports.iter().flatten())
+            .filter(|port| matches!(port.protocol.as_deref(), None | Some("TCP")));
+        let exposed = Self {
+            addresses: balancer::addresses(service).chain(external).collect(),
+            ports: tcp.clone().map(|port| port.port).collect(),
+            node_ports: tcp.filter_map(|port| port.node_port).collect(),
+        };
+        (!exposed.addresses.is_empty() || !exposed.node_ports.is_empty()).then_some(exposed)
+    }
+
+    /// The proxy does not know the nodes' addresses, so a node port counts on any address.
+    pub fn has(&self, address: SocketAddr) -> bool {
+        let port = address.port().into();
+        self.node_ports.contains(&port)
+            || self.ports.contains(&port) && self.addresses.contains(&address.ip())
+    }
+}
