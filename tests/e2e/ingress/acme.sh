@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Pebble, a private CA inside the lab, issues and renews certificates for an Ingress and a Gateway. It remembers every proof, as public
 # CAs do, so another namespace would get them for nothing. The unit tests of control/acme have rate limits and renewal information.
-# seconds: 70
+# seconds: 40
 # tags: own-lab
 # shellcheck disable=SC2154 # own-lab.bash sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -49,7 +49,7 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -su
 openssl rand -hex 32 > "$work/eab"
 cat > "$work/pebble.json" << END
 {"pebble": {"listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000", "httpPort": 80,
-  "certificate": "$work/pebble.crt", "privateKey": "$work/pebble.key", "certificateValidityPeriod": 60,
+  "certificate": "$work/pebble.crt", "privateKey": "$work/pebble.key", "certificateValidityPeriod": 30,
   "externalAccountBindingRequired": true, "externalAccountMACKeys": {"lab": "$(< "$work/eab")"}}}
 END
 # They end with the lab. Every name that is not added resolves to the server, where port 80 is closed.
@@ -72,27 +72,6 @@ acme-eab-key-file: $work/eab
 END
 lab start server-1
 eventually 60 kubectl get --raw /readyz
-# After a failed order, which a stalled machine can cause, the back-off is longer than this test.
-issued() { # NAMESPACE KIND NAME SECRET
-  kubectl -n "$1" get secret "$4" && return
-  if shows CertificateFailed events_of "$3" -n "$1"; then
-    kubectl -n "$1" annotate --overwrite "$2" "$3" caravel.io/acme-retry=$((SECONDS / 20))
-  fi
-  false
-}
-eventually 90 issued default ingress web web
-trusted() { get --cacert "$work/root.crt" --resolve "$1:443:$2" "https://$1/" "${@:3}"; } # HOST ADDRESS
-eventually 90 shows 403 trusted a.test "$node_2" --output /dev/null --write-out '%{http_code}'
-ok "both nodes answered their challenge before the allow list, and the certificate is trusted"
-certificate() { kubectl get secret web --output 'jsonpath={.data.tls\.crt}'; }
-first=$(certificate)
-for event in 'CertificateIssued: Secret web: issued for a.test, b.test' 'WildcardNotSupported: *.wild.test' \
-  'SecretNotManaged: Secret manual: somebody else created it'; do
-  watch_shows 60 "$event" events_of web
-done
-is "$(kubectl get secret manual --output 'jsonpath={.data}')" '{"tls.crt":"bWluZQ=="}'
-ok "a wildcard and a person's Secret get events"
-
 gateway() { # NAMESPACE HOST...
   local host listeners
   for host in "${@:2}"; do
@@ -104,26 +83,55 @@ kind: Gateway
 metadata: {name: public, annotations: {caravel.io/acme: 'true'}}
 spec: {gatewayClassName: caravel, listeners: [$listeners]}"
 }
-gateway shop shop.test
+gateway shop shop.test # Its first order fails while that of the Ingress runs.
+# After a failed order, which a stalled machine can cause, the back-off is longer than this test.
+or_retry() { # NAMESPACE KIND NAME COMMAND...
+  "${@:4}" && return
+  if shows CertificateFailed events_of "$3" -n "$1"; then
+    kubectl -n "$1" annotate --overwrite "$2" "$3" caravel.io/acme-retry=$((SECONDS / 20))
+  fi
+  false
+}
+trusted() { # STATUS HOST ADDRESS
+  gives "$1" get --cacert "$work/root.crt" --resolve "$2:443:$3" "https://$2/" --output /dev/null --write-out '%{http_code}'
+}
+eventually 120 or_retry default ingress web trusted 403 a.test "$node_2"
+ok "both nodes answered their challenge before the allow list, and the certificate is trusted"
+certificate() { kubectl get secret web --output 'jsonpath={.data.tls\.crt}'; }
+first=$(certificate)
+for event in 'CertificateIssued: Secret web: issued for a.test, b.test' 'WildcardNotSupported: *.wild.test' \
+  'SecretNotManaged: Secret manual: somebody else created it'; do
+  watch_shows 60 "$event" events_of web
+done
+is "$(kubectl get secret manual --output 'jsonpath={.data}')" '{"tls.crt":"bWluZQ=="}'
+ok "a wildcard and a person's Secret get events"
+
 kubectl -n shop wait gateway public --for=condition=Programmed --timeout=60s > /dev/null
 shop=$(kubectl -n shop get gateway public --output 'jsonpath={.status.addresses[0].value}')
 watch_shows 60 'CertificateFailed: Secret shop.test: the CA cannot validate shop.test: connection' events_of public -n shop
 resolve shop.test "$shop"
 eventually 60 shows 404 get "http://$shop/"
-eventually 90 issued shop gateway public shop.test
-eventually 90 shows 404 trusted shop.test "$shop" --output /dev/null --write-out '%{http_code}'
+eventually 120 or_retry shop gateway public trusted 404 shop.test "$shop"
 ok "a failure has the CA's reason, and after a retry a Gateway with only an HTTPS listener has its certificate"
 
 gateway other a.test shop.test
 watch_shows 60 'HostNotOwned: a.test gets no certificate' events_of public -n other
 watch_shows 60 'HostNotOwned: shop.test gets no certificate' events_of public -n other
-# Now nobody holds the host, and it still resolves to the first Gateway.
+# A namespace notices by itself within 15 s that another has released a host. An edit makes that quicker.
+other_hears() { # TEXT
+  shows "$1" events_of public -n other && return
+  kubectl -n other annotate --overwrite gateway public edited=$((SECONDS / 2))
+  false
+}
 kubectl -n shop annotate gateway public caravel.io/acme- > /dev/null
-watch_shows 90 'CertificateFailed: Secret shop.test: the CA cannot validate shop.test' events_of public -n other
+eventually 90 other_hears 'shop.test gets no certificate: a Gateway or route of another namespace named it first'
+# Now nobody has the host, and it still resolves to the first Gateway. At a closed port, Pebble would wait for 15 s.
+kubectl -n shop patch gateway public --type merge --patch 'spec: {listeners: [{name: http, port: 80, protocol: HTTP}]}' > /dev/null
+eventually 90 other_hears 'CertificateFailed: Secret shop.test: the CA cannot validate shop.test'
 is "$(kubectl -n other get secrets --output name)" ''
-ok "another namespace gets neither host, not even by the account's earlier proof"
+ok "another namespace gets neither host, not from a Gateway without the annotation, and not by the account's earlier proof"
 
 is_renewed() { [[ $(certificate) != "$first" ]]; }
-eventually 120 is_renewed
-eventually 90 shows 403 trusted b.test "$node_1" --output /dev/null --write-out '%{http_code}'
-ok "a certificate for one minute is renewed"
+eventually 120 or_retry default ingress web is_renewed
+eventually 120 or_retry default ingress web trusted 403 b.test "$node_1"
+ok "a certificate for 30 seconds is renewed"
