@@ -27,6 +27,7 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const SCHEME: HeaderName = HeaderName::from_static("x-scheme");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 #[derive(Clone, Copy)]
@@ -175,6 +176,10 @@ pub(crate) fn forward(
         .entry(FORWARDED_HOST)
         .or_insert_with(|| name.clone());
     headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme));
+    // Some applications believe it, since ingress-nginx always sets it.
+    if headers.contains_key(SCHEME) {
+        headers.insert(SCHEME, HeaderValue::from_static(scheme));
+    }
     headers.insert(FORWARDED_PORT, client.port.into());
     let mut uri = Uri::builder();
     if http2 {
@@ -305,6 +310,7 @@ mod tests {
             ("forwarded", "for=192.0.2.66"),
             ("connection", "x-real-ip, private"),
             ("private", "1"),
+            ("x-scheme", "gopher"),
             ("upgrade", "h2c"),
             ("cookie", "a=1"),
             ("cookie", "b=2"),
@@ -325,7 +331,7 @@ mod tests {
         assert_eq!(head.uri, "/b?c");
         assert_eq!(
             lines.join(" "),
-            "cookie=a=1; b=2 host=a.test x-caravel-hop=1 x-forwarded-for=192.0.2.1 x-forwarded-host=a.test x-forwarded-port=443 x-forwarded-proto=https x-real-ip=192.0.2.1"
+            "cookie=a=1; b=2 host=a.test x-caravel-hop=1 x-forwarded-for=192.0.2.1 x-forwarded-host=a.test x-forwarded-port=443 x-forwarded-proto=https x-real-ip=192.0.2.1 x-scheme=https"
         );
     }
 }

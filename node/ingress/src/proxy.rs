@@ -193,16 +193,23 @@ pub(crate) async fn pass(
     if upstream.addresses.is_empty() && !upstream.can_sleep && upstream.external.is_none() {
         return page(StatusCode::SERVICE_UNAVAILABLE, "no endpoints available\n");
     }
-    let account = &connection.account;
+    let is_forwarded = head.extensions.get::<headers::Forwarded>().is_some();
+    let on_behalf = is_forwarded.then(|| connection.account.for_namespace(namespace).ok());
+    let on_behalf = on_behalf.flatten();
+    let account = on_behalf.as_ref().unwrap_or(&connection.account);
     let target = head.uri.path_and_query().map_or(0, |it| it.as_str().len());
     let size =
         target + host.as_str().len() + head.method.as_str().len() + size_of_headers(&head.headers);
-    let mut backlog = Backlog::new(account, account, head.version);
+    let mut backlog = Backlog::new(account, &connection.account, head.version);
     let (Ok(charge), Ok(())) = (
         account.charge(REQUEST_COST + size),
         backlog.hold(body.size_hint().upper()),
     ) else {
-        return refusal(Cut::OverShare);
+        return if is_forwarded {
+            namespace_is_full()
+        } else {
+            refusal(Cut::OverShare)
+        };
     };
     let open = connection.shared.held.loads.open(&upstream.load);
     let charge = (charge, open, destination.counter.begin());
@@ -249,12 +256,7 @@ pub(crate) async fn pass(
     let (mut response, lease) = match (result, cut) {
         (Ok(sent), _) => sent,
         (Err(_), Some(cut)) => return refusal(cut),
-        (Err(error), None) if error.is::<Full>() => {
-            return retry_later(page(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "too many open requests to this namespace\n",
-            ));
-        }
+        (Err(error), None) if error.is::<Full>() => return namespace_is_full(),
         (Err(error), None) => {
             let cause = error.source().map(ToString::to_string).unwrap_or_default();
             let message =
@@ -349,6 +351,11 @@ fn refusal(cut: Cut) -> Response<Body> {
 fn unwoken(refusal: crate::hold::Refusal) -> Response<Body> {
     let (status, text) = refusal.page();
     retry_later(page(status, text))
+}
+
+fn namespace_is_full() -> Response<Body> {
+    let why = "too many open requests to this namespace\n";
+    retry_later(page(StatusCode::SERVICE_UNAVAILABLE, why))
 }
 
 fn retry_later(mut response: Response<Body>) -> Response<Body> {

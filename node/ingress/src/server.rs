@@ -250,7 +250,7 @@ impl Server {
             if self.current.borrow().as_deref().is_some_and(expects_header) {
                 self.admit_proxied(stream, client);
             } else {
-                self.admit(stream, client);
+                self.admit(stream, client, port);
             }
         }
     }
@@ -263,9 +263,11 @@ impl Server {
         let (server, open) = (self.clone(), self.open.token());
         spawn::serving(account, async move {
             match timeout(HANDSHAKE, proxy_protocol::read(&mut stream)).await {
-                Ok(Ok(ip)) => {
-                    let ip = ip.unwrap_or(peer.ip);
-                    server.admit(stream, Client { ip, ..peer });
+                Ok(Ok(announced)) => {
+                    let (ip, port) = announced.unwrap_or((peer.ip, peer.port));
+                    // The load balancer may have ended TLS.
+                    let is_tls = peer.is_tls || port == HTTPS;
+                    server.admit(stream, Client { ip, is_tls, port }, peer.port);
                 }
                 // A TCP health check closes without a word.
                 Ok(Err(error)) if error.kind() == std::io::ErrorKind::Other => {
@@ -279,25 +281,29 @@ impl Server {
     }
 
     /// A refused connection is closed at once: before TLS, there is no way to say why.
-    fn admit(self: &Arc<Self>, stream: TcpStream, client: Client) {
+    fn admit(self: &Arc<Self>, stream: TcpStream, client: Client, port: u16) {
         let Ok(account) = self.clients.admit(client.ip) else {
             return;
         };
         let (shared, open) = (self.shared.clone(), self.open.token());
         let connection = Connection::new(client, shared, account.clone(), open);
         let server = self.clone();
-        if matches!(client.port, HTTP | HTTPS) {
-            spawn::serving(account, server.connection(stream, connection.into()));
+        if matches!(port, HTTP | HTTPS) {
+            spawn::serving(account, server.connection(stream, connection.into(), port));
         } else {
-            let serve = server.gateway_connection(stream, connection, client.port);
-            spawn::serving(account, serve);
+            spawn::serving(account, server.gateway_connection(stream, connection, port));
         }
     }
 
-    async fn connection(self: Arc<Self>, stream: TcpStream, connection: Arc<Connection>) {
+    async fn connection(
+        self: Arc<Self>,
+        stream: TcpStream,
+        connection: Arc<Connection>,
+        port: u16,
+    ) {
         let stream = Socket::new(stream, connection.account.clone());
         let (http, current, draining) = (&self.http, &self.current, &self.draining);
-        if !connection.client.is_tls {
+        if port == HTTP {
             Box::pin(requests::serve(http, stream, connection, current, draining)).await;
         } else if let Ok(Ok(stream)) = timeout(HANDSHAKE, self.tls.accept(stream)).await {
             Box::pin(requests::serve(http, stream, connection, current, draining)).await;

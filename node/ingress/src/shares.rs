@@ -149,6 +149,13 @@ impl Account {
         })
     }
 
+    /// For one request of a trusted proxy, whose address stands for every tenant's clients. Losing it closes the connection.
+    pub fn for_namespace(&self, namespace: &str) -> Result<Arc<Self>, Full> {
+        let (holder, end) = (Holder::Namespace(namespace.into()), self.end.clone());
+        let bytes = self.bytes.pool().take_cancelling(holder, 0, end.clone())?;
+        Ok(Self::new(end, bytes, None))
+    }
+
     pub fn charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, Full> {
         self.bytes.grow(bytes)?;
         Ok(Charge(self.clone(), bytes))

@@ -139,6 +139,11 @@ impl<K: Ord + Clone> Permit<K> {
         Ok(())
     }
 
+    #[must_use]
+    pub fn pool(&self) -> &Pool<K> {
+        &self.pool
+    }
+
     pub fn shrink(&self, amount: usize) {
         let smaller = |size: usize| size.saturating_sub(amount);
         self.pool

@@ -36,9 +36,9 @@ setting trusted-proxies-
 setting "proxy-protocol=$client/32"
 proxied() {
   lab exec server-1 -- bash -c "exec 3<> /dev/tcp/$near/80
-    printf 'PROXY TCP4 203.0.113.9 $near 999 80\r\nGET /cgi-bin/who HTTP/1.0\r\n\r\n' >&3 && timeout 10 cat <&3"
+    printf 'PROXY TCP4 203.0.113.9 $near 999 443\r\nGET /cgi-bin/who HTTP/1.0\r\n\r\n' >&3 && timeout 10 cat <&3"
 }
-eventually 30 shows '203.0.113.9 http' proxied
+eventually 30 shows '203.0.113.9 https' proxied
 shows 'curl: (5' get "$near"
 setting proxy-protocol-
 eventually 30 shows '400 Bad Request' proxied

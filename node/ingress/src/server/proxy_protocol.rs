@@ -14,8 +14,10 @@ const FIXED: usize = 16;
 /// With its TLVs.
 const LONGEST_BINARY: usize = 4096;
 
-/// The client's address. `None` for a connection of the load balancer itself, such as a health check. The caller limits the time.
-pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<IpAddr>> {
+/// The client's address, and the port that it connected to. `None` for a connection of the load balancer itself, such as a health check. The caller limits the time.
+pub(super) async fn read(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<Option<(IpAddr, u16)>> {
     let mut header = vec![0; SHORTEST];
     stream.read_exact(&mut header).await?;
     if header.starts_with(v2::PROTOCOL_PREFIX) {
@@ -28,8 +30,12 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
         stream.read_exact(&mut header[FIXED..]).await?;
         let header = v2::Header::try_from(&header[..]).map_err(io::Error::other)?;
         return Ok(match (header.command, header.addresses) {
-            (v2::Command::Proxy, v2::Addresses::IPv4(it)) => Some(it.source_address.into()),
-            (v2::Command::Proxy, v2::Addresses::IPv6(it)) => Some(it.source_address.to_canonical()),
+            (v2::Command::Proxy, v2::Addresses::IPv4(it)) => {
+                Some((it.source_address.into(), it.destination_port))
+            }
+            (v2::Command::Proxy, v2::Addresses::IPv6(it)) => {
+                Some((it.source_address.to_canonical(), it.destination_port))
+            }
             _ => None,
         });
     }
@@ -41,8 +47,8 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Op
     }
     let header = v1::Header::try_from(&header[..]).map_err(io::Error::other)?;
     Ok(match header.addresses {
-        v1::Addresses::Tcp4(it) => Some(it.source_address.into()),
-        v1::Addresses::Tcp6(it) => Some(it.source_address.to_canonical()),
+        v1::Addresses::Tcp4(it) => Some((it.source_address.into(), it.destination_port)),
+        v1::Addresses::Tcp6(it) => Some((it.source_address.to_canonical(), it.destination_port)),
         v1::Addresses::Unknown => None,
     })
 }
@@ -59,10 +65,16 @@ mod tests {
             0x21, 0x11, 0, 16, 192, 0, 2, 9, 10, 0, 0, 1, 0, 9, 0, 80, 4, 0, 1, 0,
         ];
         for (header, expected) in [
-            (line("PROXY TCP4 192.0.2.9 10.0.0.1 9 80\r\n"), "192.0.2.9"),
-            (line("PROXY TCP6 2001:db8::9 ::1 9 80\r\n"), "2001:db8::9"),
+            (
+                line("PROXY TCP4 192.0.2.9 10.0.0.1 9 80\r\n"),
+                "192.0.2.9 80",
+            ),
+            (
+                line("PROXY TCP6 2001:db8::9 ::1 9 80\r\n"),
+                "2001:db8::9 80",
+            ),
             (line("PROXY UNKNOWN\r\n"), "own"),
-            (binary(&ipv4), "192.0.2.9"),
+            (binary(&ipv4), "192.0.2.9 80"),
             (binary(&[0x20, 0, 0, 0]), "own"),
             (binary(&[0x21, 0x11, 0, 0]), "refused"),
             (binary(&[0x21, 0x11, 255, 255]), "refused"),
@@ -75,7 +87,7 @@ mod tests {
             let found = match read(&mut stream).await {
                 Ok(ip) => {
                     assert_eq!(stream, b"next");
-                    ip.map_or("own".to_owned(), |ip| ip.to_string())
+                    ip.map_or("own".to_owned(), |(ip, port)| format!("{ip} {port}"))
                 }
                 Err(_) => "refused".to_owned(),
             };

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use caravel_endpoints::ServiceIndex;
 use caravel_ingress_rules::Rules;
+use caravel_ingress_rules::settings::Settings;
 use futures::FutureExt as _;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, StreamBody};
@@ -23,6 +24,8 @@ use crate::shares::{BACKEND_COST, Backends};
 use crate::upstreams::{Upstream, Upstreams};
 
 const PLENTY: usize = 1 << 30;
+/// The client that is a trusted proxy.
+const TRUSTED: u8 = 99;
 
 async fn listen() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -76,11 +79,13 @@ async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
             ..Upstream::default()
         });
     }
+    let annotations = json!({"ingress.caravel.io/trusted-proxies": format!("127.0.0.{TRUSTED}")});
+    let class = json!({"metadata": {"name": "caravel", "annotations": annotations}, "spec": {"controller": "caravel.io/ingress"}});
     let current = Current::new(Some(Arc::new(State {
         routes,
         gateways: crate::gateway::Gateways::default(),
         has_ingresses: true,
-        settings: caravel_ingress_rules::settings::Settings::default(),
+        settings: Settings::of(&from_value(class).unwrap()).0,
     })));
     _ = rustls::crypto::ring::default_provider().install_default();
     let mut server = Server::new(current, Loaded::default()).unwrap();
@@ -159,6 +164,20 @@ async fn open_streams_and_unread_responses_refuse_only_their_client() {
         assert!(fit.contains(&unread.len()), "{url}: {}", unread.len());
         assert_served(3, proxy, "http://a/").await;
     }
+}
+
+#[tokio::test]
+async fn behind_a_trusted_proxy_a_namespace_fills_only_its_own_share() {
+    let proxy = proxy(Clients::new(10, 1 << 20), Backends::default(), false).await;
+    let (mut session, mut open) = (session(TRUSTED, proxy, 0).await, Vec::new());
+    let refusal = loop {
+        match get(&mut session, "http://a/silent").await.unwrap() {
+            response if response.status() == 200 => open.push(response),
+            response => break response.status(),
+        }
+    };
+    assert_eq!(refusal, 503);
+    assert_served(TRUSTED, proxy, "http://b/").await;
 }
 
 #[tokio::test]
