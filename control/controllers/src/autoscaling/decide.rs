@@ -100,7 +100,9 @@ pub fn first(seen: &Observed, scale: &Scale) -> First {
             First::Bound(min, "Current number of replicas below Spec.MinReplicas")
         }
         // Like a bound, this needs no metrics and is subject to no policy.
-        0 if seen.is_in_use => First::Bound(1, "A request is waiting for a pod"),
+        asked if seen.is_in_use && (asked == 0 || Sleep::of(hpa).is_asleep) => {
+            First::Bound(asked.max(1), "A request is waiting for a pod")
+        }
         _ => First::Measure,
     }
 }

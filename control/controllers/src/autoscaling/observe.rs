@@ -37,6 +37,7 @@ pub async fn observe(
         Ok(path) => path,
         Err(error) => {
             seen.scale = Err(error);
+            seen.services = sleep::services(cluster, &seen.hpa, None);
             return (None, seen);
         }
     };
@@ -76,7 +77,8 @@ pub async fn observe(
     let reading = metrics.map(|metric| api::read(api, &own.namespace, selector, metric));
     let reading: Vec<_> = reading.collect();
     let readings = stream::iter(reading).buffered(AT_ONCE).collect();
-    let can_wake = scale.asked == 0 && !seen.services.is_empty();
+    let is_asleep = scale.asked == 0 || sleep::Sleep::of(&seen.hpa).is_asleep;
+    let can_wake = is_asleep && !seen.services.is_empty();
     tokio::select! {
         readings = readings => seen.readings = readings,
         // A slow metric must not delay a request.

@@ -66,6 +66,9 @@ pub fn grouped(
     groups
 }
 
+/// A pod's first condition may be this much later than the start of its containers.
+const FIRST_STATUS: Duration = Duration::from_secs(5);
+
 /// Does the processor time of this pod tell of its work, not of its start?
 fn has_settled(pod: &Pod, sample: &Sample, tuning: &Tuning, now: Timestamp) -> bool {
     let started = pod
@@ -83,11 +86,20 @@ fn has_settled(pod: &Pod, sample: &Sample, tuning: &Tuning, now: Timestamp) -> b
     if is_unready {
         // It was ready once. Unlike upstream, also a young pod counts then: overload may be why it fails its probe.
         later(started.0, tuning.readiness_delay) <= changed
+            || running_since(pod).is_some_and(|since| later(since, FIRST_STATUS) <= changed)
     } else {
         // A young pod must have been measured only since it is ready.
         later(started.0, tuning.cpu_initialization) <= now
             || sample.at >= later(changed, sample.window)
     }
+}
+
+/// When the last of its containers started, if all run.
+fn running_since(pod: &Pod) -> Option<Timestamp> {
+    let containers = pod.status.as_ref()?.container_statuses.iter().flatten();
+    let starts =
+        containers.map(|it| Some(it.state.as_ref()?.running.as_ref()?.started_at.as_ref()?.0));
+    starts.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
 fn later(at: Timestamp, by: Duration) -> Timestamp {
@@ -173,6 +185,11 @@ mod tests {
                 .collect();
             json!({"phase": "Running", "startTime": ago(start), "conditions": conditions})
         };
+        let unready_after = |seconds: i64| {
+            let mut status = running(60, Some(("False", 60 - seconds)));
+            status["containerStatuses"] = json!([{"state": {"running": {"startedAt": ago(60)}}}]);
+            status
+        };
         let tuning = Tuning {
             cpu_initialization: Duration::from_secs(120),
             readiness_delay: Duration::from_secs(10),
@@ -220,6 +237,18 @@ mod tests {
                 "old, became unready just after the delay",
                 running(600, Some(("False", 590))),
                 Some(60),
+                "ready",
+            ),
+            (
+                "its first status was late",
+                unready_after(2),
+                Some(9),
+                "unready",
+            ),
+            (
+                "overloaded within the delay",
+                unready_after(8),
+                Some(9),
                 "ready",
             ),
             ("nothing known", running(180, None), None, "missing"),

@@ -15,16 +15,21 @@ const SCRAPE: u32 = 30;
 const STEP: u32 = 3607;
 const END: u32 = 7200;
 
-/// The ticks at which the size changed, with the new sizes. The load goes from 1.8 to 4.8 cores, at a target of half a core each.
-fn simulate(seed: u64, behavior: &Value) -> Vec<(u32, i32)> {
+/// From 1.8 to 4.8 cores.
+fn noisy_step(seed: u64) -> impl FnMut(u32) -> f64 {
     let mut random = StdRng::seed_from_u64(seed);
+    move |tick| (if tick < STEP { 1.8 } else { 4.8 }) * random.random_range(0.5..1.5)
+}
+
+/// The ticks at which the size changed, with the new sizes. The target is half a core each.
+fn simulate(mut load_at: impl FnMut(u32) -> f64, behavior: &Value) -> Vec<(u32, i32)> {
     let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}}});
     let spec = json!({"maxReplicas": 50, "metrics": [cpu], "behavior": behavior});
     let (mut replicas, mut memory, mut changes) = (4, Memory::default(), Vec::new());
     let (mut detector, mut measured, mut recent) =
         (Detector::starting_at(0.45), None, VecDeque::new());
     for tick in 1..END {
-        let load = if tick < STEP { 1.8 } else { 4.8 } * random.random_range(0.5..1.5);
+        let load = load_at(tick);
         recent.push_front(load);
         recent.truncate(SCRAPE as usize);
         if detector.observe(load / f64::from(replicas), 0.02).is_some() {
@@ -62,7 +67,7 @@ fn simulate(seed: u64, behavior: &Value) -> Vec<(u32, i32)> {
 #[test]
 fn noise_does_not_flap_and_a_step_is_followed_within_seconds() {
     for seed in 0..8 {
-        let changes = simulate(seed, &Value::Null);
+        let changes = simulate(noisy_step(seed), &Value::Null);
         let story = format!("seed {seed}: {changes:?}");
         let first = changes.iter().find(|(tick, _)| *tick >= STEP).unwrap();
         assert!(first.0 <= STEP + 6, "{story}");
@@ -78,9 +83,17 @@ fn noise_does_not_flap_and_a_step_is_followed_within_seconds() {
 }
 
 #[test]
+fn periodic_bursts_do_not_keep_a_workload_scaled_out() {
+    let changes = simulate(|tick| if tick % 44 < 4 { 2.0 } else { 0.05 }, &Value::Null);
+    let (tick, replicas) = *changes.last().unwrap();
+    // Its minimum.
+    assert!(replicas == 2 && tick < STEP, "{changes:?}");
+}
+
+#[test]
 fn a_policy_limits_a_reported_rise() {
     let policy = json!({"type": "Pods", "value": 1, "periodSeconds": 60});
-    let changes = simulate(1, &json!({"scaleUp": {"policies": [policy]}}));
+    let changes = simulate(noisy_step(1), &json!({"scaleUp": {"policies": [policy]}}));
     let growth = Vec::from_iter(changes.windows(2).filter(|pair| pair[0].0 >= STEP));
     assert!(growth.len() >= 4, "{changes:?}");
     for pair in growth {
