@@ -223,17 +223,27 @@ impl Pool {
 
     /// Keeps the connection once its response has been read to the end.
     fn release(self: &Arc<Self>, pod: Key, (mut sender, account): Http1) {
+        // A short response has been read with its head.
+        if sender.is_ready() {
+            return self.keep(pod, (sender, account));
+        }
         let pool = self.clone();
         spawn::connection(async move {
-            if sender.ready().await.is_ok() && pool.backends.has_room_for_idle() {
-                let mut idle = pool.idle.lock();
-                let idle = idle.entry(pod).or_default();
-                if idle.len() == MAX_IDLE_PER_POD {
-                    idle.remove(0);
-                }
-                idle.push(((sender, account), Instant::now()));
+            if sender.ready().await.is_ok() {
+                pool.keep(pod, (sender, account));
             }
         });
+    }
+
+    fn keep(&self, pod: Key, connection: Http1) {
+        if self.backends.has_room_for_idle() {
+            let mut idle = self.idle.lock();
+            let idle = idle.entry(pod).or_default();
+            if idle.len() == MAX_IDLE_PER_POD {
+                idle.remove(0);
+            }
+            idle.push((connection, Instant::now()));
+        }
     }
 }
 
