@@ -70,7 +70,12 @@ impl Session {
         let request = Request::from_parts(head, body.to_bytes());
         let response = timeout(TIMEOUT, self.transport.send(request)).await;
         let response = response.map_err(|_| format!("the CA did not respond in {TIMEOUT:?}"))?;
-        let response = response.map_err(|why| format!("cannot reach the CA: {why}"))?;
+        let response = response.map_err(|why| match why.to_string() {
+            why if why.contains("UnknownIssuer") => {
+                format!("the CA's own certificate is not trusted; set acme-ca-file: {why}")
+            }
+            why => format!("cannot reach the CA: {why}"),
+        })?;
         let (parts, body) = response.into_parts();
         if !parts.status.is_success() {
             let is_limit = parts.status == StatusCode::TOO_MANY_REQUESTS;

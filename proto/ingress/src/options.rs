@@ -219,6 +219,7 @@ impl Options {
                     .filter(|it| (1..=MAX_TIMEOUT_SECONDS).contains(it));
                 self.timeout = Duration::from_secs(seconds.ok_or("must be from 1 to 86400")?);
             }
+            "acme" => return Err("unknown annotation; use caravel.io/acme"),
             _ => return Err("unknown annotation"),
         }
         Ok(())
@@ -244,6 +245,7 @@ mod tests {
             ("shared-with", "a, b", Ok(default())),
             ("shared-with", "a,*", Err("up to 64 namespaces")),
             ("rewrite-target", "/", Err("unknown annotation")),
+            ("acme", "true", Err("use caravel.io/acme")),
         ];
         for (name, value, expected) in cases {
             let annotations = [(format!("{PREFIX}{name}"), value.to_owned())].into();

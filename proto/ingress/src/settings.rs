@@ -11,6 +11,16 @@ const TRUSTED_PROXIES: &str = "ingress.caravel.io/trusted-proxies";
 const PROXY_PROTOCOL: &str = "ingress.caravel.io/proxy-protocol";
 const EXTERNAL_NAMES: &str = "ingress.caravel.io/allow-external-name";
 const ADDRESS: &str = "ingress.caravel.io/address";
+/// The leader writes the last three.
+const KNOWN: [&str; 7] = [
+    TRUSTED_PROXIES,
+    PROXY_PROTOCOL,
+    EXTERNAL_NAMES,
+    ADDRESS,
+    "ingress.caravel.io/default-if-only-class",
+    crate::class::NODE_SELECTOR,
+    crate::gateways::IN_USE,
+];
 const MAX_RANGES: usize = 256;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,7 +76,7 @@ fn switch(text: &str) -> Result<bool, String> {
 }
 
 impl Settings {
-    /// With a message for each annotation that is malformed, and therefore ignored.
+    /// With a message for each annotation that is malformed or unknown, and therefore ignored.
     pub fn of(class: &IngressClass) -> (Self, Vec<String>) {
         let mut reader = Reader(class, Vec::new());
         let settings = Self {
@@ -75,6 +85,11 @@ impl Settings {
             allows_external_names: reader.read(EXTERNAL_NAMES, switch),
             address: reader.read(ADDRESS, address),
         };
+        let keys = class.metadata.annotations.iter().flat_map(|all| all.keys());
+        let own = keys.filter(|key| key.starts_with("ingress.caravel.io/"));
+        let unknown = own.filter(|key| !KNOWN.contains(&key.as_str())).take(8);
+        (reader.1)
+            .extend(unknown.map(|key| format!("annotation {key} is unknown, and is ignored")));
         (settings, reader.1)
     }
 }
@@ -86,10 +101,13 @@ impl Reader<'_> {
         let Some(text) = annotation(&self.0.metadata, key) else {
             return T::default();
         };
-        let parsed = if crate::is_built_in(self.0) {
+        let parsed = if crate::class::is_built_in(self.0) {
             parse(text)
         } else {
-            Err(format!("it belongs on the IngressClass {}", crate::CLASS))
+            Err(format!(
+                "it belongs on the IngressClass {}",
+                crate::class::CLASS
+            ))
         };
         parsed.unwrap_or_else(|why| {
             self.1.push(format!("annotation {key} is ignored: {why}"));
@@ -133,6 +151,7 @@ mod tests {
             ("caravel", ADDRESS, "auto", ""),
             ("caravel", ADDRESS, "192.0.2.1,2001:db8::1", ""),
             ("caravel", ADDRESS, "192.0.2.1,192.0.2.2", "of each family"),
+            ("caravel", "ingress.caravel.io/adress", "auto", "unknown"),
             ("nginx", ADDRESS, "auto", "belongs on the IngressClass"),
         ] {
             let (settings, problem) = read(class, key, value);

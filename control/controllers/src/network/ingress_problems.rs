@@ -275,7 +275,7 @@ fn certificate_problem(secret: Option<&Secret>, now: Timestamp) -> Option<String
     };
     match secret.map(load) {
         None => {
-            Some("it does not exist; a self-signed certificate is served until it does".to_owned())
+            Some("it does not exist; a self-signed certificate is served until it does. Create it, or have a CA issue it with the annotation caravel.io/acme=true".to_owned())
         }
         Some(Err(why)) => Some(why),
         Some(Ok(loaded)) => {
