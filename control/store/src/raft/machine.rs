@@ -34,6 +34,8 @@ use crate::watch::Hub;
 
 /// Entries applied before readers see the result.
 const TOGETHER: usize = 64;
+/// A deletion or a splice carries a few bytes, but handles a whole object.
+const LEAST_COST: usize = 512;
 
 /// The state that this replica's readers share with the state machine.
 pub(crate) struct SharedState {
@@ -225,7 +227,8 @@ pub(crate) fn replay(
 fn cost(entry: &super::LogEntry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(Command::Batch(batch)) => {
-            batch.0.iter().map(|proposal| proposal.txn.cost()).sum()
+            let costs = batch.0.iter().map(|proposal| proposal.txn.cost());
+            costs.map(|cost| cost.max(LEAST_COST)).sum()
         }
         _ => 0,
     }
@@ -302,9 +305,11 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut chunks = entries.ready_chunks(TOGETHER);
+        // Of all chunks so far: a replica that catches up gets thousands of small entries in one poll.
+        let mut bytes = 0;
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?;
-            let bytes = chunk.iter().map(|(entry, _)| cost(entry)).sum();
+            bytes += chunk.iter().map(|(entry, _)| cost(entry)).sum::<usize>();
             // Heartbeats share this thread.
             blocking_if_large(bytes, || self.apply_chunk(chunk))?;
         }
