@@ -6,7 +6,7 @@ mod annotated;
 use std::sync::Arc;
 
 use caravel_gateway::cors;
-use caravel_ingress_rules::{Backend, Options, Refusal, Table, path};
+use caravel_ingress_rules::{Backend, Options, Refusal, Table, acme, path};
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderValue, Request, Response, StatusCode, header};
@@ -28,8 +28,6 @@ use crate::shares::{Account, BACKEND_COST, Full, size_of_headers};
 use crate::spawn;
 use crate::state::State;
 
-/// Certificate authorities fetch it over HTTP, also before the host has a certificate.
-const ACME_CHALLENGE: &str = "/.well-known/acme-challenge/";
 /// The tasks and the state of a request, beside its head. Its connection to a pod counts too, so that a client's share ends before a
 /// namespace's.
 const REQUEST_COST: usize = (8 << 10) + BACKEND_COST;
@@ -62,7 +60,7 @@ pub(crate) async fn handle(
     let is_forced = options.force_ssl_redirect && !headers::claims_https(&head);
     let redirects = !client.is_tls
         && (is_forced || options.ssl_redirect && has_certificate())
-        && !head.uri.path().starts_with(ACME_CHALLENGE);
+        && !head.uri.path().starts_with(acme::PATH);
     let cors = options.cors.as_ref();
     let cors = cors.map(|cors| cors.headers(&head.method, &head.headers));
     let mut response = if redirects {

@@ -1,13 +1,13 @@
 //! The pod addresses behind each backend of the route table. A changed Service or EndpointSlice replaces only its own.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use caravel_api::storage::annotation;
 use caravel_endpoints::ServiceIndex;
-use caravel_ingress_rules::{Backend, Port};
+use caravel_ingress_rules::{Backend, Port, is_routable};
 use caravel_net::{ASLEEP, SCALE_TO_ZERO};
 use parking_lot::RwLock;
 
@@ -164,7 +164,7 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
         for endpoint in slice.endpoints.iter().flatten() {
             let ip = endpoint.addresses.first().and_then(|ip| ip.parse().ok());
             let address = ip
-                .filter(is_reachable)
+                .filter(|ip| is_routable(*ip))
                 .map(|ip| SocketAddr::new(ip, number));
             let conditions = endpoint.conditions.clone().unwrap_or_default();
             if sleep.is_some() && conditions.terminating == Some(true) {
@@ -190,15 +190,6 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
         can_sleep,
         ..Upstream::default()
     })
-}
-
-/// The proxy runs in the node's network, whose loopback and link-local services must stay private.
-fn is_reachable(ip: &IpAddr) -> bool {
-    let is_link_local = match ip.to_canonical() {
-        IpAddr::V4(ip) => ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local(),
-    };
-    !is_link_local && !ip.to_canonical().is_loopback() && !ip.to_canonical().is_unspecified()
 }
 
 #[cfg(test)]

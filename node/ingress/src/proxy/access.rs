@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use caravel_ingress_rules::{Basic, External, Features, Route, Variables};
+use caravel_ingress_rules::{Basic, External, Features, Route, Variables, acme};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
-use super::ACME_CHALLENGE;
 use crate::connection::Connection;
 use crate::guards::basic::Denial;
 use crate::guards::external::{Call, Failure};
@@ -40,7 +39,7 @@ impl Access<'_> {
         let (features, options) = (self.features, &self.route.backend.options);
         let is_listed = features.satisfy_any && !options.allowed.is_empty();
         // cert-manager can add its solver's path to the Ingress itself.
-        let is_challenge = self.route.path().starts_with(ACME_CHALLENGE);
+        let is_challenge = self.route.path().starts_with(acme::PATH);
         if (is_listed || is_challenge) && options.admits(self.request.client) {
             return Ok(Granted::default());
         }
