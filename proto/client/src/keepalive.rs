@@ -1,6 +1,6 @@
 //! Finds a dead path to a server within seconds, as after a NAT has dropped its table. The probes also keep a NAT's entry alive.
 //!
-//! Packet loss looks the same, so only tunnels and connections through NAT use this.
+//! Packet loss looks the same, so only tunnels and connections through NAT use this. Others are probed slowly.
 
 use socket2::{SockRef, Socket, TcpKeepalive};
 use std::io;
@@ -15,6 +15,12 @@ const RETRIES: u32 = 5;
 /// Allows four retransmissions with a round trip of 400 ms.
 const UNACKNOWLEDGED: Duration = Duration::from_secs(8);
 
+/// Without NAT. The probe gets a reset from a server that has rebooted, and two minutes of packet loss are tolerated.
+const SLOW: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(30))
+    .with_interval(Duration::from_secs(15))
+    .with_retries(9);
+
 /// Where a server sees this machine's connections come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Source {
@@ -25,12 +31,13 @@ pub(crate) enum Source {
     Address(IpAddr),
 }
 
-/// Without NAT, a connection outlasts packet loss for as long as no other server is ready.
+/// Sets the deadlines of a connection to a server, once it is known whether there is NAT on the way.
 pub(crate) async fn behind_nat(
     socket: &Socket,
     mut source: watch::Receiver<Source>,
     is_daemon: bool,
 ) -> io::Result<()> {
+    socket.set_tcp_keepalive(&SLOW)?;
     let known = source.wait_for(|source| *source != Source::Unknown).await;
     let Ok(Source::Address(seen)) = known.map(|source| *source) else {
         return Ok(());
@@ -85,7 +92,8 @@ mod tests {
             seen.send_replace(source);
             setting.await.unwrap();
             let has_timeout = socket.tcp_user_timeout().unwrap().is_some();
-            let found = (socket.keepalive().unwrap(), has_timeout);
+            assert!(socket.keepalive().unwrap());
+            let found = (socket.tcp_keepalive_time().unwrap() == IDLE, has_timeout);
             assert_eq!(found, expected, "{source:?} {is_daemon}");
         }
     }
