@@ -41,8 +41,8 @@ pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
         .ip())
 }
 
-/// The first address of the interface, IPv4 if it has one.
-pub async fn of_interface(name: &str) -> anyhow::Result<IpAddr> {
+/// The first address of the interface, in the preferred family if it has one.
+pub async fn of_interface(name: &str, prefers_ipv6: bool) -> anyhow::Result<IpAddr> {
     let all = Links::open()?.interfaces().await?;
     let interface = all.iter().find(|it| it.name == name).with_context(|| {
         let addressed = all
@@ -52,8 +52,10 @@ pub async fn of_interface(name: &str) -> anyhow::Result<IpAddr> {
         format!("--node-interface: this machine has no interface {name:?}; it has {names}")
     })?;
     let addresses = interface.addresses.iter().chain(&interface.transient);
-    (addresses.copied().min_by_key(IpAddr::is_ipv6))
-        .with_context(|| format!("--node-interface: {name} has no address"))
+    (addresses
+        .copied()
+        .min_by_key(|it| it.is_ipv6() != prefers_ipv6))
+    .with_context(|| format!("--node-interface: {name} has no address"))
 }
 
 /// The address of `interface`, or else a lasting one from which this machine reaches `towards`.
@@ -62,7 +64,7 @@ pub async fn detect(
     towards: impl Fn() -> Option<SocketAddr>,
 ) -> anyhow::Result<IpAddr> {
     if let Some(name) = interface {
-        return of_interface(name).await;
+        return of_interface(name, towards().is_some_and(|it| it.is_ipv6())).await;
     }
     let source = own_address(towards()).context("--node-ip is not given, and")?;
     Ok(lasting(source, true).await.unwrap_or(source))
@@ -92,8 +94,14 @@ pub async fn moved(
     let monitor = Monitor::links().ok();
     loop {
         let gone = is_gone(current).await;
+        let detected = async {
+            match interface {
+                Some(name) => of_interface(name, first.is_ipv6()).await,
+                None => detect(None, &towards).await,
+            }
+        };
         if (gone || current != first)
-            && let Ok(new) = detect(interface, &towards).await
+            && let Ok(new) = detected.await
             && new != current
             && (gone || new == first)
         {

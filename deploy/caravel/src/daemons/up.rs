@@ -7,6 +7,7 @@ use caravel_agent::Drain;
 use caravel_auth::join::JoinToken;
 use caravel_bootstrap::{control_plane_label, signals};
 use caravel_client::{Kubeconfig, connect};
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -17,10 +18,18 @@ pub async fn run(mut args: UpArgs) -> anyhow::Result<()> {
     let detects = server::detects_address(&args.server);
     let interface = args.node.node_interface.clone();
     if let Some(name) = interface.as_deref().filter(|_| detects) {
-        args.server.advertise_address = Some(caravel_bootstrap::address::of_interface(name).await?);
+        let is_ipv6 =
+            (args.server.cluster.service_cidr.first()).is_some_and(|it| it.addr().is_ipv6());
+        let address = caravel_bootstrap::address::of_interface(name, is_ipv6).await?;
+        args.server.advertise_address = Some(address);
     }
     // Nodes outside this network connect to these.
     (args.server.tls_san).extend(args.node.node_external_ip.iter().map(ToString::to_string));
+    if args.server.bind_address.is_unspecified()
+        && args.node.node_external_ip.iter().any(IpAddr::is_ipv6)
+    {
+        args.server.bind_address = Ipv6Addr::UNSPECIFIED.into();
+    }
     args.node.embedded_registry = args.server.embedded_registry;
     let mut config = server::config(args.server)?;
     let detected = detects.then_some(config.advertise);
@@ -101,15 +110,18 @@ pub async fn run(mut args: UpArgs) -> anyhow::Result<()> {
 
 /// Waits for the server, and reads the join token that it keeps for its machine.
 async fn server_and_token(kubeconfig: &Path, own: &str, token: &Path) -> anyhow::Result<JoinToken> {
+    let cause = tokio::sync::watch::Sender::new("it has not responded".to_owned());
     let wait = async {
-        while ready(kubeconfig, own).await.is_err() {
+        while let Err(error) = ready(kubeconfig, own).await {
+            cause.send_replace(format!("{error:#}"));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     // A slow machine would start over forever if this gave up. A server that fails cancels it.
     let mut wait = std::pin::pin!(wait);
     while tokio::time::timeout(WARN_EVERY, &mut wait).await.is_err() {
-        tracing::warn!("the node still waits for this machine's server");
+        let cause = cause.borrow().clone();
+        tracing::warn!("the node still waits for this machine's server: {cause}");
     }
     let text =
         std::fs::read_to_string(token).with_context(|| format!("read {}", token.display()))?;
