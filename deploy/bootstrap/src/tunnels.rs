@@ -81,6 +81,7 @@ impl<'a> Tunnels<'a> {
 
     async fn keep_offering(&self, server: String) {
         let mut retry = FIRST_RETRY;
+        let mut reported = String::new();
         loop {
             // A clone of another node never listens, and so cannot take its tunnels.
             while TcpStream::connect(self.api).await.is_err() {
@@ -88,6 +89,7 @@ impl<'a> Tunnels<'a> {
             }
             match self.offer(&server).await {
                 Ok((period, tunnels)) => {
+                    reported.clear();
                     let began = Instant::now();
                     let closed = tunnels.iter().map(CancellationToken::cancelled);
                     let mut closed = FuturesUnordered::from_iter(closed);
@@ -98,6 +100,11 @@ impl<'a> Tunnels<'a> {
                     if began.elapsed() > LAST_RETRY {
                         retry = FIRST_RETRY;
                     }
+                }
+                // The first failures are usually those of a server that restarts.
+                Err(error) if retry == LAST_RETRY && reported != format!("{error:#}") => {
+                    reported = format!("{error:#}");
+                    tracing::warn!(server, "cannot offer a tunnel: {reported}");
                 }
                 Err(error) => tracing::debug!(server, "cannot offer a tunnel: {error:#}"),
             }
@@ -127,7 +134,8 @@ impl<'a> Tunnels<'a> {
                 advice
             }
             Outcome::NotNeeded(advice) => advice,
-            Outcome::Refused(StatusCode::FORBIDDEN | StatusCode::NOT_FOUND) => {
+            Outcome::Refused(status @ (StatusCode::FORBIDDEN | StatusCode::NOT_FOUND)) => {
+                tracing::debug!(server, %status, "the server does not accept tunnels from this node");
                 return Ok((UNSUPPORTED_RETRY, Vec::new()));
             }
             Outcome::Refused(status) => anyhow::bail!("the server responded {status}"),
