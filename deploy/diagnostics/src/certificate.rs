@@ -7,6 +7,7 @@ use caravel_client::connect::Credential;
 use caravel_client::{Api, Kubeconfig, connect};
 use caravel_rpc::cluster::v1::MembersRequest;
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
+use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
 use rustls::pki_types::pem::PemObject as _;
@@ -18,6 +19,9 @@ use tokio::time::timeout;
 
 /// Whoever does not show a certificate by then does not.
 const SHOW: Duration = Duration::from_secs(3);
+/// For a node that is up: longer than a server tries to connect, so that its reason arrives.
+const DIAL: Duration = Duration::from_secs(11);
+const NODES_AT_ONCE: usize = 64;
 /// The node's own port.
 const NODE_PORT: u16 = 10250;
 
@@ -60,10 +64,20 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
             span,
         });
     }
-    for node in nodes(kubeconfig).await {
+    let Ok(client) = connect::connect(&kubeconfig.config()).await else {
+        return shown;
+    };
+    let listed = Api::<Node>::all(client.clone())
+        .list(&ListParams::default())
+        .await;
+    let nodes = listed.map(|list| list.items).unwrap_or_default();
+    for (node, span) in nodes
+        .iter()
+        .zip(of_nodes(&client, &kubeconfig.ca, &nodes).await)
+    {
         shown.push(CertificateStatus {
             whose: format!("node {}", node.metadata.name.as_deref().unwrap_or_default()),
-            span: of_node(kubeconfig, &node).await,
+            span,
         });
     }
     shown
@@ -84,29 +98,35 @@ pub fn own(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
     shown
 }
 
-async fn nodes(kubeconfig: &Kubeconfig) -> Vec<Node> {
-    let Ok(client) = connect::connect(&kubeconfig.config()).await else {
-        return Vec::new();
-    };
-    let listed = Api::<Node>::all(client).list(&ListParams::default()).await;
-    listed.map(|list| list.items).unwrap_or_default()
+/// The certificate of each node, in their order.
+pub async fn of_nodes(
+    client: &kube::Client,
+    ca: &str,
+    nodes: &[Node],
+) -> Vec<Result<Span, String>> {
+    let requests = Vec::from_iter(nodes.iter().map(|node| of_node(client, ca, node)));
+    let responses = futures::stream::iter(requests).buffered(NODES_AT_ONCE);
+    responses.collect().await
 }
 
 /// The certificate that the node shows to a server: from here, its private address may be another machine's. Only a server of an
 /// earlier release does not tell, and the node is then asked directly.
-pub async fn of_node(kubeconfig: &Kubeconfig, node: &Node) -> Result<Span, String> {
+async fn of_node(client: &kube::Client, ca: &str, node: &Node) -> Result<Span, String> {
     let address = address(node).ok_or("it has no address")?;
-    let client = connect::connect(&kubeconfig.config()).await;
-    let client = client.map_err(|error| error.to_string())?;
+    let within = if caravel_net::node::is_alive(node) {
+        DIAL
+    } else {
+        SHOW
+    };
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    match timeout(SHOW, node_route::of(&client, name)).await {
+    match timeout(within, node_route::of(client, name)).await {
         Ok(Some(Route::Reached {
             validity: (from, until),
             ..
         })) => Ok(Span { from, until }),
         Ok(Some(Route::Failed(why))) => Err(why),
-        Ok(None) => at(address, NODE_PORT, &kubeconfig.ca).await,
-        Err(_) => Err(format!("no answer within {} s", SHOW.as_secs())),
+        Ok(None) => at(address, NODE_PORT, ca).await,
+        Err(_) => Err(format!("no answer within {} s", within.as_secs())),
     }
 }
 

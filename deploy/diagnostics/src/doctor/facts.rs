@@ -84,13 +84,11 @@ pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, String>, V
 /// Everything but what this machine lacks.
 pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
     let nodes = async {
-        match timeout(2 * WITHIN, nodes(kubeconfig)).await {
-            Ok(nodes) => nodes.map_err(|error| match error.downcast_ref() {
-                Some(kube::Error::Api(status)) => status.message.clone(),
-                _ => format!("{error:#}"),
-            }),
-            Err(_) => Err(format!("no answer within {} s", 2 * WITHIN.as_secs())),
-        }
+        let nodes = nodes(kubeconfig).await;
+        nodes.map_err(|error| match error.downcast_ref() {
+            Some(kube::Error::Api(status)) => status.message.clone(),
+            _ => format!("{error:#}"),
+        })
     };
     let ((members, servers), nodes) = tokio::join!(servers(kubeconfig), nodes);
     let own = certificate::own(kubeconfig).into_iter();
@@ -147,21 +145,33 @@ async fn server(kubeconfig: &Kubeconfig, member: &Member) -> Server {
 }
 
 async fn nodes(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<NodeFacts>> {
-    let client = connect::connect(&kubeconfig.config()).await?;
-    let every = ListParams::default();
-    let nodes = Api::<Node>::all(client.clone()).list(&every).await?;
-    let leases = Api::<Lease>::namespaced(client, LEASES)
-        .list(&every)
-        .await?;
-    let facts = nodes.items.iter().map(|node| {
-        let name = node.metadata.name.clone().unwrap_or_default();
-        let lease = leases
-            .items
-            .iter()
-            .find(|lease| lease.metadata.name.as_ref() == Some(&name));
-        one_node(kubeconfig, node, name, lease.and_then(ahead))
-    });
-    Ok(join_all(facts).await)
+    let lists = async {
+        let client = connect::connect(&kubeconfig.config()).await?;
+        let every = ListParams::default();
+        let nodes = Api::<Node>::all(client.clone()).list(&every).await?;
+        let leases = Api::<Lease>::namespaced(client.clone(), LEASES)
+            .list(&every)
+            .await?;
+        anyhow::Ok((client, nodes, leases))
+    };
+    let Ok(listed) = timeout(2 * WITHIN, Box::pin(lists)).await else {
+        anyhow::bail!("no answer within {} s", 2 * WITHIN.as_secs());
+    };
+    let (client, nodes, leases) = listed?;
+    let certificates = certificate::of_nodes(&client, &kubeconfig.ca, &nodes.items).await;
+    let facts = nodes
+        .items
+        .iter()
+        .zip(certificates)
+        .map(|(node, certificate)| {
+            let name = node.metadata.name.clone().unwrap_or_default();
+            let lease = leases
+                .items
+                .iter()
+                .find(|lease| lease.metadata.name.as_ref() == Some(&name));
+            one_node(node, name, lease.and_then(ahead), certificate)
+        });
+    Ok(facts.collect())
 }
 
 /// The node says when it renewed its lease, and the server when it took that.
@@ -174,11 +184,11 @@ fn ahead(lease: &Lease) -> Option<i64> {
     Some(renewed.as_millisecond() - taken.as_millisecond())
 }
 
-async fn one_node(
-    kubeconfig: &Kubeconfig,
+fn one_node(
     node: &Node,
     name: String,
     ahead_ms: Option<i64>,
+    certificate: Result<Span, String>,
 ) -> NodeFacts {
     let status = node.status.clone().unwrap_or_default();
     let conditions = status.conditions.clone().unwrap_or_default();
@@ -186,7 +196,6 @@ async fn one_node(
     let pressures = conditions
         .iter()
         .filter(|one| one.type_ != "Ready" && one.status == "True");
-    let certificate = certificate::of_node(kubeconfig, node).await;
     NodeFacts {
         name,
         address: certificate::address(node),
