@@ -29,13 +29,14 @@ enum Hint {
     Nothing,
 }
 
-fn hint(node: &Node, names: &[String], repository: &str) -> Hint {
+/// `separators` follow the repository in the names that count.
+fn hint(node: &Node, names: &[String], repository: &str, separators: &[char]) -> Hint {
     let images = node.status.as_ref().and_then(|it| it.images.as_deref());
     let images = images.unwrap_or_default();
     let listed = || images.iter().flat_map(|image| &image.names).flatten();
     let is_of_repository = |name: &String| {
         name.strip_prefix(repository)
-            .is_some_and(|rest| rest.starts_with([':', '@']))
+            .is_some_and(|rest| rest.starts_with(separators))
     };
     if listed().any(|name| names.contains(name)) {
         Hint::ListsImage
@@ -79,8 +80,16 @@ pub(super) fn select(
     let believes_all = !nodes.iter().any(|node| is_tag_source(node));
     let mut others: Vec<&Node> = nodes.iter().map(|node| &**node).collect();
     others.retain(|node| name(node) != own && takes_part(node));
-    others
-        .sort_by_cached_key(|node| (hint(node, &names, &repository), failed.contains(name(node))));
+    // Copies are listed by digest and resolve no tag, so they must not crowd out the node that can.
+    let separators: &[char] = if image.digest.is_some() {
+        &[':', '@']
+    } else {
+        &[':']
+    };
+    others.sort_by_cached_key(|node| {
+        let hint = hint(node, &names, &repository, separators);
+        (hint, failed.contains(name(node)))
+    });
 
     let mut chosen =
         Vec::from_iter((others.extract_if(.., |node| is_tag_source(node))).take(MAX_TAG_SOURCES));
@@ -133,6 +142,7 @@ mod tests {
         let images = match name {
             "image" | "me" | "off" | "dead" => vec!["r.test/app:1"],
             "repository" => vec!["r.test/app:0"],
+            "copy" => vec!["r.test/app@sha256:0"],
             "full" => vec!["r.test/other:1"; MAX_LISTED],
             _ => vec!["r.test/application:1"],
         };
@@ -159,6 +169,7 @@ mod tests {
                 "image repository full n0",
                 MAX_CANDIDATES,
             ),
+            ("copy full", "full n0 n1 n2", MAX_CANDIDATES),
             ("image source", "source image n0 n1", 1),
         ] {
             let plain = (0..500).map(|number| node(&format!("n{number}")));

@@ -37,6 +37,8 @@ pub(super) struct Patience {
     min_bytes: u64,
     /// How long a layer waits for a busy peer.
     busy: Duration,
+    /// How long a layer waits for a peer's inventory.
+    inventory: Duration,
     /// Whether peers that failed in earlier pulls are tried.
     forgives: bool,
 }
@@ -45,11 +47,13 @@ impl Patience {
     pub const WITH_REGISTRY: Self = Self {
         min_bytes: 4 << 20,
         busy: Duration::from_secs(5),
+        inventory: Duration::from_secs(10),
         forgives: false,
     };
     pub const WITHOUT_REGISTRY: Self = Self {
         min_bytes: 128 << 10,
         busy: Duration::from_secs(120),
+        inventory: RESPONSE_TIMEOUT,
         forgives: true,
     };
 }
@@ -224,8 +228,10 @@ impl Inventories<'_> {
         ticket: &str,
     ) -> Option<&'p str> {
         let fetch = async {
-            let listed = self.swarm.fetch_json(peer, &self.request).await;
-            listed.unwrap_or_default()
+            let listed = self.swarm.fetch_json(peer, &self.request);
+            let listed = tokio::time::timeout(self.swarm.patience.inventory, listed).await;
+            let listed = listed.map_err(|_| self.swarm.note(peer, PeerError::TooSlow));
+            listed.ok().flatten().unwrap_or_default()
         };
         let tickets = tickets.get_or_init(|| fetch).await;
         tickets.contains(ticket).then_some(peer)

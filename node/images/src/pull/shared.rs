@@ -24,7 +24,8 @@ use crate::spawn::blocking;
 use crate::store::ImageStore;
 use crate::unpack::Names;
 
-const ABSENT: &str = "none shares the image";
+const ABSENT: &str =
+    "none shares the image; a node shares only what it got with embedded-registry on";
 
 /// `stated`: the digest that a registry has resolved the tag to.
 pub(super) async fn pull(

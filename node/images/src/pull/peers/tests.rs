@@ -298,7 +298,7 @@ async fn a_tag_from_a_peer_is_not_passed_on() {
     };
     let alone = cluster(&[(&deceived, HONEST)]);
     let error = outcome(APP, &alone).await;
-    assert!(error.ends_with("none shares the image"), "{error}");
+    assert!(error.contains("none shares the image"), "{error}");
     assert_eq!(outcome(by_digest, &alone).await, "evil");
     let both = cluster(&[(&deceived, HONEST), (&good, HONEST)]);
     assert_eq!(outcome(APP, &both).await, "hello");
@@ -397,7 +397,7 @@ async fn a_private_layer_is_sent_only_to_a_node_that_its_registry_admitted() {
         for name in [APP, &format!("{REPOSITORY}@{manifest}")] {
             let error = node.pull(name, &cluster).await.unwrap_err().message;
             assert!(
-                error.contains("401") && error.ends_with("none shares the image"),
+                error.contains("401") && error.contains("none shares the image"),
                 "{error}"
             );
         }
