@@ -3,7 +3,7 @@
 //! Only a server that is about to create a cluster is refused. Everywhere else the hazard is a warning, since that cluster works.
 
 use super::{Merged, Setting};
-use crate::cli::{Command, ServerArgs};
+use crate::cli::{Command, NodeSettings, ServerArgs};
 use caravel_exporter::warnings::Warning;
 use serde_json::Value;
 use std::net::{IpAddr, UdpSocket};
@@ -72,6 +72,9 @@ pub fn warn(command: &Command, path: &Path, file: &Merged) {
                 .until_restart();
         }
     }
+    if let Command::Node(args) = command {
+        warn_node(&args.settings, file);
+    }
     let Some(args) = server_args(command) else {
         return;
     };
@@ -115,6 +118,23 @@ pub fn warn(command: &Command, path: &Path, file: &Merged) {
             "list names without a scheme or a port, separated by commas",
         )
         .until_restart();
+    }
+}
+
+fn warn_node(node: &NodeSettings, file: &Merged) {
+    // A file that all machines share has it too, and then the node has a key.
+    let encryption = file
+        .get("pod-encryption")
+        .filter(|it| it.value == "wireguard");
+    if let Some(setting) = encryption.filter(|_| !node.node_data_dir.join("wireguard").exists()) {
+        let message = format!("{}: a node ignores \"pod-encryption\"", setting.place);
+        let remedy =
+            "set it on the servers. `caravel doctor --network` shows whether traffic is encrypted";
+        Warning::notice(message, remedy).until_restart();
+    }
+    if node.node_interface.is_some() && !node.node_ip.is_empty() {
+        let message = file.locate("--node-interface has no effect beside --node-ip");
+        Warning::notice(message, "remove one of them").until_restart();
     }
 }
 

@@ -7,6 +7,7 @@ mod pods;
 mod verdicts;
 
 use super::findings::{Finding, Severity};
+use crate::node_route::{self, Route};
 use anyhow::Context as _;
 use caravel_client::{Api, Kubeconfig, connect};
 use caravel_codec::from_value;
@@ -127,6 +128,21 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
         .map(wireguard)
         .buffered(32);
     let wireguard = wireguard.filter_map(std::future::ready).collect().await;
+    let tunnelled = async |name: &String| match node_route::of(client, name).await? {
+        Route::Reached { is_tunnelled, .. } => is_tunnelled.then(|| name.clone()),
+        Route::Failed(_) => None,
+    };
+    let responding = Vec::from_iter(
+        names
+            .iter()
+            .zip(&silent)
+            .filter(|it| it.1.is_none())
+            .map(|it| it.0),
+    );
+    let tunnelled = futures::stream::iter(responding)
+        .map(tunnelled)
+        .buffered(32);
+    let tunnelled = tunnelled.filter_map(std::future::ready).collect().await;
     let waiting = servers.iter().filter(|it| !pods::is_serving(it.1));
     let stuck = waiting.chain(clients.iter().filter(|it| pods::report(it.1).is_none()));
     Ok(Observed {
@@ -137,6 +153,7 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
             .filter_map(|(node, pod)| Some((node.clone(), pods::report(pod)?)))
             .collect(),
         wireguard,
+        tunnelled,
         silent: silent.into_iter().flatten().collect(),
         nodes: names.into_iter().zip(nodes).collect(),
     })

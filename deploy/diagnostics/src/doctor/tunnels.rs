@@ -77,7 +77,7 @@ fn grouped(routes: impl Iterator<Item = Observed>) -> Vec<Finding> {
             code: "node-tunnel",
             message: format!("reached through a tunnel: {subject}"),
             subject,
-            remedy: "nothing, for a node behind NAT. Otherwise let the servers connect to its port 10250".into(),
+            remedy: "behind NAT, its pods need `pod-encryption: wireguard` on the servers, and nothing else. Otherwise let the servers connect to its port 10250".into(),
         });
     }
     findings

@@ -19,6 +19,8 @@ pub(super) struct Observed {
     pub stuck: BTreeMap<String, String>,
     /// Nodes whose kubelet port the server does not reach.
     pub silent: Vec<String>,
+    /// Nodes that the server reaches only through their tunnels.
+    pub tunnelled: Vec<String>,
     /// What the nodes with WireGuard report.
     pub wireguard: BTreeMap<String, caravel_wireguard::Status>,
 }
@@ -147,7 +149,9 @@ fn verdict(
             .get(WIREGUARD_KEY)
     };
     let is_encrypted = observed.is_encrypted() && from != to;
+    let is_across_nat = from != to && (observed.tunnelled.iter()).any(|it| it == from || it == to);
     let (code, what, remedy) = match (kind, path) {
+        ("pod" | "node" | "nodeport", _) if is_across_nat && !is_encrypted => ("network-nat", "a node is behind NAT or a firewall, and pod traffic is lost".into(), "set `pod-encryption: wireguard` on the servers, and open their UDP port 51820".into()),
         // Behind NAT, a node's own address is not meant to be reachable.
         ("nodeport", _) if peer.is_some_and(|peer| peer.verified.is_empty()) => return None,
         ("pod" | "node", _) if is_encrypted && has_key(from).and(has_key(to)).is_none() => ("network-encryption", "one of the nodes has no WireGuard key, and nothing is sent in clear text".into(), "upgrade that node, or see its log".into()),
@@ -203,12 +207,17 @@ mod tests {
                 "the node port TCP 30001 is blocked from a to b",
             ),
             (
+                "pod d 10.42.3.2\nnodeport d 10.0.2.1:30001\ndone",
+                "a node is behind NAT or a firewall, and pod traffic is lost from a to d",
+            ),
+            (
                 "dns - probe\ndone",
                 "cluster DNS (port 53) does not answer on a",
             ),
         ] {
             let observed = Observed {
-                nodes: [("a", 0), ("b", 0), ("c", 1)].map(node).into(),
+                nodes: [("a", 0), ("b", 0), ("c", 1), ("d", 2)].map(node).into(),
+                tunnelled: vec!["d".into()],
                 reports: [("a".to_owned(), report.to_owned())].into(),
                 ..Observed::default()
             };
