@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
@@ -84,9 +85,17 @@ impl Mounter for KernelMounter {
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         let tmpfs =
             |options: &str| mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options));
-        // Secrets must not reach a swap device. Linux has the option since 6.4.
+        // Secrets must not reach a swap device. Linux has the option since 6.4, and logs each refusal before that.
+        static LACKS_NOSWAP: AtomicBool = AtomicBool::new(false);
+        if LACKS_NOSWAP.load(Ordering::Relaxed) {
+            return Ok(tmpfs(&size)?);
+        }
         match tmpfs(&format!("{size}noswap")) {
-            Err(nix::Error::EINVAL) => Ok(tmpfs(&size)?),
+            Err(nix::Error::EINVAL) => {
+                tmpfs(&size)?;
+                LACKS_NOSWAP.store(true, Ordering::Relaxed);
+                Ok(())
+            }
             result => Ok(result?),
         }
     }
