@@ -13,7 +13,11 @@ Usage: sh install.sh [OPTION...] up|server|node [FLAG...]
   --format FORMAT     deb, rpm or program (one file in /usr/local/bin). Default: what this machine uses
   --dry-run           download and verify only
 
-The FLAGs are those of `caravel install`. To join a cluster, pass --server=URL (node) or --join=URL (server). The join
+  up       a server that also runs pods, as `k3s server` does: start with this
+  server   a server without pods
+  node     a machine that runs pods, with a token from `caravel token create` on a server
+
+Run it as root. The FLAGs are those of `caravel install`. To join a cluster, pass --server=URL (node) or --join=URL (server). The join
 token is read from CARAVEL_TOKEN, from --token-file=FILE, or from the terminal.
 END
 }
