@@ -5,6 +5,7 @@ pub(crate) mod admission;
 pub(crate) mod audit;
 pub(crate) mod autoscaler;
 mod certificate;
+pub mod cni;
 mod doctor;
 pub(crate) mod duration;
 pub(crate) mod eviction;
@@ -25,7 +26,7 @@ pub use certificate::CertificateCommand;
 pub use doctor::DoctorArgs;
 pub use install::{InstallArgs, Part, UninstallArgs};
 pub use kubeconfig::KubeconfigArgs;
-pub use lab::{IpFamily, LabCommand, LabDir, LabImageCommand};
+pub use lab::{IpFamily, LabCni, LabCommand, LabDir, LabImageCommand};
 pub use node::{NodeArgs, NodeSettings, Overlay};
 pub use quorum::{MemberCommand, SnapshotCommand, TokenCommand, TokenRole};
 pub use resident::{

@@ -3,6 +3,7 @@
 pub(crate) mod certificate;
 pub(crate) mod check;
 pub(crate) mod cluster_reset;
+pub(crate) mod cni_plugin;
 pub(crate) mod data_directory;
 pub(crate) mod doctor;
 pub(crate) mod explain_pending;

@@ -32,6 +32,9 @@ fn main() -> ExitCode {
     match args.get(1).and_then(|a| a.to_str()) {
         Some("shim") => caravel_runtime::shim::main(args.into_iter().skip(2)),
         Some("exec-helper") => caravel_runtime::exec_helper::main(args.into_iter().skip(2)),
+        Some(caravel_cni::builtin::COMMAND) if args.len() == 3 => {
+            return commands::cni_plugin::run(Path::new(&args[2]));
+        }
         _ => {}
     }
     caravel_upgrade::supervisor::restore_process_name();

@@ -92,7 +92,8 @@ pub fn create(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<(
             .map_err(|_| anyhow::anyhow!("a thread of the lab panicked"))???;
         pins
     })?;
-    links::connect(layout, record, host)
+    links::connect(layout, record, host)?;
+    crate::cni::restore(layout, host)
 }
 
 /// Runs on a throw-away thread: gives it new namespaces and puts the host's own files in place.

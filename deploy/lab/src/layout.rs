@@ -11,6 +11,9 @@ pub const OWN: &[(&str, &str)] = &[
     ("/var/lib/kubelet", "kubelet"),
     ("/var/log/pods", "pods"),
     ("/var/log/containers", "containers"),
+    ("/etc/cni/net.d", "cni-conf"),
+    ("/opt/cni/bin", "cni-bin"),
+    ("/var/lib/cni", "cni-state"),
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -244,7 +244,7 @@ fn nft(rules: &str) -> anyhow::Result<()> {
     feed(Command::new("nft").args(["-f", "-"]), rules).context("configure the lab's packet rules")
 }
 
-fn feed(command: &mut Command, input: &str) -> anyhow::Result<()> {
+pub(crate) fn feed(command: &mut Command, input: &str) -> anyhow::Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
     let mut child = command
         .stdin(Stdio::piped())

@@ -1,5 +1,6 @@
 //! Building a lab and waiting until it is a cluster. The steps are one list; each says what it does, on standard error.
 
+use crate::cni::{self, Cni};
 use crate::features::{Families, Features};
 use crate::layout::Layout;
 use crate::record::{self, Host, Record};
@@ -36,6 +37,8 @@ pub struct UpOptions {
     /// Each node is behind a NAT router of its own.
     pub nat: bool,
     pub features: Features,
+    /// In place of the built-in pod network.
+    pub cni: Option<Cni>,
     /// Hosts reach the world beyond this machine, masqueraded.
     pub masquerade: bool,
     /// Archives, or directories of archives, that every node has from the start.
@@ -52,6 +55,9 @@ impl UpOptions {
         let server = self.server_config.iter().filter(|_| is_server);
         let node = self.node_config.iter().filter(|_| record.runs_node(host));
         let mut lines = Vec::from_iter(server.chain(node).cloned());
+        if self.cni.is_some() && record.runs_node(host) {
+            lines.push("pod-network: cni".to_owned());
+        }
         if self.nat && is_server && !lines.iter().any(|line| line.starts_with("pod-encryption")) {
             lines.push("pod-encryption: wireguard".to_owned());
         }
@@ -93,7 +99,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
             && record.has_nat() == options.nat
         {
             has_lines(layout, &record, options)?;
-            return resume(layout, &record).await;
+            return resume(layout, &record, options.cni).await;
         }
         anyhow::ensure!(
             !pinned,
@@ -145,6 +151,13 @@ fn check(options: &UpOptions) -> anyhow::Result<()> {
         (1..=4).contains(&options.segments),
         "--segments must be 1 to 4"
     );
+    if options.cni == Some(Cni::Bridge) {
+        anyhow::ensure!(
+            options.segments == 1,
+            "--cni bridge has no overlay, so it needs --segments 1"
+        );
+        cni::check()?;
+    }
     for path in &options.images {
         anyhow::ensure!(path.exists(), "--images: {} does not exist", path.display());
     }
@@ -172,23 +185,31 @@ async fn build(
             .with_context(|| format!("make the host {}", member.name))?;
         let extra = options.lines(&record, member);
         daemon::configure(layout, &record, member, options.features, &extra)?;
+        if options.cni == Some(Cni::Bridge) {
+            cni::configure(layout, member)?;
+        }
     }
     daemon::start_balancer(layout)?;
     images::stock(layout, &record, &options.images)?;
-    start(layout, &record, progress).await?;
+    start(layout, &record, options.cni, progress).await?;
     Ok(record)
 }
 
 /// Brings a lab that exists (all of it, or with stopped hosts) to be ready.
-async fn resume(layout: &Layout, record: &Record) -> anyhow::Result<()> {
+async fn resume(layout: &Layout, record: &Record, plugin: Option<Cni>) -> anyhow::Result<()> {
     let progress = Progress::begin();
     daemon::start_balancer(layout)?;
-    start(layout, record, &progress).await?;
+    start(layout, record, plugin, &progress).await?;
     progress.done("ready (it was there already)");
     Ok(())
 }
 
-async fn start(layout: &Layout, record: &Record, progress: &Progress) -> anyhow::Result<()> {
+async fn start(
+    layout: &Layout,
+    record: &Record,
+    plugin: Option<Cni>,
+    progress: &Progress,
+) -> anyhow::Result<()> {
     let first = record.servers().next().context("the lab has no server")?;
     // A cluster that is there comes back when most of its servers do: all at once. A new one begins with its first.
     let begun = layout.kubeconfig().exists();
@@ -214,7 +235,17 @@ async fn start(layout: &Layout, record: &Record, progress: &Progress) -> anyhow:
         progress.say(&format!("starting {}", node.name));
         daemon::start(layout, node)?;
     }
-    nodes_ready(layout, record, &client, progress).await
+    let has_range = |node: &Node| caravel_net::node::pod_ranges(node).is_some();
+    let is_up = if plugin == Some(Cni::None) {
+        has_range
+    } else {
+        is_ready
+    };
+    let nodes = nodes_ready(layout, record, &client, is_up, progress).await?;
+    if plugin == Some(Cni::Bridge) {
+        cni::connect(layout, record, &nodes)?;
+    }
+    Ok(())
 }
 
 /// Chooses subnet and port and makes the bridge, so that the next lab sees them taken.
@@ -353,8 +384,9 @@ async fn nodes_ready(
     layout: &Layout,
     record: &Record,
     client: &kube::Client,
+    is_up: fn(&Node) -> bool,
     progress: &Progress,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<Node>> {
     let nodes: Api<Node> = Api::all(client.clone());
     let end = Instant::now() + NODE_PATIENCE;
     loop {
@@ -368,11 +400,11 @@ async fn nodes_ready(
             .filter(|host| {
                 !seen
                     .iter()
-                    .any(|n| n.metadata.name.as_ref() == Some(&host.name) && is_ready(n))
+                    .any(|n| n.metadata.name.as_ref() == Some(&host.name) && is_up(n))
             })
             .collect();
         let Some(first) = waiting.first() else {
-            return Ok(());
+            return Ok(seen);
         };
         for host in &waiting {
             anyhow::ensure!(

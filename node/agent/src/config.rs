@@ -54,6 +54,7 @@ pub struct NodeConfig {
     /// Where pods reach whichever API server is ready: an address of this machine alone.
     pub api_for_pods: SocketAddr,
     pub residents: crate::Residents,
+    pub cni: crate::CniConfig,
     /// Name of the bridge that pods hang on, at most 15 bytes.
     pub bridge: String,
     /// The most; the node's link and its tunnel may need less.

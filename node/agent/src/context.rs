@@ -38,9 +38,11 @@ pub(crate) struct NodeContext {
     pub events: Events,
     pub objects: ObjectCache,
     pub pods: Pods,
-    /// Absent until the node has a pod range.
+    /// The built-in network. Absent until the node has a pod range, and with `pod-network: cni`.
     pub network: watch::Receiver<Option<Arc<PodNetwork>>>,
     pub network_facts: crate::machine::network::facts::NetworkFacts,
+    /// The pods that CNI plugins have connected.
+    pub cni: caravel_cni::Attachments,
     pub services: Store<Service>,
     /// True once all Services are known: before that a container would miss variables.
     pub services_known: watch::Receiver<bool>,
@@ -137,7 +139,7 @@ impl NodeContext {
     pub fn surroundings<'a>(&'a self, files: &'a MachineFiles) -> DnsEnvironment<'a> {
         DnsEnvironment {
             cluster_domain: &self.config.cluster_domain,
-            cluster_dns: self.config.cluster_dns,
+            cluster_dns: self.config.nameserver(),
             host_resolv: &files.resolv,
             host_hosts: &files.hosts,
             host_name: files.hostname.trim(),

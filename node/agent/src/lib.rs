@@ -29,6 +29,7 @@ mod status;
 pub use admission::Sysctls;
 pub use config::{Manifests, NodeConfig};
 pub use machine::drain::Drain;
+pub use machine::network::cni::{CniConfig, NetworkMode};
 pub use machine::permissions::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, close_directories};
 pub use machine::residents::Residents;
 pub use machine::rotation;

@@ -5,6 +5,7 @@
 
 pub(crate) mod actor;
 pub(crate) mod backoff;
+mod cni;
 pub(crate) mod image;
 pub(crate) mod logs;
 pub(crate) mod marker;

@@ -148,6 +148,10 @@ pub async fn run_with(
         },
         network,
         network_facts: Default::default(),
+        cni: caravel_cni::Attachments::open(
+            config.cni.plugins.clone(),
+            config.data_dir.join(caravel_cni::DIRECTORY),
+        ),
         services: services.clone(),
         services_known,
         standalone: watch::Sender::default(),
@@ -183,6 +187,10 @@ pub async fn run_with(
             .run_until_cancelled_owned(checking)
             .map(drop),
     );
+
+    if let Some(cni) = Box::pin(network::cni::start(context.clone())).await {
+        tasks.start(shutdown.clone().run_until_cancelled_owned(cni).map(drop));
+    }
 
     // 3. Register the Node: only static pods can do without it.
     let (wanted, statics) = watch::channel(Default::default());
@@ -277,6 +285,9 @@ pub async fn run_with(
     });
     let following = context.clone();
     tasks.start(async move {
+        if !following.config.cni.network_policy {
+            return following.policy_feed.assume_no_policies();
+        }
         let follow = following.policy_feed.follow(&following.api);
         following.shutdown.run_until_cancelled(follow).await;
     });

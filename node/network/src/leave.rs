@@ -12,6 +12,31 @@ use crate::pods::{NetworkError, VETH};
 /// # Errors
 /// When the kernel refuses.
 pub async fn leave(bridge: &str, dns: Option<IpAddr>) -> Result<(), NetworkError> {
+    disconnect(bridge).await?;
+    let links = Links::open()?;
+    if let Some(dns) = dns {
+        links.remove_local_address(dns).await?;
+        links
+            .remove_local_address(crate::plugin::dns_alias(dns))
+            .await?;
+    }
+    crate::firewall::remove();
+    let policy = crate::policy::TABLE;
+    for (family, table) in [
+        ("ip", "caravel"),
+        ("ip6", "caravel"),
+        ("ip", policy),
+        ("ip6", policy),
+        ("bridge", policy),
+        ("inet", caravel_wireguard::LINK),
+    ] {
+        remove_table(family, table);
+    }
+    Ok(())
+}
+
+/// Removes pods' links, the bridge, the tunnel with its guard, and routes to other nodes' pods.
+pub async fn disconnect(bridge: &str) -> Result<(), NetworkError> {
     let links = Links::open()?;
     for name in links.names(VETH).await? {
         // Behind the prefix stands a part of a UID. Others' links may begin alike.
@@ -28,27 +53,16 @@ pub async fn leave(bridge: &str, dns: Option<IpAddr>) -> Result<(), NetworkError
     for route in links.peer_routes().await? {
         links.remove_route(&route).await?;
     }
-    if let Some(dns) = dns {
-        links.remove_local_address(dns).await?;
-    }
-    crate::firewall::remove();
-    // It fails where there is no such table.
-    let policy = crate::policy::TABLE;
-    for (family, table) in [
-        ("ip", "caravel"),
-        ("ip6", "caravel"),
-        ("ip", policy),
-        ("ip6", policy),
-        ("bridge", policy),
-        ("inet", crate::tunnel::LINK),
-        ("inet", caravel_wireguard::LINK),
-    ] {
-        let _ = Command::new("nft")
-            .args(["delete", "table", family, table])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .status();
-    }
+    caravel_threads::blocking(|| remove_table("inet", crate::tunnel::LINK));
     Ok(())
+}
+
+fn remove_table(family: &str, table: &str) {
+    // It fails where there is no such table.
+    let _ = Command::new("nft")
+        .args(["delete", "table", family, table])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status();
 }

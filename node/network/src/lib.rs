@@ -16,6 +16,7 @@ pub mod listeners;
 pub mod member;
 mod monitor;
 pub mod netns;
+pub mod plugin;
 pub mod pods;
 pub mod policy;
 pub mod probe;
@@ -27,7 +28,7 @@ mod syntax;
 pub mod sysctl;
 pub mod tunnel;
 
-pub use leave::leave;
+pub use leave::{disconnect, leave};
 pub use monitor::Monitor;
 pub use pods::{Attached, NetworkConfig, NetworkError, PodNetwork};
 pub use services::{Firewall, FirewallError, RuleDiff, ServiceProxy};

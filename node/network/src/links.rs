@@ -4,6 +4,7 @@
 
 mod drift;
 mod host_routes;
+mod peer;
 mod routing;
 mod survey;
 mod vxlan;

@@ -337,7 +337,7 @@ async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32,
 }
 
 /// At most 15 bytes, and different for different pods of one machine: 52 bits of the UID.
-pub(crate) fn veth_name(uid: &str) -> String {
+pub fn veth_name(uid: &str) -> String {
     let hex: String = uid
         .chars()
         .filter(char::is_ascii_alphanumeric)

@@ -65,6 +65,8 @@ fn differences<'a, T: PartialEq>(
 pub struct Machine {
     /// The node's pod ranges. For IPs in them `pods` counts, not what the API says.
     pub ranges: Cidrs,
+    /// False on a CNI plugin's network, where `ranges` only names the IP families, and the ports of a bridge get no rules.
+    pub is_builtin: bool,
     /// By UID, every pod that has an IP. A pod of which nothing else is known is isolated.
     pub pods: BTreeMap<String, (Vec<IpAddr>, Option<Peer>)>,
     /// The node's DNS server, which policies select as the pod `k8s-app=kube-dns` of `kube-system`.
@@ -94,6 +96,6 @@ impl Machine {
     fn is_remote(&self, pod: &Peer) -> bool {
         #[cfg(test)]
         tests::PODS_VISITED.set(tests::PODS_VISITED.get() + 1);
-        !pod.ips().any(|ip| self.ranges.contains(ip))
+        !self.is_builtin || !pod.ips().any(|ip| self.ranges.contains(ip))
     }
 }

@@ -38,6 +38,9 @@ pub enum LabCommand {
         /// Give the servers a shared address: .10 of the first segment.
         #[arg(long)]
         api_address: bool,
+        /// Run the nodes with `pod-network: cni` and this plugin.
+        #[arg(long, value_enum, value_name = "PLUGIN", conflicts_with = "nat")]
+        cni: Option<LabCni>,
         /// Image archive, or directory of archives, to import on every node. Default: /var/lib/caravel-lab/images, which `make
         /// images` fills.
         #[arg(long, value_name = "PATH")]
@@ -170,6 +173,14 @@ pub enum LabImageCommand {
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug)]
+pub enum LabCni {
+    /// This machine's reference plugins bridge, host-local, portmap and bandwidth, with routes between the nodes.
+    Bridge,
+    /// No plugin: the nodes stay NotReady until you install one.
+    None,
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug)]

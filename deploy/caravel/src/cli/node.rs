@@ -111,6 +111,8 @@ pub struct NodeSettings {
     /// Parent cgroup of all pods.
     #[arg(long, env = "CARAVEL_CGROUP_PARENT", default_value = "/caravel")]
     pub cgroup_parent: String,
+    #[command(flatten)]
+    pub cni: super::cni::CniArgs,
     /// Name of the bridge that pods attach to, at most 15 bytes.
     #[arg(long, env = "CARAVEL_BRIDGE", default_value = "caravel0")]
     pub bridge: String,

@@ -1,8 +1,9 @@
 //! `caravel lab`: passes the flags to the lab crate and prints its results.
 
-use crate::cli::{IpFamily, LabCommand, LabDir, LabImageCommand, Output};
+use crate::cli::{IpFamily, LabCni, LabCommand, LabDir, LabImageCommand, Output};
 use crate::commands::progress::Progress;
 use anyhow::Context as _;
+use caravel_lab::cni::Cni;
 use caravel_lab::features::{Families, Features};
 use caravel_lab::{Layout, Record, UpOptions, cut, daemon, down, enter, environment, status, up};
 use std::os::unix::process::ExitStatusExt as _;
@@ -22,6 +23,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             ip_family,
             load_balancer_pool,
             api_address,
+            cni,
             images,
             isolated,
             server_config,
@@ -40,6 +42,10 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
                     load_balancer_pool,
                     api_address,
                 },
+                cni: cni.map(|plugin| match plugin {
+                    LabCni::Bridge => Cni::Bridge,
+                    LabCni::None => Cni::None,
+                }),
                 servers,
                 nodes,
                 masquerade: !isolated,

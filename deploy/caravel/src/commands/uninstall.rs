@@ -35,6 +35,7 @@ struct InstallPaths {
     pods: String,
     services: String,
     bridge: String,
+    cni: caravel_cni::Settings,
     server: PathBuf,
     etc: PathBuf,
 }
@@ -53,6 +54,7 @@ impl InstallPaths {
             pods: format!("{}/kubepods", args.node.cgroup_parent.trim_end_matches('/')),
             services: caravel_bootstrap::resident::confinement::cgroup(&args.node.cgroup_parent),
             bridge: args.node.bridge,
+            cni: args.node.cni.plugins(),
             server: args.server.server_data_dir,
             etc: args.server.etc_dir,
         })
@@ -125,6 +127,14 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     )?;
     cgroups::kill_all(&places.pods, PATIENCE)?;
     end(&shims(), Duration::from_secs(2))?;
+    let records = places.node.join(caravel_cni::DIRECTORY);
+    for error in caravel_cni::Attachments::open(places.cni.clone(), records)
+        .delete_all()
+        .await
+    {
+        println!("a CNI plugin may keep a pod's address: {error}");
+    }
+    caravel_cni::builtin::uninstall(&places.cni);
     // The daemon may have made more while the person was asked.
     let paths: Vec<PathBuf> = going.iter().flat_map(Owned::paths).collect();
     // A disk of a person's own at the very place, or beside it, stays mounted.

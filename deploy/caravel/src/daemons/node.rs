@@ -353,6 +353,7 @@ fn config(
         cluster_dns,
         api_for_pods: SocketAddr::new(cluster_dns, settings.balancer_port),
         residents: caravel_agent::Residents::new(settings.dns.ports(settings.balancer_port)?),
+        cni: settings.cni.config()?,
         bridge: settings.bridge,
         mtu: settings.mtu,
         vxlan_port: settings.vxlan_port,

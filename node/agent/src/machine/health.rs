@@ -14,6 +14,7 @@ pub(crate) enum Part {
     Certificate,
     Runtime,
     Network,
+    Cni,
     Rules,
     Residents,
     Reachability,

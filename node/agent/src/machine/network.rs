@@ -1,17 +1,19 @@
 //! Keeps the machine's network at what the cluster says: `links` the pod range and routes, `rules` Services and host ports,
-//! `policies` NetworkPolicies, `announcements` the addresses of load balancers, `readiness` the host's firewall.
+//! `policies` NetworkPolicies, `announcements` the addresses of load balancers, `readiness` the host's firewall, `cni` the CNI plugins.
 //!
 //! Watches Services, EndpointSlices and Nodes once for everybody.
 
 pub(crate) mod announcements;
 mod busy_ports;
 pub(crate) mod changes;
+pub(crate) mod cni;
 pub(crate) mod encryption;
 pub(crate) mod facts;
 mod guard;
 mod host_routes;
 mod kernel;
 pub(crate) mod links;
+mod plugin_host;
 pub(crate) mod policies;
 pub(crate) mod readiness;
 pub(crate) mod rules;

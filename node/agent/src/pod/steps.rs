@@ -4,17 +4,19 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
-use caravel_network::PodNetwork;
+use caravel_network::{Attached, PodNetwork};
 use caravel_volumes::KernelMounter;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Preconditions};
 
+use super::cni;
 pub(crate) use super::image::{NoImage, ensure as image};
+use crate::NetworkMode;
 use crate::container::{apparmor, handler, hosts, qos, spec};
 use crate::context::NodeContext;
 use crate::csi;
@@ -42,8 +44,8 @@ pub(crate) struct CreatedSandbox {
 pub(crate) struct NoSandbox {
     /// Of the event.
     pub reason: &'static str,
-    /// What failed, as the event says it.
-    pub step: &'static str,
+    /// What failed, as the event says it. `None` if nothing was tried.
+    pub step: Option<&'static str>,
     pub message: String,
 }
 
@@ -52,10 +54,17 @@ pub(crate) async fn sandbox(context: &NodeContext, pod: &Pod) -> Result<CreatedS
     let failed = |reason, step| {
         move |message| NoSandbox {
             reason,
-            step,
+            step: Some(step),
             message,
         }
     };
+    if let Some(message) = cni::wait_reason(context, pod) {
+        return Err(NoSandbox {
+            reason: "NetworkNotReady",
+            step: None,
+            message,
+        });
+    }
     let prepared = Box::pin(crate::dra::prepare::all(context, pod)).await;
     prepared.map_err(failed(
         "FailedPrepareDynamicResources",
@@ -80,7 +89,7 @@ async fn create_sandbox(context: &NodeContext, pod: &Pod) -> Result<CreatedSandb
         .flat_map(|it| qos::huge_pages_of_pod(it, &context.machine.huge_pages));
     spec.resources.hugepages = huge_pages.collect();
     spec.runtime = runtime;
-    let (uid, host_network) = (spec.pod_uid.clone(), spec.host_network);
+    let host_network = spec.host_network;
     let sandbox = context
         .runtime
         .create_sandbox(spec)
@@ -98,13 +107,11 @@ async fn create_sandbox(context: &NodeContext, pod: &Pod) -> Result<CreatedSandb
     let Some(netns) = sandbox.netns else {
         return Err("the sandbox has no network namespace".into());
     };
-    let network = open_network(context).await;
-    let network =
-        network.ok_or("network is not ready: the node has no pod range yet (spec.podCIDR)")?;
-    let attached = network
-        .attach(&netns, &uid)
-        .await
-        .map_err(|e| e.to_string())?;
+    let attached = if context.config.has_plugin_network() {
+        Box::pin(cni::attach(context, pod, &netns, &sandbox.cgroup)).await?
+    } else {
+        attach(context, pod, &netns, &sandbox.cgroup).await?
+    };
     policies::cover(context, pod, attached).await?;
     Ok(CreatedSandbox {
         resources,
@@ -112,6 +119,37 @@ async fn create_sandbox(context: &NodeContext, pod: &Pod) -> Result<CreatedSandb
         ip: Some(attached.ip),
         second_ip: attached.second_ip,
     })
+}
+
+/// To the built-in network.
+async fn attach(
+    context: &NodeContext,
+    pod: &Pod,
+    netns: &Path,
+    cgroup: &str,
+) -> Result<Attached, String> {
+    let uid = pod.metadata.uid();
+    let network = open_network(context).await;
+    let network =
+        network.ok_or("network is not ready: the node has no pod range yet (spec.podCIDR)")?;
+    if context.cni.addresses(uid).is_some() {
+        // It is still on the node's former network.
+        Box::pin(cni::detach(context, pod)).await;
+    }
+    let attached = network
+        .attach(netns, uid)
+        .await
+        .map_err(|error| error.to_string())?;
+    if context.config.cni.mode == NetworkMode::Chained {
+        Box::pin(cni::chain(
+            context,
+            pod,
+            (netns, cgroup),
+            (&network, attached),
+        ))
+        .await?;
+    }
+    Ok(attached)
 }
 
 async fn open_network(context: &NodeContext) -> Option<Arc<PodNetwork>> {
@@ -205,6 +243,9 @@ async fn clean_up_once(
             .remove(id)
             .await
             .map_err(|e| e.to_string())?;
+    }
+    if !context.cni.is_empty() {
+        Box::pin(caravel_threads::offload(cni::detach(context, pod))).await;
     }
     // Right after the daemon's start the network may not be open yet.
     let network =

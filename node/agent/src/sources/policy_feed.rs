@@ -47,6 +47,15 @@ pub(crate) struct InForce {
 }
 
 impl Feed {
+    /// For a node that leaves policies to a CNI plugin.
+    pub fn assume_no_policies(&self) {
+        *self.known.lock() = Known {
+            objects: Some(Arc::default()),
+            revision: u64::MAX,
+        };
+        self.changed.notify_one();
+    }
+
     pub async fn follow(&self, api: &Api) {
         loop {
             let Err(error) = self.stream(api).await else {

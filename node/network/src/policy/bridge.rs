@@ -50,6 +50,9 @@ const TO_POD: &[&str] = &[
 
 /// `isolated` are the pods that a policy selects, in either direction.
 pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
+    if !machine.is_builtin {
+        return Table::new("bridge");
+    }
     let port = |uid: &String| format!("\"{}\"", veth_name(uid));
     let pods = machine.pods.iter();
     let all =

@@ -83,7 +83,7 @@ impl<F: Firewall> Enforcer<F> {
         state.retry_over_budget();
         let families = state.machine.ranges.families().map(|family| family.ip());
         let mut lists = families
-            .chain(["bridge"])
+            .chain(state.machine.is_builtin.then_some("bridge"))
             .map(|family| format!("list chain {family} {TABLE} to-pod\n"));
         if lists.any(|script| self.apply(script).is_err()) {
             self.invalidate();

@@ -64,6 +64,7 @@ fn cluster(spec: Value) -> (Objects, Machine) {
     let local = [pod("a", "db", "10.42.0.2"), pod("b", "db", "10.42.0.3")];
     let machine = Machine {
         ranges: "10.42.0.0/24".parse().unwrap(),
+        is_builtin: true,
         pods: (local.map(|pod| (pod.namespace.clone(), (vec![pod.ip], Some(pod))))).into(),
         dns: "10.43.0.10".parse().unwrap(),
         api: "10.43.0.10:6444".parse().unwrap(),

@@ -25,8 +25,18 @@ pub(super) fn base(machine: &Machine, family: Family) -> String {
     // Dropped, not rejected: the Service may be new, and the client's next packet gets through.
     let drop =
         |range| format!("add rule {t} refuse {ip} daddr {range} fib daddr type != local drop\n");
-    let ranges = machine.ranges.iter().filter(|it| family.has(it.addr()));
+    let ranges = machine
+        .ranges
+        .iter()
+        .filter(|range| machine.proxies_services && family.has(range.addr()));
     let unallocated: String = ranges.map(drop).collect();
+    let egress = if machine.masquerades_pods {
+        format!(
+            "add rule {t} postrouting {ip} saddr {cluster} {ip} daddr != {cluster} {ip} daddr != {multicast} fib saddr type != local masquerade fully-random\n"
+        )
+    } else {
+        String::new()
+    };
     let dns_rules = super::dns::rules(machine, family);
     let loopback_rules = super::loopback::rules(machine, family);
     let affinity_maps = super::affinity::frame(family);
@@ -60,8 +70,7 @@ add rule {t} output jump dispatch
 add chain {t} postrouting {{ type nat hook postrouting priority srcnat; policy accept; }}
 add rule {t} postrouting meta mark & 0x4000 == 0x4000 meta mark set meta mark xor 0x4000 masquerade fully-random
 add rule {t} postrouting ct status dnat {ip} saddr . {ip} daddr @hairpins masquerade fully-random
-add rule {t} postrouting {ip} saddr {cluster} {ip} daddr != {cluster} {ip} daddr != {multicast} fib saddr type != local masquerade fully-random
-add chain {t} refuse
+{egress}add chain {t} refuse
 add rule {t} refuse meta l4proto . {ip} daddr . th dport vmap @refused
 add rule {t} refuse fib daddr type local meta l4proto . th dport vmap @refusedports
 add rule {t} refuse {ip} daddr @virtualips goto no-endpoint

@@ -43,7 +43,10 @@ pub(super) fn compile(
     owns: impl Fn(IpAddr, Port) -> bool,
 ) -> RuleSet {
     let mut rules = RuleSet::default();
-    let service = inputs.service.as_deref();
+    let service = inputs
+        .service
+        .as_deref()
+        .filter(|_| machine.proxies_services);
     let (Some(service), Some(pods)) = (service, machine.cluster_cidr.of(family)) else {
         return rules;
     };

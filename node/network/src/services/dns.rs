@@ -33,6 +33,12 @@ add chain {t} dns-out {{ type filter hook output priority raw - 10; policy accep
                 "add rule {t} dispatch {ip} daddr {gateway} {protocol} dport {public} dnat to {dns}\n"
             );
         }
+        if !machine.proxies_services {
+            let alias = crate::plugin::dns_alias(dns);
+            rules += &format!(
+                "add rule {t} dispatch {ip} daddr {alias} {protocol} dport {public} dnat to {dns}\n"
+            );
+        }
         if public != own {
             rules += &format!(
                 "\

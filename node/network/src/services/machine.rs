@@ -24,7 +24,7 @@ pub struct Machine {
     /// The ports of the API servers, which may also be reached at addresses that this node does not know.
     pub api_ports: BTreeSet<Port>,
     pub occupied: Occupied,
-    /// Its own pod ranges, once it has any.
+    /// Its own pod ranges, once the first address of each is this machine's.
     pub pod_ranges: Option<Cidrs>,
     /// The ranges that cluster IPs are taken from.
     pub ranges: BTreeSet<IpNet>,
@@ -36,6 +36,10 @@ pub struct Machine {
     /// This machine's own way to the API servers, behind `default/kubernetes` instead of the servers themselves, of which one may
     /// just have died.
     pub api: SocketAddr,
+    /// Whether pods' connections out of the cluster are masqueraded here. A CNI plugin decides that itself.
+    pub masquerades_pods: bool,
+    /// If not, only DNS and host ports get rules.
+    pub proxies_services: bool,
 }
 
 /// What others have of the addresses and ports that external IPs and load balancers may name. It concerns no other Service.

@@ -14,6 +14,8 @@ mod limits;
 fn machine() -> Machine {
     Machine {
         node: "one".into(),
+        masquerades_pods: true,
+        proxies_services: true,
         zone: None,
         addresses: vec!["192.0.2.1".parse().unwrap()],
         ports_in_use: [Port::tcp(81)].into(),

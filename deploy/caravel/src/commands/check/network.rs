@@ -2,6 +2,7 @@
 //!
 //! Only a running node knows for certain, so none of these stops an installation.
 
+use crate::cli::cni::{CniArgs, PodNetwork};
 use crate::cli::{Command, NodeSettings};
 use caravel_lab::process::Process;
 use caravel_net::{Cidrs, Port, nth};
@@ -13,7 +14,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-pub const NAMES: [&str; 3] = [PORTS, FIREWALL, RANGES];
+pub const NAMES: [&str; 4] = [PORTS, FIREWALL, RANGES, CNI];
+const CNI: &str = "CNI";
 const PORTS: &str = "ports";
 const FIREWALL: &str = "firewall";
 const RANGES: &str = "address ranges";
@@ -54,12 +56,57 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
         dns: nth(services.primary(), 10),
         api_port: node.balancer_port,
     };
-    let ranges: Vec<IpNet> = pods.iter().chain(services.iter()).collect();
-    vec![
+    // A plugin's own routes cannot be told from the host's.
+    let own = pods
+        .iter()
+        .filter(|_| node.cni.pod_network != PodNetwork::Cni);
+    let ranges: Vec<IpNet> = own.chain(services.iter()).collect();
+    let mut all = vec![
         ports(node, &needs),
         firewall(&needs),
         overlaps(&ranges, &node.bridge).await,
-    ]
+    ];
+    all.extend(cni(&node.cni));
+    all
+}
+
+/// `None` for a node that calls no plugins.
+fn cni(args: &CniArgs) -> Option<Outcome> {
+    let directory = &args.cni_conf_dir;
+    let outcome = |found: String, remedy: Option<&str>| {
+        Some(Outcome {
+            name: CNI,
+            found,
+            remedy: remedy.map(str::to_owned),
+        })
+    };
+    if let Err(error) = args.config() {
+        return outcome(error.to_string(), Some("correct the node's configuration"));
+    }
+    let network = match args.pod_network {
+        PodNetwork::Cni => caravel_cni::config::first(directory),
+        // The node writes that file when it starts.
+        PodNetwork::Chained if directory.join(caravel_cni::builtin::FILE).exists() => {
+            caravel_cni::config::chained(directory)
+        }
+        PodNetwork::Chained | PodNetwork::Builtin => return None,
+    };
+    match network {
+        Err(error) => outcome(
+            error.to_string(),
+            Some("install a network plugin, or correct its file; the node is NotReady until then"),
+        ),
+        Ok(network) => match caravel_cni::find_plugins(&network, &args.cni_bin_dir) {
+            Ok(()) => outcome(
+                format!("the network {} and its plugins", network.name),
+                None,
+            ),
+            Err(error) => outcome(
+                error.to_string(),
+                Some("install that plugin, or set cni-bin-dir"),
+            ),
+        },
+    }
 }
 
 /// The ranges of pods and of Services in the cluster that this node has joined.

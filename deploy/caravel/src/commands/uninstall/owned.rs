@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 /// Below `node-data-dir`. Archives in `images/` are the user's, except for those that a lab put there.
 pub(super) const NODE: &[&str] = &[
+    "cni/*.json",
+    "cni/*.new",
     "containers/<id>",
     "image-store",
     "images/caravel-lab-*",

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use caravel_net::Cidrs;
 use caravel_network::encryption::Answers;
 use ipnet::IpNet;
 use tokio::sync::watch;
@@ -14,6 +15,10 @@ pub(crate) struct NetworkFacts {
     pub other_addresses: watch::Sender<Vec<IpAddr>>,
     /// The next hops to the other nodes' pods. Those nodes' own packets to pods come from there.
     pub next_hops: watch::Sender<Arc<BTreeSet<IpAddr>>>,
+    /// The node's `podCIDRs`.
+    pub pod_ranges: watch::Sender<Option<Cidrs>>,
+    /// The same on a CNI plugin's network, while the first address of each is this machine's.
+    pub gateway_ranges: watch::Sender<Option<Cidrs>>,
     /// The ranges of cluster IPs.
     pub service_ranges: watch::Sender<BTreeSet<IpNet>>,
     /// Whether pod traffic between nodes takes WireGuard.

@@ -46,11 +46,24 @@ async fn reconcile(
     if !ranges.is_empty() {
         let is_local = |ip: &_| interfaces.iter().any(|link| link.has(*ip));
         let sources: Vec<_> = config.node_ips().filter(is_local).collect();
-        links
-            .route_services(&ranges, &sources, &config.bridge)
-            .await?;
+        // A plugin's network may have no bridge.
+        let uplink = interfaces.iter().find(|link| link.has(config.node_ip));
+        let link = if config.has_plugin_network() {
+            uplink.map(|link| &link.name)
+        } else {
+            Some(&config.bridge)
+        };
+        if let Some(link) = link {
+            links.route_services(&ranges, &sources, link).await?;
+        }
     }
-    ranges.extend(config.cluster_cidr.iter());
+    // A plugin's own routes cannot be told from the host's.
+    ranges.extend(
+        config
+            .cluster_cidr
+            .iter()
+            .filter(|_| !config.has_plugin_network()),
+    );
     let mut overlaps = links.overlaps(&ranges, interfaces, &config.bridge).await?;
     // With `overlay: never` the administrator routes the pod ranges.
     let is_intended = |overlap: &Overlap| {

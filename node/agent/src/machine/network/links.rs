@@ -2,6 +2,8 @@
 //!
 //! A failure on this machine makes the node NotReady. A route that fails because of what another node reports never does.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,10 +22,12 @@ use super::encryption::{Encryption, paths};
 use super::guard::Guard;
 use super::host_routes::HostRoutes;
 use super::kernel::Events;
+use super::plugin_host;
 use super::uplink::Uplink;
 use super::warnings::Warnings;
 use crate::context::NodeContext;
 use crate::machine::health::{self, Part};
+use crate::machine::residents::publish;
 
 /// A burst of events is one reconcile.
 const SETTLE: Duration = Duration::from_millis(200);
@@ -38,6 +42,8 @@ struct DesiredLinks {
     peers: Vec<PeerNode>,
     /// `None` if the cluster does not say.
     encryption: Option<String>,
+    /// On a CNI plugin's network, where the other nodes' own packets come from.
+    source_addresses: BTreeSet<IpAddr>,
 }
 
 /// What the links follow. `changed` is notified for both stores.
@@ -107,6 +113,13 @@ async fn keep_links(
             ranges,
             encryption: encryption_setting(&sources.service_cidrs),
             peers: caravel_threads::blocking(|| peers(&nodes.state(), &context.config.name)),
+            source_addresses: if context.config.has_plugin_network() {
+                caravel_threads::blocking(|| {
+                    plugin_host::source_addresses(&nodes.state(), &context.config.name)
+                })
+            } else {
+                BTreeSet::new()
+            },
         });
         if wanted != last || due <= Instant::now() {
             events.drain();
@@ -141,7 +154,17 @@ impl Reconciler {
         let is_new = self
             .failing_since
             .is_some_and(|at| at.elapsed() < TOLERATED);
-        if !is_new || self.opened.borrow().is_none() {
+        let is_up = if self.context.config.has_plugin_network() {
+            !self
+                .context
+                .health
+                .borrow()
+                .problems
+                .contains_key(&Part::Network)
+        } else {
+            self.opened.borrow().is_some()
+        };
+        if !is_new || !is_up {
             let was_lost = self
                 .context
                 .health
@@ -168,6 +191,10 @@ impl Reconciler {
             wireguard: None,
         };
         let setting = wanted.encryption.as_deref();
+        publish(&self.context.network_facts.pod_ranges, Some(ranges));
+        if config.has_plugin_network() {
+            return Box::pin(self.repair_under_plugin(wanted, &own)).await;
+        }
         let encrypted = self
             .encryption
             .plan(&self.context, setting, (&own, &wanted.peers))
@@ -242,6 +269,34 @@ impl Reconciler {
             .reconcile(&self.context, &self.uplink.interfaces)
             .await;
         Ok(())
+    }
+
+    async fn repair_under_plugin(
+        &mut self,
+        wanted: &DesiredLinks,
+        own: &PeerNode,
+    ) -> Result<(), NetworkError> {
+        let context = &self.context;
+        plugin_host::remove_builtin(context).await?;
+        let is_encrypted = match wanted.encryption.as_deref() {
+            Some("wireguard") => true,
+            Some("none") => false,
+            _ => Encryption::was_on(&context.config),
+        };
+        if !is_encrypted {
+            self.encryption
+                .plan(context, Some("none"), (own, &[]))
+                .await?;
+        }
+        publish(
+            &context.network_facts.next_hops,
+            Arc::new(wanted.source_addresses.clone()),
+        );
+        plugin_host::follow_gateway(context, wanted.ranges, &self.uplink);
+        self.host_routes
+            .reconcile(context, &self.uplink.interfaces)
+            .await;
+        plugin_host::reconcile(context, is_encrypted).await
     }
 
     fn address_problem(&mut self, wanted: &DesiredLinks) -> Option<String> {

@@ -187,9 +187,12 @@ async fn machine(
     slices: &Store<EndpointSlice>,
     needs_rules: bool,
 ) -> Option<Machine> {
-    let network = context.network.borrow().clone()?;
+    let network = context.network.borrow().clone();
+    let cluster = context.config.cluster_cidr;
+    let of_plugin = context.config.has_plugin_network().then_some(cluster);
     let mut machine = Machine {
-        ranges: network.ranges(),
+        ranges: of_plugin.or_else(|| Some(network.as_ref()?.ranges()))?,
+        is_builtin: of_plugin.is_none(),
         pods: BTreeMap::new(),
         dns: context.config.cluster_dns,
         api: context.config.api_for_pods,
@@ -200,7 +203,13 @@ async fn machine(
         if !context.pods.are_known() {
             return None;
         }
-        for (uid, it) in network.addresses().await {
+        let addresses = match network {
+            Some(network) => network.addresses().await,
+            None => (context.cni.all_addresses().into_iter())
+                .filter_map(|(uid, ips)| Some((uid, super::cni::attached(&ips, cluster)?)))
+                .collect(),
+        };
+        for (uid, it) in addresses {
             let pod = context
                 .pods
                 .by_uid(&uid)

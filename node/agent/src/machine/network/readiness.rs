@@ -77,7 +77,10 @@ async fn keep(context: &NodeContext) {
         let mut translated = context.config.residents.translated_to.subscribe();
         let can_probe = async {
             drop(translated.wait_for(Option::is_some).await);
-            drop(network.wait_for(Option::is_some).await);
+            // On a plugin's network only the host is probed.
+            if !context.config.has_plugin_network() {
+                drop(network.wait_for(Option::is_some).await);
+            }
         };
         // That takes a server, and the firewall must stay open without one.
         tokio::select! {
@@ -189,7 +192,7 @@ fn targets(context: &NodeContext) -> Targets {
         Some(SocketAddr::new(ip, u16::try_from(https.port).ok()?))
     });
     Targets {
-        dns: config.cluster_dns,
+        dns: config.nameserver(),
         name: format!("kubernetes.default.svc.{}", config.cluster_domain),
         api: api.unwrap_or(config.api_for_pods),
     }

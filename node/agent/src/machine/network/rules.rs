@@ -130,8 +130,9 @@ pub(crate) async fn keep(context: Arc<NodeContext>, cluster: Cluster) {
             if events.drain() {
                 proxy.invalidate();
             }
-            let host_ports = host_ports(&context);
-            let has_host_ports = host_ports.iter().any(|it| it.pod.is_ipv4());
+            let (host_ports, mapped) = host_ports(&context);
+            let has_host_ports = !context.config.has_plugin_network()
+                && host_ports.iter().any(|it| it.pod.is_ipv4());
             let (result, has_table) = blocking(|| {
                 cluster.update(&mut proxy.catalog);
                 let nodes_changed = !cluster.changes.nodes.take().is_empty();
@@ -140,7 +141,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, cluster: Cluster) {
                 busy.find(
                     &proxy.catalog.usage,
                     &mut machine,
-                    &host_ports,
+                    &[host_ports.as_slice(), &mapped].concat(),
                     &context.config.run_dir,
                 );
                 let result = proxy.sync(&machine, &host_ports);
@@ -156,7 +157,9 @@ pub(crate) async fn keep(context: Arc<NodeContext>, cluster: Cluster) {
                 cluster.changed.notify_one();
             }
             let checks = proxy.catalog.health_checks(&machine.node);
-            ports.serve(checks, context.config.listen.ip());
+            if machine.proxies_services {
+                ports.serve(checks, context.config.listen.ip());
+            }
             context.annotate(
                 node::PORTS_IN_USE,
                 busy_ports::annotation(&machine.ports_in_use),
@@ -232,7 +235,7 @@ pub(super) fn sync_local(
     context: &NodeContext,
     proxy: &mut ServiceProxy<Nft>,
 ) -> anyhow::Result<()> {
-    let host_ports = host_ports(context);
+    let (host_ports, _) = host_ports(context);
     proxy.sync(&local_machine(context, None), &host_ports)?;
     route_loopback(
         &context.config.bridge,
@@ -263,7 +266,13 @@ fn local_machine(context: &NodeContext, own: Option<&Node>) -> Machine {
         other_addresses: (context.network_facts.other_addresses.borrow().iter())
             .map(|address| (*address, BTreeSet::new()))
             .collect(),
-        pod_ranges: assigned.or_else(|| Some(context.network.borrow().as_ref()?.ranges())),
+        pod_ranges: if context.config.has_plugin_network() {
+            *context.network_facts.gateway_ranges.borrow()
+        } else {
+            assigned.or_else(|| Some(context.network.borrow().as_ref()?.ranges()))
+        },
+        masquerades_pods: !context.config.has_plugin_network(),
+        proxies_services: context.config.cni.services,
         dns_ports: *context.config.residents.dns_ports.borrow(),
         ranges: BTreeSet::new(),
         zone: None,
@@ -290,9 +299,9 @@ fn check(proxy: &mut ServiceProxy<Nft>, pods: Cidrs) {
     }
 }
 
-/// Host ports of the pods that have an address and have not ended.
-fn host_ports(context: &NodeContext) -> Vec<HostPort> {
-    let mut ports = BTreeSet::new();
+/// Host ports of the pods that have an address and have not ended: those that need rules, and those that a CNI plugin maps.
+fn host_ports(context: &NodeContext) -> (Vec<HostPort>, Vec<HostPort>) {
+    let (mut own, mut mapped) = (BTreeSet::new(), BTreeSet::new());
     for view in context.pods.list() {
         let over = view
             .pod
@@ -304,6 +313,11 @@ fn host_ports(context: &NodeContext) -> Vec<HostPort> {
         if over || spec.and_then(|s| s.host_network) == Some(true) {
             continue;
         }
+        let ports = if context.cni.was_given(&view.uid, super::cni::PORT_MAPPINGS) {
+            &mut mapped
+        } else {
+            &mut own
+        };
         ports.extend(
             view.ip
                 .iter()
@@ -311,7 +325,7 @@ fn host_ports(context: &NodeContext) -> Vec<HostPort> {
                 .flat_map(|ip| of_pod(&view.pod, *ip)),
         );
     }
-    ports.into_iter().collect()
+    (Vec::from_iter(own), Vec::from_iter(mapped))
 }
 
 fn of_pod(pod: &Pod, pod_ip: IpAddr) -> Vec<HostPort> {

@@ -55,7 +55,9 @@ impl Uplink {
                 .map(|it| if it { "always" } else { "never" }.into()),
         );
         let dns_family = Family::of(context.config.cluster_dns).name();
-        context.annotate(node::SERVES_DNS, Some(dns_family.to_owned()));
+        if !context.config.has_plugin_network() {
+            context.annotate(node::SERVES_DNS, Some(dns_family.to_owned()));
+        }
         if publish(
             &context.network_facts.other_addresses,
             uplink.other_addresses(&context.config),
@@ -75,6 +77,7 @@ impl Uplink {
             .copied();
         let is_other = |ip: &IpAddr| {
             *ip != config.cluster_dns
+                && *ip != config.nameserver()
                 && !config.cluster_cidr.contains(*ip)
                 && config.node_ips().all(|own| own != *ip)
         };

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
-use caravel_network::ipam;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
 use super::Actor;
 use crate::pod::observed::{Attempt, Stage};
-use crate::pod::{marker, phase, plan};
+use crate::pod::{cni, marker, phase, plan};
 use crate::status::events::Kind;
 use crate::status::termination::{Cause, Demand};
 
@@ -56,26 +55,36 @@ impl Actor {
         if self.netns.is_none() || !self.seen.runs() {
             return;
         }
-        let addresses = self.context.config.address_dir();
-        let stored = caravel_threads::blocking(|| ipam::stored(&addresses, self.uid()));
+        let stored = self.context.stored_address(self.uid());
         if stored.is_some() && stored != self.seen.ip {
             (self.seen.sandbox, self.seen.ip, self.seen.second_ip) = (Stage::Absent, stored, None);
         }
     }
 
-    /// A pod whose address is outside the node's range cannot be reached, and another node may give that address out again.
-    /// Its containers stop, and it starts over with a new address.
-    pub(super) fn follow_pod_range(&mut self, now: Timestamp) {
-        let range = self
-            .context
-            .network
-            .borrow()
-            .as_ref()
-            .map(|it| it.ranges().primary());
-        let (Some(range), Some(ip), Some(_)) = (range, self.seen.ip, &self.netns) else {
-            return;
+    fn is_misplaced(&self) -> bool {
+        let (Some(ip), Some(_)) = (self.seen.ip, &self.netns) else {
+            return false;
         };
-        if range.contains(&ip) || plan::is_ending(&self.pod, &self.seen, now) {
+        if self.context.config.has_plugin_network() {
+            return self.context.stored_address(self.uid()) != Some(ip);
+        }
+        let network = self.context.network.borrow();
+        network.as_ref().is_some_and(|network| {
+            !network.ranges().primary().contains(&ip)
+                || self.context.cni.addresses(self.uid()).is_some()
+        })
+    }
+
+    /// A pod whose address is outside the node's range cannot be reached, and another node may give that address out again.
+    /// Its containers stop, and it starts over with a new address. So does a pod of the node's former `pod-network`.
+    pub(super) fn follow_pod_range(&mut self, now: Timestamp) {
+        // A pod that waits for the network does not wait for its back-off too.
+        if matches!(&self.seen.sandbox, Stage::Failed { message, .. } if message.starts_with(cni::NOT_READY))
+            && cni::wait_reason(&self.context, &self.pod).is_none()
+        {
+            self.seen.sandbox = Stage::Absent;
+        }
+        if !self.is_misplaced() || plan::is_ending(&self.pod, &self.seen, now) {
             return;
         }
         if self.seen.suspended.is_none() {

@@ -150,7 +150,10 @@ impl Actor {
                     &self.pod,
                     Kind::Warning,
                     failed.reason,
-                    format!("Failed to {}: {message}", failed.step),
+                    match failed.step {
+                        Some(step) => format!("Failed to {step}: {message}"),
+                        None => message.clone(),
+                    },
                 );
                 self.seen.sandbox = Stage::Failed {
                     message,

@@ -25,11 +25,10 @@ impl Bound {
         if self.actors.contains_key(uid) {
             return true;
         }
-        let addresses = self.context.config.address_dir();
         let records = Records {
             has_marker: self.leftovers.get(uid).is_some_and(Option::is_some),
             has_containers: self.containers.contains_key(uid),
-            address: caravel_threads::blocking(|| caravel_network::ipam::stored(&addresses, uid)),
+            address: self.context.stored_address(uid),
         };
         let reason = reason_to_wait(pod, records);
         if let Some(reason) = reason {

@@ -40,6 +40,8 @@ impl Bound {
             node
         };
         let saved = caravel_threads::blocking(|| SavedNetwork::load(&context.config.data_dir));
+        // A plugin's network is set up only with a server.
+        let saved = saved.filter(|_| !context.config.has_plugin_network());
         let mut statics = self.statics.clone();
         let network = async {
             let Some(saved) = &saved else { return };

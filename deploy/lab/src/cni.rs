@@ -1,0 +1,109 @@
+//! A lab whose pod network is a CNI plugin's. With `bridge`, the lab does what a network add-on would: it writes the configuration,
+//! routes each node's pod ranges to it, and masquerades what leaves the cluster.
+
+use crate::layout::Layout;
+use crate::links::feed;
+use crate::record::{Host, Record, ipv6};
+use anyhow::Context as _;
+use caravel_net::node::pod_ranges;
+use k8s_openapi::api::core::v1::Node;
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cni {
+    /// The reference plugins.
+    Bridge,
+    /// The nodes stay NotReady until the user installs a plugin.
+    None,
+}
+
+/// Where Debian and Fedora install them.
+const PLUGIN_DIRS: [&str; 2] = ["/usr/lib/cni", "/usr/libexec/cni"];
+const LIST: &str = r#"{
+  "cniVersion": "1.0.0",
+  "name": "lab",
+  "plugins": [
+    {"type": "bridge", "bridge": "cni0", "isDefaultGateway": true, "hairpinMode": true,
+     "capabilities": {"ipRanges": true}, "ipam": {"type": "host-local"}},
+    {"type": "portmap", "capabilities": {"portMappings": true}},
+    {"type": "bandwidth", "capabilities": {"bandwidth": true}}
+  ]
+}
+"#;
+
+pub(crate) fn check() -> anyhow::Result<()> {
+    anyhow::ensure!(
+        PLUGIN_DIRS
+            .iter()
+            .any(|dir| Path::new(dir).join("bridge").exists()),
+        "--cni bridge needs the reference plugins: install the package containernetworking-plugins"
+    );
+    Ok(())
+}
+
+pub(crate) fn configure(layout: &Layout, host: &Host) -> anyhow::Result<()> {
+    let path = layout
+        .host_file(&host.name, "/etc/cni/net.d/10-lab.conflist")
+        .context("the host's CNI configuration")?;
+    fs::write(&path, LIST).with_context(|| format!("write {}", path.display()))
+}
+
+/// The nodes have their pod ranges.
+pub(crate) fn connect(layout: &Layout, record: &Record, nodes: &[Node]) -> anyhow::Result<()> {
+    let mut ranges = Vec::new();
+    for host in record.workers() {
+        let node = nodes
+            .iter()
+            .find(|node| node.metadata.name.as_ref() == Some(&host.name));
+        let own = node
+            .and_then(pod_ranges)
+            .with_context(|| format!("{} has no pod range", host.name))?;
+        ranges.extend(own.iter().map(|range| (host, range)));
+    }
+    // The bridge plugin's own `ipMasq` would also hide pods from those of other nodes.
+    let mut rules = "add table inet lab-cni\nflush table inet lab-cni\nadd chain inet lab-cni out { type nat hook postrouting priority srcnat + 1; }\n".to_owned();
+    for (field, verdict) in [
+        ("daddr", "return"),
+        ("saddr", "fib daddr type != multicast masquerade"),
+    ] {
+        for (_, range) in &ranges {
+            let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
+            rules += &format!("add rule inet lab-cni out {ip} {field} {range} {verdict}\n");
+        }
+    }
+    for host in record.workers() {
+        let mut routes = String::new();
+        for (other, range) in ranges.iter().filter(|(other, _)| other.name != host.name) {
+            let via: IpAddr = if range.addr().is_ipv4() {
+                other.address.into()
+            } else {
+                ipv6(other.address).into()
+            };
+            routes += &format!("route replace {range} via {via}\n");
+        }
+        fs::write(script(layout, host, "ip"), routes)?;
+        fs::write(script(layout, host, "nft"), &rules)?;
+        restore(layout, host)?;
+    }
+    Ok(())
+}
+
+fn script(layout: &Layout, host: &Host, program: &str) -> PathBuf {
+    layout.host(&host.name).join(format!("cni.{program}"))
+}
+
+/// Applies what `connect` has saved, if anything: also after a reboot.
+pub(crate) fn restore(layout: &Layout, host: &Host) -> anyhow::Result<()> {
+    for (program, option) in [("ip", "-batch"), ("nft", "-f")] {
+        if let Ok(text) = fs::read_to_string(script(layout, host, program)) {
+            let mut command = Command::new("nsenter");
+            command.arg(format!("--net={}", layout.pin(&host.name, "net").display()));
+            feed(command.args([program, option, "-"]), &text)
+                .with_context(|| format!("connect the pods of {}", host.name))?;
+        }
+    }
+    Ok(())
+}

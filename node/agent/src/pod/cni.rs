@@ -1,0 +1,321 @@
+//! Connects a pod's sandbox through CNI plugins, with the arguments that containerd gives them.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use caravel_api::ObjectMetaExt;
+use caravel_api::quantity::Quantity;
+use caravel_cni::builtin::Link;
+use caravel_cni::{INTERFACE, Request};
+use caravel_net::{Cidrs, ResolvConf};
+use caravel_network::plugin::{self, Datapath};
+use caravel_network::{Attached, PodNetwork, ipam};
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Map, Value, json};
+
+use crate::container::hosts;
+use crate::context::NodeContext;
+use crate::machine::health::Part;
+use crate::machine::network::cni::{self, PORT_MAPPINGS};
+use crate::status::events::Kind;
+use crate::{NetworkMode, NodeConfig};
+
+/// Begins each result of `wait_reason`.
+pub(super) const NOT_READY: &str = "network is not ready: container runtime";
+/// Bits per second, as the kubelet accepts them.
+const RATES: std::ops::RangeInclusive<i64> = 1_000..=1_000_000_000_000_000;
+
+/// Why the pod cannot get a network yet.
+pub(super) fn wait_reason(context: &NodeContext, pod: &Pod) -> Option<String> {
+    let parts: &[Part] = match context.config.cni.mode {
+        NetworkMode::Builtin => return None,
+        NetworkMode::Chained => &[Part::Cni],
+        NetworkMode::Cni => &[Part::Cni, Part::Network],
+    };
+    let is_host_network = pod
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.host_network == Some(true));
+    if is_host_network || context.cni.addresses(pod.metadata.uid()).is_some() {
+        return None;
+    }
+    let health = context.health.borrow();
+    let problem = parts.iter().find_map(|part| health.problems.get(part))?;
+    Some(format!("network is not ready: {problem}"))
+}
+
+/// With `pod-network: cni`. `cgroup` is the pod's.
+pub(super) async fn attach(
+    context: &NodeContext,
+    pod: &Pod,
+    netns: &Path,
+    cgroup: &str,
+) -> Result<Attached, String> {
+    let attached = async {
+        let addresses = add(context, pod, (netns, cgroup), None).await?;
+        let attached = cni::attached(&addresses, context.config.cluster_cidr)
+            .ok_or("the plugins returned no address")?;
+        check_datapath(context, pod, netns).await?;
+        if let Some(ip) = addresses
+            .iter()
+            .find(|ip| !context.config.cluster_cidr.contains(**ip))
+        {
+            let message = format!(
+                "The CNI plugin assigned {ip}, which is outside cluster-cidr {}: Services, DNS and the firewall treat the pod as a foreign host. Configure the plugin with that range",
+                context.config.cluster_cidr
+            );
+            context
+                .events
+                .pod(pod, Kind::Warning, "PodIPOutsideClusterCIDR", message);
+        }
+        Ok(attached)
+    };
+    let attached: Result<Attached, String> = attached.await;
+    if attached.is_err() {
+        start_over(context, pod, None).await;
+    }
+    attached
+}
+
+/// With `pod-network: chained`, after the built-in `network` has connected the pod.
+pub(super) async fn chain(
+    context: &NodeContext,
+    pod: &Pod,
+    sandbox: (&Path, &str),
+    (network, attached): (&PodNetwork, Attached),
+) -> Result<(), String> {
+    let ips = std::iter::once(attached.ip).chain(attached.second_ip);
+    let link = Link {
+        host_interface: caravel_network::pods::veth_name(pod.metadata.uid()),
+        addresses: ips
+            .zip(network.ranges().iter().map(ipam::gateway))
+            .collect(),
+    };
+    let added = add(context, pod, sandbox, Some(link)).await;
+    if added.is_err() {
+        start_over(context, pod, Some(network)).await;
+    }
+    added.map(drop)
+}
+
+/// Does not fail: the node repeats a DEL by itself.
+pub(super) async fn detach(context: &NodeContext, pod: &Pod) {
+    if let Err(error) = context.cni.delete(pod.metadata.uid()).await {
+        let message =
+            format!("failed to destroy network for sandbox: {error}; the node will try again");
+        context
+            .events
+            .pod(pod, Kind::Warning, "FailedKillPod", message);
+    }
+}
+
+/// The next ADD gets a new namespace, as in containerd: a plugin that failed may have left links in this one.
+async fn start_over(context: &NodeContext, pod: &Pod, builtin: Option<&PodNetwork>) {
+    let uid = pod.metadata.uid();
+    if context.pods.by_uid(uid).is_some_and(|view| view.runs) {
+        return;
+    }
+    if context.cni.addresses(uid).is_some() {
+        detach(context, pod).await;
+    }
+    if let Some(network) = builtin
+        && let Err(error) = network.detach(uid).await
+    {
+        tracing::warn!(uid, %error, "the pod keeps its address");
+    }
+    if let Err(error) = context.runtime.remove_sandbox(uid).await {
+        tracing::warn!(uid, %error, "the pod keeps its sandbox");
+    }
+}
+
+async fn add(
+    context: &NodeContext,
+    pod: &Pod,
+    (netns, cgroup): (&Path, &str),
+    builtin: Option<Link>,
+) -> Result<Vec<IpAddr>, String> {
+    let failed =
+        |error: &dyn std::fmt::Display| format!("failed to setup network for sandbox: {error}");
+    let node_addresses = Vec::from_iter(context.config.node_ips());
+    let mut request = Request {
+        namespace: pod.metadata.namespace(),
+        name: pod.metadata.name(),
+        uid: pod.metadata.uid(),
+        netns,
+        capabilities: Map::new(),
+        builtin,
+        node_addresses: &node_addresses,
+    };
+    if let Some(addresses) = context.cni.existing(&request) {
+        return Ok(addresses);
+    }
+    let network = cni::load(&context.config).map_err(|error| failed(&error))?;
+    let resolv_conf = hosts::resolv_conf(pod, &context.surroundings(&context.machine_files()));
+    let ranges = *context.network_facts.pod_ranges.borrow();
+    request.capabilities = capabilities(pod, ranges, &ResolvConf::parse(&resolv_conf), cgroup);
+    if request.builtin.is_some() {
+        // The built-in network has the host ports.
+        request.capabilities.remove(PORT_MAPPINGS);
+    }
+    if network.has_capability("bandwidth") {
+        let limits = bandwidth(pod).map_err(|error| failed(&error))?;
+        request
+            .capabilities
+            .extend(limits.map(|limits| ("bandwidth".to_owned(), limits)));
+    }
+    if context.config.cni.network_policy
+        && request.builtin.is_none()
+        && network.has_plugin("cilium-cni")
+    {
+        return Err(unenforceable("Cilium forwards packets"));
+    }
+    context
+        .cni
+        .add(network, request)
+        .await
+        .map_err(|error| failed(&error))
+}
+
+fn unenforceable(cause: &str) -> String {
+    format!(
+        "{cause} past the node's packet rules, so the built-in NetworkPolicy cannot be enforced. Set `disable-network-policy: true` on the node to leave policies to the plugin"
+    )
+}
+
+/// The built-in Services and NetworkPolicy only see packets that pass the host's netfilter hooks.
+async fn check_datapath(context: &NodeContext, pod: &Pod, netns: &Path) -> Result<(), String> {
+    let NodeConfig {
+        cni, cluster_cidr, ..
+    } = &context.config;
+    if !cni.services && !cni.network_policy {
+        return Ok(());
+    }
+    match plugin::datapath(netns, INTERFACE)
+        .await
+        .map_err(|error| error.to_string())?
+    {
+        Datapath::Routed => Ok(()),
+        Datapath::Bridged => plugin::filter_bridges(*cluster_cidr)
+            .await
+            .map_err(|error| error.to_string()),
+        Datapath::Bypass if cni.network_policy => {
+            Err(unenforceable("the CNI plugin connects the pod"))
+        }
+        Datapath::Bypass => {
+            let message = "The CNI plugin connects the pod past the node's packet rules: it reaches Services and cluster DNS only if the plugin routes them to the node";
+            context
+                .events
+                .pod(pod, Kind::Warning, "ServicesBypassed", message);
+            Ok(())
+        }
+    }
+}
+
+fn capabilities(
+    pod: &Pod,
+    ranges: Option<Cidrs>,
+    dns: &ResolvConf,
+    cgroup: &str,
+) -> Map<String, Value> {
+    let containers = pod.spec.iter().flat_map(caravel_pod::spec::long_running);
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    let mappings = Vec::from_iter(ports.filter(|port| port.host_port > Some(0)).map(|port| {
+        json!({
+            "hostPort": port.host_port,
+            "containerPort": port.container_port,
+            "protocol": port.protocol.as_deref().unwrap_or("TCP").to_lowercase(),
+            "hostIP": port.host_ip.as_deref().unwrap_or_default(),
+        })
+    }));
+    let servers = Vec::from_iter(dns.nameservers.iter().map(|server| server.ip));
+    let subnets =
+        |ranges: Cidrs| Value::from_iter(ranges.iter().map(|range| json!([{"subnet": range}])));
+    let all = [
+        (
+            PORT_MAPPINGS,
+            (!mappings.is_empty()).then(|| mappings.into()),
+        ),
+        ("ipRanges", ranges.map(subnets)),
+        (
+            "dns",
+            Some(json!({"servers": servers, "searches": dns.search, "options": dns.options})),
+        ),
+        ("cgroupPath", Some(cgroup.into())),
+        (
+            "io.kubernetes.cri.pod-annotations",
+            Some(json!(pod.metadata.annotations.clone().unwrap_or_default())),
+        ),
+    ];
+    all.into_iter()
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+        .collect()
+}
+
+fn bandwidth(pod: &Pod) -> Result<Option<Value>, String> {
+    let mut limits = Map::new();
+    for direction in ["ingress", "egress"] {
+        let key = format!("kubernetes.io/{direction}-bandwidth");
+        let Some(text) = pod
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(&key))
+        else {
+            continue;
+        };
+        let rate = Quantity::parse(text)
+            .ok()
+            .map(|rate| rate.value())
+            .filter(|rate| RATES.contains(rate));
+        let rate =
+            rate.ok_or_else(|| format!("the annotation {key} must be a quantity from 1k to 1P"))?;
+        limits.insert(format!("{direction}Rate"), rate.into());
+        limits.insert(format!("{direction}Burst"), u32::MAX.into());
+    }
+    Ok((!limits.is_empty()).then(|| limits.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bandwidth_annotations_are_rates_in_a_sane_range() {
+        for (text, expected) in [
+            ("10M", Some(10_000_000)),
+            ("1k", Some(1000)),
+            ("999", None),
+            ("2P", None),
+            ("-1M", None),
+            ("1e30", None),
+            ("fast", None),
+        ] {
+            let pod =
+                json!({"metadata": {"annotations": {"kubernetes.io/egress-bandwidth": text}}});
+            let limits = bandwidth(&serde_json::from_value(pod).unwrap())
+                .ok()
+                .flatten();
+            let expected =
+                expected.map(|rate| json!({"egressRate": rate, "egressBurst": u32::MAX}));
+            assert_eq!(limits, expected, "{text}");
+        }
+        assert_eq!(bandwidth(&Pod::default()), Ok(None));
+    }
+
+    #[test]
+    fn capabilities_have_the_form_of_the_conventions() {
+        let ports = json!([{"containerPort": 80}, {"containerPort": 53, "hostPort": 5353, "protocol": "UDP"}]);
+        let pod = json!({"metadata": {"annotations": {"a": "b"}}, "spec": {"containers": [{"name": "c", "ports": ports}]}});
+        let ranges = "10.42.1.0/24,fd00:42::/64".parse().ok();
+        let dns = ResolvConf::parse("nameserver 10.43.0.10\nsearch svc\noptions ndots:5\n");
+        let found = capabilities(&serde_json::from_value(pod).unwrap(), ranges, &dns, "/pod1");
+        let expected = json!({
+            "portMappings": [{"hostPort": 5353, "containerPort": 53, "protocol": "udp", "hostIP": ""}],
+            "ipRanges": [[{"subnet": "10.42.1.0/24"}], [{"subnet": "fd00:42::/64"}]],
+            "dns": {"servers": ["10.43.0.10"], "searches": ["svc"], "options": ["ndots:5"]},
+            "cgroupPath": "/pod1",
+            "io.kubernetes.cri.pod-annotations": {"a": "b"},
+        });
+        assert_eq!(Value::Object(found), expected);
+    }
+}

@@ -1,0 +1,343 @@
+//! The pods that plugins have connected, or may have. Each ADD is recorded before it runs, and forgotten only after its DEL.
+//!
+//! Pods never wait for each other's plugins. A DEL that fails does not hold up its pod's deletion: `retry_deletions` repeats it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_threads::blocking;
+use futures::StreamExt as _;
+use parking_lot::Mutex;
+use serde_json::{Map, Value};
+
+use crate::record::Record;
+use crate::{CniError, Network, Settings, builtin, chain, failed, invoke, netns};
+
+/// Of `retry_deletions`, before an attachment is forgotten: its plugin may have been uninstalled.
+pub(crate) const MAX_RETRIES: u32 = 100;
+const PARALLEL_RETRIES: usize = 4;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The specification forbids an ADD or a DEL meanwhile.
+const GC_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A pod to connect.
+pub struct Request<'a> {
+    pub namespace: &'a str,
+    pub name: &'a str,
+    pub uid: &'a str,
+    /// The sandbox's own path of its network namespace.
+    pub netns: &'a Path,
+    /// The arguments for `runtimeConfig`, by capability.
+    pub capabilities: Map<String, Value>,
+    /// If the built-in network has connected the pod already.
+    pub builtin: Option<builtin::Link>,
+    /// No pod may get one of these.
+    pub node_addresses: &'a [IpAddr],
+}
+
+struct Entry {
+    record: Record,
+    /// Held while its plugins run.
+    busy: Arc<tokio::sync::Mutex<()>>,
+    retries: u32,
+}
+
+pub struct Attachments {
+    settings: Settings,
+    directory: PathBuf,
+    /// By container ID.
+    entries: Mutex<BTreeMap<String, Entry>>,
+    /// Exclusive for GC, which never queues for it.
+    operations: tokio::sync::RwLock<()>,
+}
+
+impl Attachments {
+    /// Reads the records in `directory`, which need not exist. Those of an interrupted ADD or an earlier boot are due for a DEL.
+    pub fn open(settings: Settings, directory: PathBuf) -> Self {
+        let mut entries = BTreeMap::new();
+        for mut record in Record::read_all(&directory) {
+            if record.result.is_none() && !record.released {
+                invoke::kill_abandoned(&record.container_id);
+            }
+            record.released = !record.is_live() || !netns::exists(&record.netns);
+            entries.insert(
+                record.container_id.clone(),
+                Entry {
+                    record,
+                    busy: Arc::default(),
+                    retries: 0,
+                },
+            );
+        }
+        Self {
+            settings,
+            directory,
+            entries: Mutex::new(entries),
+            operations: tokio::sync::RwLock::default(),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.lock().is_empty()
+    }
+
+    fn find<T>(&self, read: impl Fn(&Record) -> Option<T>) -> Vec<T> {
+        self.entries
+            .lock()
+            .values()
+            .filter_map(|entry| read(&entry.record))
+            .collect()
+    }
+
+    /// By UID, the pods whose addresses come from a plugin, and not from the built-in network.
+    pub fn all_addresses(&self) -> Vec<(String, Vec<IpAddr>)> {
+        self.find(|record| {
+            (record.is_live() && record.builtin.is_none())
+                .then(|| (record.uid.clone(), record.addresses.clone()))
+        })
+    }
+
+    /// As [`Self::all_addresses`], of one pod.
+    pub fn addresses(&self, uid: &str) -> Option<Vec<IpAddr>> {
+        let is_own =
+            |record: &Record| record.uid == uid && record.is_live() && record.builtin.is_none();
+        self.find(|record| is_own(record).then(|| record.addresses.clone()))
+            .pop()
+    }
+
+    /// Whether a plugin got this argument for the pod.
+    pub fn was_given(&self, uid: &str, capability: &str) -> bool {
+        let is_given = |record: &Record| {
+            record.uid == uid && record.is_live() && record.capabilities.contains_key(capability)
+        };
+        self.entries
+            .lock()
+            .values()
+            .any(|entry| is_given(&entry.record))
+    }
+
+    /// The addresses from an earlier `add` for the same namespace and link.
+    pub fn existing(&self, request: &Request<'_>) -> Option<Vec<IpAddr>> {
+        let is_own = |record: &Record| {
+            record.uid == request.uid && record.is_live() && record.builtin == request.builtin
+        };
+        let (path, addresses) = self
+            .find(|record| is_own(record).then(|| (record.netns.clone(), record.addresses.clone())))
+            .pop()?;
+        netns::is_same(&path, request.netns).then_some(addresses)
+    }
+
+    /// Replaces the pod's attachment, and returns at most one address of each family. A failure is followed by a DEL.
+    pub async fn add(
+        &self,
+        network: Network,
+        mut request: Request<'_>,
+    ) -> Result<Vec<IpAddr>, CniError> {
+        if let Err(error) = self.delete(request.uid).await {
+            // Each try would leak again. A corrected configuration gets its chance.
+            let is_repeated = |record: &Record| {
+                record
+                    .network
+                    .plugins
+                    .iter()
+                    .all(|plugin| network.plugins.contains(plugin))
+            };
+            if self
+                .find(|record| (record.uid == request.uid).then(|| is_repeated(record)))
+                .contains(&true)
+            {
+                return Err(CniError::Previous(Box::new(error)));
+            }
+        }
+        chain::find_plugins(&network, &self.settings.bin_dirs)?;
+        request
+            .capabilities
+            .retain(|name, _| network.has_capability(name));
+        let id = hex::encode(rand::random::<[u8; 32]>());
+        let record = Record {
+            container_id: id.clone(),
+            namespace: request.namespace.to_owned(),
+            name: request.name.to_owned(),
+            uid: request.uid.to_owned(),
+            netns: self.settings.netns_dir.join(netns::name(&id)),
+            network,
+            bin_dirs: self.settings.bin_dirs.clone(),
+            capabilities: std::mem::take(&mut request.capabilities),
+            builtin: request.builtin.take(),
+            result: None,
+            addresses: Vec::new(),
+            released: false,
+        };
+        record.save(&self.directory)?;
+        let entry = Entry {
+            record: record.clone(),
+            busy: Arc::default(),
+            retries: 0,
+        };
+        self.entries.lock().insert(id.clone(), entry);
+        let added = self.run_add(record, &request).await;
+        if added.is_err()
+            && let Err(error) = self.release(&id).await
+        {
+            tracing::warn!(pod = request.name, namespace = request.namespace, %error, "a failed ADD is not undone yet");
+        }
+        added
+    }
+
+    async fn run_add(
+        &self,
+        mut record: Record,
+        request: &Request<'_>,
+    ) -> Result<Vec<IpAddr>, CniError> {
+        let _shared = self.operations.read().await;
+        blocking(|| netns::bind(request.netns, &record.netns))
+            .map_err(failed("mount", &record.netns))?;
+        let result = chain::add(&record, self.settings.timeout).await?;
+        (record.result, record.addresses) = (Some(result.whole), result.addresses);
+        {
+            let mut entries = self.entries.lock();
+            let verdict = check_addresses(&record, request.node_addresses, &entries);
+            // A DEL gets the result even if it is refused.
+            record.released = verdict.is_err();
+            if let Some(entry) = entries.get_mut(&record.container_id) {
+                entry.record = record.clone();
+            }
+            verdict?;
+        }
+        record.save(&self.directory)?;
+        Ok(record.addresses)
+    }
+
+    /// Runs DEL for all of the pod's attachments. Their namespaces are unmounted even if that fails.
+    pub async fn delete(&self, uid: &str) -> Result<(), CniError> {
+        let mut outcome = Ok(());
+        for id in self.find(|record| (record.uid == uid).then(|| record.container_id.clone())) {
+            outcome = outcome.and(self.release(&id).await);
+        }
+        outcome
+    }
+
+    /// For a node that is being uninstalled.
+    pub async fn delete_all(&self) -> Vec<CniError> {
+        let ids = self.find(|record| Some(record.container_id.clone()));
+        let outcomes = futures::future::join_all(ids.iter().map(|id| self.release(id))).await;
+        outcomes.into_iter().filter_map(Result::err).collect()
+    }
+
+    async fn release(&self, id: &str) -> Result<(), CniError> {
+        let Some(busy) = self.entries.lock().get(id).map(|entry| entry.busy.clone()) else {
+            return Ok(());
+        };
+        let _busy = busy.lock().await;
+        let record = self.entries.lock().get_mut(id).map(|entry| {
+            entry.record.released = true;
+            entry.record.clone()
+        });
+        let Some(mut record) = record else {
+            return Ok(());
+        };
+        let _shared = self.operations.read().await;
+        let (plugins, errors): (Vec<_>, Vec<_>) = chain::delete(&record, self.settings.timeout)
+            .await
+            .into_iter()
+            .unzip();
+        let unmounted =
+            blocking(|| netns::remove(&record.netns)).map_err(failed("remove", &record.netns));
+        let Some(error) = errors.into_iter().next().or(unmounted.err()) else {
+            self.forget(id);
+            return Ok(());
+        };
+        if record.network.plugins != plugins {
+            record.network.plugins = plugins;
+            // With the older record, the next daemon only repeats more of the DEL.
+            let _ = record.save(&self.directory);
+            if let Some(entry) = self.entries.lock().get_mut(id) {
+                entry.record = record;
+            }
+        }
+        Err(error)
+    }
+
+    fn forget(&self, id: &str) {
+        let _ = blocking(|| std::fs::remove_file(Record::path(&self.directory, id)));
+        self.entries.lock().remove(id);
+    }
+
+    /// Runs the DELs that are due. Returns the failures, each with its pod as `namespace/name`.
+    pub async fn retry_deletions(&self) -> Vec<(String, CniError)> {
+        let due = self.find(|record| {
+            record.released.then(|| {
+                (
+                    record.container_id.clone(),
+                    format!("{}/{}", record.namespace, record.name),
+                )
+            })
+        });
+        let retries = futures::stream::iter(due).map(|(id, pod)| self.retry(id, pod));
+        let outcomes: Vec<_> = retries.buffered(PARALLEL_RETRIES).collect().await;
+        outcomes.into_iter().flatten().collect()
+    }
+
+    async fn retry(&self, id: String, pod: String) -> Option<(String, CniError)> {
+        let error = self.release(&id).await.err()?;
+        let retries = self.entries.lock().get_mut(&id).map(|entry| {
+            entry.retries += 1;
+            entry.retries
+        });
+        if retries >= Some(MAX_RETRIES) {
+            tracing::warn!(pod, %error, "giving up on a CNI DEL: the plugin may keep the pod's address");
+            self.forget(&id);
+        }
+        Some((pod, error))
+    }
+
+    /// Whether the plugins can connect pods. Before version 1.1.0 they cannot tell.
+    pub async fn status(&self, network: &Network) -> Result<(), CniError> {
+        chain::status(network, &self.settings.bin_dirs, STATUS_TIMEOUT).await
+    }
+
+    /// Has the plugins drop what belongs to no recorded attachment. Returns `None` while an ADD or a DEL runs.
+    pub async fn collect_garbage(&self, network: &Network) -> Option<Result<(), CniError>> {
+        if network.disable_gc || !network.is_at_least("1.1.0") {
+            return Some(Ok(()));
+        }
+        let _exclusive = self.operations.try_write().ok()?;
+        let valid = self.find(|record| (!record.released).then(|| record.container_id.clone()));
+        Some(chain::collect_garbage(network, &self.settings.bin_dirs, &valid, GC_TIMEOUT).await)
+    }
+}
+
+fn check_addresses(
+    record: &Record,
+    of_node: &[IpAddr],
+    others: &BTreeMap<String, Entry>,
+) -> Result<(), CniError> {
+    if let Some(link) = &record.builtin {
+        let is_replaced = |own: &IpAddr| {
+            record
+                .addresses
+                .iter()
+                .any(|ip| ip.is_ipv4() == own.is_ipv4() && ip != own)
+        };
+        let replaced = link.addresses.iter().map(|(ip, _)| *ip).find(is_replaced);
+        return replaced.map_or(Ok(()), |ip| Err(CniError::Replaced(ip)));
+    }
+    if record.addresses.is_empty() {
+        return Err(CniError::NoAddress);
+    }
+    for &address in &record.addresses {
+        let mut others = others.values().map(|entry| &entry.record);
+        let pod = others.find(|other| other.is_live() && other.addresses.contains(&address));
+        // Not its name: the message reaches another tenant.
+        let pod = pod.map(|other| format!("the pod with the UID {}", other.uid));
+        if let Some(holder) =
+            pod.or_else(|| of_node.contains(&address).then(|| "the node".to_owned()))
+        {
+            return Err(CniError::Duplicate { address, holder });
+        }
+    }
+    Ok(())
+}

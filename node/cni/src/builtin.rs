@@ -1,0 +1,157 @@
+//! The built-in network as the CNI plugin `caravel`, for others to chain onto or delegate to.
+//!
+//! The node has connected the pod before any plugin runs, so this one only describes the interface.
+
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::config::{VERSIONS, rank};
+use crate::record::Record;
+use crate::{CniError, INTERFACE, Settings, failed};
+
+/// Of the plugin and of its network.
+pub const NAME: &str = "caravel";
+/// Sorts before the files of other networks, so that installers choose it even where those are left over.
+pub const FILE: &str = "00-caravel.conflist";
+/// The hidden command of the program that the plugin runs.
+pub const COMMAND: &str = "cni-plugin";
+/// Earlier versions cannot be chained.
+const OLDEST: usize = 2;
+/// Version 1.0.0 would exclude plugins that are still common.
+const LIST: &str = r#"{
+  "cniVersion": "0.4.0",
+  "name": "caravel",
+  "plugins": [
+    {"type": "caravel"}
+  ]
+}
+"#;
+
+/// A pod's connection to the bridge.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Link {
+    pub host_interface: String,
+    /// Each with its gateway.
+    pub addresses: Vec<(IpAddr, IpAddr)>,
+}
+
+/// Writes the configuration unless it exists: others append their plugins to it.
+pub fn install_config(settings: &Settings) -> Result<(), CniError> {
+    let path = settings.conf_dir.join(FILE);
+    if path.exists() {
+        return Ok(());
+    }
+    replace(&path, LIST, 0o644).map_err(failed("write", &path))
+}
+
+/// Only a plugin that delegates, such as Multus, needs this. A symlink would not resolve inside its container.
+pub fn install_plugin(settings: &Settings, program: &Path, records: &Path) -> Result<(), CniError> {
+    let Some(path) = settings
+        .bin_dirs
+        .first()
+        .map(|directory| directory.join(NAME))
+    else {
+        return Ok(());
+    };
+    let quoted = |path: &Path| format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"));
+    let script = format!(
+        "#!/bin/sh\nexec {} {COMMAND} {}\n",
+        quoted(program),
+        quoted(records)
+    );
+    if fs::read(&path).is_ok_and(|old| old == script.as_bytes()) {
+        return Ok(());
+    }
+    replace(&path, &script, 0o755).map_err(failed("write", &path))
+}
+
+pub fn uninstall(settings: &Settings) {
+    let _ = fs::remove_file(settings.conf_dir.join(FILE));
+    // The directory may be one that also has the program itself.
+    let is_script = |path: &std::path::PathBuf| path.metadata().is_ok_and(|file| file.len() < 4096);
+    if let Some(path) = settings
+        .bin_dirs
+        .first()
+        .map(|directory| directory.join(NAME))
+        .filter(is_script)
+    {
+        let _ = fs::remove_file(path);
+    }
+}
+
+fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let new = path.with_extension("new");
+    fs::write(&new, text)?;
+    fs::set_permissions(&new, fs::Permissions::from_mode(mode))?;
+    fs::File::open(&new)?.sync_data()?;
+    fs::rename(new, path)
+}
+
+pub(crate) fn result(record: &Record, version: &str) -> Option<Value> {
+    let link = record.builtin.as_ref()?;
+    let (mut ips, mut routes) = (Vec::new(), Vec::new());
+    for (ip, gateway) in &link.addresses {
+        let (family, everything) = if ip.is_ipv4() {
+            ("4", "0.0.0.0/0")
+        } else {
+            ("6", "::/0")
+        };
+        let mut entry = json!({"address": IpNet::from(*ip), "gateway": gateway, "interface": 1});
+        if rank(version) < rank("1.0.0") {
+            entry["version"] = family.into();
+        }
+        ips.push(entry);
+        routes.push(json!({"dst": everything, "gw": gateway}));
+    }
+    let interfaces =
+        json!([{"name": link.host_interface}, {"name": INTERFACE, "sandbox": record.netns}]);
+    Some(json!({"cniVersion": version, "interfaces": interfaces, "ips": ips, "routes": routes}))
+}
+
+/// What the plugin prints when it is run with these environment variables and this input: a result, if any, or an error.
+pub fn respond(
+    records: &Path,
+    variable: impl Fn(&str) -> String,
+    input: impl io::Read,
+) -> Result<Option<Value>, Value> {
+    let config: Value = serde_json::from_reader(input.take(4 << 20)).unwrap_or_default();
+    let version = config["cniVersion"].as_str().unwrap_or("1.1.0");
+    let error =
+        |code: u32, message: &str| json!({"cniVersion": version, "code": code, "msg": message});
+    let command = variable("CNI_COMMAND");
+    match command.as_str() {
+        "VERSION" => Ok(Some(
+            json!({"cniVersion": version, "supportedVersions": VERSIONS[OLDEST..]}),
+        )),
+        "DEL" | "GC" | "STATUS" => Ok(None),
+        "ADD" | "CHECK" if rank(version) < Some(OLDEST) => {
+            Err(error(1, "incompatible CNI version"))
+        }
+        "ADD" | "CHECK" if variable("CNI_IFNAME") != INTERFACE => {
+            Err(error(4, "the built-in network can only be a pod's eth0"))
+        }
+        "ADD" | "CHECK" => {
+            let id = Some(variable("CNI_CONTAINERID"))
+                .filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()));
+            let record = id.and_then(|id| Record::read(&Record::path(records, &id)).ok());
+            let found = record.and_then(|record| result(&record, version));
+            let found = found.ok_or_else(|| {
+                error(
+                    3,
+                    "the node has not connected this container to the built-in network",
+                )
+            })?;
+            Ok((command == "ADD").then_some(found))
+        }
+        _ => Err(error(4, "unknown CNI_COMMAND")),
+    }
+}

@@ -1,0 +1,251 @@
+//! Network configuration files: which one a node uses, and what it says.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::builtin;
+
+/// In ascending order.
+pub(crate) const VERSIONS: [&str; 7] = [
+    "0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0",
+];
+const MAX_BYTES: u64 = 2 << 20;
+const MAX_PLUGINS: usize = 32;
+
+/// A plugin's configuration, whose schema only the plugin knows. It has a valid `type`.
+pub(crate) type Plugin = Map<String, Value>;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Network {
+    pub name: String,
+    pub cni_version: String,
+    pub(crate) plugins: Vec<Plugin>,
+    pub(crate) disable_gc: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    #[error("cni plugin not initialized: no network config found in {0}")]
+    Absent(PathBuf),
+    #[error("invalid CNI configuration {path}: {reason}")]
+    Invalid { path: PathBuf, reason: String },
+}
+
+impl Network {
+    /// Whether a plugin takes this argument in its `runtimeConfig`.
+    pub fn has_capability(&self, name: &str) -> bool {
+        self.plugins.iter().any(|plugin| takes(plugin, name))
+    }
+
+    /// Also finds a plugin that another one delegates to, if its configuration is inlined.
+    pub fn has_plugin(&self, name: &str) -> bool {
+        self.has_field(&|key, text| key == "type" && text == name)
+    }
+
+    /// Multus names its default network by a path, or by the network's name.
+    fn uses_builtin(&self) -> bool {
+        self.has_plugin(builtin::NAME)
+            || self.has_field(&|key, text| {
+                key == "clusterNetwork" && (text == builtin::NAME || text.ends_with(builtin::FILE))
+            })
+    }
+
+    fn has_field(&self, matches: &dyn Fn(&str, &str) -> bool) -> bool {
+        fn find(key: &str, value: &Value, matches: &dyn Fn(&str, &str) -> bool) -> bool {
+            match value {
+                Value::String(text) => matches(key, text),
+                Value::Array(items) => items.iter().any(|item| find(key, item, matches)),
+                Value::Object(fields) => {
+                    fields.iter().any(|(key, value)| find(key, value, matches))
+                }
+                _ => false,
+            }
+        }
+        let mut fields = self.plugins.iter().flatten();
+        fields.any(|(key, value)| find(key, value, matches))
+    }
+
+    pub(crate) fn is_at_least(&self, version: &str) -> bool {
+        rank(&self.cni_version) >= rank(version)
+    }
+}
+
+pub(crate) fn rank(version: &str) -> Option<usize> {
+    VERSIONS.iter().position(|known| *known == version)
+}
+
+pub(crate) fn type_of(plugin: &Plugin) -> &str {
+    plugin
+        .get("type")
+        .and_then(Value::as_str)
+        .unwrap_or_default()
+}
+
+pub(crate) fn takes(plugin: &Plugin, capability: &str) -> bool {
+    plugin
+        .get("capabilities")
+        .is_some_and(|all| all[capability] == true)
+}
+
+/// The first file by name, as in containerd: a broken one is not skipped, since the next may be another network.
+/// Files that chaining has left behind do not count.
+pub fn first(directory: &Path) -> Result<Network, ConfigError> {
+    let mut networks = files(directory, &["conf", "conflist", "json"])?
+        .into_iter()
+        .map(|path| load(&path));
+    let found = networks.find(|network| !network.as_ref().is_ok_and(Network::uses_builtin));
+    found.unwrap_or_else(|| Err(ConfigError::Absent(directory.to_owned())))
+}
+
+/// The first other file that builds on the built-in network, or else the node's own. Files of other networks are ignored.
+pub fn chained(directory: &Path) -> Result<Network, ConfigError> {
+    let own = directory.join(builtin::FILE);
+    for path in files(directory, &["conf", "conflist", "json"])? {
+        let names_builtin =
+            |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(builtin::NAME);
+        if path != own && read(&path).is_ok_and(names_builtin) {
+            let network = load(&path)?;
+            if network.uses_builtin() {
+                return Ok(network);
+            }
+        }
+    }
+    let network = load(&own)?;
+    if !network.uses_builtin() {
+        let reason = format!("it lacks the plugin {:?}", builtin::NAME);
+        return Err(ConfigError::Invalid { path: own, reason });
+    }
+    Ok(network)
+}
+
+/// Sorted by name.
+fn files(directory: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>, ConfigError> {
+    let entries = match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        other => other.map_err(|error| invalid(directory, error))?,
+    };
+    let is_config = |path: &PathBuf| {
+        extensions
+            .iter()
+            .any(|known| path.extension().is_some_and(|own| own == *known))
+            && path.is_file()
+    };
+    let mut paths = Vec::from_iter(
+        entries
+            .flatten()
+            .map(|entry| entry.path())
+            .filter(is_config),
+    );
+    paths.sort();
+    Ok(paths)
+}
+
+fn invalid(path: &Path, reason: impl ToString) -> ConfigError {
+    ConfigError::Invalid {
+        path: path.to_owned(),
+        reason: reason.to_string(),
+    }
+}
+
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?
+        .take(MAX_BYTES + 1)
+        .read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_BYTES {
+        return Err(io::Error::other("it is larger than 2 MiB"));
+    }
+    Ok(bytes)
+}
+
+fn read_object(path: &Path) -> Result<Plugin, ConfigError> {
+    let bytes = read(path).map_err(|error| invalid(path, error))?;
+    serde_json::from_slice(&bytes).map_err(|error| invalid(path, error))
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Header {
+    name: String,
+    #[serde(default)]
+    cni_version: String,
+    #[serde(default)]
+    cni_versions: Vec<String>,
+    #[serde(default)]
+    plugins: Vec<Plugin>,
+}
+
+fn load(path: &Path) -> Result<Network, ConfigError> {
+    let object = read_object(path)?;
+    let is_set = |key| {
+        object
+            .get(key)
+            .is_some_and(|value| *value == true || *value == "true")
+    };
+    let header: Header =
+        serde_json::from_value(object.clone().into()).map_err(|error| invalid(path, error))?;
+    let is_name = |character: char| character.is_ascii_alphanumeric() || "_.-".contains(character);
+    if !header
+        .name
+        .starts_with(|first: char| first.is_ascii_alphanumeric())
+        || !header.name.chars().all(is_name)
+    {
+        return Err(invalid(
+            path,
+            "\"name\" may have only letters, digits, '_', '.' and '-'",
+        ));
+    }
+    let mut plugins = header.plugins;
+    if path
+        .extension()
+        .is_none_or(|extension| extension != "conflist")
+    {
+        plugins = vec![object.clone()];
+    } else if !is_set("loadOnlyInlinedPlugins") {
+        for file in files(&path.with_file_name(&header.name), &["conf"])?
+            .iter()
+            .take(MAX_PLUGINS + 1)
+        {
+            plugins.push(read_object(file)?);
+        }
+    }
+    if !(1..=MAX_PLUGINS).contains(&plugins.len()) {
+        return Err(invalid(
+            path,
+            format!("it must list 1 to {MAX_PLUGINS} plugins"),
+        ));
+    }
+    if plugins
+        .iter()
+        .map(type_of)
+        .any(|name| name.is_empty() || name.contains('/'))
+    {
+        return Err(invalid(
+            path,
+            "each plugin needs a \"type\" that is a file name",
+        ));
+    }
+    let unversioned = header.cni_version.is_empty() && header.cni_versions.is_empty();
+    let offered = header.cni_versions.iter().chain([&header.cni_version]);
+    let newest = offered
+        .filter_map(|version| rank(version))
+        .max()
+        .or(unversioned.then_some(0));
+    let unsupported = || {
+        invalid(
+            path,
+            format!("\"cniVersion\" must be one of {}", VERSIONS.join(", ")),
+        )
+    };
+    Ok(Network {
+        cni_version: VERSIONS[newest.ok_or_else(unsupported)?].to_owned(),
+        name: header.name,
+        plugins,
+        disable_gc: is_set("disableGC"),
+    })
+}

@@ -1,0 +1,187 @@
+//! Runs one plugin once, with limits on its time and output. A call that is cancelled or exceeds a limit leaves no process behind.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use caravel_threads::blocking;
+use nix::sys::signal::{Signal, kill, killpg};
+use nix::unistd::Pid;
+use serde::Deserialize;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::{Child, Command};
+
+const MAX_STDOUT: u64 = 1 << 20;
+const MAX_STDERR: u64 = 4096;
+/// Characters of a plugin's output in a message.
+const EXCERPT: usize = 400;
+/// An installer may still be writing the plugin's file.
+const BUSY_RETRY: Duration = Duration::from_millis(200);
+
+#[derive(Debug, thiserror::Error)]
+pub enum PluginError {
+    #[error("failed to find plugin in path {0:?}")]
+    NotFound(Vec<PathBuf>),
+    #[error("cannot run it: {0}")]
+    Run(#[from] io::Error),
+    #[error("it did not finish within {0:?}, and was killed")]
+    TimedOut(Duration),
+    #[error("it printed more than 1 MiB, and was killed")]
+    TooMuchOutput,
+    /// The plugin's own error, in the specification's format.
+    #[error("{0}")]
+    Reported(String),
+    #[error("{status}, with the output {output:?}")]
+    Crashed { status: ExitStatus, output: String },
+    #[error("invalid result {output:?}: {reason}")]
+    InvalidResult { output: String, reason: String },
+}
+
+pub(crate) fn find(name: &str, directories: &[PathBuf]) -> Result<PathBuf, PluginError> {
+    let is_program = |path: &PathBuf| {
+        path.metadata()
+            .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+    };
+    let found = blocking(|| {
+        directories
+            .iter()
+            .map(|directory| directory.join(name))
+            .find(is_program)
+    });
+    found.ok_or_else(|| PluginError::NotFound(directories.to_vec()))
+}
+
+pub(crate) fn excerpt(output: &[u8]) -> String {
+    String::from_utf8_lossy(output)
+        .trim()
+        .chars()
+        .take(EXCERPT)
+        .collect()
+}
+
+/// Returns the standard output of a plugin that succeeded.
+pub(crate) async fn run(
+    program: &Path,
+    variables: &[(&str, String)],
+    input: &[u8],
+    timeout: Duration,
+) -> Result<Vec<u8>, PluginError> {
+    // The daemon's own variables may hold a join token.
+    let inherited =
+        std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"CARAVEL_"));
+    let mut command = Command::new(program);
+    command
+        .env_clear()
+        .envs(inherited)
+        .envs(variables.iter().cloned())
+        .process_group(0);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let call = async {
+        loop {
+            match blocking(|| command.spawn()) {
+                Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => {
+                    tokio::time::sleep(BUSY_RETRY).await
+                }
+                child => return Group(child?).finish(input).await,
+            }
+        }
+    };
+    tokio::time::timeout(timeout, call)
+        .await
+        .unwrap_or(Err(PluginError::TimedOut(timeout)))
+}
+
+/// A plugin with the plugins that it delegates to.
+struct Group(Child);
+
+impl Group {
+    async fn finish(&mut self, input: &[u8]) -> Result<Vec<u8>, PluginError> {
+        let pipes = (
+            self.0.stdin.take(),
+            self.0.stdout.take(),
+            self.0.stderr.take(),
+        );
+        let (Some(mut stdin), Some(stdout), Some(mut stderr)) = pipes else {
+            return Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
+        };
+        let write = async move {
+            // A plugin need not read its configuration.
+            let _ = stdin.write_all(input).await;
+            Ok(())
+        };
+        let output = async {
+            let mut bytes = Vec::new();
+            if stdout.take(MAX_STDOUT + 1).read_to_end(&mut bytes).await? as u64 > MAX_STDOUT {
+                return Err(PluginError::TooMuchOutput);
+            }
+            Ok(bytes)
+        };
+        let log = async {
+            let mut bytes = Vec::new();
+            (&mut stderr)
+                .take(MAX_STDERR)
+                .read_to_end(&mut bytes)
+                .await?;
+            tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await?;
+            Ok(bytes)
+        };
+        let ((), output, log) = tokio::try_join!(write, output, log)?;
+        // Last: until the plugin is reaped, no other process can get its group's ID.
+        let status = self.0.wait().await?;
+        if status.success() {
+            return Ok(output);
+        }
+        Err(failure(status, &output, &log))
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        if let Some(pid) = self.0.id().and_then(|pid| i32::try_from(pid).ok()) {
+            let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+}
+
+fn failure(status: ExitStatus, output: &[u8], log: &[u8]) -> PluginError {
+    #[derive(Deserialize)]
+    struct Reported {
+        msg: String,
+        #[serde(default)]
+        details: String,
+    }
+    match serde_json::from_slice(output) {
+        Ok(Reported { msg, details }) if details.is_empty() => {
+            PluginError::Reported(excerpt(msg.as_bytes()))
+        }
+        Ok(Reported { msg, details }) => {
+            PluginError::Reported(excerpt(format!("{msg}; {details}").as_bytes()))
+        }
+        Err(_) => PluginError::Crashed {
+            status,
+            output: excerpt(&[log, output].concat()),
+        },
+    }
+}
+
+/// Kills the plugins that a daemon left running when it died. They could otherwise allocate an address after its DEL.
+pub(crate) fn kill_abandoned(container_id: &str) {
+    let mark = format!("CNI_CONTAINERID={container_id}");
+    for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
+        let Ok(pid) = process.file_name().to_string_lossy().parse() else {
+            continue;
+        };
+        let variables = std::fs::read(process.path().join("environ")).unwrap_or_default();
+        if variables
+            .split(|byte| *byte == 0)
+            .any(|variable| variable == mark.as_bytes())
+        {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+}

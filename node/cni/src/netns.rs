@@ -1,0 +1,77 @@
+//! Pods' network namespaces under `/run/netns`, where the agents of plugins and service meshes look for them.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use nix::errno::Errno;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sys::statfs::{NSFS_MAGIC, statfs};
+
+pub const DIRECTORY: &str = "/run/netns";
+const NONE: Option<&str> = None;
+
+/// Makes the directory a shared mount point. `ip netns add` would otherwise do that later, and hide the mounts that are in it.
+pub fn prepare(directory: &Path) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    let share = || {
+        mount(
+            NONE,
+            directory,
+            NONE,
+            MsFlags::MS_SHARED | MsFlags::MS_REC,
+            NONE,
+        )
+    };
+    if share() == Err(Errno::EINVAL) {
+        mount(
+            Some(directory),
+            directory,
+            NONE,
+            MsFlags::MS_BIND | MsFlags::MS_REC,
+            NONE,
+        )?;
+    }
+    Ok(share()?)
+}
+
+/// containerd's form, `cni-` and a UUID, from 32 or more hexadecimal digits.
+pub(crate) fn name(id: &str) -> String {
+    format!(
+        "cni-{}-{}-{}-{}-{}",
+        &id[..8],
+        &id[8..12],
+        &id[12..16],
+        &id[16..20],
+        &id[20..32]
+    )
+}
+
+pub(crate) fn bind(namespace: &Path, target: &Path) -> io::Result<()> {
+    File::create(target)?;
+    Ok(mount(
+        Some(namespace),
+        target,
+        NONE,
+        MsFlags::MS_BIND,
+        NONE,
+    )?)
+}
+
+pub(crate) fn exists(path: &Path) -> bool {
+    statfs(path).is_ok_and(|found| found.filesystem_type() == NSFS_MAGIC)
+}
+
+pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
+    let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    identity(one).is_some_and(|one| Some(one) == identity(other))
+}
+
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    while umount2(path, MntFlags::MNT_DETACH).is_ok() {}
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}

@@ -1,0 +1,83 @@
+//! What a node stores about one attachment: all that its DEL needs, whatever has happened to the pod and the configuration since.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::net::IpAddr;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::{CniError, Network, builtin, failed};
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Record {
+    /// Random, and new for each ADD.
+    pub container_id: String,
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+    pub netns: PathBuf,
+    /// After a DEL that failed, only the plugins that failed.
+    pub network: Network,
+    pub bin_dirs: Vec<PathBuf>,
+    pub capabilities: Map<String, Value>,
+    pub builtin: Option<builtin::Link>,
+    /// `None` until the ADD has succeeded.
+    pub result: Option<Value>,
+    pub addresses: Vec<IpAddr>,
+    /// Only its DEL is left to do.
+    pub released: bool,
+}
+
+impl Record {
+    pub fn is_live(&self) -> bool {
+        self.result.is_some() && !self.released
+    }
+
+    pub fn path(directory: &Path, container_id: &str) -> PathBuf {
+        directory.join(format!("{container_id}.json"))
+    }
+
+    pub fn read(path: &Path) -> io::Result<Self> {
+        Ok(serde_json::from_slice(&fs::read(path)?)?)
+    }
+
+    /// Removes what is not a record, such as half of one.
+    pub fn read_all(directory: &Path) -> Vec<Self> {
+        let mut records = Vec::new();
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let path = entry.path();
+            match Self::read(&path) {
+                Ok(record) if path == Self::path(directory, &record.container_id) => {
+                    records.push(record)
+                }
+                other => {
+                    tracing::warn!(path = %path.display(), error = ?other.err(), "removing a damaged CNI record");
+                    let _ = fs::remove_file(path);
+                }
+            }
+        }
+        records
+    }
+
+    /// A power failure may undo this, but does not leave half a file.
+    pub fn save(&self, directory: &Path) -> Result<(), CniError> {
+        let path = Self::path(directory, &self.container_id);
+        let write = || {
+            // A configuration may hold credentials.
+            fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(directory)?;
+            let new = path.with_extension("new");
+            let mut file = File::create(&new)?;
+            file.write_all(&serde_json::to_vec(self)?)?;
+            file.sync_data()?;
+            fs::rename(new, &path)
+        };
+        caravel_threads::blocking(write).map_err(failed("write", &path))
+    }
+}

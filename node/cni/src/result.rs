@@ -1,0 +1,89 @@
+//! The result of an ADD, in any version of the specification. Pure.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use crate::invoke::excerpt;
+use crate::{INTERFACE, PluginError};
+
+#[derive(Deserialize)]
+struct Fields {
+    interfaces: Option<Vec<Interface>>,
+    ips: Option<Vec<Address>>,
+    /// Before version 0.3.0.
+    ip4: Option<Address>,
+    ip6: Option<Address>,
+}
+
+#[derive(Deserialize)]
+struct Interface {
+    #[serde(default)]
+    name: String,
+}
+
+#[derive(Deserialize)]
+struct Address {
+    #[serde(alias = "ip")]
+    address: IpNet,
+    /// An index of `interfaces`.
+    interface: Option<usize>,
+}
+
+pub(crate) struct AddResult {
+    /// For the next plugin, with the fields that the runtime does not know.
+    pub whole: Value,
+    /// The first usable one of each family on the primary interface.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// A result without a version has that of its configuration.
+pub(crate) fn parse(output: &[u8], version: &str) -> Result<AddResult, PluginError> {
+    let invalid = |reason: String| PluginError::InvalidResult {
+        output: excerpt(output),
+        reason,
+    };
+    let mut whole: Map<String, Value> =
+        serde_json::from_slice(output).map_err(|error| invalid(error.to_string()))?;
+    if whole
+        .get("cniVersion")
+        .and_then(Value::as_str)
+        .is_none_or(str::is_empty)
+    {
+        whole.insert("cniVersion".into(), version.into());
+    }
+    let whole = Value::Object(whole);
+    let fields = Fields::deserialize(&whole).map_err(|error| invalid(error.to_string()))?;
+    let interfaces = fields.interfaces.unwrap_or_default();
+    let mut addresses: Vec<IpAddr> = Vec::new();
+    for entry in fields
+        .ips
+        .into_iter()
+        .flatten()
+        .chain(fields.ip4)
+        .chain(fields.ip6)
+    {
+        let name = match entry.interface {
+            Some(index) => {
+                &interfaces
+                    .get(index)
+                    .ok_or_else(|| invalid(format!("there is no interface {index}")))?
+                    .name
+            }
+            None => INTERFACE,
+        };
+        let ip = entry.address.addr().to_canonical();
+        let is_usable = !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast();
+        if name == INTERFACE
+            && is_usable
+            && addresses
+                .iter()
+                .all(|known| known.is_ipv4() != ip.is_ipv4())
+        {
+            addresses.push(ip);
+        }
+    }
+    Ok(AddResult { whole, addresses })
+}

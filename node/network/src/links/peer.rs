@@ -1,0 +1,50 @@
+//! Reads how a link is connected: its kind, its peer, and whether it is a port of another.
+
+use futures::TryStreamExt;
+use rtnetlink::packet_route::link::{InfoKind, InfoPortKind, LinkAttribute, LinkInfo};
+
+use super::{ErrorContext, LinkError, Links};
+
+#[derive(Default)]
+pub(crate) struct Connection {
+    pub kind: Option<InfoKind>,
+    /// The index of a veth's other end, in that end's namespace.
+    pub peer: Option<u32>,
+    pub port_of: Option<InfoPortKind>,
+}
+
+impl Links {
+    /// `None` if there is no such link.
+    pub(crate) async fn connection(&self, index: u32) -> Result<Option<Connection>, LinkError> {
+        let link = match self
+            .handle
+            .link()
+            .get()
+            .match_index(index)
+            .execute()
+            .try_next()
+            .await
+        {
+            Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::ENODEV => None,
+            other => other.doing(|| format!("look up link {index}"))?,
+        };
+        let Some(link) = link else { return Ok(None) };
+        let mut found = Connection::default();
+        for attribute in link.attributes {
+            match attribute {
+                LinkAttribute::Link(peer) => found.peer = Some(peer),
+                LinkAttribute::LinkInfo(all) => {
+                    for info in all {
+                        match info {
+                            LinkInfo::Kind(kind) => found.kind = Some(kind),
+                            LinkInfo::PortKind(kind) => found.port_of = Some(kind),
+                            _ => {}
+                        }
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(Some(found))
+    }
+}

@@ -1,0 +1,96 @@
+//! The machine's part in a pod network that a CNI plugin provides (ADR 67): what Services, DNS and NetworkPolicy still need of it.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use caravel_net::{Cidrs, Family};
+use caravel_threads::{blocking, spawn_blocking};
+use rtnetlink::packet_route::link::{InfoKind, InfoPortKind};
+
+use crate::links::{LinkError, Links};
+use crate::pods::{NetworkError, failed};
+use crate::{netns, sysctl};
+
+/// How the packets of a pod leave it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Datapath {
+    /// By a veth that the host routes.
+    Routed,
+    /// By a veth on a Linux bridge.
+    Bridged,
+    /// Past the host's packet rules, as with macvlan or Open vSwitch.
+    Bypass,
+}
+
+pub async fn datapath(namespace: &Path, interface: &'static str) -> Result<Datapath, NetworkError> {
+    let inside = netns::within(namespace, move || async move {
+        let links = Links::open()?;
+        let index = links.index(interface).await?;
+        let index = index.ok_or_else(|| LinkError::NoLink(format!("{interface} in the pod")))?;
+        Ok::<_, LinkError>((index, links.connection(index).await?.unwrap_or_default()))
+    });
+    let (index, own) = inside
+        .await
+        .map_err(failed(format!("enter namespace {}", namespace.display())))??;
+    let Some(peer) = own.peer.filter(|_| own.kind == Some(InfoKind::Veth)) else {
+        return Ok(Datapath::Bypass);
+    };
+    let end = Links::open()?.connection(peer).await?;
+    let end = end.filter(|end| end.kind == Some(InfoKind::Veth) && end.peer == Some(index));
+    Ok(match end.map(|end| end.port_of) {
+        Some(None) => Datapath::Routed,
+        Some(Some(InfoPortKind::Bridge)) => Datapath::Bridged,
+        _ => Datapath::Bypass,
+    })
+}
+
+/// Has packets between the ports of a bridge pass the IP packet rules.
+pub async fn filter_bridges(cluster: Cidrs) -> Result<(), NetworkError> {
+    spawn_blocking(move || {
+        if !Path::new("/proc/sys/net/bridge").exists() {
+            let _ = Command::new("modprobe")
+                .arg("br_netfilter")
+                .stderr(Stdio::null())
+                .status();
+        }
+        cluster.families().try_for_each(|family| {
+            let name = match family {
+                Family::V4 => "net.bridge.bridge-nf-call-iptables",
+                Family::V6 => "net.bridge.bridge-nf-call-ip6tables",
+            };
+            sysctl::set(name, "1").map_err(failed(format!(
+                "set {name}=1, which needs the kernel module br_netfilter"
+            )))
+        })
+    })
+    .await
+}
+
+/// A second address of the node's DNS server. Another implementation of Services takes over the first, which is a cluster IP.
+pub fn dns_alias(dns: IpAddr) -> IpAddr {
+    match dns {
+        // That of NodeLocal DNSCache.
+        IpAddr::V4(_) => Ipv4Addr::new(169, 254, 20, 10).into(),
+        IpAddr::V6(_) => Ipv6Addr::new(0xfd00, 0, 0, 0, 0x169, 0x254, 0x20, 0x10).into(),
+    }
+}
+
+/// Enables forwarding, and adds the addresses of the DNS server. Changes only what differs.
+pub async fn prepare(cluster: Cidrs, dns: &[IpAddr]) -> Result<(), NetworkError> {
+    for family in cluster.families() {
+        let enabled = blocking(|| match family {
+            Family::V4 => sysctl::set("net.ipv4.ip_forward", "1"),
+            Family::V6 => sysctl::forward_ipv6(),
+        });
+        enabled.map_err(failed(format!("enable {} forwarding", family.name())))?;
+    }
+    let links = Links::open()?;
+    for address in dns {
+        // Adding it again would be a netlink event, and so another reconcile.
+        if !links.is_local(*address).await? {
+            links.add_local_address(*address).await?;
+        }
+    }
+    Ok(())
+}
