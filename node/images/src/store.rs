@@ -221,10 +221,13 @@ impl ImageStore {
     /// Every image, by identity. One that cannot be read is left out, with a warning.
     pub fn list(&self) -> Result<Vec<Image>, StoreError> {
         let index = self.inner.index()?;
-        let mut images = BTreeMap::new();
-        for digest in index.references.values() {
+        let mut images = BTreeMap::<String, Image>::new();
+        for digest in std::collections::BTreeSet::from_iter(index.references.values()) {
             match self.inner.image(digest) {
-                Ok(image) => drop(images.insert(image.id.clone(), image)),
+                Ok(image) => match images.get_mut(&image.id) {
+                    Some(same) => same.references.extend(image.references),
+                    None => drop(images.insert(image.id.clone(), image)),
+                },
                 Err(error) => tracing::warn!(digest, %error, "image left out of the list"),
             }
         }
