@@ -8,6 +8,7 @@ mod admission;
 mod config;
 mod container;
 mod context;
+mod cri;
 mod csi;
 mod devices;
 mod dra;

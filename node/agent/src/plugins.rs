@@ -1,6 +1,6 @@
 //! What CSI drivers and device plugins have in common: finding them, calling them, and remembering what they were asked.
 
-mod authority;
+pub(crate) mod authority;
 mod locks;
 pub(crate) mod record;
 pub(crate) mod registry;

@@ -21,7 +21,7 @@ mod restart_all;
 mod start;
 pub(crate) mod status;
 pub(crate) mod steps;
-mod stop;
+pub(crate) mod stop;
 mod storage;
 
 #[cfg(test)]

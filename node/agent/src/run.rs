@@ -126,9 +126,10 @@ pub async fn run_with(
     let (known_sender, services_known) = watch::channel(false);
     let (opened, network) = watch::channel(None);
     let machine = Machine::read(&config.kubelet_dir);
+    let transitions = caravel_cri::events::Feed::default();
     let context = Arc::new(NodeContext {
         machine,
-        runtime: Arc::new(Measured(runtime)),
+        runtime: Arc::new(Measured(runtime, transitions.clone())),
         image_peers: image_peers::ImagePeers::new(
             &config.name,
             &config.client,
@@ -187,6 +188,11 @@ pub async fn run_with(
             .run_until_cancelled_owned(checking)
             .map(drop),
     );
+
+    // Before any server is needed: `crictl` is most useful when none responds.
+    let collector = Arc::new(image_collection::Collector::default());
+    let cri = crate::cri::serve(context.clone(), transitions, collector.clone()).boxed();
+    tasks.start(shutdown.clone().run_until_cancelled_owned(cri).map(drop));
 
     if let Some(cni) = Box::pin(network::cni::start(context.clone())).await {
         tasks.start(shutdown.clone().run_until_cancelled_owned(cni).map(drop));
@@ -316,7 +322,6 @@ pub async fn run_with(
         opened,
         uplink,
     ));
-    let collector = Arc::new(image_collection::Collector::default());
     tasks.start(image_collection::keep(context.clone(), collector.clone()));
     let scraped = Arc::new(Scraped::new(&context.config.name, &context.config.run_dir));
 

@@ -5,7 +5,7 @@
 //! Paths, parameters and sentences follow `pkg/kubelet/server`.
 
 pub(crate) mod service_health;
-mod stats;
+pub(crate) mod stats;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -29,10 +29,10 @@ pub(crate) mod access;
 #[cfg(test)]
 mod admission_tests;
 mod attributes;
-mod commands;
+pub(crate) mod commands;
 mod connect;
 mod connections;
-mod forwarding;
+pub(crate) mod forwarding;
 mod identity;
 mod images;
 mod introspection;

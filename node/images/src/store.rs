@@ -218,7 +218,16 @@ impl ImageStore {
         Ok(None)
     }
 
-    /// Every image, by identity. One that cannot be read is left out, with a warning.
+    pub fn directory(&self) -> &Path {
+        &self.inner.root
+    }
+
+    /// The image's OCI configuration, as JSON. Blocks.
+    pub fn configuration(&self, image: &Image) -> Result<Vec<u8>, StoreError> {
+        Ok(self.inner.blobs.read(&image.id, MAX_DOCUMENT)?)
+    }
+
+    /// Every image, by identity, with the references of all its manifests. One that cannot be read is left out, with a warning.
     pub fn list(&self) -> Result<Vec<Image>, StoreError> {
         let index = self.inner.index()?;
         let mut images = BTreeMap::<String, Image>::new();

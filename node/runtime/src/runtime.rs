@@ -99,6 +99,11 @@ pub trait Runtime: Send + Sync + 'static {
     async fn state(&self, id: &str) -> Result<ContainerState, RuntimeError>;
     /// All containers, running or ended, that have not been removed.
     async fn list(&self) -> Result<Vec<Container>, RuntimeError>;
+    /// One of [`Self::list`].
+    async fn container(&self, id: &str) -> Result<Option<Container>, RuntimeError> {
+        let mut all = self.list().await?.into_iter();
+        Ok(all.find(|container| container.id() == id))
+    }
     /// Sends a signal to the first process. Ok when it has already ended.
     async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError>;
     /// Kills what runs, unmounts, deletes the writable layer. Logs stay. Ok when there is none.
@@ -116,6 +121,11 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Who a container runs or ran as. Unknown after a reboot.
     async fn user(&self, _id: &str) -> Option<User> {
+        None
+    }
+
+    /// The container's OCI `config.json`. Unknown after a reboot.
+    async fn bundle(&self, _id: &str) -> Option<Vec<u8>> {
         None
     }
 

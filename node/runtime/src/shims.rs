@@ -122,6 +122,22 @@ impl Shims {
         Ok(shims)
     }
 
+    fn of_this_boot(&self, id: &str) -> Result<Option<Container>, RuntimeError> {
+        let path = self.directory(id)?.join(paths::SPEC);
+        let spec: Option<ContainerSpec> =
+            read_json(&path).map_err(RuntimeError::io(format!("reading {}", path.display())))?;
+        match (spec, self.read_state(id)) {
+            (Some(spec), Ok(state)) => Ok(Some(Container {
+                spec,
+                state,
+                earlier_boot: false,
+            })),
+            // Removed while we looked, or its making was interrupted before anything ran.
+            (None, _) | (_, Err(RuntimeError::NoContainer(_))) => Ok(None),
+            (_, Err(error)) => Err(error),
+        }
+    }
+
     /// A container that ran before the last reboot.
     fn of_earlier_boot(&self, id: &str) -> Option<Container> {
         let layer = self.paths.layer(id);
@@ -412,23 +428,15 @@ impl Runtime for Shims {
     async fn list(&self) -> Result<Vec<Container>, RuntimeError> {
         let mut list = Vec::new();
         for id in names(&self.paths.containers())? {
-            let path = self.paths.container(&id).join(paths::SPEC);
-            let spec: Option<ContainerSpec> = read_json(&path)
-                .map_err(RuntimeError::io(format!("reading {}", path.display())))?;
-            match (spec, self.read_state(&id)) {
-                (Some(spec), Ok(state)) => list.push(Container {
-                    spec,
-                    state,
-                    earlier_boot: false,
-                }),
-                // Removed while we looked, or its making was interrupted before anything ran.
-                (None, _) | (_, Err(RuntimeError::NoContainer(_))) => {}
-                (_, Err(error)) => return Err(error),
-            }
+            list.extend(self.of_this_boot(&id)?);
         }
         let recorded = names(&self.paths.layers())?;
         list.extend(recorded.iter().filter_map(|id| self.of_earlier_boot(id)));
         Ok(list)
+    }
+
+    async fn container(&self, id: &str) -> Result<Option<Container>, RuntimeError> {
+        Ok(self.of_this_boot(id)?.or_else(|| self.of_earlier_boot(id)))
     }
 
     async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError> {
@@ -478,6 +486,10 @@ impl Runtime for Shims {
 
     async fn user(&self, id: &str) -> Option<User> {
         inspect::user(&self.directory(id).ok()?)
+    }
+
+    async fn bundle(&self, id: &str) -> Option<Vec<u8>> {
+        std::fs::read(self.directory(id).ok()?.join("config.json")).ok()
     }
 
     async fn exec(&self, id: &str, spec: ExecSpec) -> Result<Session, RuntimeError> {

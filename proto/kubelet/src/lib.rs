@@ -1,7 +1,11 @@
-//! The gRPC protocols between a node and its plugins. Package, service and method names and field numbers are upstream's; only what
+//! The gRPC protocols between a node and its plugins and tools. Package, service and method names and field numbers are upstream's; only what
 //! the node uses is declared.
 
 #![allow(missing_docs, clippy::all, clippy::pedantic)] // generated code
+
+pub mod cri {
+    tonic::include_proto!("runtime.v1");
+}
 
 pub mod csi {
     tonic::include_proto!("csi.v1");

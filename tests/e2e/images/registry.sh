@@ -3,6 +3,7 @@
 # cannot be reached fails fast and holds nobody up. A private image needs a pull secret or a credential provider, also once it is on the node.
 # tags: fresh-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+source "$(dirname "${BASH_SOURCE[0]}")/../support/cri.bash"
 for need in docker-registry skopeo; do command -v $need > /dev/null || skip "no $need"; done
 dir=$(mktemp -d)
 gateway=$(lab exec node-1 -- ip -4 route show default | awk '{ print $3; exit }')
@@ -93,6 +94,25 @@ private stranger Never ''
 k wait --for=condition=Ready pod/cached --timeout=60s
 watch_shows 30 ErrImageNeverPull k get pod stranger
 ok 'a private image is given only to pods whose credentials pulled it'
+
+image=private.test/team/tool:1
+shows UNKNOWN cri_on node-2 pull $image reader wrong
+cri_on node-2 pull $image reader secret
+on_node_2() { k run "$1" --image=$image --image-pull-policy=Never --overrides="{\"spec\": {\"nodeName\": \"node-2\"$2}}" --command -- sleep 600; }
+on_node_2 same-login ', "imagePullSecrets": [{"name": "login"}]'
+on_node_2 no-login ''
+k wait --for=condition=Ready pod/same-login --timeout=60s
+watch_shows 60 ErrImageNeverPull k get pod no-login
+shows 'the image is in use' cri_on node-2 remove_image $image
+# The conversion gives it another ID. Its layer is in use.
+unused=$gateway:$port/team/unused:1
+skopeo copy -q --format oci --dest-tls-verify=false "docker-archive:$IMAGES/busybox.tar" "docker://$unused"
+cri_on node-2 pull "$unused"
+is "$(cri_on node-2 images "$unused")" "$unused"
+cri_on node-2 remove_image "$unused"
+is "$(cri_on node-2 images "$unused")" ''
+k exec same-login -- ls /bin/sh
+ok "a CRI client's login opens a private image only to pods that have it, and it removes only unused images"
 
 k run survivor --image=private.test/team/tool:1 --overrides='{"spec": {"nodeName": "node-1", "imagePullSecrets": [{"name": "login"}]}}' \
   --command -- sh -c 'until [ -e /stop ]; do sleep 0.2; done'

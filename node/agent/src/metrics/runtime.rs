@@ -1,4 +1,4 @@
-//! Counts and times the calls of a container runtime, under the names of the matching CRI calls.
+//! Counts and times the calls of a container runtime, under the names of the matching CRI calls, and publishes their effects for CRI clients.
 //!
 //! Every call also leaves the async workers here: the runtime keeps its state in files, and reads cgroups.
 
@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use caravel_cri::events::{Feed, Transition};
 use caravel_runtime::trial::TrialError;
 use caravel_runtime::{
     Container, ContainerExit, ContainerSpec, ContainerState, ExecOutput, ExecSpec, Resources,
@@ -16,7 +17,7 @@ use tokio::sync::broadcast;
 
 use super::{METRICS, count, observe};
 
-pub(crate) struct Measured(pub Arc<dyn Runtime>);
+pub(crate) struct Measured(pub Arc<dyn Runtime>, pub Feed);
 
 async fn measure<T>(
     operation: &str,
@@ -41,19 +42,20 @@ async fn cgroup<T>(operation: &str, call: impl Future<Output = T>) -> T {
 #[async_trait]
 impl Runtime for Measured {
     async fn create_sandbox(&self, spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
-        measure(
-            "run_podsandbox",
-            cgroup("create", self.0.create_sandbox(spec)),
-        )
-        .await
+        let create = cgroup("create", self.0.create_sandbox(spec));
+        let sandbox = measure("run_podsandbox", create).await?;
+        let pod = &sandbox.spec.pod_uid;
+        (self.1).publish(|| Transition::SandboxCreated { pod: pod.clone() });
+        Ok(sandbox)
     }
 
     async fn remove_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError> {
-        measure(
-            "remove_podsandbox",
-            cgroup("destroy", self.0.remove_sandbox(pod_uid)),
-        )
-        .await
+        let remove = cgroup("destroy", self.0.remove_sandbox(pod_uid));
+        measure("remove_podsandbox", remove).await?;
+        self.1.publish(|| Transition::SandboxRemoved {
+            pod: pod_uid.into(),
+        });
+        Ok(())
     }
 
     async fn update_sandbox(
@@ -73,7 +75,14 @@ impl Runtime for Measured {
     }
 
     async fn start(&self, spec: ContainerSpec) -> Result<Started, RuntimeError> {
-        measure("start_container", self.0.start(spec)).await
+        let pod = spec.pod_uid.clone();
+        let id = spec.id.clone();
+        let started = measure("start_container", self.0.start(spec)).await?;
+        self.1.publish(|| Transition::Started {
+            pod: pod.clone(),
+            id: id.clone(),
+        });
+        Ok(started)
     }
 
     async fn state(&self, id: &str) -> Result<ContainerState, RuntimeError> {
@@ -89,7 +98,9 @@ impl Runtime for Measured {
     }
 
     async fn remove(&self, id: &str) -> Result<(), RuntimeError> {
-        measure("remove_container", self.0.remove(id)).await
+        measure("remove_container", self.0.remove(id)).await?;
+        self.1.publish(|| Transition::Removed { id: id.into() });
+        Ok(())
     }
 
     async fn update(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
@@ -124,6 +135,14 @@ impl Runtime for Measured {
 
     async fn user(&self, id: &str) -> Option<User> {
         offload(self.0.user(id)).await
+    }
+
+    async fn container(&self, id: &str) -> Result<Option<Container>, RuntimeError> {
+        offload(self.0.container(id)).await
+    }
+
+    async fn bundle(&self, id: &str) -> Option<Vec<u8>> {
+        offload(self.0.bundle(id)).await
     }
 
     async fn stats(&self, id: &str) -> Result<Stats, RuntimeError> {

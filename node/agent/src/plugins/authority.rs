@@ -107,7 +107,7 @@ impl Rewriter {
     }
 }
 
-pub(super) struct Rewritten(UnixStream, Rewriter);
+pub(crate) struct Rewritten(UnixStream, Rewriter);
 
 impl Rewritten {
     pub fn new(stream: UnixStream) -> Self {

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::context::NodeContext;
 use crate::machine::{self, Disk};
+use crate::pod::observed::label;
 use crate::pod::order;
 use crate::spawn::blocking;
 
@@ -133,7 +134,42 @@ impl Records {
 #[derive(Default)]
 pub(crate) struct Collector(tokio::sync::Mutex<Records>);
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RemovalError {
+    #[error("the image is in use by a container or a pod of this node")]
+    InUse,
+    #[error("the image is pinned: first delete its archive from the node's image directory")]
+    Pinned,
+    #[error("the node does not know its pods yet, and so not which images they use")]
+    PodsUnknown,
+    #[error("{0}")]
+    Failed(String),
+}
+
 impl Collector {
+    /// Deletes one image with all its names, unless it is in use or pinned. Layers that are mounted stay.
+    pub async fn remove(&self, context: &NodeContext, image: Image) -> Result<(), RemovalError> {
+        if !context.pods.are_known() {
+            return Err(RemovalError::PodsUnknown);
+        }
+        let _alone = self.0.lock().await;
+        let usage = Usage::read(context).await.map_err(RemovalError::Failed)?;
+        if usage.named.contains(&image.id) {
+            return Err(RemovalError::InUse);
+        }
+        let store = context.images.clone();
+        blocking(move || {
+            if store.pinned().contains(&image.id) {
+                return Err(RemovalError::Pinned);
+            }
+            let removed =
+                (image.references.iter()).try_for_each(|name| store.remove(name).map(drop));
+            let collected = removed.and_then(|()| store.gc(&usage.layers).map(drop));
+            collected.map_err(|error| RemovalError::Failed(error.to_string()))
+        })
+        .await
+    }
+
     /// Deletes every image that may be collected, however full the disk is.
     pub async fn delete_unused(&self, context: &NodeContext) {
         let everything = ImageThresholds { high: 0, low: 0 };
@@ -174,40 +210,54 @@ pub(crate) async fn keep(context: Arc<NodeContext>, collector: Arc<Collector>) {
     }
 }
 
+/// The layers that are mounted, and the IDs of the images that pods name or containers were started from.
+struct Usage {
+    layers: BTreeSet<PathBuf>,
+    named: BTreeSet<String>,
+}
+
+impl Usage {
+    async fn read(context: &NodeContext) -> Result<Self, String> {
+        let containers = context.runtime.list().await.map_err(|e| e.to_string())?;
+        let layers: BTreeSet<PathBuf> = containers
+            .iter()
+            .flat_map(|c| c.spec.lower.iter().cloned())
+            .chain(context.pods.list().iter().flat_map(|view| {
+                caravel_threads::blocking(|| {
+                    caravel_volumes::image::layers(&context.config.pod_dir(&view.uid))
+                })
+            }))
+            .collect();
+        let of_containers = containers
+            .iter()
+            .filter_map(|c| c.labels().get(label::IMAGE_ID));
+        let names: BTreeSet<String> = context
+            .pods
+            .list()
+            .iter()
+            .flat_map(|view| names(&view.pod))
+            .chain(of_containers.cloned())
+            .collect();
+        let store = context.images.clone();
+        let id = move |name: &String| Some(store.get(name).ok()??.id);
+        let named = blocking(move || names.iter().filter_map(id).collect()).await;
+        Ok(Self { layers, named })
+    }
+}
+
 /// Returns a message if less was freed than `limits` ask for.
 async fn once(
     context: &NodeContext,
     records: &mut Records,
     limits: ImageThresholds,
 ) -> Result<Option<String>, String> {
-    let containers = context.runtime.list().await.map_err(|e| e.to_string())?;
-    let layers: BTreeSet<PathBuf> = containers
-        .iter()
-        .flat_map(|c| c.spec.lower.iter().cloned())
-        .chain(context.pods.list().iter().flat_map(|view| {
-            caravel_threads::blocking(|| {
-                caravel_volumes::image::layers(&context.config.pod_dir(&view.uid))
-            })
-        }))
-        .collect();
-    let names: BTreeSet<String> = context
-        .pods
-        .list()
-        .iter()
-        .flat_map(|view| names(&view.pod))
-        .collect();
+    let usage = Usage::read(context).await?;
     let store = context.images.clone();
-    let (found, named, pinned) = blocking(move || {
-        let found = store.list().map_err(|e| e.to_string())?;
-        let named: BTreeSet<String> = names
-            .iter()
-            .filter_map(|name| Some(store.get(name).ok()??.id))
-            .collect();
-        Ok::<_, String>((found, named, store.pinned()))
-    })
-    .await?;
+    let (found, pinned) = blocking(move || (store.list(), store.pinned())).await;
+    let found = found.map_err(|e| e.to_string())?;
     let used = |image: &Image| {
-        named.contains(&image.id) || image.layers.first().is_some_and(|top| layers.contains(top))
+        usage.named.contains(&image.id)
+            || (image.layers.first()).is_some_and(|top| usage.layers.contains(top))
     };
     let seen = records.look(&found, &used, &pinned, caravel_api::time::local());
     let disk = caravel_threads::blocking(|| machine::disk(&context.config.data_dir))
@@ -226,7 +276,7 @@ async fn once(
         for reference in &references {
             store.remove(reference).map_err(|e| e.to_string())?;
         }
-        store.gc(&layers).map_err(|e| e.to_string())
+        store.gc(&usage.layers).map_err(|e| e.to_string())
     })
     .await?;
     tracing::info!(freed, "images taken away");

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use caravel_runtime::{ExecSpec, RuntimeError, Session, Size};
+use caravel_runtime::{ExecSpec, Runtime, RuntimeError, Session, Size};
 use caravel_streaming::{
     Outcome, Process, Purpose, RemoteCommand, StreamOptions, negotiate, run_command,
 };
@@ -19,9 +19,25 @@ const FIRST_SIZE: std::time::Duration = std::time::Duration::from_millis(100);
 type Named<'a> = (&'a str, &'a str, &'a str);
 
 /// What to start once the client's streams are there.
-enum Work {
+pub(crate) enum Work {
     Exec(ExecSpec),
-    Attach { stdin: bool },
+    Attach {
+        stdin: bool,
+        wrap: fn(Session) -> Session,
+    },
+}
+
+impl Work {
+    pub fn exec(args: Vec<String>, wanted: StreamOptions) -> Self {
+        Self::Exec(ExecSpec {
+            args,
+            tty: wanted.tty,
+            stdin: wanted.stdin,
+            stdout: wanted.stdout,
+            stderr: wanted.stderr,
+            ..ExecSpec::default()
+        })
+    }
 }
 
 pub(super) async fn exec(
@@ -38,15 +54,7 @@ pub(super) async fn exec(
             "you must specify at least 1 command for the container",
         );
     }
-    let spec = ExecSpec {
-        args,
-        tty: wanted.tty,
-        stdin: wanted.stdin,
-        stdout: wanted.stdout,
-        stderr: wanted.stderr,
-        ..ExecSpec::default()
-    };
-    open(state, named, wanted, Work::Exec(spec), request)
+    open(state, named, wanted, Work::exec(args, wanted), request)
 }
 
 pub(super) async fn attach(
@@ -62,6 +70,7 @@ pub(super) async fn attach(
         wanted,
         Work::Attach {
             stdin: wanted.stdin,
+            wrap: std::convert::identity,
         },
         request,
     )
@@ -84,7 +93,7 @@ fn open(
     (namespace, pod, container): Named<'_>,
     wanted: StreamOptions,
     work: Work,
-    mut request: Request<Incoming>,
+    request: Request<Incoming>,
 ) -> Response<Body> {
     if !wanted.is_valid() {
         return text(
@@ -106,6 +115,18 @@ fn open(
             &format!("container not found ({container:?})"),
         );
     };
+    upgrade(state.runtime.clone(), id, wanted, work, request, ())
+}
+
+/// Accepts the client's protocol and starts the session, which keeps `held` until it is over.
+pub(crate) fn upgrade(
+    runtime: Arc<dyn Runtime>,
+    id: String,
+    wanted: StreamOptions,
+    work: Work,
+    mut request: Request<Incoming>,
+    held: impl Send + 'static,
+) -> Response<Body> {
     let accepted = match negotiate(request.headers(), Purpose::Command) {
         Ok(accepted) => accepted,
         Err(refused) => return text(refused.status, &refused.message),
@@ -114,8 +135,8 @@ fn open(
         .response()
         .map(|()| answer(StatusCode::OK, "text/plain", "").into_body());
     let upgrade = hyper::upgrade::on(&mut request);
-    let runtime = state.runtime.clone();
     listener::session(async move {
+        let _held = held;
         let mut remote = match RemoteCommand::open(upgrade, &accepted, wanted).await {
             Ok(remote) => remote,
             Err(error) => return tracing::debug!(%error, "opening a client's streams"),
@@ -133,8 +154,8 @@ fn open(
                     "error executing command in container: ",
                 )
             }
-            Work::Attach { stdin } => (
-                runtime.attach(&id, stdin).await,
+            Work::Attach { stdin, wrap } => (
+                runtime.attach(&id, stdin).await.map(wrap),
                 "error attaching to container: ",
             ),
         };

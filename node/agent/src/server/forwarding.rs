@@ -1,5 +1,6 @@
 //! `/portForward`: a client's connections to ports of a pod, dialled inside its network namespace.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use caravel_streaming::{Dialled, Purpose, negotiate, run_port_forward};
@@ -14,7 +15,7 @@ pub(super) async fn answer(
     namespace: &str,
     pod: &str,
     query: &Query,
-    mut request: Request<Incoming>,
+    request: Request<Incoming>,
 ) -> Response<Body> {
     let Some(view) = state.pods.get(namespace, pod) else {
         return text(StatusCode::NOT_FOUND, "pod does not exist");
@@ -26,11 +27,23 @@ pub(super) async fn answer(
             &format!("unable to do port forwarding: pod {pod} has no sandbox yet"),
         );
     }
+    let name = format!("{pod}_{namespace}");
+    upgrade(view.netns.clone(), name, &query.all("port"), request, ())
+}
+
+/// Accepts the client's protocol and starts the session, which keeps `held` until it is over. `name` is for errors.
+pub(crate) fn upgrade(
+    netns: Option<PathBuf>,
+    name: String,
+    ports: &[String],
+    mut request: Request<Incoming>,
+    held: impl Send + 'static,
+) -> Response<Body> {
     let accepted = match negotiate(request.headers(), Purpose::PortForward) {
         Ok(accepted) => accepted,
         Err(refused) => return text(refused.status, &refused.message),
     };
-    let ports = match accepted.ports(&query.all("port")) {
+    let ports = match accepted.ports(ports) {
         Ok(ports) => ports,
         Err(refused) => return text(refused.status, &refused.message),
     };
@@ -38,9 +51,8 @@ pub(super) async fn answer(
         .response()
         .map(|()| super::answer(StatusCode::OK, "text/plain", "").into_body());
     let upgrade = hyper::upgrade::on(&mut request);
-    let netns = view.netns.clone();
-    let name = format!("{pod}_{namespace}");
     listener::session(async move {
+        let _held = held;
         let dial = move |port: u16| -> Dialled { Box::pin(listener::dial(netns.clone(), port)) };
         if let Err(error) =
             run_port_forward(upgrade, &accepted, &name, &ports, Arc::new(dial)).await

@@ -12,12 +12,7 @@ use crate::status::events::Kind;
 pub(crate) async fn of_pod(context: &NodeContext, pod: &Pod, image: &Reference) -> Vec<Credential> {
     let settings = context.images.settings();
     let mut credentials = pull_secrets(context, pod).await.lookup(image);
-    let files = settings.docker_configs.clone();
-    credentials.extend(
-        blocking(move || Keyring::of_node(&files))
-            .await
-            .lookup(image),
-    );
+    credentials.extend(docker_config(context, image).await);
     for provider in settings.providers.matching(image) {
         match provided(context, pod, provider, image).await {
             Ok(provided) => credentials.extend(provided),
@@ -37,6 +32,26 @@ pub(crate) async fn of_pod(context: &NodeContext, pod: &Pod, image: &Reference) 
         }
     }
     credentials
+}
+
+/// For a pull that no pod has asked for.
+pub(crate) async fn of_node(context: &NodeContext, image: &Reference) -> Vec<Credential> {
+    let mut credentials = docker_config(context, image).await;
+    for provider in context.images.settings().providers.matching(image) {
+        match provider.credentials(image, None).await {
+            Ok(provided) => credentials.extend(provided),
+            Err(error) => {
+                tracing::error!(provider = provider.name(), %image, %error, "credential provider failed");
+            }
+        }
+    }
+    credentials
+}
+
+async fn docker_config(context: &NodeContext, image: &Reference) -> Vec<Credential> {
+    let files = context.images.settings().docker_configs.clone();
+    let keyring = blocking(move || Keyring::of_node(&files)).await;
+    keyring.lookup(image)
 }
 
 async fn pull_secrets(context: &NodeContext, pod: &Pod) -> Keyring {

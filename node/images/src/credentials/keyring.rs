@@ -55,6 +55,8 @@ pub enum Owner {
     Secret(String),
     /// By its UID.
     ServiceAccount(String),
+    /// A CRI client. It stands for the pods that have the same login.
+    Caller,
 }
 
 /// A login that applies to one image.
@@ -65,19 +67,33 @@ pub struct Credential {
 }
 
 impl Credential {
+    /// A login that came with a CRI request.
+    pub fn of_caller(username: &str, password: &str) -> Self {
+        let login = Login {
+            username: username.to_owned(),
+            password: password.to_owned(),
+        };
+        let owner = Owner::Caller;
+        Self { login, owner }
+    }
+
+    /// As [`Self::of_caller`], from base64 of `USERNAME:PASSWORD`.
+    pub fn decode_of_caller(auth: &str) -> Option<Self> {
+        Login::decode(auth).map(|login| Self::of_caller(&login.username, &login.password))
+    }
+
     /// What a pull records, and a later pod must share one of: the same Secret, whose content may be rotated, or the same login.
     pub(crate) fn proofs(&self) -> Vec<String> {
+        let login = || {
+            let Login { username, password } = &self.login;
+            let hash = Sha256::digest(format!("{}:{username}:{password}", username.len()));
+            format!("login:{}", hex::encode(hash))
+        };
         match &self.owner {
             Owner::Node => Vec::new(),
             Owner::ServiceAccount(uid) => vec![format!("serviceaccount:{uid}")],
-            Owner::Secret(uid) => {
-                let Login { username, password } = &self.login;
-                let hash = Sha256::digest(format!("{}:{username}:{password}", username.len()));
-                vec![
-                    format!("secret:{uid}"),
-                    format!("login:{}", hex::encode(hash)),
-                ]
-            }
+            Owner::Secret(uid) => vec![format!("secret:{uid}"), login()],
+            Owner::Caller => vec![login()],
         }
     }
 }

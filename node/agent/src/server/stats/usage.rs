@@ -208,6 +208,11 @@ impl Rates {
             self.rate(id, *cpu_nanos, now);
         }
         let known: BTreeSet<&str> = counters.iter().map(|(id, _)| *id).collect();
+        self.retain(&known);
+    }
+
+    /// Forgets the other pods and containers.
+    pub(crate) fn retain(&self, known: &BTreeSet<&str>) {
         let mut samples = self.0.lock();
         samples.retain(|id, _| id.is_empty() || id.starts_with('/') || known.contains(id.as_str()));
     }
@@ -217,7 +222,7 @@ impl Rates {
         self.0.lock().get(id)?.rate
     }
 
-    pub(super) fn rate(&self, id: &str, cpu_nanos: u64, now: Instant) {
+    pub(crate) fn rate(&self, id: &str, cpu_nanos: u64, now: Instant) {
         let mut samples = self.0.lock();
         let last = samples.get(id).copied();
         // A counter that fell began anew.

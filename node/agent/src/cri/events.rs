@@ -1,0 +1,76 @@
+//! The stream of `GetContainerEvents`. It does its work only while its client reads.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use caravel_cri::events::{Event, Feed, Stage, Tracker, Transition};
+use caravel_kubelet::cri::ContainerEvent;
+use caravel_runtime::ContainerExit;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use tokio::sync::{broadcast, mpsc};
+use tonic::Status;
+
+use super::inventory;
+use crate::context::NodeContext;
+
+struct Subscription {
+    context: Arc<NodeContext>,
+    transitions: mpsc::Receiver<Transition>,
+    exits: broadcast::Receiver<ContainerExit>,
+    tracker: Tracker,
+    due: VecDeque<Event>,
+}
+
+pub(super) async fn subscribe(
+    context: Arc<NodeContext>,
+    feed: &Feed,
+) -> Result<BoxStream<'static, Result<ContainerEvent, Status>>, Status> {
+    let full = || Status::resource_exhausted("too many clients are watching events");
+    // Before the snapshot, so that nothing falls between the two.
+    let transitions = feed.subscribe().ok_or_else(full)?;
+    let exits = context.runtime.exits();
+    let subscription = Subscription {
+        tracker: Tracker::new(&inventory::all(&context).await?),
+        context,
+        transitions,
+        exits,
+        due: VecDeque::new(),
+    };
+    let events = futures::stream::try_unfold(subscription, |mut subscription| {
+        caravel_threads::offload(async move {
+            let event = subscription.next().await?;
+            Ok(Some((event, subscription)))
+        })
+    });
+    Ok(events.boxed())
+}
+
+impl Subscription {
+    async fn next(&mut self) -> Result<ContainerEvent, Status> {
+        let event = loop {
+            if let Some(event) = self.due.pop_front() {
+                break event;
+            }
+            let transition = tokio::select! {
+                biased;
+                transition = self.transitions.recv() => transition,
+                exit = self.exits.recv() => exit.ok().map(|exit| Transition::Exited { id: exit.id }),
+            };
+            let why = "the client fell behind and has missed events: list, and watch again";
+            let transition = transition.ok_or_else(|| Status::resource_exhausted(why))?;
+            self.due.extend(self.tracker.apply(transition));
+        };
+        let ids = self.tracker.containers_of(&event.pod);
+        let snapshot = inventory::with_containers(&self.context, &ids).await?;
+        // Its exit may have overtaken its start.
+        let has_exited =
+            (snapshot.container(&event.id)).is_ok_and(|found| !found.state.is_running());
+        if event.stage == Stage::Started && has_exited {
+            let id = event.id.clone();
+            self.due
+                .extend(self.tracker.apply(Transition::Exited { id }));
+        }
+        Ok(event.message(&snapshot, jiff::Timestamp::now()))
+    }
+}

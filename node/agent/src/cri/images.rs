@@ -1,0 +1,158 @@
+//! The calls of the CRI's `ImageService`. Each may block: the listener runs them off the async workers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_cri::{image, stats};
+use caravel_images::{Image, PeerUse, Reference, StoreError};
+use caravel_kubelet::cri::image_service_server::ImageService;
+use caravel_kubelet::cri::{self, Empty, ImageRequest};
+use caravel_runtime::Written;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use crate::context::NodeContext;
+use crate::pressure::image_collection::{Collector, RemovalError};
+use crate::server::stats::walks::Walks;
+use crate::sources::credentials;
+use crate::spawn::blocking;
+
+/// How long `ImageFsInfo` waits for a measurement. Clients call it whenever they connect.
+const PATIENCE: Duration = Duration::from_millis(200);
+/// Further pulls wait.
+const MAX_PULLS: usize = 4;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+pub(super) struct Images {
+    context: Arc<NodeContext>,
+    collector: Arc<Collector>,
+    walks: Walks,
+    pulls: Semaphore,
+}
+
+fn failed(error: StoreError) -> Status {
+    Status::unknown(error.to_string())
+}
+
+impl Images {
+    pub fn new(context: Arc<NodeContext>, collector: Arc<Collector>) -> Self {
+        Self {
+            context,
+            collector,
+            walks: Walks::default(),
+            pulls: Semaphore::new(MAX_PULLS),
+        }
+    }
+
+    fn find(&self, request: ImageRequest) -> Result<Option<Image>, Status> {
+        let images = self.context.images.list().map_err(failed)?;
+        let name = request.image.unwrap_or_default().image;
+        Ok(image::find(&images, &name)?.cloned())
+    }
+}
+
+#[tonic::async_trait]
+impl ImageService for Images {
+    async fn list_images(
+        &self,
+        request: Request<cri::ListImagesRequest>,
+    ) -> Reply<cri::ListImagesResponse> {
+        let filter = request.into_inner().filter.unwrap_or_default();
+        let found = if (filter.image.as_ref()).is_some_and(|spec| !spec.image.is_empty()) {
+            Vec::from_iter(self.find(filter)?)
+        } else {
+            self.context.images.list().map_err(failed)?
+        };
+        let pinned = self.context.images.pinned();
+        let images = found.iter().map(|found| image::describe(found, &pinned));
+        let images = images.collect();
+        Ok(Response::new(cri::ListImagesResponse { images }))
+    }
+
+    /// An absent image is no error.
+    async fn image_status(
+        &self,
+        request: Request<ImageRequest>,
+    ) -> Reply<cri::ImageStatusResponse> {
+        let store = &self.context.images;
+        let verbose = request.get_ref().verbose;
+        let mut response = cri::ImageStatusResponse::default();
+        if let Some(found) = self.find(request.into_inner())? {
+            response.image = Some(image::describe(&found, &store.pinned()));
+            if verbose {
+                response.info = image::info(&store.configuration(&found).map_err(failed)?);
+            }
+        }
+        Ok(Response::new(response))
+    }
+
+    /// The caller's login is tried first, like a pod's pull secret: what it pulls is private to the pods that have that login.
+    async fn pull_image(
+        &self,
+        request: Request<cri::PullImageRequest>,
+    ) -> Reply<cri::PullImageResponse> {
+        let request = request.into_inner();
+        let name = request.image.unwrap_or_default().image;
+        let reference = Reference::parse(&name);
+        let reference = reference
+            .map_err(|error| Status::invalid_argument(format!("{:.1200}", error.to_string())))?;
+        let own = image::credential(&request.auth.unwrap_or_default(), &reference)?;
+        let _turn = self.pulls.acquire().await;
+        let of_node = credentials::of_node(&self.context, &reference).await;
+        let logins = Vec::from_iter(own.into_iter().chain(of_node));
+        let peers = &self.context.image_peers;
+        let usage = if peers.is_on() {
+            PeerUse::Layers(
+                peers.session(|problem| tracing::warn!(problem, "pull for a CRI client")),
+            )
+        } else {
+            PeerUse::Nothing
+        };
+        let pulled = self.context.images.pull_with(&name, &logins, usage).await;
+        let image_ref = pulled
+            .map_err(|error| Status::unknown(error.message))?
+            .image
+            .id;
+        Ok(Response::new(cri::PullImageResponse { image_ref }))
+    }
+
+    async fn remove_image(&self, request: Request<ImageRequest>) -> Reply<Empty> {
+        if let Some(found) = self.find(request.into_inner())? {
+            let removed = self.collector.remove(&self.context, found).await;
+            removed.map_err(|error| match error {
+                RemovalError::InUse | RemovalError::Pinned => {
+                    Status::failed_precondition(error.to_string())
+                }
+                RemovalError::PodsUnknown => Status::unavailable(error.to_string()),
+                RemovalError::Failed(message) => Status::unknown(message),
+            })?;
+        }
+        Ok(Response::new(Empty {}))
+    }
+
+    /// Until the store has been measured, the sum of its images' compressed sizes stands in.
+    async fn image_fs_info(&self, _: Request<Empty>) -> Reply<cri::ImageFsInfoResponse> {
+        let store = &self.context.images;
+        let directory = store.directory().to_owned();
+        let walk = async {
+            Some(blocking(move || caravel_runtime::cgroup::stats::disk(&directory)).await)
+        };
+        let used = match self.walks.size("", Instant::now() + PATIENCE, walk).await {
+            Some(used) => used,
+            None => {
+                let images = store.list().map_err(failed)?;
+                let bytes = images
+                    .iter()
+                    .map(|image| image.size)
+                    .fold(0, u64::saturating_add);
+                Written { bytes, inodes: 0 }
+            }
+        };
+        let usage = stats::file_system(store.directory(), used, jiff::Timestamp::now());
+        Ok(Response::new(cri::ImageFsInfoResponse {
+            image_filesystems: vec![usage],
+        }))
+    }
+}

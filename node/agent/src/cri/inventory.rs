@@ -1,0 +1,174 @@
+//! Reads a CRI snapshot: the runtime's sandboxes and containers, with their pods and images.
+//!
+//! The runtime is the source, so that `crictl` works while no API server does.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use caravel_cri::{Container, Sandbox, Snapshot, sandbox_id};
+use caravel_runtime::RuntimeError;
+use k8s_openapi::api::core::v1::{self, Pod};
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use crate::container::qos;
+use crate::context::NodeContext;
+use crate::pod::observed::label;
+use crate::pod::order;
+
+/// Clients take turns, and leave the daemon's other threads to pods.
+static READERS: Semaphore = Semaphore::const_new(2);
+const ID_DIGITS: usize = 64;
+
+type Labels = BTreeMap<String, String>;
+
+pub(super) fn status(error: RuntimeError) -> Status {
+    let message = error.to_string();
+    match error {
+        RuntimeError::NoContainer(_) | RuntimeError::NoSandbox(_) => Status::not_found(message),
+        RuntimeError::NotRunning(_) => Status::failed_precondition(message),
+        RuntimeError::Timeout(_) => Status::deadline_exceeded(message),
+        _ => Status::unknown(message),
+    }
+}
+
+pub(super) fn is_whole_id(id: &str) -> bool {
+    id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Blocks, as do the others here.
+pub(super) async fn all(context: &NodeContext) -> Result<Snapshot, Status> {
+    let _turn = READERS.acquire().await;
+    let containers = context.runtime.list().await.map_err(status)?;
+    assemble(context, containers).await
+}
+
+/// Every sandbox, and those of the containers that exist.
+pub(super) async fn with_containers(
+    context: &NodeContext,
+    ids: &[String],
+) -> Result<Snapshot, Status> {
+    let _turn = READERS.acquire().await;
+    let mut containers = Vec::new();
+    for id in ids {
+        containers.extend(context.runtime.container(id).await.map_err(status)?);
+    }
+    assemble(context, containers).await
+}
+
+/// Enough to find one container. Agents inspect each by its whole ID, which must not read all the others.
+pub(super) async fn for_container(context: &NodeContext, prefix: &str) -> Result<Snapshot, Status> {
+    if is_whole_id(prefix) {
+        with_containers(context, &[prefix.to_owned()]).await
+    } else {
+        all(context).await
+    }
+}
+
+async fn assemble(
+    context: &NodeContext,
+    found: Vec<caravel_runtime::Container>,
+) -> Result<Snapshot, Status> {
+    let mut sandboxes = BTreeMap::new();
+    for runtime in context.runtime.sandboxes().await.map_err(status)? {
+        let described = Sandbox {
+            created_at: runtime.created_at,
+            runtime: Some(runtime.clone()),
+            ..sandbox(context, &runtime.spec.pod_uid, &runtime.spec.labels)
+        };
+        sandboxes.insert(runtime.spec.pod_uid, Arc::new(described));
+    }
+    let mut image_ids = BTreeMap::new();
+    let mut containers = Vec::new();
+    for caravel_runtime::Container {
+        mut spec, state, ..
+    } in found
+    {
+        let of_earlier_boot = || {
+            let mut sandbox = sandbox(context, &spec.pod_uid, &spec.labels);
+            if let caravel_runtime::ContainerState::Exited(exit)
+            | caravel_runtime::ContainerState::Interrupted(exit) = &state
+            {
+                sandbox.created_at = exit.started_at;
+            }
+            Arc::new(sandbox)
+        };
+        let sandbox = sandboxes.entry(spec.pod_uid.clone());
+        let sandbox = sandbox.or_insert_with(of_earlier_boot).clone();
+        let label = |key: &str| spec.labels.get(key).cloned().unwrap_or_default();
+        let name = label(label::CONTAINER);
+        let attempt = label(label::RESTART).parse().unwrap_or(0);
+        let image_ref = label(label::IMAGE_ID);
+        let image_id = image_ids.entry(image_ref.clone()).or_insert_with(|| {
+            let image = context.images.get(&image_ref).ok().flatten();
+            image.map_or_else(|| image_ref.clone(), |image| image.id)
+        });
+        let image_asked = label(label::ASKED);
+        let image_name = label(label::IMAGE);
+        let pod = sandbox.pod.as_deref();
+        let declared = pod.and_then(|pod| declaration(pod, &name));
+        if let Some(resized) = pod.and_then(|pod| resized(pod, &spec.id)) {
+            spec.resources.cpu_shares = resized.cpu_shares;
+            spec.resources.cpu_quota = resized.cpu_quota;
+            spec.resources.memory_limit = resized.memory_limit;
+        }
+        containers.push(Container {
+            log: log_directory(context, &sandbox).join(format!("{name}/{attempt}.log")),
+            image_id: image_id.clone(),
+            sandbox,
+            name,
+            attempt,
+            spec,
+            state,
+            declared,
+            image_asked,
+            image_name,
+            image_ref,
+        });
+    }
+    Ok(Snapshot {
+        sandboxes: sandboxes.into_values().collect(),
+        containers,
+    })
+}
+
+fn sandbox(context: &NodeContext, uid: &str, labels: &Labels) -> Sandbox {
+    let view = context.pods.by_uid(uid);
+    let ips = view.iter().flat_map(|view| [view.ip, view.second_ip]);
+    Sandbox {
+        id: sandbox_id(uid),
+        uid: uid.to_owned(),
+        namespace: labels.get(label::NAMESPACE).cloned().unwrap_or_default(),
+        name: labels.get(label::POD).cloned().unwrap_or_default(),
+        ips: ips.flatten().collect(),
+        pod: view.map(|view| view.pod.clone()),
+        ..Sandbox::default()
+    }
+}
+
+pub(super) fn log_directory(context: &NodeContext, sandbox: &Sandbox) -> PathBuf {
+    let name = format!("{}_{}_{}", sandbox.namespace, sandbox.name, sandbox.uid);
+    context.config.pod_logs.join(name)
+}
+
+fn declaration(pod: &Pod, name: &str) -> Option<v1::Container> {
+    let spec = pod.spec.as_ref()?;
+    let found = caravel_pod::spec::containers(spec).find(|container| container.name == name);
+    (found.cloned()).or_else(|| order::ephemeral(spec).find(|container| container.name == name))
+}
+
+/// The runtime records the limits that a container started with. After a resize, the pod's status has those in force.
+fn resized(pod: &Pod, id: &str) -> Option<caravel_runtime::Resources> {
+    let status = pod.status.as_ref()?;
+    let lists = [&status.container_statuses, &status.init_container_statuses];
+    let is_it = |status: &&v1::ContainerStatus| {
+        (status.container_id.as_ref()).is_some_and(|url| url.ends_with(id))
+    };
+    let own = lists.into_iter().flatten().flatten().find(is_it)?;
+    let container = v1::Container {
+        resources: qos::inherited(Some(own.resources.as_ref()?), status.resources.as_ref()),
+        ..v1::Container::default()
+    };
+    Some(qos::container(&container))
+}

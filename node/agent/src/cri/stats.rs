@@ -1,0 +1,128 @@
+//! Reads the statistics of the containers and sandboxes that a CRI client has selected.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_cri::stats::{self, Sample, count};
+use caravel_cri::{Container, Sandbox, Snapshot};
+use caravel_kubelet::cri;
+use caravel_runtime::Stats;
+use jiff::Timestamp;
+use tokio::time::Instant;
+
+use crate::context::NodeContext;
+use crate::server::stats::network_use;
+use crate::server::stats::usage::Rates;
+use crate::server::stats::walks::Walks;
+
+/// How long a call waits for the sizes of writable layers. crictl gives up after 2 s.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+pub(super) struct Meter {
+    context: Arc<NodeContext>,
+    rates: Rates,
+    walks: Walks,
+}
+
+impl Meter {
+    pub fn new(context: Arc<NodeContext>) -> Self {
+        Self {
+            context,
+            rates: Rates::default(),
+            walks: Walks::default(),
+        }
+    }
+
+    /// Of those that are running.
+    pub async fn containers(&self, selected: Vec<&Container>) -> Vec<cri::ContainerStats> {
+        self.prune();
+        let deadline = Instant::now() + PATIENCE;
+        let mut all = Vec::new();
+        for container in selected {
+            all.extend(self.container(container, deadline).await);
+        }
+        all
+    }
+
+    /// Of those that have a cgroup.
+    pub async fn sandboxes(
+        &self,
+        snapshot: &Snapshot,
+        selected: Vec<&Arc<Sandbox>>,
+    ) -> Vec<cri::SandboxStats> {
+        self.prune();
+        let deadline = Instant::now() + PATIENCE;
+        let mut all = Vec::new();
+        for sandbox in selected {
+            let Some(runtime) = &sandbox.runtime else {
+                continue;
+            };
+            let Ok(counters) = self.context.runtime.pod_stats(&sandbox.uid).await else {
+                continue;
+            };
+            let sample = self.sample(&sandbox.uid, counters);
+            let mut containers = Vec::new();
+            for container in Vec::from_iter(snapshot.containers_of(sandbox)) {
+                containers.extend(self.container(container, deadline).await);
+            }
+            let pid = snapshot.containers_of(sandbox).find_map(Container::pid);
+            let interfaces = pid.filter(|_| runtime.netns.is_some()).map(interfaces);
+            all.push(stats::of_sandbox(
+                sandbox,
+                &sample,
+                interfaces.unwrap_or_default(),
+                containers,
+            ));
+        }
+        all
+    }
+
+    async fn container(
+        &self,
+        container: &Container,
+        deadline: Instant,
+    ) -> Option<cri::ContainerStats> {
+        container.pid()?;
+        let id = container.id();
+        let sample = self.sample(id, self.context.runtime.stats(id).await.ok()?);
+        let runtime = self.context.runtime.clone();
+        let owned_id = id.to_owned();
+        let walk = async move { runtime.written(&owned_id).await.ok() };
+        let written = self.walks.size(id, deadline, walk).await;
+        let directory = &self.context.config.data_dir;
+        let layer = written.map(|written| stats::file_system(directory, written, sample.at));
+        Some(stats::of_container(container, &sample, layer))
+    }
+
+    fn sample(&self, id: &str, stats: Stats) -> Sample {
+        self.rates
+            .rate(id, stats.cpu_nanos, std::time::Instant::now());
+        Sample {
+            at: Timestamp::now(),
+            nanocores: self.rates.of(id),
+            stats,
+        }
+    }
+
+    fn prune(&self) {
+        self.walks.prune();
+        let views = self.context.pods.list();
+        let containers = views.iter().flat_map(|view| view.containers.values());
+        let ids = containers.filter_map(|container| container.id.as_deref());
+        let known = BTreeSet::from_iter(ids.chain(views.iter().map(|view| view.uid.as_str())));
+        self.rates.retain(&known);
+    }
+}
+
+fn interfaces(pid: i32) -> Vec<cri::InterfaceUsage> {
+    let all = network_use::of_process(pid).into_iter();
+    let described = all.map(|(name, usage)| cri::InterfaceUsage {
+        name,
+        rx_bytes: count(usage.receive_bytes),
+        rx_errors: count(usage.receive_errors),
+        tx_bytes: count(usage.transmit_bytes),
+        tx_errors: count(usage.transmit_errors),
+    });
+    described.collect()
+}

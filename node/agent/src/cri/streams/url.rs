@@ -1,0 +1,165 @@
+//! Streaming URLs. Each has a loopback port of its own, which closes when the URL is used or expires, so an idle node listens on none.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_kubelet::cri::StreamUrl;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use http::{Request, Response, StatusCode};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
+use tonic::Status;
+
+use crate::server::{Body, text};
+use crate::spawn;
+
+/// Unused URLs and open sessions together.
+const MAX_STREAMS: usize = 128;
+/// As in containerd.
+const LIFETIME: Duration = Duration::from_secs(60);
+/// Connections to one URL's port that have not sent their request, and their time for that. Any user of the machine can open them.
+const MAX_WAITING: usize = 4;
+const HEADERS: Duration = Duration::from_secs(5);
+
+pub(super) struct Urls {
+    permits: Arc<Semaphore>,
+    listeners: Mutex<JoinSet<()>>,
+}
+
+impl Default for Urls {
+    fn default() -> Self {
+        Self {
+            permits: Arc::new(Semaphore::new(MAX_STREAMS)),
+            listeners: Mutex::default(),
+        }
+    }
+}
+
+impl Urls {
+    /// `upgrade` gets the first request for the URL, and a permit to hold until its session is over.
+    pub fn offer(
+        &self,
+        verb: &str,
+        upgrade: impl FnOnce(Request<Incoming>, OwnedSemaphorePermit) -> Response<Body> + Send + 'static,
+    ) -> Result<StreamUrl, Status> {
+        let permit = self.permits.clone().try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "{MAX_STREAMS} streams are open or waiting for their clients"
+            ))
+        })?;
+        let failed = |error| Status::internal(format!("listen on 127.0.0.1: {error}"));
+        let listener = listen().map_err(failed)?;
+        let path = format!("/{verb}/{}", hex::encode(rand::random::<[u8; 32]>()));
+        let url = format!("http://{}{path}", listener.local_addr().map_err(failed)?);
+        let mut listeners = self.listeners.lock();
+        while listeners.try_join_next().is_some() {}
+        spawn::step(
+            &mut listeners,
+            serve_once(listener, path, |request| upgrade(request, permit)),
+        );
+        Ok(StreamUrl { url })
+    }
+}
+
+fn listen() -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v4()?;
+    // With `route_localnet`, which network plugins set, pods and neighbours can send to 127.0.0.1 (CVE-2020-8558).
+    socket.bind_device(Some(b"lo"))?;
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+    socket.listen(16)
+}
+
+async fn serve_once(
+    listener: TcpListener,
+    path: String,
+    upgrade: impl FnOnce(Request<Incoming>) -> Response<Body>,
+) {
+    // Digests are compared, so that the time of a comparison tells nothing.
+    let wanted = Sha256::digest(path);
+    let upgrade = Mutex::new(Some(upgrade));
+    let used = Notify::new();
+    let service = service_fn(|request: Request<Incoming>| {
+        let is_wanted = Sha256::digest(request.uri().path()) == wanted;
+        let response = match upgrade.lock().take_if(|_| is_wanted) {
+            Some(upgrade) => {
+                used.notify_one();
+                upgrade(request)
+            }
+            None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+        };
+        std::future::ready(Ok::<_, Infallible>(response))
+    });
+    let mut http = hyper::server::conn::http1::Builder::new();
+    http.timer(TokioTimer::new())
+        .header_read_timeout(HEADERS)
+        .max_buf_size(16 << 10);
+    let mut connections = FuturesUnordered::new();
+    let mut expiry = std::pin::pin!(tokio::time::sleep(LIFETIME));
+    loop {
+        tokio::select! {
+            () = &mut expiry => return,
+            () = used.notified() => break,
+            Some(_) = connections.next() => {}
+            accepted = listener.accept(), if connections.len() < MAX_WAITING => match accepted {
+                Ok((stream, _)) => {
+                    let _ = stream.set_nodelay(true);
+                    connections.push(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
+                }
+                Err(error) => return tracing::warn!(%error, "accepting a CRI client's stream"),
+            },
+        }
+    }
+    drop(listener);
+    // The response has yet to be written.
+    let _ = tokio::time::timeout(HEADERS, connections.count()).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    fn offer(urls: &Urls) -> Result<StreamUrl, Status> {
+        urls.offer("exec", |_, _| text(StatusCode::OK, ""))
+    }
+
+    async fn status_of(url: &str) -> io::Result<String> {
+        let (address, path) = url.trim_start_matches("http://").split_once('/').unwrap();
+        let mut stream = TcpStream::connect(address).await?;
+        let request = format!("GET /{path} HTTP/1.1\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await?;
+        let mut line = [0; 12];
+        stream.read_exact(&mut line).await?;
+        Ok(String::from_utf8_lossy(&line[9..]).into_owned())
+    }
+
+    #[tokio::test]
+    async fn a_streaming_url_works_once_and_a_wrong_guess_does_not_use_it_up() {
+        let urls = Urls::default();
+        let url = offer(&urls).unwrap().url;
+        assert_eq!(status_of(&url[..url.len() - 1]).await.unwrap(), "404");
+        assert_eq!(status_of(&url).await.unwrap(), "200");
+        assert_ne!(status_of(&url).await.unwrap_or_default(), "200");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn streaming_urls_are_bounded_and_expire() {
+        let urls = Urls::default();
+        let offered = Vec::from_iter(std::iter::from_fn(|| offer(&urls).ok()));
+        assert_eq!(offered.len(), MAX_STREAMS);
+        tokio::time::sleep(LIFETIME + Duration::from_secs(1)).await;
+        assert_eq!(urls.permits.available_permits(), MAX_STREAMS);
+    }
+}

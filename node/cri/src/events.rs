@@ -1,0 +1,164 @@
+//! The events of `GetContainerEvents`: their way from the runtime to subscribers, and their order.
+//!
+//! Publishing never waits. A subscriber that falls behind is dropped.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use caravel_kubelet::cri;
+pub use caravel_kubelet::cri::container_event::Type as Stage;
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+
+use crate::container::Container;
+use crate::sandbox::{Sandbox, nanos, sandbox_id};
+use crate::snapshot::Snapshot;
+
+pub(crate) const MAX_SUBSCRIBERS: usize = 32;
+/// Transitions that wait for one subscriber.
+pub(crate) const BACKLOG: usize = 1024;
+const STAGES: [Stage; 4] = [
+    Stage::Created,
+    Stage::Started,
+    Stage::Stopped,
+    Stage::Deleted,
+];
+
+/// What the runtime has done. It may be repeated, and an exit may overtake a start or follow a removal.
+#[derive(Clone, Debug)]
+pub enum Transition {
+    SandboxCreated { pod: String },
+    SandboxRemoved { pod: String },
+    Started { pod: String, id: String },
+    Exited { id: String },
+    Removed { id: String },
+}
+
+#[derive(Clone, Default)]
+pub struct Feed(Arc<Mutex<Vec<mpsc::Sender<Transition>>>>);
+
+impl Feed {
+    pub fn publish(&self, transition: impl Fn() -> Transition) {
+        (self.0.lock()).retain(|subscriber| subscriber.try_send(transition()).is_ok());
+    }
+
+    /// `None` if there are too many subscribers. The channel closes if it overflows.
+    pub fn subscribe(&self) -> Option<mpsc::Receiver<Transition>> {
+        let mut subscribers = self.0.lock();
+        subscribers.retain(|subscriber| !subscriber.is_closed());
+        (subscribers.len() < MAX_SUBSCRIBERS).then(|| {
+            let (sender, receiver) = mpsc::channel(BACKLOG);
+            subscribers.push(sender);
+            receiver
+        })
+    }
+}
+
+/// An event without its statuses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    pub pod: String,
+    pub id: String,
+    pub stage: Stage,
+}
+
+/// The pod and the last reported stage of each sandbox and container, so that a subscriber gets each stage once and in order.
+pub struct Tracker(BTreeMap<String, (String, Stage)>);
+
+fn stage_of(container: &Container) -> Option<Stage> {
+    match container.cri_state() {
+        cri::ContainerState::Created => None,
+        cri::ContainerState::Running => Some(Stage::Started),
+        cri::ContainerState::Exited | cri::ContainerState::Unknown => Some(Stage::Stopped),
+    }
+}
+
+impl Tracker {
+    /// What exists at the start has no events for the stages that it has passed.
+    pub fn new(snapshot: &Snapshot) -> Self {
+        let sandboxes = snapshot
+            .sandboxes
+            .iter()
+            .filter(|sandbox| sandbox.runtime.is_some());
+        let sandboxes =
+            sandboxes.map(|sandbox| (sandbox.id.clone(), (sandbox.uid.clone(), Stage::Started)));
+        let containers = snapshot.containers.iter().filter_map(|container| {
+            let pod = container.sandbox.uid.clone();
+            Some((container.id().to_owned(), (pod, stage_of(container)?)))
+        });
+        Self(sandboxes.chain(containers).collect())
+    }
+
+    /// The IDs of a pod's containers.
+    pub fn containers_of(&self, pod: &str) -> Vec<String> {
+        let sandbox = sandbox_id(pod);
+        let own = (self.0.iter()).filter(|(id, (uid, _))| uid == pod && **id != sandbox);
+        own.map(|(id, _)| id.clone()).collect()
+    }
+
+    pub fn apply(&mut self, transition: Transition) -> Vec<Event> {
+        match transition {
+            Transition::SandboxCreated { pod } => {
+                self.advance(&sandbox_id(&pod), Some(&pod), Stage::Created)
+            }
+            Transition::SandboxRemoved { pod } => {
+                self.advance(&sandbox_id(&pod), None, Stage::Deleted)
+            }
+            // Only now is the sandbox known to have its network.
+            Transition::Started { pod, id } => [sandbox_id(&pod), id]
+                .iter()
+                .flat_map(|id| self.advance(id, Some(&pod), Stage::Started))
+                .collect(),
+            Transition::Exited { id } => self.advance(&id, None, Stage::Stopped),
+            Transition::Removed { id } => self.advance(&id, None, Stage::Deleted),
+        }
+    }
+
+    /// Without `pod`, an unknown ID is ignored.
+    fn advance(&mut self, id: &str, pod: Option<&str>, to: Stage) -> Vec<Event> {
+        let (pod, from) = match (self.0.remove(id), pod) {
+            (Some((pod, from)), _) => (pod, Some(from)),
+            (None, Some(pod)) => (pod.to_owned(), None),
+            (None, None) => return Vec::new(),
+        };
+        if to != Stage::Deleted {
+            let latest = from.unwrap_or(to).max(to);
+            self.0.insert(id.to_owned(), (pod.clone(), latest));
+        }
+        let passed = STAGES
+            .into_iter()
+            .filter(|stage| Some(*stage) > from && *stage <= to);
+        let event = |stage| Event {
+            pod: pod.clone(),
+            id: id.to_owned(),
+            stage,
+        };
+        passed.map(event).collect()
+    }
+}
+
+impl Event {
+    /// With the statuses of its pod as of `snapshot`, or only the ID and UID of a sandbox that has been deleted since.
+    pub fn message(self, snapshot: &Snapshot, now: Timestamp) -> cri::ContainerEvent {
+        let sandbox = snapshot
+            .sandboxes
+            .iter()
+            .find(|sandbox| sandbox.uid == self.pod);
+        let containers = sandbox
+            .iter()
+            .flat_map(|sandbox| snapshot.containers_of(sandbox));
+        let deleted = Sandbox {
+            id: sandbox_id(&self.pod),
+            uid: self.pod.clone(),
+            ..Sandbox::default()
+        };
+        cri::ContainerEvent {
+            id: self.id,
+            r#type: self.stage.into(),
+            created_at: nanos(now),
+            sandbox: Some(sandbox.map_or(&deleted, |sandbox| sandbox).status()),
+            containers: containers.map(|container| container.status(None)).collect(),
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Counters of cgroups and file systems as the CRI's statistics.
+
+use std::path::Path;
+
+use caravel_kubelet::cri::{self, container_stats, sandbox_stats};
+use caravel_runtime::{Stats, Written};
+use jiff::Timestamp;
+
+use crate::container::Container;
+use crate::sandbox::{Sandbox, nanos};
+
+/// One reading of a cgroup.
+pub struct Sample {
+    pub at: Timestamp,
+    pub stats: Stats,
+    /// Unknown at the first reading.
+    pub nanocores: Option<u64>,
+}
+
+pub fn count(value: u64) -> Option<cri::Unsigned> {
+    Some(cri::Unsigned { value })
+}
+
+impl Sample {
+    fn cpu(&self) -> cri::CpuUsage {
+        cri::CpuUsage {
+            timestamp: nanos(self.at),
+            core_nanoseconds: count(self.stats.cpu_nanos),
+            nanocores: self.nanocores.and_then(count),
+        }
+    }
+
+    fn memory(&self) -> cri::MemoryUsage {
+        let stats = &self.stats;
+        let available =
+            (stats.memory_limit).map(|limit| limit.saturating_sub(stats.memory_working_set));
+        cri::MemoryUsage {
+            timestamp: nanos(self.at),
+            working_set_bytes: count(stats.memory_working_set),
+            available_bytes: count(available.unwrap_or(0)),
+            usage_bytes: count(stats.memory_usage),
+            rss_bytes: count(stats.memory_rss),
+            page_faults: count(stats.page_faults),
+            major_page_faults: count(stats.major_page_faults),
+        }
+    }
+}
+
+pub fn file_system(directory: &Path, used: Written, at: Timestamp) -> cri::FilesystemUsage {
+    let mountpoint = directory.display().to_string();
+    cri::FilesystemUsage {
+        timestamp: nanos(at),
+        id: Some(cri::filesystem_usage::Id { mountpoint }),
+        used_bytes: count(used.bytes),
+        inodes_used: count(used.inodes),
+    }
+}
+
+pub fn of_container(
+    container: &Container,
+    sample: &Sample,
+    writable_layer: Option<cri::FilesystemUsage>,
+) -> cri::ContainerStats {
+    cri::ContainerStats {
+        attributes: Some(container_stats::Attributes {
+            id: container.id().to_owned(),
+            metadata: Some(container.metadata()),
+            labels: container.labels(),
+            annotations: container.annotations(),
+        }),
+        cpu: Some(sample.cpu()),
+        memory: Some(sample.memory()),
+        writable_layer,
+        swap: Some(cri::SwapUsage {
+            timestamp: nanos(sample.at),
+            usage_bytes: count(sample.stats.memory_swap),
+        }),
+    }
+}
+
+pub fn of_sandbox(
+    sandbox: &Sandbox,
+    sample: &Sample,
+    mut interfaces: Vec<cri::InterfaceUsage>,
+    containers: Vec<cri::ContainerStats>,
+) -> cri::SandboxStats {
+    let timestamp = nanos(sample.at);
+    let default = interfaces
+        .iter()
+        .position(|interface| interface.name == "eth0");
+    let network = default.map(|index| cri::NetworkUsage {
+        timestamp,
+        default_interface: Some(interfaces.remove(index)),
+        interfaces,
+    });
+    cri::SandboxStats {
+        attributes: Some(sandbox_stats::Attributes {
+            id: sandbox.id.clone(),
+            metadata: Some(sandbox.metadata()),
+            labels: sandbox.labels(),
+            annotations: sandbox.annotations(),
+        }),
+        linux: Some(sandbox_stats::Linux {
+            cpu: Some(sample.cpu()),
+            memory: Some(sample.memory()),
+            network,
+            process: Some(cri::ProcessUsage {
+                timestamp,
+                count: count(sample.stats.pids),
+            }),
+            containers,
+        }),
+    }
+}
