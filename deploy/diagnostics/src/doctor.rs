@@ -3,6 +3,7 @@
 //! Queries the cluster service, each server, the API and this machine, and changes nothing unless `--network` is given. `findings`
 //! evaluates the facts and is pure. No secret is requested, and text that looks like one is redacted from a bundle.
 
+mod add_ons;
 mod addresses;
 mod api_services;
 mod bundle;
@@ -75,6 +76,7 @@ async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> Vec<Finding> 
     findings.splice(..0, clocks);
     if facts.nodes.is_ok() {
         findings.extend(unsupported::findings(kubeconfig).await);
+        findings.extend(add_ons::findings(kubeconfig).await);
         findings.extend(webhooks::findings(kubeconfig, facts).await);
         findings.extend(Box::pin(warnings::findings(kubeconfig, facts)).await);
         findings.extend(Box::pin(tunnels::findings(kubeconfig, facts)).await);

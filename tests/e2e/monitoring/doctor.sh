@@ -25,3 +25,22 @@ for secret in "$hidden" "$(base64 <<< "$hidden" | cut -c1-12)" 'PRIVATE KEY'; do
 done
 ok "a healthy cluster; the bundle holds $(find "$dir/caravel" -type f | wc -l) files and no secret"
 rm -rf "$dir"
+
+k create -f - << END
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: add-on}
+spec:
+  selector: {matchLabels: {app: add-on}}
+  template:
+    metadata: {labels: {app: add-on}}
+    spec:
+      terminationGracePeriodSeconds: 0
+      containers: [{name: main, image: "busybox:1.36", command: [sleep, "600"]}]
+      volumes:
+      - {name: runtime, hostPath: {path: /run/containerd/containerd.sock, type: Socket}}
+      - {name: cni, hostPath: {path: /run/absent/cni/net.d, type: Directory}}
+END
+eventually 60 shows "DaemonSet $NS/add-on installs a CNI plugin, but node node-" "$CARAVEL" doctor
+shows 'give it /run/caravel/cri/cri.sock' "$CARAVEL" doctor
+ok 'an add-on that waits for containerd, or for calls of its CNI plugin, is named'

@@ -9,13 +9,22 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::{ObjectRef, Store};
 
+use crate::NetworkMode;
 use crate::context::NodeContext;
 
 /// Finds what somebody else has changed, and repeats a failed write. It costs no request.
 const PERIOD: Duration = Duration::from_secs(5);
+/// Tells `caravel doctor` that the node calls CNI plugins.
+const POD_NETWORK: &str = "network.caravel.io/pod-network";
 
 /// Never returns.
 pub(crate) async fn keep(context: Arc<NodeContext>, nodes: Store<Node>) {
+    let mode = match context.config.cni.mode {
+        NetworkMode::Builtin => None,
+        NetworkMode::Chained => Some("chained"),
+        NetworkMode::Cni => Some("cni"),
+    };
+    context.annotate(POD_NETWORK, mode.map(str::to_owned));
     tokio::join!(write(&context, nodes), free_space::keep(&context));
 }
 

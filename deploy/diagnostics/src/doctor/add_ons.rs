@@ -1,0 +1,260 @@
+//! Names the add-ons that wait for something that their nodes do not offer: another runtime's socket, or calls of a CNI plugin.
+//!
+//! Such an add-on installs without an error. It is recognized by the `hostPath` volumes of its pods.
+
+use super::findings::{Finding, Severity};
+use caravel_client::{Api, Kubeconfig, connect};
+use k8s_openapi::api::core::v1::{HostPathVolumeSource, Node, Pod};
+use kube::api::ListParams;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+
+const PAGE: u32 = 500;
+const WITHIN: Duration = Duration::from_secs(30);
+/// Only a node that calls CNI plugins has this annotation.
+const POD_NETWORK: &str = "network.caravel.io/pod-network";
+const CRI_SOCKET: &str = "/run/caravel/cri/cri.sock";
+/// The file or directory of each runtime's socket, also in other distributions.
+const RUNTIMES: [(&str, &str); 11] = [
+    ("/run/containerd", "containerd"),
+    ("/run/host-containerd", "containerd"),
+    ("/run/k3s/containerd", "containerd"),
+    ("/run/k0s/containerd.sock", "containerd"),
+    (
+        "/var/snap/microk8s/common/run/containerd.sock",
+        "containerd",
+    ),
+    ("/run/crio", "CRI-O"),
+    ("/run/docker.sock", "Docker"),
+    ("/run/docker", "Docker"),
+    ("/run/dockershim.sock", "Docker"),
+    ("/run/cri-dockerd.sock", "Docker"),
+    ("/run/podman", "Podman"),
+];
+/// Parts of the image names of add-ons for which the CRI is not enough, and what replaces them.
+const NEED_MORE: [(&str, &str); 3] = [
+    (
+        "spegel",
+        "uninstall it, and set `embedded-registry: true` on the servers",
+    ),
+    (
+        "chaos-daemon",
+        "use only experiments that need no chaos-daemon, or uninstall it",
+    ),
+    (
+        "container-toolkit",
+        "use the device plugin with CDI instead (docs/devices.md)",
+    ),
+];
+/// Parts of the image names of plugins that add to a network.
+const CHAINED: [&str; 5] = ["multus", "istio", "linkerd", "kuma", "whereabouts"];
+
+/// By code and subject, since a workload is named once for all its pods.
+type Findings = BTreeMap<(&'static str, String), Finding>;
+
+/// Nothing if the user may not list nodes and pods, which the search for unsupported fields reports.
+pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
+    let mut found = Findings::new();
+    let _ = tokio::time::timeout(WITHIN, Box::pin(search(kubeconfig, &mut found))).await;
+    found.into_values().collect()
+}
+
+async fn search(kubeconfig: &Kubeconfig, found: &mut Findings) -> anyhow::Result<()> {
+    let client = connect::connect(&kubeconfig.config()).await?;
+    let nodes = Api::<Node>::all(client.clone())
+        .list(&ListParams::default())
+        .await?;
+    let nodes = nodes.items.into_iter().filter(ignores_plugins);
+    let without_cni = BTreeSet::from_iter(nodes.filter_map(|node| node.metadata.name));
+    let pods = Api::<Pod>::all(client);
+    let mut page = Some(ListParams::default().limit(PAGE));
+    while let Some(params) = page {
+        let list = pods.list(&params).await?;
+        for finding in list.items.iter().flat_map(|pod| of_pod(pod, &without_cni)) {
+            let key = (finding.code, finding.subject.clone());
+            found.entry(key).or_insert(finding);
+        }
+        let token = list.metadata.continue_.filter(|token| !token.is_empty());
+        page = token.map(|token| params.continue_token(&token));
+    }
+    Ok(())
+}
+
+fn ignores_plugins(node: &Node) -> bool {
+    let annotations = node.metadata.annotations.as_ref();
+    !annotations.is_some_and(|all| all.contains_key(POD_NETWORK))
+}
+
+fn of_pod(pod: &Pod, without_cni: &BTreeSet<String>) -> Vec<Finding> {
+    let phase = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    let Some(spec) = (pod.spec.as_ref()).filter(|_| !matches!(phase, Some("Succeeded" | "Failed")))
+    else {
+        return Vec::new();
+    };
+    let volumes = spec.volumes.iter().flatten();
+    let paths = Vec::from_iter(volumes.filter_map(|volume| volume.host_path.as_ref()));
+    let containers = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .chain(&spec.containers);
+    let images = Vec::from_iter(containers.filter_map(|container| container.image.as_deref()));
+    let has_image = |part: &str| images.iter().any(|image| image.contains(part));
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    let owner = owners.find(|owner| owner.controller == Some(true) && owner.kind != "Node");
+    let (kind, name) = match owner {
+        Some(owner) => (owner.kind.as_str(), owner.name.as_str()),
+        None => ("Pod", pod.metadata.name.as_deref().unwrap_or_default()),
+    };
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let notice = |code, message: String, remedy: String| {
+        let subject = format!("{kind} {namespace}/{name}");
+        Finding {
+            severity: Severity::Notice,
+            code,
+            message: format!("{subject} {message}"),
+            subject,
+            remedy,
+        }
+    };
+
+    let mut found = Vec::new();
+    if let Some((path, runtime)) = absent_runtime(&paths, phase == Some("Running")) {
+        let remedy = match NEED_MORE.iter().find(|(image, _)| has_image(image)) {
+            Some((_, instead)) => format!("it needs more than the CRI: {instead}"),
+            None => format!(
+                "if it can use a CRI socket, as Falco, Datadog and crictl can, give it {CRI_SOCKET} (docs/cri.md)"
+            ),
+        };
+        let message = format!("mounts {path:.200}, but Caravel runs no containers with {runtime}");
+        found.push(notice("addon-runtime-socket", message, remedy));
+    }
+    let configures_cni =
+        (paths.iter()).any(|source| Path::new(&source.path).ends_with("cni/net.d"));
+    let node = spec
+        .node_name
+        .as_ref()
+        .filter(|node| without_cni.contains(*node));
+    if let Some(node) = node.filter(|_| configures_cni && kind == "DaemonSet") {
+        let remedy = if CHAINED.into_iter().any(has_image) {
+            "set `pod-network: chained` on the nodes (docs/cni.md)"
+        } else {
+            "set `pod-network: cni` on the nodes if it is to be their network, or `chained` if it adds to the built-in one (docs/cni.md)"
+        };
+        let message = format!("installs a CNI plugin, but node {node} calls none");
+        found.push(notice("addon-cni-unused", message, remedy.to_owned()));
+    }
+    found
+}
+
+/// The first path that is a runtime's socket, and that runtime. Agents mount every socket that they know, so ours among them is enough.
+fn absent_runtime<'a>(
+    paths: &[&'a HostPathVolumeSource],
+    is_running: bool,
+) -> Option<(&'a str, &'static str)> {
+    let is_below = |source: &HostPathVolumeSource, base: &str| {
+        let path = Path::new(&source.path);
+        path.starts_with(base) || path.starts_with(format!("/var{base}"))
+    };
+    if paths.iter().any(|source| is_below(source, "/run/caravel")) {
+        return None;
+    }
+    paths.iter().find_map(|source| {
+        let (_, runtime) = RUNTIMES.iter().find(|(base, _)| is_below(source, base))?;
+        // The node has checked such a socket: the machine runs that daemon too, for builds perhaps.
+        let exists = is_running && source.type_.as_deref() == Some("Socket");
+        (!exists).then_some((source.path.as_str(), *runtime))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn add_ons_are_recognized_by_their_host_paths() {
+        let without_cni = BTreeSet::from(["builtin".to_owned()]);
+        for (paths, image, node, phase, remedy) in [
+            (
+                "/run/containerd/containerd.sock",
+                "falco",
+                "builtin",
+                "Running",
+                Some(CRI_SOCKET),
+            ),
+            (
+                "/var/run/crio/",
+                "agent",
+                "cni",
+                "Running",
+                Some(CRI_SOCKET),
+            ),
+            (
+                "/run/containerd /run/caravel/cri",
+                "falco",
+                "builtin",
+                "Running",
+                None,
+            ),
+            ("/run/containerd", "falco", "builtin", "Succeeded", None),
+            (
+                "/run/containerd/containerd.sock:Socket",
+                "ghcr.io/spegel-org/spegel",
+                "builtin",
+                "Pending",
+                Some("embedded-registry"),
+            ),
+            (
+                "/var/run/docker.sock:Socket",
+                "runner",
+                "builtin",
+                "Running",
+                None,
+            ),
+            (
+                "/run /var/lib/docker/containers /run/containerd-x",
+                "fluent-bit",
+                "builtin",
+                "Running",
+                None,
+            ),
+            (
+                "/opt/cni/bin /etc/cni/net.d/",
+                "calico/node",
+                "builtin",
+                "Running",
+                Some("`pod-network: cni`"),
+            ),
+            (
+                "/etc/cni/net.d",
+                "istio/install-cni",
+                "builtin",
+                "Running",
+                Some("`pod-network: chained`"),
+            ),
+            ("/etc/cni/net.d", "calico/node", "cni", "Running", None),
+        ] {
+            let volumes = paths.split(' ').map(|path| {
+                let (path, kind) = path.split_once(':').unwrap_or((path, ""));
+                json!({"name": "a", "hostPath": {"path": path, "type": kind}})
+            });
+            let owner = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "b", "uid": "1", "controller": true});
+            let pod = json!({
+                "metadata": {"namespace": "a", "name": "b-x", "ownerReferences": [owner]},
+                "spec": {"nodeName": node, "volumes": Vec::from_iter(volumes), "containers": [{"name": "a", "image": image}]},
+                "status": {"phase": phase},
+            });
+            let found = of_pod(&serde_json::from_value(pod).unwrap(), &without_cni);
+            assert_eq!(found.len(), usize::from(remedy.is_some()), "{paths}");
+            for (finding, remedy) in found.iter().zip(remedy) {
+                assert_eq!(finding.subject, "DaemonSet a/b");
+                assert!(finding.remedy.contains(remedy), "{finding:?}");
+            }
+        }
+    }
+}
