@@ -11,6 +11,7 @@ pub mod image;
 pub mod label_keys;
 pub mod normalise;
 pub mod placement;
+mod pod_level;
 pub mod probe;
 pub mod references;
 pub mod resize;
@@ -61,6 +62,7 @@ impl Strategy for Pod {
     fn prepare_create(&mut self) {
         label_keys::apply(self);
         let spec = self.spec.get_or_insert_default();
+        pod_level::requests_of_unlimited(spec);
         let gated = spec
             .scheduling_gates
             .as_ref()

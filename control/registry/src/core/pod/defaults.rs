@@ -27,16 +27,7 @@ pub fn pod(pod: &mut Pod) {
     {
         requests_from_limits(container);
     }
-    if let Some(resources) = &mut spec.resources
-        && let Some(limits) = &resources.limits
-    {
-        let requests = resources.requests.get_or_insert_default();
-        for (resource, limit) in limits {
-            requests
-                .entry(resource.clone())
-                .or_insert_with(|| limit.clone());
-        }
-    }
+    super::pod_level::requests_of_limited(spec);
     spec.enable_service_links.get_or_insert(true);
     if let Some(seconds @ ..0) = &mut spec.termination_grace_period_seconds {
         *seconds = 1;

@@ -1,0 +1,80 @@
+//! Defaults the requests in a pod's own `resources`, once that has limits: to what its containers request, or else to the limit.
+
+use caravel_pod::resources::{self, ResourceList};
+use k8s_openapi::api::core::v1::PodSpec;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use std::collections::BTreeMap;
+
+/// Of the resources that the pod limits. The containers' sum is capped, since a request above the limit would be refused.
+pub(super) fn requests_of_limited(spec: &mut PodSpec) {
+    let Some(limits) = spec.resources.as_ref().and_then(|it| it.limits.clone()) else {
+        return;
+    };
+    let (mut smaller, parsed) = (of_containers(spec), resources::read(Some(&limits)));
+    smaller.retain(|name, sum| parsed.get(name).is_some_and(|limit| *sum < *limit));
+    let mut defaults = limits;
+    defaults.extend(resources::written(&smaller));
+    fill(spec, defaults);
+}
+
+/// Of the others. Only a new pod gets these: an update must not add a field to the spec of a pod of an earlier release.
+pub(super) fn requests_of_unlimited(spec: &mut PodSpec) {
+    if !resources::limited(spec.resources.as_ref()).is_empty() {
+        fill(spec, resources::written(&of_containers(spec)));
+    }
+}
+
+/// Huge pages are left out, since their request must equal the limit.
+fn of_containers(spec: &PodSpec) -> ResourceList {
+    let mut sums = resources::requests(&PodSpec {
+        containers: spec.containers.clone(),
+        init_containers: spec.init_containers.clone(),
+        ..PodSpec::default()
+    });
+    sums.retain(|name, _| name == "cpu" || name == "memory");
+    sums
+}
+
+fn fill(spec: &mut PodSpec, mut defaults: BTreeMap<String, Quantity>) {
+    let requests = &mut spec.resources.get_or_insert_default().requests;
+    defaults.extend(requests.take().unwrap_or_default());
+    *requests = Some(defaults);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_missing_request_is_the_containers_sum_or_else_the_limit() {
+        let limits = json!({"limits": {"cpu": "1"}});
+        for (own, each, updated, created) in [
+            (&limits, json!({}), json!({"cpu": "1"}), None),
+            (&limits, json!({"cpu": "40m"}), json!({"cpu": "80m"}), None),
+            (&limits, json!({"cpu": "3"}), json!({"cpu": "1"}), None),
+            (
+                &limits,
+                json!({"memory": "40Mi"}),
+                json!({"cpu": "1"}),
+                Some(json!({"cpu": "1", "memory": "80Mi"})),
+            ),
+            (
+                &json!({"limits": {"cpu": "1"}, "requests": {"cpu": "500m"}}),
+                json!({"cpu": "40m"}),
+                json!({"cpu": "500m"}),
+                None,
+            ),
+            (&json!({}), json!({"cpu": "40m"}), json!(null), None),
+        ] {
+            let container = json!({"name": "c", "resources": {"requests": each}});
+            let spec = json!({"resources": own, "containers": [container, container]});
+            let mut spec: PodSpec = serde_json::from_value(spec).unwrap();
+            let requests = |spec: &PodSpec| json!(spec.resources.as_ref().unwrap().requests);
+            requests_of_limited(&mut spec);
+            assert_eq!(requests(&spec), updated, "{own} {each}");
+            requests_of_unlimited(&mut spec);
+            assert_eq!(requests(&spec), created.unwrap_or(updated), "{own} {each}");
+        }
+    }
+}
