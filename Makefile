@@ -23,7 +23,7 @@ help:
 	@echo "make sim    the quorum on simulated time, SEEDS=500 seeds of faults (minutes)"
 	@echo "make fuzz   mutated input for every parser, FUZZ_SECONDS=10 each"
 	@echo "make lint   formatting, lints, licences"
-	@echo "make conformance  Kubernetes' own suite: E2E_TEST=program E2E_IMAGES=directory FOCUS=pattern"
+	@echo "make conformance  Kubernetes' own suite: E2E_TEST=program E2E_IMAGES=directory FOCUS=pattern; VM=1 for its node tests on cgroup v2"
 	@echo "make bench  speed beside a peer measured in the same run"
 	@echo "make chaos  every fault under load, at length; ARGS='--kills 1000' for more"
 	@echo "make soak   churn with kills and reboots for MINUTES=60; fails if anything leaks. YEARS=10 instead moves the daemons' clocks"
@@ -97,8 +97,8 @@ lint:
 	@deploy/setup/install-packages lint
 	@tests/lint
 
-conformance: build
-	@tests/conformance/run
+conformance: build $(if $(VM),images)
+	@tests/conformance/$(if $(VM),vm,run)
 
 bench: build images
 	@tests/bench/run

@@ -1,8 +1,12 @@
-"""mirror.py PORT-FILE ARCHIVE...: a read-only registry of the images in docker archives. Writes its port to the file once it listens."""
+"""mirror.py PORT-FILE ARCHIVE...: a read-only registry of the images in docker archives. Writes its port to the file once it listens.
+
+MIRROR_PORT chooses the port.
+"""
 
 import hashlib
 import http.server
 import json
+import os
 import re
 import sys
 import tarfile
@@ -77,7 +81,7 @@ def main(port_file, *archives):
             for entry in json.load(tar.extractfile("manifest.json")):
                 for reference in entry["RepoTags"] or []:
                     images[tuple(reference.split("/", 1)[-1].rsplit(":", 1))] = path, entry
-    server = http.server.ThreadingHTTPServer(("", 0), Registry)
+    server = http.server.ThreadingHTTPServer(("", int(os.environ.get("MIRROR_PORT", 0))), Registry)
     with open(port_file, "w", encoding="utf-8") as file:
         print(server.server_port, file=file)
     server.serve_forever()
