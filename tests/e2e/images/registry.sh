@@ -96,8 +96,9 @@ watch_shows 30 ErrImageNeverPull k get pod stranger
 ok 'a private image is given only to pods whose credentials pulled it'
 
 image=private.test/team/tool:1
-shows UNKNOWN cri_on node-2 pull $image reader wrong
 cri_on node-2 pull $image reader secret
+# The imported copy has another manifest and the same ID.
+has "$(cri_on node-2 images busybox:1.36)" $image
 on_node_2() { k run "$1" --image=$image --image-pull-policy=Never --overrides="{\"spec\": {\"nodeName\": \"node-2\"$2}}" --command -- sleep 600; }
 on_node_2 same-login ', "imagePullSecrets": [{"name": "login"}]'
 on_node_2 no-login ''
