@@ -15,12 +15,12 @@ containerd_programs() {
 
 node_network() { nsenter --net="$lab/ns/node-1.net" "$@"; }
 
-small_lab() {
+small_lab() { # [OPTIONS]
   "$program" lab down --dir "$lab" > /dev/null 2>&1
-  IMAGES=$IMAGES/busybox.tar lab_up
+  IMAGES=$IMAGES/busybox.tar lab_up "$@"
 }
 
-start_pods() { # ours|peer HOST:PORT CA CERTIFICATE KEY
+start_pods() { # ours|ours-bridge|peer HOST:PORT CA CERTIFICATE KEY
   local cgroup
   cgroup=caravel-lab-$(sed -n 's/.*"id": "\(.*\)".*/\1/p' "$lab/lab.json")/node-1
   node_network python3 "$top/tests/bench/pod_start.py" "${@:2}" "$cgroup" >> "$work/$1-node"
@@ -30,6 +30,14 @@ measure_our_node() {
   small_lab && credentials || return
   kubectl wait --for=create serviceaccount/default --timeout=60s > /dev/null &&
     start_pods ours "${CARAVEL_SERVERS#https://}" "$work"/{ca,crt,key}
+}
+
+# With the peer's own CNI configuration, from tests/bench/kubelet-node.
+measure_our_node_with_bridge() {
+  small_lab --cni bridge && credentials || return
+  grep -A1 '^{"cniVersion"' "$top/tests/bench/kubelet-node" > "$lab/hosts/node-1/cni-conf/00-pods.conflist"
+  kubectl wait --for=create serviceaccount/default --timeout=60s > /dev/null &&
+    start_pods ours-bridge "${CARAVEL_SERVERS#https://}" "$work"/{ca,crt,key}
 }
 
 # The peer's node is a lab host that was rebooted without its daemon, so that `lab down` removes all that it leaves.
@@ -56,6 +64,7 @@ bench_kubelet() {
     cut -d' ' -f3); here a ratio above 1 means that Caravel is better"
   for _ in $(rounds); do
     measure_our_node || return
+    [[ ! -x /usr/lib/cni/bridge ]] || measure_our_node_with_bridge || return
     measure_kubelet
     status=$?
     stop_control_plane
@@ -66,4 +75,8 @@ bench_kubelet() {
   versus '50 pods, first POST -> all Running, ms' node burst_ms '' less 10
   versus 'PSS of the node per pod, MiB' node pod_mib '' less 10
   versus 'PSS of the node with 56 pods, MiB' node node_mib '' less -
+  [[ -s $work/ours-bridge-node && -s $work/peer-node ]] || return 0
+  cp "$work/ours-bridge-node" "$work/ours-cni" && cp "$work/peer-node" "$work/peer-cni"
+  versus 'with the CNI plugin bridge: one pod, ms' cni one_ms '' less 5
+  versus '  50 pods, ms' cni burst_ms '' less -
 }
