@@ -22,19 +22,24 @@ const RESUMABLE: Duration = Duration::from_secs(3600);
 impl ImageStore {
     /// Deletes everything that belongs to no image with a name; the layer directories `in_use` stay. Bytes freed.
     pub fn gc(&self, in_use: &BTreeSet<PathBuf>) -> Result<u64, StoreError> {
+        Ok(self.try_gc(in_use)?.unwrap_or(0))
+    }
+
+    /// As [`Self::gc`], but `None` if it did nothing because the store is busy.
+    pub fn try_gc(&self, in_use: &BTreeSet<PathBuf>) -> Result<Option<u64>, StoreError> {
         self.collect(Some(in_use))
     }
 
     /// Deletes abandoned downloads, half-unpacked layers and the blobs of unpacked ones, but no complete layer. Bytes freed.
     pub fn collect_leftovers(&self) -> Result<u64, StoreError> {
-        self.collect(None)
+        Ok(self.collect(None)?.unwrap_or(0))
     }
 
-    fn collect(&self, in_use: Option<&BTreeSet<PathBuf>>) -> Result<u64, StoreError> {
+    fn collect(&self, in_use: Option<&BTreeSet<PathBuf>>) -> Result<Option<u64>, StoreError> {
         let store = &self.inner;
         // An archive is being imported just now: next time.
         let Some(_alone) = store.lock(USERS, FlockOperation::NonBlockingLockExclusive)? else {
-            return Ok(0);
+            return Ok(None);
         };
         // Before the index is read: a pull names its image before it ends its lease.
         let lease = store.lease()?;
@@ -105,7 +110,7 @@ impl ImageStore {
                 freed += delete(record.path())?;
             }
         }
-        Ok(freed)
+        Ok(Some(freed))
     }
 }
 

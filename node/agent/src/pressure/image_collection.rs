@@ -11,6 +11,7 @@ use std::time::Duration;
 use caravel_images::Image;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
 use crate::context::NodeContext;
@@ -23,6 +24,8 @@ use crate::spawn::blocking;
 const PERIOD: Duration = Duration::from_secs(300);
 /// An image stays at least this long after it came.
 const MIN_AGE: SignedDuration = SignedDuration::from_secs(120);
+/// Between attempts to free layers while the store is busy.
+const RETRY: Duration = Duration::from_secs(5);
 
 /// Percent of the image file system in use: above `high` images are taken away until it is `low`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +135,12 @@ impl Records {
 
 /// Shared by the periodic collection and the eviction manager.
 #[derive(Default)]
-pub(crate) struct Collector(tokio::sync::Mutex<Records>);
+pub(crate) struct Collector {
+    /// Held for the whole of a collection.
+    records: Mutex<Records>,
+    /// An image has lost its names, and its layers are yet to be freed.
+    removed: Arc<Notify>,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RemovalError {
@@ -147,33 +155,57 @@ pub(crate) enum RemovalError {
 }
 
 impl Collector {
-    /// Deletes one image with all its names, unless it is in use or pinned. Layers that are mounted stay.
+    /// Removes all names of one image, unless it is in use or pinned. Waits for no collection: [`keep`] frees the layers.
     pub async fn remove(&self, context: &NodeContext, image: Image) -> Result<(), RemovalError> {
         if !context.pods.are_known() {
             return Err(RemovalError::PodsUnknown);
         }
-        let _alone = self.0.lock().await;
         let usage = Usage::read(context).await.map_err(RemovalError::Failed)?;
         if usage.named.contains(&image.id) {
             return Err(RemovalError::InUse);
         }
         let store = context.images.clone();
+        let removed = self.removed.clone();
+        // This runs to its end even if the call is cancelled.
         blocking(move || {
             if store.pinned().contains(&image.id) {
                 return Err(RemovalError::Pinned);
             }
-            let removed =
+            let result =
                 (image.references.iter()).try_for_each(|name| store.remove(name).map(drop));
-            let collected = removed.and_then(|()| store.gc(&usage.layers).map(drop));
-            collected.map_err(|error| RemovalError::Failed(error.to_string()))
+            removed.notify_one();
+            result.map_err(|error| RemovalError::Failed(error.to_string()))
         })
         .await
+    }
+
+    /// Never returns. Removals that come during one collection share the next.
+    async fn free_removed(&self, context: &NodeContext) {
+        loop {
+            self.removed.notified().await;
+            match self.free_layers(context).await {
+                Ok(Some(freed)) => tracing::info!(freed, "layers of removed images freed"),
+                Ok(None) => {
+                    tokio::time::sleep(RETRY).await;
+                    self.removed.notify_one();
+                }
+                Err(message) => tracing::warn!(message, "layers of removed images not freed"),
+            }
+        }
+    }
+
+    /// Bytes freed, or `None` if the store is busy. Layers that are mounted stay.
+    async fn free_layers(&self, context: &NodeContext) -> Result<Option<u64>, String> {
+        let _alone = self.records.lock().await;
+        let usage = Usage::read(context).await?;
+        let store = context.images.clone();
+        blocking(move || store.try_gc(&usage.layers).map_err(|e| e.to_string())).await
     }
 
     /// Deletes every image that may be collected, however full the disk is.
     pub async fn delete_unused(&self, context: &NodeContext) {
         let everything = ImageThresholds { high: 0, low: 0 };
-        if let Err(message) = once(context, &mut *self.0.lock().await, everything).await {
+        if let Err(message) = once(context, &mut *self.records.lock().await, everything).await {
             tracing::warn!(message, "images not collected");
         }
     }
@@ -181,6 +213,13 @@ impl Collector {
 
 /// Until the daemon ends.
 pub(crate) async fn keep(context: Arc<NodeContext>, collector: Arc<Collector>) {
+    tokio::select! {
+        () = collect_periodically(&context, &collector) => {}
+        () = collector.free_removed(&context) => {}
+    }
+}
+
+async fn collect_periodically(context: &NodeContext, collector: &Collector) {
     // Not at once: the pods of this node are not known yet.
     let mut tick = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
     loop {
@@ -193,7 +232,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, collector: Arc<Collector>) {
             tracing::warn!(%error, "leftovers of image pulls not collected");
         }
         let limits = context.config.image_thresholds;
-        match once(&context, &mut *collector.0.lock().await, limits).await {
+        match once(context, &mut *collector.records.lock().await, limits).await {
             Ok(None) => {}
             Ok(Some(shortfall)) => {
                 context
