@@ -19,7 +19,7 @@ use crate::server::commands::{self, Work};
 use crate::server::forwarding;
 use url::Urls;
 
-/// `ExecSync` keeps so many bytes of stdout, and of stderr.
+/// `ExecSync` fails if stdout or stderr has more bytes.
 const MAX_OUTPUT: u64 = 4 << 20;
 /// Further calls of `ExecSync` wait.
 const MAX_COMMANDS: usize = 8;
@@ -145,26 +145,46 @@ impl Streams {
             let session = self.runtime.exec(id, spec).await?;
             let (stdout, stderr, exit) =
                 tokio::join!(head(session.stdout), head(session.stderr), session.exit);
-            Ok(cri::ExecSyncResponse {
-                stdout,
-                stderr,
-                exit_code: exit?,
-            })
+            Ok((stdout, stderr, exit?))
         };
         let limit = match u64::try_from(request.timeout_seconds) {
             Ok(seconds @ 1..) => Duration::from_secs(seconds),
             _ => Duration::MAX,
         };
         let result = tokio::time::timeout(limit, run).await;
-        (result.unwrap_or(Err(RuntimeError::Timeout(limit)))).map_err(inventory::status)
+        let result = result.unwrap_or(Err(RuntimeError::Timeout(limit)));
+        let (stdout, stderr, exit_code) = result.map_err(inventory::status)?;
+        response(stdout, stderr, exit_code)
     }
 }
 
-/// Reads to the end, and keeps the beginning.
+/// A client could not tell truncated output from complete output.
+fn response(
+    stdout: Vec<u8>,
+    stderr: Vec<u8>,
+    exit_code: i32,
+) -> Result<cri::ExecSyncResponse, Status> {
+    if stdout.len().max(stderr.len()) as u64 > MAX_OUTPUT {
+        return Err(Status::resource_exhausted(format!(
+            "the command exited with code {exit_code}, but wrote more than {} MiB to stdout or stderr: use Exec",
+            MAX_OUTPUT >> 20
+        )));
+    }
+    Ok(cri::ExecSyncResponse {
+        stdout,
+        stderr,
+        exit_code,
+    })
+}
+
+/// Reads to the end, and keeps at most one byte more than the limit.
 async fn head(output: Option<Output>) -> Vec<u8> {
     let mut bytes = Vec::new();
     if let Some(mut output) = output {
-        let _ = (&mut output).take(MAX_OUTPUT).read_to_end(&mut bytes).await;
+        let _ = (&mut output)
+            .take(MAX_OUTPUT + 1)
+            .read_to_end(&mut bytes)
+            .await;
         let _ = tokio::io::copy(&mut output, &mut tokio::io::sink()).await;
     }
     bytes
@@ -204,6 +224,20 @@ fn relay(output: &mut Option<Output>) -> impl Future<Output = Result<(), Runtime
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn exec_sync_returns_all_output_or_an_error() {
+        let output = |length| head(Some(Box::new(tokio::io::repeat(0).take(length))));
+        for (stdout, stderr, expected) in [
+            (MAX_OUTPUT, MAX_OUTPUT, Ok(MAX_OUTPUT)),
+            (MAX_OUTPUT + 1, 0, Err(tonic::Code::ResourceExhausted)),
+            (0, 2 * MAX_OUTPUT, Err(tonic::Code::ResourceExhausted)),
+        ] {
+            let result = response(output(stdout).await, output(stderr).await, 0);
+            let length = result.map(|response| response.stdout.len() as u64);
+            assert_eq!(length.map_err(|status| status.code()), expected);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn an_attached_cri_client_that_never_reads_is_cut_off() {

@@ -1,5 +1,6 @@
 //! Streaming URLs. Each has a loopback port of its own, which closes when the URL is used or expires, so an idle node listens on none.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use caravel_kubelet::cri::StreamUrl;
 use futures::StreamExt as _;
+use futures::future::abortable;
 use futures::stream::FuturesUnordered;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -27,9 +29,10 @@ use crate::spawn;
 const MAX_STREAMS: usize = 128;
 /// As in containerd.
 const LIFETIME: Duration = Duration::from_secs(60);
-/// Connections to one URL's port that have not sent their request, and their time for that. Any user of the machine can open them.
-const MAX_WAITING: usize = 4;
-const HEADERS: Duration = Duration::from_secs(5);
+/// Connections to one URL's port that have not sent their request, and their time for that. Any user of the machine can open them,
+/// so a further one closes the oldest.
+const MAX_WAITING: usize = 16;
+const HEADERS: Duration = Duration::from_secs(30);
 
 pub(super) struct Urls {
     permits: Arc<Semaphore>,
@@ -104,16 +107,25 @@ async fn serve_once(
         .header_read_timeout(HEADERS)
         .max_buf_size(16 << 10);
     let mut connections = FuturesUnordered::new();
+    let mut by_age = VecDeque::new();
     let mut expiry = std::pin::pin!(tokio::time::sleep(LIFETIME));
     loop {
         tokio::select! {
+            // A request that has arrived is served before its connection can be displaced.
+            biased;
             () = &mut expiry => return,
             () = used.notified() => break,
             Some(_) = connections.next() => {}
-            accepted = listener.accept(), if connections.len() < MAX_WAITING => match accepted {
+            accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => {
                     let _ = stream.set_nodelay(true);
-                    connections.push(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
+                    let connection = http.serve_connection(TokioIo::new(stream), service);
+                    let (connection, handle) = abortable(connection.with_upgrades());
+                    connections.push(connection);
+                    by_age.push_back(handle);
+                    if by_age.len() > MAX_WAITING && let Some(oldest) = by_age.pop_front() {
+                        oldest.abort();
+                    }
                 }
                 Err(error) => return tracing::warn!(%error, "accepting a CRI client's stream"),
             },
@@ -137,7 +149,10 @@ mod tests {
 
     async fn status_of(url: &str) -> io::Result<String> {
         let (address, path) = url.trim_start_matches("http://").split_once('/').unwrap();
-        let mut stream = TcpStream::connect(address).await?;
+        status_on(TcpStream::connect(address).await?, path).await
+    }
+
+    async fn status_on(mut stream: TcpStream, path: &str) -> io::Result<String> {
         let request = format!("GET /{path} HTTP/1.1\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
         let mut line = [0; 12];
@@ -152,6 +167,19 @@ mod tests {
         assert_eq!(status_of(&url[..url.len() - 1]).await.unwrap(), "404");
         assert_eq!(status_of(&url).await.unwrap(), "200");
         assert_ne!(status_of(&url).await.unwrap_or_default(), "200");
+    }
+
+    #[tokio::test]
+    async fn the_oldest_idle_connection_to_a_streaming_url_makes_way() {
+        let urls = Urls::default();
+        let url = offer(&urls).unwrap().url;
+        let (address, path) = url.trim_start_matches("http://").split_once('/').unwrap();
+        let mut idle = Vec::new();
+        for _ in 0..=MAX_WAITING {
+            idle.push(TcpStream::connect(address).await.unwrap());
+        }
+        assert_eq!(idle.remove(0).read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(status_on(idle.remove(0), path).await.unwrap(), "200");
     }
 
     #[tokio::test(start_paused = true)]
