@@ -93,6 +93,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// Undoes `create_sandbox`; Ok when there is none. All containers must have been removed.
     async fn remove_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError>;
     async fn sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError>;
+    /// One of [`Self::sandboxes`].
+    async fn sandbox_of(&self, pod_uid: &str) -> Result<Option<Sandbox>, RuntimeError> {
+        let mut all = self.sandboxes().await?.into_iter();
+        Ok(all.find(|sandbox| sandbox.spec.pod_uid == pod_uid))
+    }
 
     /// Creates and starts; returns once the process runs, or with why it could not.
     async fn start(&self, spec: ContainerSpec) -> Result<Started, RuntimeError>;

@@ -375,6 +375,13 @@ impl Runtime for Shims {
         Ok(())
     }
 
+    async fn sandbox_of(&self, pod_uid: &str) -> Result<Option<Sandbox>, RuntimeError> {
+        match self.sandbox(pod_uid) {
+            Err(RuntimeError::NoSandbox(_)) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
     async fn sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError> {
         let mut list = Vec::new();
         for name in names(&self.paths.sandboxes())? {

@@ -62,7 +62,7 @@ impl Subscription {
             self.due.extend(self.tracker.apply(transition));
         };
         let ids = self.tracker.containers_of(&event.pod);
-        let snapshot = inventory::with_containers(&self.context, &ids).await?;
+        let snapshot = inventory::only(&self.context, Some(&event.pod), &ids).await?;
         // Its exit may have overtaken its start.
         let has_exited =
             (snapshot.container(&event.id)).is_ok_and(|found| !found.state.is_running());

@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::inventory::READERS;
 use crate::context::NodeContext;
 use crate::pressure::image_collection::{Collector, RemovalError};
 use crate::server::stats::walks::Walks;
@@ -59,6 +60,7 @@ impl ImageService for Images {
         &self,
         request: Request<cri::ListImagesRequest>,
     ) -> Reply<cri::ListImagesResponse> {
+        let _turn = READERS.acquire().await;
         let filter = request.into_inner().filter.unwrap_or_default();
         let found = if (filter.image.as_ref()).is_some_and(|spec| !spec.image.is_empty()) {
             Vec::from_iter(self.find(filter)?)
@@ -76,6 +78,7 @@ impl ImageService for Images {
         &self,
         request: Request<ImageRequest>,
     ) -> Reply<cri::ImageStatusResponse> {
+        let _turn = READERS.acquire().await;
         let store = &self.context.images;
         let verbose = request.get_ref().verbose;
         let mut response = cri::ImageStatusResponse::default();
@@ -119,6 +122,7 @@ impl ImageService for Images {
     }
 
     async fn remove_image(&self, request: Request<ImageRequest>) -> Reply<Empty> {
+        let _turn = READERS.acquire().await;
         if let Some(found) = self.find(request.into_inner())? {
             let removed = self.collector.remove(&self.context, found).await;
             removed.map_err(|error| match error {
@@ -142,6 +146,7 @@ impl ImageService for Images {
         let used = match self.walks.size("", Instant::now() + PATIENCE, walk).await {
             Some(used) => used,
             None => {
+                let _turn = READERS.acquire().await;
                 let images = store.list().map_err(failed)?;
                 let bytes = images
                     .iter()

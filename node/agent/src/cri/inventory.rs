@@ -2,7 +2,7 @@
 //!
 //! The runtime is the source, so that `crictl` works while no API server does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::pod::observed::label;
 use crate::pod::order;
 
 /// Clients take turns, and leave the daemon's other threads to pods.
-static READERS: Semaphore = Semaphore::const_new(2);
+pub(super) static READERS: Semaphore = Semaphore::const_new(2);
 const ID_DIGITS: usize = 64;
 
 type Labels = BTreeMap<String, String>;
@@ -41,12 +41,14 @@ pub(super) fn is_whole_id(id: &str) -> bool {
 pub(super) async fn all(context: &NodeContext) -> Result<Snapshot, Status> {
     let _turn = READERS.acquire().await;
     let containers = context.runtime.list().await.map_err(status)?;
-    assemble(context, containers).await
+    let sandboxes = context.runtime.sandboxes().await.map_err(status)?;
+    Ok(assemble(context, sandboxes, containers))
 }
 
-/// Every sandbox, and those of the containers that exist.
-pub(super) async fn with_containers(
+/// Those of the containers that exist, their sandboxes, and the sandbox of `pod`.
+pub(super) async fn only(
     context: &NodeContext,
+    pod: Option<&str>,
     ids: &[String],
 ) -> Result<Snapshot, Status> {
     let _turn = READERS.acquire().await;
@@ -54,24 +56,43 @@ pub(super) async fn with_containers(
     for id in ids {
         containers.extend(context.runtime.container(id).await.map_err(status)?);
     }
-    assemble(context, containers).await
+    let of_containers = containers.iter().map(|found| found.spec.pod_uid.as_str());
+    let pods: BTreeSet<&str> = of_containers.chain(pod).collect();
+    let mut sandboxes = Vec::new();
+    for uid in pods {
+        sandboxes.extend(context.runtime.sandbox_of(uid).await.map_err(status)?);
+    }
+    Ok(assemble(context, sandboxes, containers))
+}
+
+/// Enough to find one sandbox, perhaps without its containers.
+pub(super) async fn for_sandbox(context: &NodeContext, prefix: &str) -> Result<Snapshot, Status> {
+    let mut pods = context.pods.list().into_iter();
+    if let Some(view) = pods.find(|view| sandbox_id(&view.uid) == prefix) {
+        let snapshot = only(context, Some(view.uid.as_str()), &[]).await?;
+        if !snapshot.sandboxes.is_empty() {
+            return Ok(snapshot);
+        }
+    }
+    all(context).await
 }
 
 /// Enough to find one container. Agents inspect each by its whole ID, which must not read all the others.
 pub(super) async fn for_container(context: &NodeContext, prefix: &str) -> Result<Snapshot, Status> {
     if is_whole_id(prefix) {
-        with_containers(context, &[prefix.to_owned()]).await
+        only(context, None, &[prefix.to_owned()]).await
     } else {
         all(context).await
     }
 }
 
-async fn assemble(
+fn assemble(
     context: &NodeContext,
+    of_runtime: Vec<caravel_runtime::Sandbox>,
     found: Vec<caravel_runtime::Container>,
-) -> Result<Snapshot, Status> {
+) -> Snapshot {
     let mut sandboxes = BTreeMap::new();
-    for runtime in context.runtime.sandboxes().await.map_err(status)? {
+    for runtime in of_runtime {
         let described = Sandbox {
             created_at: runtime.created_at,
             runtime: Some(runtime.clone()),
@@ -127,10 +148,10 @@ async fn assemble(
             image_ref,
         });
     }
-    Ok(Snapshot {
+    Snapshot {
         sandboxes: sandboxes.into_values().collect(),
         containers,
-    })
+    }
 }
 
 fn sandbox(context: &NodeContext, uid: &str, labels: &Labels) -> Sandbox {

@@ -157,10 +157,11 @@ impl RuntimeService for Containers {
         request: Request<InspectRequest>,
     ) -> Reply<cri::PodSandboxStatusResponse> {
         let InspectRequest { id, verbose } = request.into_inner();
-        let mut snapshot = inventory::with_containers(&self.context, &[]).await?;
-        if verbose || !inventory::is_whole_id(&id) || snapshot.sandbox(&id).is_err() {
-            snapshot = inventory::all(&self.context).await?;
-        }
+        let snapshot = if verbose {
+            inventory::all(&self.context).await?
+        } else {
+            inventory::for_sandbox(&self.context, &id).await?
+        };
         let sandbox = snapshot.sandbox(&id)?;
         let info = verbose.then(|| {
             let logs = inventory::log_directory(&self.context, sandbox);
@@ -315,7 +316,7 @@ impl RuntimeService for Containers {
 
     async fn port_forward(&self, request: Request<cri::PortForwardRequest>) -> Reply<StreamUrl> {
         let request = request.into_inner();
-        let snapshot = inventory::all(&self.context).await?;
+        let snapshot = inventory::for_sandbox(&self.context, &request.id).await?;
         let sandbox = snapshot.ready_sandbox(&request.id)?;
         (self.streams.port_forward(sandbox, &request.ports)).map(Response::new)
     }

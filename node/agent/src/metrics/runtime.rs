@@ -137,6 +137,10 @@ impl Runtime for Measured {
         offload(self.0.user(id)).await
     }
 
+    async fn sandbox_of(&self, pod_uid: &str) -> Result<Option<Sandbox>, RuntimeError> {
+        offload(self.0.sandbox_of(pod_uid)).await
+    }
+
     async fn container(&self, id: &str) -> Result<Option<Container>, RuntimeError> {
         offload(self.0.container(id)).await
     }
