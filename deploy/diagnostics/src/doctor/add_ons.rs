@@ -127,7 +127,7 @@ fn of_pod(pod: &Pod, without_cni: &BTreeSet<String>) -> Vec<Finding> {
         let remedy = match NEED_MORE.iter().find(|(image, _)| has_image(image)) {
             Some((_, instead)) => format!("it needs more than the CRI: {instead}"),
             None => format!(
-                "if it can use a CRI socket, as Falco, Datadog and crictl can, give it {CRI_SOCKET} (docs/cri.md)"
+                "if it can use a CRI socket, as Falco, Datadog and crictl can, give it {CRI_SOCKET} by mounting the directory /run/caravel/cri (docs/cri.md)"
             ),
         };
         let message = format!("mounts {path:.200}, but Caravel runs no containers with {runtime}");

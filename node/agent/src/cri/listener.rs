@@ -4,7 +4,8 @@ use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::os::unix::net;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -41,6 +43,9 @@ const SEND_BUFFER: usize = 32 << 10;
 /// A connection is pinged after this much silence, and closed if it then stays silent as long.
 const PING: Duration = Duration::from_secs(60);
 
+/// The agent runs again in this process after a certificate renewal or an address change. Pods that mount the socket's file keep it.
+static BOUND: Mutex<Option<(PathBuf, net::UnixListener)>> = Mutex::new(None);
+
 #[derive(Clone)]
 struct Services {
     runtime: RuntimeServiceServer<Containers>,
@@ -50,7 +55,7 @@ struct Services {
 /// A failure is logged: the node runs pods without the socket.
 pub(crate) async fn serve(context: Arc<NodeContext>, feed: Feed, collector: Arc<Collector>) {
     let path = context.config.run_dir.join(SOCKET);
-    let listener = match caravel_threads::blocking(|| bind(&path)) {
+    let listener = match caravel_threads::blocking(|| listen(&path)) {
         Ok(listener) => listener,
         Err(error) => {
             return tracing::error!(%error, socket = %path.display(), "cannot serve the CRI");
@@ -88,13 +93,24 @@ pub(crate) async fn serve(context: Arc<NodeContext>, feed: Feed, collector: Arc<
     }
 }
 
-fn bind(path: &Path) -> io::Result<UnixListener> {
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    let mut bound = BOUND.lock();
+    let listener = match bound.take() {
+        Some((earlier, listener)) if earlier == path && path.exists() => listener,
+        _ => bind(path)?,
+    };
+    *bound = Some((path.to_owned(), listener.try_clone()?));
+    UnixListener::from_std(listener)
+}
+
+fn bind(path: &Path) -> io::Result<net::UnixListener> {
     let directory = path.parent().unwrap_or(path);
     fs::create_dir_all(directory)?;
     fs::set_permissions(directory, Permissions::from_mode(0o700))?;
     // A `hostPath` volume may have put a directory there.
     let _ = fs::remove_file(path).or_else(|_| fs::remove_dir(path));
-    let listener = UnixListener::bind(path)?;
+    let listener = net::UnixListener::bind(path)?;
+    listener.set_nonblocking(true)?;
     fs::set_permissions(path, Permissions::from_mode(0o600))?;
     Ok(listener)
 }
