@@ -54,7 +54,7 @@ pub struct NodeConfig {
     /// Where pods reach whichever API server is ready: an address of this machine alone.
     pub api_for_pods: SocketAddr,
     pub residents: crate::Residents,
-    pub cni: crate::CniConfig,
+    pub cni: CniConfig,
     /// Name of the bridge that pods hang on, at most 15 bytes.
     pub bridge: String,
     /// The most; the node's link and its tunnel may need less.
@@ -92,6 +92,20 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Whether a plugin takes the place of the built-in network.
+    pub(crate) fn has_plugin_network(&self) -> bool {
+        self.cni.mode == NetworkMode::Cni
+    }
+
+    /// The address of cluster DNS in pods' `resolv.conf`.
+    pub(crate) fn nameserver(&self) -> IpAddr {
+        if self.cni.services {
+            self.cluster_dns
+        } else {
+            caravel_network::plugin::dns_alias(self.cluster_dns)
+        }
+    }
+
     pub fn node_ips(&self) -> impl Iterator<Item = IpAddr> + use<> {
         std::iter::once(self.node_ip).chain(self.second_ip)
     }
@@ -105,6 +119,24 @@ impl NodeConfig {
     pub(crate) fn address_dir(&self) -> PathBuf {
         self.data_dir.join("network")
     }
+}
+
+/// Who connects pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NetworkMode {
+    Builtin,
+    /// The built-in network, and then plugins.
+    Chained,
+    Cni,
+}
+
+#[derive(Clone, Debug)]
+pub struct CniConfig {
+    pub mode: NetworkMode,
+    pub plugins: caravel_cni::Settings,
+    /// Whether the node implements them, or leaves them to a plugin.
+    pub services: bool,
+    pub network_policy: bool,
 }
 
 /// Where the manifests of static pods are.

@@ -28,9 +28,8 @@ mod spawn;
 mod status;
 
 pub use admission::Sysctls;
-pub use config::{Manifests, NodeConfig};
+pub use config::{CniConfig, Manifests, NetworkMode, NodeConfig};
 pub use machine::drain::Drain;
-pub use machine::network::cni::{CniConfig, NetworkMode};
 pub use machine::permissions::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, close_directories};
 pub use machine::residents::Residents;
 pub use machine::rotation;

@@ -4,22 +4,18 @@
 
 use std::fs;
 use std::io;
-use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use crate::config::{BUILTIN as NAME, BUILTIN_FILE as FILE};
 use crate::config::{VERSIONS, rank};
+pub use crate::record::Link;
 use crate::record::Record;
 use crate::{CniError, INTERFACE, Settings, failed};
 
-/// Of the plugin and of its network.
-pub const NAME: &str = "caravel";
-/// Sorts before the files of other networks, so that installers choose it even where those are left over.
-pub const FILE: &str = "00-caravel.conflist";
 /// The hidden command of the program that the plugin runs.
 pub const COMMAND: &str = "cni-plugin";
 /// Earlier versions cannot be chained.
@@ -33,15 +29,6 @@ const LIST: &str = r#"{
   ]
 }
 "#;
-
-/// A pod's connection to the bridge.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Link {
-    pub host_interface: String,
-    /// Each with its gateway.
-    pub addresses: Vec<(IpAddr, IpAddr)>,
-}
 
 /// Writes the configuration unless it exists: others append their plugins to it.
 pub fn install_config(settings: &Settings) -> Result<(), CniError> {

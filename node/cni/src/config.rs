@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::builtin;
-
+/// Of the built-in network and of its plugin.
+pub const BUILTIN: &str = "caravel";
+/// Sorts before the files of other networks, so that installers choose it even where those are left over.
+pub const BUILTIN_FILE: &str = "00-caravel.conflist";
 /// In ascending order.
 pub(crate) const VERSIONS: [&str; 7] = [
     "0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0",
@@ -49,9 +51,9 @@ impl Network {
 
     /// Multus names its default network by a path, or by the network's name.
     fn uses_builtin(&self) -> bool {
-        self.has_plugin(builtin::NAME)
+        self.has_plugin(BUILTIN)
             || self.has_field(&|key, text| {
-                key == "clusterNetwork" && (text == builtin::NAME || text.ends_with(builtin::FILE))
+                key == "clusterNetwork" && (text == BUILTIN || text.ends_with(BUILTIN_FILE))
             })
     }
 
@@ -104,10 +106,9 @@ pub fn first(directory: &Path) -> Result<Network, ConfigError> {
 
 /// The first other file that builds on the built-in network, or else the node's own. Files of other networks are ignored.
 pub fn chained(directory: &Path) -> Result<Network, ConfigError> {
-    let own = directory.join(builtin::FILE);
+    let own = directory.join(BUILTIN_FILE);
     for path in files(directory, &["conf", "conflist", "json"])? {
-        let names_builtin =
-            |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(builtin::NAME);
+        let names_builtin = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(BUILTIN);
         if path != own && read(&path).is_ok_and(names_builtin) {
             let network = load(&path)?;
             if network.uses_builtin() {
@@ -117,7 +118,7 @@ pub fn chained(directory: &Path) -> Result<Network, ConfigError> {
     }
     let network = load(&own)?;
     if !network.uses_builtin() {
-        let reason = format!("it lacks the plugin {:?}", builtin::NAME);
+        let reason = format!("it lacks the plugin {:?}", BUILTIN);
         return Err(ConfigError::Invalid { path: own, reason });
     }
     Ok(network)

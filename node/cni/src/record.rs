@@ -9,7 +9,16 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::{CniError, Network, builtin, failed};
+use crate::{CniError, Network, failed};
+
+/// A pod's connection to the built-in network's bridge.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Link {
+    pub host_interface: String,
+    /// Each with its gateway.
+    pub addresses: Vec<(IpAddr, IpAddr)>,
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -24,7 +33,7 @@ pub(crate) struct Record {
     pub network: Network,
     pub bin_dirs: Vec<PathBuf>,
     pub capabilities: Map<String, Value>,
-    pub builtin: Option<builtin::Link>,
+    pub builtin: Option<Link>,
     /// `None` until the ADD has succeeded.
     pub result: Option<Value>,
     pub addresses: Vec<IpAddr>,

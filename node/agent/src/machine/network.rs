@@ -7,6 +7,7 @@ pub(crate) mod announcements;
 mod busy_ports;
 pub(crate) mod changes;
 pub(crate) mod cni;
+pub(crate) mod datapath;
 pub(crate) mod encryption;
 pub(crate) mod facts;
 mod guard;

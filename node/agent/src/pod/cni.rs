@@ -5,20 +5,20 @@ use std::path::Path;
 
 use caravel_api::ObjectMetaExt;
 use caravel_api::quantity::Quantity;
+use caravel_cni::Request;
 use caravel_cni::builtin::Link;
-use caravel_cni::{INTERFACE, Request};
 use caravel_net::{Cidrs, ResolvConf};
-use caravel_network::plugin::{self, Datapath};
 use caravel_network::{Attached, PodNetwork, ipam};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value, json};
 
+use crate::NetworkMode;
 use crate::container::hosts;
 use crate::context::NodeContext;
 use crate::machine::health::Part;
 use crate::machine::network::cni::{self, PORT_MAPPINGS};
+use crate::machine::network::datapath;
 use crate::status::events::Kind;
-use crate::{NetworkMode, NodeConfig};
 
 /// Begins each result of `wait_reason`.
 pub(super) const NOT_READY: &str = "network is not ready: container runtime";
@@ -55,7 +55,7 @@ pub(super) async fn attach(
         let addresses = add(context, pod, (netns, cgroup), None).await?;
         let attached = cni::attached(&addresses, context.config.cluster_cidr)
             .ok_or("the plugins returned no address")?;
-        check_datapath(context, pod, netns).await?;
+        datapath::check(context, pod, netns).await?;
         if let Some(ip) = addresses
             .iter()
             .find(|ip| !context.config.cluster_cidr.contains(**ip))
@@ -163,52 +163,12 @@ async fn add(
             .capabilities
             .extend(limits.map(|limits| ("bandwidth".to_owned(), limits)));
     }
-    if context.config.cni.network_policy
-        && request.builtin.is_none()
-        && network.has_plugin("cilium-cni")
-    {
-        return Err(unenforceable("Cilium forwards packets"));
-    }
+    datapath::admit(&context.config, &network)?;
     context
         .cni
         .add(network, request)
         .await
         .map_err(|error| failed(&error))
-}
-
-fn unenforceable(cause: &str) -> String {
-    format!(
-        "{cause} past the node's packet rules, so the built-in NetworkPolicy cannot be enforced. Set `disable-network-policy: true` on the node to leave policies to the plugin"
-    )
-}
-
-/// The built-in Services and NetworkPolicy only see packets that pass the host's netfilter hooks.
-async fn check_datapath(context: &NodeContext, pod: &Pod, netns: &Path) -> Result<(), String> {
-    let NodeConfig {
-        cni, cluster_cidr, ..
-    } = &context.config;
-    if !cni.services && !cni.network_policy {
-        return Ok(());
-    }
-    match plugin::datapath(netns, INTERFACE)
-        .await
-        .map_err(|error| error.to_string())?
-    {
-        Datapath::Routed => Ok(()),
-        Datapath::Bridged => plugin::filter_bridges(*cluster_cidr)
-            .await
-            .map_err(|error| error.to_string()),
-        Datapath::Bypass if cni.network_policy => {
-            Err(unenforceable("the CNI plugin connects the pod"))
-        }
-        Datapath::Bypass => {
-            let message = "The CNI plugin connects the pod past the node's packet rules: it reaches Services and cluster DNS only if the plugin routes them to the node";
-            context
-                .events
-                .pod(pod, Kind::Warning, "ServicesBypassed", message);
-            Ok(())
-        }
-    }
 }
 
 fn capabilities(

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_cni::config::{self, ConfigError};
-use caravel_cni::{Network, Settings, builtin, netns};
+use caravel_cni::{Network, builtin, netns};
 use caravel_net::Cidrs;
 use caravel_network::Attached;
 use caravel_threads::blocking;
 use tokio::time::{Instant, sleep};
 
 use super::warnings::Warnings;
-use crate::NodeConfig;
 use crate::context::NodeContext;
 use crate::machine::health::{self, Part};
+use crate::{NetworkMode, NodeConfig};
 
 pub(crate) const PORT_MAPPINGS: &str = "portMappings";
 const NOT_READY: &str = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:Network plugin returns error:";
@@ -26,40 +26,6 @@ const FIRST_DELETE_RETRY: Duration = Duration::from_secs(5);
 const LONGEST_DELETE_RETRY: Duration = Duration::from_secs(60);
 const GC_PERIOD: Duration = Duration::from_secs(3600);
 const MAX_REPORTED: usize = 4;
-
-/// Who connects pods.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NetworkMode {
-    Builtin,
-    /// The built-in network, and then plugins.
-    Chained,
-    Cni,
-}
-
-#[derive(Clone, Debug)]
-pub struct CniConfig {
-    pub mode: NetworkMode,
-    pub plugins: Settings,
-    /// Whether the node implements them, or leaves them to a plugin.
-    pub services: bool,
-    pub network_policy: bool,
-}
-
-impl NodeConfig {
-    /// Whether a plugin takes the place of the built-in network.
-    pub(crate) fn has_plugin_network(&self) -> bool {
-        self.cni.mode == NetworkMode::Cni
-    }
-
-    /// The address of cluster DNS in pods' `resolv.conf`.
-    pub(crate) fn nameserver(&self) -> IpAddr {
-        if self.cni.services {
-            self.cluster_dns
-        } else {
-            caravel_network::plugin::dns_alias(self.cluster_dns)
-        }
-    }
-}
 
 impl NodeContext {
     /// The pod's primary address by the node's own records.
@@ -108,7 +74,11 @@ pub(crate) async fn start(context: Arc<NodeContext>) -> Option<impl Future<Outpu
     }
     Some(async move {
         if is_used {
-            tokio::join!(keep_checking(&context, warnings), keep_deleting(&context));
+            tokio::join!(
+                keep_checking(&context, warnings),
+                keep_deleting(&context),
+                Box::pin(super::datapath::keep(&context))
+            );
         } else {
             keep_deleting(&context).await;
         }

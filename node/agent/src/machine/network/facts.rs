@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use caravel_net::Cidrs;
 use caravel_network::encryption::Answers;
@@ -19,6 +20,8 @@ pub(crate) struct NetworkFacts {
     pub pod_ranges: watch::Sender<Option<Cidrs>>,
     /// The same on a CNI plugin's network, while the first address of each is this machine's.
     pub gateway_ranges: watch::Sender<Option<Cidrs>>,
+    /// A CNI plugin has put a pod on a Linux bridge.
+    pub has_plugin_bridge: AtomicBool,
     /// The ranges of cluster IPs.
     pub service_ranges: watch::Sender<BTreeSet<IpNet>>,
     /// Whether pod traffic between nodes takes WireGuard.
