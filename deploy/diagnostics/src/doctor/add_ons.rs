@@ -13,7 +13,7 @@ use std::time::Duration;
 const PAGE: u32 = 500;
 const WITHIN: Duration = Duration::from_secs(30);
 /// Only a node that calls CNI plugins has this annotation.
-const POD_NETWORK: &str = "network.caravel.io/pod-network";
+pub(super) const POD_NETWORK: &str = "network.caravel.io/pod-network";
 const CRI_SOCKET: &str = "/run/caravel/cri/cri.sock";
 /// The file or directory of each runtime's socket, also in other distributions.
 const RUNTIMES: [(&str, &str); 11] = [

@@ -1,6 +1,7 @@
 //! The path between each pair of nodes, as findings. Pure.
 
 use super::verdicts::{Observed, finding};
+use crate::doctor::add_ons::POD_NETWORK;
 use crate::doctor::findings::{Finding, Severity};
 use caravel_net::Family;
 use caravel_net::node::{self, Site};
@@ -22,7 +23,26 @@ impl Observed {
         peers.get(position)
     }
 
+    /// Whether a CNI plugin is the pod network of either node.
+    pub(super) fn has_plugin(&self, from: &str, to: &str) -> bool {
+        let mode = |name| {
+            self.nodes
+                .get(name)?
+                .metadata
+                .annotations
+                .as_ref()?
+                .get(POD_NETWORK)
+        };
+        [from, to]
+            .into_iter()
+            .filter_map(mode)
+            .any(|mode| mode == "cni")
+    }
+
     fn path(&self, from: &str, to: &str) -> String {
+        if self.has_plugin(from, to) {
+            return "by the CNI plugin".to_owned();
+        }
         if self.is_encrypted() {
             return match self
                 .peer(from, to)

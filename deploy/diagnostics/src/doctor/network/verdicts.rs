@@ -151,6 +151,7 @@ fn verdict(
     let is_encrypted = observed.is_encrypted() && from != to;
     let is_across_nat = from != to && (observed.tunnelled.iter()).any(|it| it == from || it == to);
     let (code, what, remedy) = match (kind, path) {
+        ("pod" | "mtu", _) if observed.has_plugin(from, to) => ("network-pods", "the CNI plugin's network loses packets between pods".into(), "see the plugin's logs, its MTU, and the ports that it needs between the nodes".into()),
         ("pod" | "node" | "nodeport", _) if is_across_nat && !is_encrypted => ("network-nat", "a node is behind NAT or a firewall, and pod traffic is lost".into(), "set `pod-encryption: wireguard` on the servers, and open their UDP port 51820".into()),
         // Behind NAT, a node's own address is not meant to be reachable.
         ("nodeport", _) if peer.is_some_and(|peer| peer.verified.is_empty()) => return None,
