@@ -43,6 +43,8 @@ struct Entry {
     /// Held while its plugins run.
     busy: Arc<tokio::sync::Mutex<()>>,
     retries: u32,
+    /// An earlier daemon has recorded it.
+    is_inherited: bool,
 }
 
 pub struct Attachments {
@@ -69,6 +71,7 @@ impl Attachments {
                     record,
                     busy: Arc::default(),
                     retries: 0,
+                    is_inherited: true,
                 },
             );
         }
@@ -145,10 +148,11 @@ impl Attachments {
                     .iter()
                     .all(|plugin| network.plugins.contains(plugin))
             };
-            if self
-                .find(|record| (record.uid == request.uid).then(|| is_repeated(record)))
-                .contains(&true)
-            {
+            // A DEL that fails after a reboot must not keep the node's pods down.
+            let blocks = |entry: &Entry| {
+                entry.record.uid == request.uid && !entry.is_inherited && is_repeated(&entry.record)
+            };
+            if self.entries.lock().values().any(blocks) {
                 return Err(CniError::Previous(Box::new(error)));
             }
         }
@@ -176,6 +180,7 @@ impl Attachments {
             record: record.clone(),
             busy: Arc::default(),
             retries: 0,
+            is_inherited: false,
         };
         self.entries.lock().insert(id.clone(), entry);
         let added = self.run_add(record, &request).await;

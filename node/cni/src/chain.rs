@@ -136,11 +136,19 @@ pub(crate) async fn delete(record: &Record, timeout: Duration) -> Vec<(Plugin, C
     let previous = Vec::from_iter(cached.map(|result| ("prevResult", result)));
     let mut failures = Vec::new();
     for plugin in record.network.plugins.iter().rev() {
-        if let Err(error) = operation.call(plugin, &previous).await {
-            failures.insert(0, (plugin.clone(), failure(plugin, "delete")(error)));
+        match operation.call(plugin, &previous).await {
+            Ok(_) => {}
+            Err(PluginError::Reported(message)) if is_gone(&message, record) => {}
+            Err(error) => failures.insert(0, (plugin.clone(), failure(plugin, "delete")(error))),
         }
     }
     failures
+}
+
+/// Some plugins fail a DEL that has nothing left to delete. containerd accepts these messages, so they do not get fixed.
+fn is_gone(message: &str, record: &Record) -> bool {
+    message.contains("not found")
+        || message.contains("no such file or directory") && !netns::exists(&record.netns)
 }
 
 pub(crate) async fn status(

@@ -49,6 +49,11 @@ impl Network {
         self.has_field(&|key, text| key == "type" && text == name)
     }
 
+    /// Whether the name or path of Multus's default network contains `word`.
+    pub fn delegates_to(&self, word: &str) -> bool {
+        self.has_field(&|key, text| key == "clusterNetwork" && text.contains(word))
+    }
+
     /// Multus names its default network by a path, or by the network's name.
     fn uses_builtin(&self) -> bool {
         self.has_plugin(BUILTIN)

@@ -181,6 +181,8 @@ pub(crate) fn kill_abandoned(container_id: &str) {
             .split(|byte| *byte == 0)
             .any(|variable| variable == mark.as_bytes())
         {
+            // A plugin leads its group, which includes a delegate that is just being started.
+            let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
     }

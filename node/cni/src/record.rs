@@ -63,6 +63,9 @@ impl Record {
                 Ok(record) if path == Self::path(directory, &record.container_id) => {
                     records.push(record)
                 }
+                Err(error) if error.raw_os_error().is_some() => {
+                    tracing::warn!(path = %path.display(), %error, "cannot read a CNI record");
+                }
                 other => {
                     tracing::warn!(path = %path.display(), error = ?other.err(), "removing a damaged CNI record");
                     let _ = fs::remove_file(path);

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::Once;
 
 use caravel_net::{Cidrs, Family};
 use caravel_threads::{blocking, spawn_blocking};
@@ -48,12 +49,7 @@ pub async fn datapath(namespace: &Path, interface: &'static str) -> Result<Datap
 /// Has packets between the ports of a bridge pass the IP packet rules.
 pub async fn filter_bridges(cluster: Cidrs) -> Result<(), NetworkError> {
     spawn_blocking(move || {
-        if !Path::new("/proc/sys/net/bridge").exists() {
-            let _ = Command::new("modprobe")
-                .arg("br_netfilter")
-                .stderr(Stdio::null())
-                .status();
-        }
+        load_bridge_filter();
         cluster.families().try_for_each(|family| {
             let name = match family {
                 Family::V4 => "net.bridge.bridge-nf-call-iptables",
@@ -67,6 +63,15 @@ pub async fn filter_bridges(cluster: Cidrs) -> Result<(), NetworkError> {
     .await
 }
 
+fn load_bridge_filter() {
+    if !Path::new("/proc/sys/net/bridge").exists() {
+        let _ = Command::new("modprobe")
+            .arg("br_netfilter")
+            .stderr(Stdio::null())
+            .status();
+    }
+}
+
 /// A second address of the node's DNS server. Another implementation of Services takes over the first, which is a cluster IP.
 pub fn dns_alias(dns: IpAddr) -> IpAddr {
     match dns {
@@ -78,6 +83,9 @@ pub fn dns_alias(dns: IpAddr) -> IpAddr {
 
 /// Enables forwarding, and adds the addresses of the DNS server. Changes only what differs.
 pub async fn prepare(cluster: Cidrs, dns: &[IpAddr]) -> Result<(), NetworkError> {
+    // Flannel's agent exits without it, before any pod is on a bridge.
+    static LOADED: Once = Once::new();
+    blocking(|| LOADED.call_once(load_bridge_filter));
     for family in cluster.families() {
         let enabled = blocking(|| match family {
             Family::V4 => sysctl::set("net.ipv4.ip_forward", "1"),

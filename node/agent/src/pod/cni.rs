@@ -55,6 +55,7 @@ pub(super) async fn attach(
         let addresses = add(context, pod, (netns, cgroup), None).await?;
         let attached = cni::attached(&addresses, context.config.cluster_cidr)
             .ok_or("the plugins returned no address")?;
+        datapath::check_families(&context.config, &addresses)?;
         datapath::check(context, pod, netns).await?;
         if let Some(ip) = addresses
             .iter()
@@ -107,6 +108,17 @@ pub(super) async fn detach(context: &NodeContext, pod: &Pod) {
             .events
             .pod(pod, Kind::Warning, "FailedKillPod", message);
     }
+}
+
+/// Takes the pod off the node's former network. If a plugin fails, its links may remain, so the sandbox is replaced.
+pub(super) async fn leave(context: &NodeContext, pod: &Pod) -> Result<(), String> {
+    let Err(error) = context.cni.delete(pod.metadata.uid()).await else {
+        return Ok(());
+    };
+    start_over(context, pod, None).await;
+    Err(format!(
+        "failed to destroy the sandbox's former network: {error}"
+    ))
 }
 
 /// The next ADD gets a new namespace, as in containerd: a plugin that failed may have left links in this one.

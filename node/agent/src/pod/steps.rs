@@ -133,8 +133,7 @@ async fn attach(
     let network =
         network.ok_or("network is not ready: the node has no pod range yet (spec.podCIDR)")?;
     if context.cni.addresses(uid).is_some() {
-        // It is still on the node's former network.
-        Box::pin(cni::detach(context, pod)).await;
+        Box::pin(cni::leave(context, pod)).await?;
     }
     let attached = network
         .attach(netns, uid)

@@ -69,7 +69,10 @@ pub(crate) async fn start(context: Arc<NodeContext>) -> Option<impl Future<Outpu
     if is_used {
         blocking(|| install(&context.config));
         // A node that runs pods has only restarted its daemon.
-        let first = check(&context, &mut warnings, context.cni.is_empty()).await;
+        let first = check(&context, &mut warnings, context.cni.is_empty());
+        // The plugin's own agent may be a pod that waits for this node's start.
+        let first = tokio::time::timeout(PERIOD, first).await;
+        let first = first.unwrap_or_else(|_| Err(format!("{NOT_READY} STATUS has not returned")));
         health::report(&context.health, Part::Cni, first.err());
     }
     Some(async move {

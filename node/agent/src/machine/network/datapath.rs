@@ -1,11 +1,13 @@
 //! Checks that the packets of pods on a CNI plugin's network pass the host's netfilter hooks. The built-in Services and NetworkPolicy
 //! see no others, and a policy must never be silently ignored.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use caravel_cni::{INTERFACE, Network, config};
+use caravel_net::Family;
 use caravel_network::plugin::{self, Datapath};
 use k8s_openapi::api::core::v1::Pod;
 
@@ -18,11 +20,22 @@ const PERIOD: Duration = Duration::from_secs(30);
 
 /// Cilium's links look routed, but eBPF redirects their packets.
 pub(crate) fn admit(config: &NodeConfig, network: &Network) -> Result<(), String> {
-    if config.has_plugin_network() && config.cni.network_policy && network.has_plugin("cilium-cni")
-    {
+    let is_cilium = network.has_plugin("cilium-cni") || network.delegates_to("cilium");
+    if config.has_plugin_network() && config.cni.network_policy && is_cilium {
         return Err(unenforceable("Cilium forwards packets"));
     }
     Ok(())
+}
+
+/// The node has rules only for the IP families of `cluster-cidr`.
+pub(crate) fn check_families(config: &NodeConfig, addresses: &[IpAddr]) -> Result<(), String> {
+    let is_foreign = |ip: &&IpAddr| config.cluster_cidr.of(Family::of(**ip)).is_none();
+    match addresses.iter().find(is_foreign) {
+        Some(ip) if config.cni.network_policy => Err(unenforceable(&format!(
+            "the CNI plugin assigned {ip}, of a family that cluster-cidr lacks: its packets go"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn unenforceable(cause: &str) -> String {
