@@ -47,6 +47,7 @@ kubectl create -f - > /dev/null <<< 'apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: web}
 spec: {podSelector: {matchLabels: {node: "1"}}, ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]}'
+eventually 60 shows caravel-policy on node-1 "nft list tables"
 eventually 60 fails from_pod limited "$(ip_of on-1)" 8080
 eventually 60 gives on-1 from_pod on-2 "$(ip_of on-1)" 8080
 kubectl delete pod limited > /dev/null
@@ -113,7 +114,8 @@ pod alone node-2
 ready alone
 far=$(field service/far '{.spec.clusterIP}')
 eventually 60 shows "$far" kubectl exec alone -- nslookup far.default.svc.cluster.local
-eventually 60 fails on node-2 "nft list ruleset | grep -qe '$far ' -e caravel-policy"
+lacks_rules() { local rules; rules=$(on node-2 "nft list ruleset") && [[ $rules == *caravel* && $rules != *"$far "* && $rules != *caravel-policy* ]]; }
+eventually 60 lacks_rules
 kubectl delete networkpolicy web > /dev/null
 ok "a node that leaves Services and NetworkPolicy to the plugin has no rules for them, and still serves DNS"
 
