@@ -135,8 +135,8 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
             let taken = nodes.find(|(other, all)| other != name && all.contains(&address));
             taken.map(|(other, _)| Refusal::Taken(address, other.clone()))
         };
-        // A SAN may name a machine that is not a server, such as a load balancer's. Its node is then reached by a tunnel.
-        let is_at_alias = from == Some(address) && others.aliases.contains(&address);
+        // A SAN may name a machine that is not a server, such as a load balancer's. Its node may renew, and is then reached by a tunnel.
+        let is_at_alias = claim.known && from == Some(address) && others.aliases.contains(&address);
         let is_translated = from.is_some_and(|from| is_behind_nat(address, from));
         let may_repeat = is_external || claim.is_local && (is_translated || is_at_alias);
         match conflict {
@@ -189,8 +189,6 @@ mod tests {
             ("10.0.0.9", "10.0.0.1", None),
             ("198.51.100.9", "192.0.2.3", None),
             ("198.51.100.9", "192.0.2.1", None),
-            // A node on the machine of a SAN.
-            ("192.0.2.1", "192.0.2.1", Some("100::c000:201")),
             (
                 "10.0.0.9",
                 "10.0.0.9 192.0.2.2",

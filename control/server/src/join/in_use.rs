@@ -91,6 +91,7 @@ mod tests {
             ("s1 10.0.1.1 192.0.2.1 known", "Ok([10.0.1.1"),
             ("n2 10.0.1.1 192.0.2.1 known", "Err(ServersAddress"),
             ("n2 192.0.2.1 192.0.2.1 local", "Err(ServersAddress"),
+            ("n2 192.0.2.1 192.0.2.1 local known", "Ok([100::c000:201"),
             ("n2 192.0.2.2 192.0.2.2 local", "Err(ServersAddress"),
             // n1's external IP keeps nobody out.
             ("n2 192.0.2.9 198.51.100.1", "Ok([192.0.2.9"),
