@@ -83,9 +83,12 @@ impl Container {
         let declared = self.declared.as_ref().unwrap_or(&none);
         let pod = self.sandbox.pod.as_ref().and_then(|pod| pod.spec.as_ref());
         let grace = pod.and_then(|spec| spec.termination_grace_period_seconds);
-        let ports = declared.ports.as_ref();
-        let hook = declared.lifecycle.as_ref();
-        let hook = hook.and_then(|lifecycle| lifecycle.pre_stop.as_ref());
+        // The codec has no smaller type that holds a container.
+        let encoded = caravel_codec::to_value(&v1::PodSpec {
+            containers: vec![declared.clone()],
+            ..v1::PodSpec::default()
+        });
+        let json_at = |path| Some(encoded["containers"][0].pointer(path)?.to_string());
         let values = [
             ("container.restartCount", Some(self.attempt.to_string())),
             (
@@ -96,14 +99,8 @@ impl Container {
                 "container.terminationMessagePolicy",
                 declared.termination_message_policy.clone(),
             ),
-            (
-                "container.ports",
-                ports.and_then(|ports| serde_json::to_string(ports).ok()),
-            ),
-            (
-                "container.preStopHandler",
-                hook.and_then(|hook| serde_json::to_string(hook).ok()),
-            ),
+            ("container.ports", json_at("/ports")),
+            ("container.preStopHandler", json_at("/lifecycle/preStop")),
             (
                 "pod.terminationGracePeriod",
                 grace.map(|seconds| seconds.to_string()),
