@@ -1,4 +1,4 @@
-# For a Prometheus in a pod; see docs/monitoring.md. The labels job and metrics_path are those that common dashboards expect.
+# For a Prometheus in a pod; see docs/operate/monitoring.md. The labels job and metrics_path are those that common dashboards expect.
 global:
   scrape_interval: 30s
   evaluation_interval: 30s

@@ -1,4 +1,4 @@
-"""An example client of Caravel's gRPC API. See docs/grpc.md.
+"""An example client of Caravel's gRPC API. See docs/reference/api.md.
 
   client.py scale NAMESPACE DEPLOYMENT REPLICAS
   client.py logs NAMESPACE POD      follows the log until the container exits

@@ -2,8 +2,8 @@
 # shellcheck disable=SC2154 # the caller sets `here`
 # The settings of Kubernetes' end-to-end suite, and running it. Part of `run` and `vm`.
 die() { echo "conformance: $*" >&2; exit 2; }
-[[ -x ${E2E_TEST:-} ]] || die "set E2E_TEST to upstream's e2e.test program (docs/conformance.md)"
-[[ -d ${E2E_IMAGES:-} ]] || die "set E2E_IMAGES to a directory of the suite's images, as docker archives (docs/conformance.md)"
+[[ -x ${E2E_TEST:-} ]] || die "set E2E_TEST to upstream's e2e.test program (docs/project/conformance.md)"
+[[ -d ${E2E_IMAGES:-} ]] || die "set E2E_IMAGES to a directory of the suite's images, as docker archives (docs/project/conformance.md)"
 [[ -x ${CARAVEL:-} ]] || die "set CARAVEL to the caravel program"
 E2E_TEST=$(realpath "$E2E_TEST") E2E_IMAGES=$(realpath "$E2E_IMAGES")
 : "${FOCUS:=\[Conformance\]}" "${PROCS:=8}" "${GINKGO:=${E2E_TEST%/*}/ginkgo}"

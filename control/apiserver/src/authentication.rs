@@ -1,4 +1,4 @@
-//! OIDC authentication, configured by the `--oidc-*` flags or an AuthenticationConfiguration file. See docs/sign-in.md.
+//! OIDC authentication, configured by the `--oidc-*` flags or an AuthenticationConfiguration file. See docs/operate/access.md.
 //!
 //! A token passes [`issuers`], [`jwt`], [`jwks`] and [`mapping`]. Certificates and service account tokens are `caravel_auth`'s.
 

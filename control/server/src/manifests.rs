@@ -1,4 +1,4 @@
-//! Applies the files in the server's `manifests/` directory, at start and whenever one changes. See docs/manifests.md.
+//! Applies the files in the server's `manifests/` directory, at start and whenever one changes. See docs/operate/cluster.md.
 //!
 //! Follows k3s's `pkg/deploy`. Every server applies its own directory; [`inventory`] keeps servers from undoing each other's work.
 

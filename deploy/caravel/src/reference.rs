@@ -1,4 +1,4 @@
-//! Generates the tables of `docs/reference.md` from the clap definitions, and tests that the file is up to date.
+//! Generates the tables of `docs/reference/cli.md` from the clap definitions, and tests that the file is up to date.
 //!
 //! The text above the marker is written by hand and is kept.
 #![cfg(test)]
@@ -6,9 +6,10 @@
 use crate::cli::Cli;
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/cli.md");
 const MARKER: &str = "<!-- Generated from here on: see deploy/caravel/src/reference.rs. -->\n";
-const REGENERATE: &str = "REFERENCE=$PWD/docs/reference.md cargo test -p caravel --bins reference";
+const REGENERATE: &str =
+    "REFERENCE=$PWD/docs/reference/cli.md cargo test -p caravel --bins reference";
 
 /// `command` and every visible command below it, each with its full name.
 fn commands<'a>(name: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
@@ -130,7 +131,7 @@ fn the_page_is_up_to_date() {
             .expect("the page is writable"),
         None => assert!(
             tables == generated(),
-            "docs/reference.md is outdated. In the top directory, run: {REGENERATE}"
+            "docs/reference/cli.md is outdated. In the top directory, run: {REGENERATE}"
         ),
     }
 }

@@ -1,5 +1,5 @@
 #!/bin/bash
-# A machine without systemd: install.sh installs the program, and OpenRC runs it with the service file of docs/distributions.md.
+# A machine without systemd: install.sh installs the program, and OpenRC runs it with the service file of docs/start/requirements.md.
 # architectures: any
 # cluster: none
 # files: release
@@ -23,7 +23,7 @@ has "$(sh /opt/vm/release/install.sh --format program up 2>&1 || true)" 'MISSING
 [[ ! -e /usr/local/bin/caravel ]]
 rc-service --nodeps cgroups start
 has "$(sh /opt/vm/release/install.sh --format program up --image-dir=/opt/images)" 'This machine has no systemd'
-sed -n '/^#!\/sbin\/openrc-run/,/^```/p' /opt/vm/distributions.md | sed '$d' > /etc/init.d/caravel-up
+sed -n '/^#!\/sbin\/openrc-run/,/^```/p' /opt/vm/requirements.md | sed '$d' > /etc/init.d/caravel-up
 chmod +x /etc/init.d/caravel-up
 rc-update add caravel-up default
 rc-service caravel-up start

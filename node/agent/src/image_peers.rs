@@ -1,6 +1,6 @@
 //! The embedded registry: this node's connections to the peers that it gets images from, and its limits as a peer of others.
 //!
-//! The protocol and all verification are in `caravel_images`. See docs/images.md and docs/adr/065-*.
+//! The protocol and all verification are in `caravel_images`. See docs/operate/images.md and docs/adr/065-*.
 
 mod candidates;
 mod client;

@@ -1,5 +1,5 @@
 //! Container images on one machine: pulls from registries and peers, import of archives, and layers that are unpacked once and shared by
-//! every container as overlay lower directories. See docs/images.md.
+//! every container as overlay lower directories. See docs/operate/images.md.
 //!
 //! Accepts what containerd and the kubelet accept, but trusts no archive, registry or peer: every blob is verified against its digest,
 //! and every layer is unpacked beneath one directory with limits on entries and bytes.

@@ -1,4 +1,4 @@
-//! The outgoing HTTP client, for registries, S3, OIDC providers, webhooks and Prometheus. See docs/outbound.md.
+//! The outgoing HTTP client, for registries, S3, OIDC providers, webhooks and Prometheus. See docs/operate/cluster.md.
 //!
 //! Certificates are verified, proxies chosen and requests retried here and nowhere else, by the rules of Go's standard library.
 //! Connections among the cluster's own machines do not use it: they trust only the cluster's CA, and never pass a proxy.

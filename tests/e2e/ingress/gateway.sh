@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Two Gateways on one port get pool addresses, and serve HTTP, HTTPS and passed-through TLS to outside clients and to pods, also after
-# the node that announced an address has died. So do Ingresses at theirs. Upstream's suite checks the API itself (docs/conformance.md).
+# the node that announced an address has died. So do Ingresses at theirs. Upstream's suite checks the API itself (docs/project/conformance.md).
 # seconds: 45
 # tags: own-lab
 # shellcheck disable=SC2154 # own-lab.bash sets $work

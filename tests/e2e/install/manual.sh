@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Every caravel and kubectl command of docs/install.md and docs/operate.md, as written, with the Debian package's program on three emptied hosts of a lab.
+# Every caravel and kubectl command of docs/start/install.md and docs/operate/cluster.md, as written, with the Debian package's program on three emptied hosts of a lab.
 # These have no systemd, so the daemons are started as `caravel install` says for that case.
 # seconds: 25
 # tags: own-lab sensitive
@@ -16,8 +16,8 @@ dpkg-deb --extract "$work"/package/caravel_*.deb "$work/package"
 dpkg-deb --info "$work"/package/caravel_*.deb postinst > /dev/null
 mv "$work/package/usr/bin/caravel" "$work/bin/caravel"
 {
-  grep -ohP '(`|^# )\K(caravel|kubectl) [^`]+' "$docs"/{install,operate}.md
-  grep -ohP '`\Kcaravel snapshot \w+ FILE[^`]*' "$docs/backups.md"
+  grep -ohP '(`|^# )\K(caravel|kubectl) [^`]+' "$docs"/{start/install,operate/cluster}.md
+  grep -ohP '`\Kcaravel snapshot \w+ FILE[^`]*' "$docs/operate/backups.md"
 } | sort -u > "$work/documented"
 lab up --isolated --servers 1 --nodes 2 --images "$work/no-images"
 eval "$(lab env)"
@@ -98,7 +98,7 @@ eventually 60 on $first 'kubectl annotate --overwrite namespace default state=sa
 eventually 60 manual $first 'caravel snapshot save FILE' "$backup"
 has "$(manual $first 'caravel snapshot verify FILE' "$backup")" 'whole: '
 metrics() { for host in $first $second; do on "$host" 'kubectl get --raw /metrics'; done; }
-for series in $(grep -oP '^\| `\Kcaravel_\w+' "$docs/operate.md"); do eventually 60 shows "^$series" metrics; done
+for series in $(grep -oP '^\| `\Kcaravel_\w+' "$docs/operate/cluster.md"); do eventually 60 shows "^$series" metrics; done
 for page in metrics{,/resource,/cadvisor}; do eventually 60 on $first "kubectl get --raw /api/v1/nodes/$node/proxy/$page"; done
 eventually 60 on $first 'kubectl annotate --overwrite namespace default state=later'
 restored() {

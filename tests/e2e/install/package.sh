@@ -37,9 +37,9 @@ cd "$work"/caravel-*/
 sha256sum --check --quiet SHA256SUMS
 [[ $(find . -type f ! -name SHA256SUMS | wc -l) == $(wc -l < SHA256SUMS) ]]
 [[ $(find . -type f ! -perm 644) == ./caravel ]]
-ls docs/{install,air-gap}.md man/caravel.1 completions/caravel.bash systemd/caravel{,-server,-node}.service licenses/NOTICE > /dev/null
+ls docs/start/install.md man/caravel.1 completions/caravel.bash systemd/caravel{,-server,-node}.service licenses/NOTICE > /dev/null
 # Every relative link in the manual resolves inside the archive.
-for page in README.md docs/*.md; do
+for page in README.md docs/*.md docs/{start,operate,workloads,reference,project}/*.md; do
   { grep -oP '\]\(\K[^):#]+(?=[)#])' "$page" || true; } | (cd "$(dirname "$page")" && xargs -r ls -d > /dev/null)
 done
 [[ $(./caravel --config "$work/config.yaml" install up --dry-run) == *'to /usr/local/bin/caravel'* ]]

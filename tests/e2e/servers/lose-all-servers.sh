@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# All servers are lost with their disks. As in docs/backups.md, a snapshot is restored on machines with other names and
+# All servers are lost with their disks. As in docs/operate/backups.md, a snapshot is restored on machines with other names and
 # addresses, and the nodes' containers run throughout.
 # seconds: 35
 # tags: own-lab sensitive

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# The commands of docs/backups.md, as written, bring back the files of a deleted volume.
+# The commands of docs/operate/backups.md, as written, bring back the files of a deleted volume.
 # seconds: 15
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
-page=$(< "$(dirname "${BASH_SOURCE[0]}")/../../../docs/backups.md")
+page=$(< "$(dirname "${BASH_SOURCE[0]}")/../../../docs/operate/backups.md")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 block() ( # NUMBER of a shell block on the page

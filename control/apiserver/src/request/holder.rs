@@ -1,4 +1,4 @@
-//! Who is charged for a part of a shared pool (`docs/limits.md`).
+//! Who is charged for a part of a shared pool (`docs/reference/limits.md`).
 
 use caravel_auth::UserInfo;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Backups in an S3-compatible store: upload, list, download and retention. See docs/backups.md.
+//! Backups in an S3-compatible store: upload, list, download and retention. See docs/operate/backups.md.
 //!
 //! An upload is one PUT with its length, which the store completes or discards as a whole.
 

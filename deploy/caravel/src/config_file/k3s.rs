@@ -1,4 +1,4 @@
-//! The equivalents of k3s's configuration keys. docs/k3s.md lists the main ones.
+//! The equivalents of k3s's configuration keys. docs/start/k3s.md lists the main ones.
 
 use std::collections::BTreeSet;
 

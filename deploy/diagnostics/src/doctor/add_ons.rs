@@ -44,7 +44,7 @@ const NEED_MORE: [(&str, &str); 3] = [
     ),
     (
         "container-toolkit",
-        "use the device plugin with CDI instead (docs/devices.md)",
+        "use the device plugin with CDI instead (docs/workloads/scheduling.md)",
     ),
 ];
 /// Parts of the image names of plugins that add to a network.
@@ -127,7 +127,7 @@ fn of_pod(pod: &Pod, without_cni: &BTreeSet<String>) -> Vec<Finding> {
         let remedy = match NEED_MORE.iter().find(|(image, _)| has_image(image)) {
             Some((_, instead)) => format!("it needs more than the CRI: {instead}"),
             None => format!(
-                "if it can use a CRI socket, as Falco, Datadog and crictl can, give it {CRI_SOCKET} by mounting the directory /run/caravel/cri (docs/cri.md)"
+                "if it can use a CRI socket, as Falco, Datadog and crictl can, give it {CRI_SOCKET} by mounting the directory /run/caravel/cri (docs/operate/add-ons.md)"
             ),
         };
         let message = format!("mounts {path:.200}, but Caravel runs no containers with {runtime}");
@@ -141,9 +141,9 @@ fn of_pod(pod: &Pod, without_cni: &BTreeSet<String>) -> Vec<Finding> {
         .filter(|node| without_cni.contains(*node));
     if let Some(node) = node.filter(|_| configures_cni && kind == "DaemonSet") {
         let remedy = if CHAINED.into_iter().any(has_image) {
-            "set `pod-network: chained` on the nodes (docs/cni.md)"
+            "set `pod-network: chained` on the nodes (docs/operate/add-ons.md)"
         } else {
-            "set `pod-network: cni` on the nodes if it is to be their network, or `chained` if it adds to the built-in one (docs/cni.md)"
+            "set `pod-network: cni` on the nodes if it is to be their network, or `chained` if it adds to the built-in one (docs/operate/add-ons.md)"
         };
         let message = format!("installs a CNI plugin, but node {node} calls none");
         found.push(notice("addon-cni-unused", message, remedy.to_owned()));
