@@ -16,7 +16,7 @@ dpkg-deb --extract "$work"/package/caravel_*.deb "$work/package"
 dpkg-deb --info "$work"/package/caravel_*.deb postinst > /dev/null
 mv "$work/package/usr/bin/caravel" "$work/bin/caravel"
 {
-  grep -ohP '(`|^# )\K(caravel|kubectl) [^`]+' "$docs"/{start/install,operate/cluster}.md
+  grep -ohP '(`|^ *)\K(caravel|kubectl) [^`]+' "$docs"/{start/install,operate/cluster}.md
   grep -ohP '`\Kcaravel snapshot \w+ FILE[^`]*' "$docs/operate/backups.md"
 } | sort -u > "$work/documented"
 lab up --isolated --servers 1 --nodes 2 --images "$work/no-images"
@@ -63,7 +63,7 @@ for host in $node $second $first; do
   empty "$host"
 done
 
-manual $node 'caravel check' > /dev/null
+on $node 'caravel check' > /dev/null
 install $node 'caravel install up'
 eventually 120 shows ' Ready ' manual $node 'kubectl --kubeconfig /etc/caravel/kubeconfig.yaml get nodes'
 eventually 60 shows control-plane manual $node 'kubectl --kubeconfig /etc/caravel/kubeconfig.yaml get nodes'
@@ -83,7 +83,16 @@ has "$(manual $first 'caravel token list')" "$id"
 manual $first 'caravel token delete ID' ID="$id"
 has "$(manual $first 'caravel certificate list')" "$node"
 eventually 60 manual $first 'caravel doctor'
-eventually 60 manual $first 'caravel doctor --bundle FILE.tar.gz' FILE="$work/bundle"
+eventually 60 on $first "caravel doctor --bundle $work/bundle.tar.gz"
+manual $first 'caravel kubeconfig --server https://ADDRESS:6443 > caravel.yaml' ADDRESS="$address" caravel.yaml="$work/laptop.yaml"
+eventually 60 kubectl --kubeconfig "$work/laptop.yaml" get node $node
+manifests=/var/lib/caravel/server/manifests
+on $first "mkdir -p $manifests"
+manual $first 'kubectl create deployment web --image=nginx:1.23 --dry-run=client --output yaml > web.part' \
+  web.part=$manifests/web.part 'deployment web=deployment web --replicas=0'
+on $first "mv $manifests/web.part $manifests/web.yaml"
+eventually 60 shows AppliedManifest manual $first \
+  'kubectl get events --namespace kube-system --field-selector involvedObject.kind=Manifest --watch' --watch=
 join=$(manual $first 'caravel member add')
 install $second 'caravel install server --join=https://ADDRESS:6443 --token=TOKEN' ADDRESS="$address" TOKEN="${join##* }"
 serves $second
@@ -98,7 +107,7 @@ eventually 60 on $first 'kubectl annotate --overwrite namespace default state=sa
 eventually 60 manual $first 'caravel snapshot save FILE' "$backup"
 has "$(manual $first 'caravel snapshot verify FILE' "$backup")" 'whole: '
 metrics() { for host in $first $second; do on "$host" 'kubectl get --raw /metrics'; done; }
-for series in $(grep -oP '^\| `\Kcaravel_\w+' "$docs/operate/cluster.md"); do eventually 60 shows "^$series" metrics; done
+for series in $(grep -oP '^\| `\Kcaravel_\w+' "$docs/operate/monitoring.md"); do eventually 60 shows "^$series" metrics; done
 for page in metrics{,/resource,/cadvisor}; do eventually 60 on $first "kubectl get --raw /api/v1/nodes/$node/proxy/$page"; done
 eventually 60 on $first 'kubectl annotate --overwrite namespace default state=later'
 restored() {
@@ -108,13 +117,16 @@ restored() {
 }
 stop $second
 stop $first
+on $second 'mv /var/lib/caravel/server /var/lib/caravel/server.old'
 manual $first 'caravel snapshot restore FILE --replace' "$backup"
 restored $first
-on $second 'mv /var/lib/caravel/server /var/lib/caravel/server.old'
-start $second "$(manual $first 'caravel member add')"
+on $second "sed -Ei '/^(join|token|token-file):/d' /etc/caravel/config.yaml"
+join=$(manual $first 'caravel member add')
+install $second 'caravel install up --join=https://ADDRESS:6443 --token=TOKEN' ADDRESS="$address" TOKEN="${join##* }"
 serves $second
 eventually 120 two_vote
-ok 'a backup is restored, and the other server joins again'
+eventually 120 shows ' Ready ' on $first "kubectl get node $second"
+ok 'a backup is restored, and the other server joins again, with a node'
 
 eventually 60 manual $first 'kubectl drain NODE --ignore-daemonsets' NODE=$node
 empty $node
