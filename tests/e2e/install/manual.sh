@@ -65,8 +65,8 @@ done
 
 on $node 'caravel check' > /dev/null
 install $node 'caravel install up'
-eventually 120 shows ' Ready ' manual $node 'kubectl --kubeconfig /etc/caravel/kubeconfig.yaml get nodes'
-eventually 60 shows control-plane manual $node 'kubectl --kubeconfig /etc/caravel/kubeconfig.yaml get nodes'
+eventually 120 shows ' Ready ' manual $node 'kubectl get nodes'
+eventually 60 shows control-plane manual $node 'kubectl get nodes'
 has "$(manual $node 'caravel uninstall --keep-data')" 'Caravel is gone'
 on $node 'ls /etc/caravel/keys /etc/caravel/config.yaml /var/lib/caravel/server/db' > /dev/null
 empty $node
