@@ -1,4 +1,4 @@
-# A web page that costs processor time, and an autoscaler that keeps each of its pods half busy.
+# A web page that costs CPU, and an autoscaler that keeps each of its pods half busy.
 apiVersion: v1
 kind: ConfigMap
 metadata:

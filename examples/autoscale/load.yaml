@@ -1,4 +1,4 @@
-# Asks for the page as fast as it comes, four times at once. Delete it, and the autoscaler takes pods away again.
+# Four clients that request the page continuously. Delete this pod, and the autoscaler scales in.
 apiVersion: v1
 kind: Pod
 metadata:

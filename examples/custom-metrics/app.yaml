@@ -1,6 +1,6 @@
-# An application that counts its connections, and a Service in front of it: after half a minute
+# An application that counts its connections, and its Service. After half a minute,
 #   kubectl get --raw /apis/custom.metrics.k8s.io/v1beta1/namespaces/default/services/counting/http_requests
-# tells how many it gets a second.
+# prints its connections per second.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -37,7 +37,7 @@ spec:
     spec:
       containers:
       - name: web
-        image: nginx:1.16.1
+        image: nginx:1.23
         ports: [{containerPort: 80}]
         volumeMounts: [{name: conf, mountPath: /etc/nginx/conf.d}]
       volumes:

@@ -14,7 +14,7 @@ spec:
     spec:
       containers:
       - name: web
-        image: nginx:1.16.1
+        image: nginx:1.23
         ports: [{containerPort: 80}]
         readinessProbe: {httpGet: {path: /, port: 80}}
 ---
