@@ -49,6 +49,10 @@ const CONTROL = /[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g;
 /** Drops terminal escape sequences, and marks characters that are invisible or reorder text. */
 export const printable = (text: string): string => text.replace(ESCAPE_SEQUENCE, "").replace(CONTROL, "\ufffd");
 
+/** Printable, and at most so many characters. */
+export const clipped = (text: string, most = 253): string =>
+  text.length > most ? `${printable(text.slice(0, most - 1))}…` : printable(text);
+
 export function cellText(cell: unknown): string {
   if (cell === null || cell === undefined) return "";
   return printable(typeof cell === "string" ? cell : JSON.stringify(cell));

@@ -1,8 +1,10 @@
 // Whether the rules of a SelfSubjectRulesReview allow a request. Pure. Upstream: RBAC's `RuleAllows`.
 
-import type { SubjectRulesReviewStatus } from "kubernetes-types/authorization/v1";
-
-export type Rules = Partial<SubjectRulesReviewStatus>;
+export interface Rules {
+  incomplete?: boolean;
+  resourceRules?: { verbs?: string[]; apiGroups?: string[]; resources?: string[]; resourceNames?: string[] }[];
+  nonResourceRules?: { verbs?: string[]; nonResourceURLs?: string[] }[];
+}
 
 /** `resource` may name a subresource: `pods/exec`. */
 export type Attributes =
