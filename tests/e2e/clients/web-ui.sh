@@ -21,13 +21,12 @@ clean() { # EXIT-STATUS
 }
 trap 'clean $?' EXIT
 
-kubectl create -f "$ui/tests/browser/objects.yaml" > /dev/null
+kubectl create -f "$ui/tests/browser/objects.yaml" -f "$ui/tests/browser/market.yaml" > /dev/null
 kubectl create namespace many > /dev/null
 for i in {1..600}; do echo "{\"apiVersion\": \"v1\", \"kind\": \"ConfigMap\", \"metadata\": {\"name\": \"c-$i\"}}"; done |
   kubectl --namespace many create --validate=false -f - > /dev/null
 kubectl wait --for=condition=Established crd/sails.example.com --timeout=60s > /dev/null
-kubectl create -f - > /dev/null <<< '{"apiVersion": "example.com/v1", "kind": "Sail", "metadata": {"name": "main"},
-  "spec": {"cloth": "<img src=x onerror=alert(1)>"}}'
+kubectl create -f "$ui/tests/browser/sail.yaml" > /dev/null
 kubectl wait --for=condition=Ready pod/page pod/loose --timeout=120s > /dev/null
 
 # The lab's gateway is an address of this machine that both the browser and the server reach.
@@ -49,8 +48,9 @@ BROWSER=$dir/browser "$CARAVEL" ui > "$dir/printed" 2> "$dir/ui.log" &
 started+=($!)
 eventually 60 grep -q ticket= "$dir/browser.link"
 LINK=$(< "$dir/browser.link")
-export LINK SERVER ISSUER CARAVEL
-"$ui/test" sign-in pages
+KEY_LINK=$(< "$dir/printed")
+export LINK KEY_LINK SERVER ISSUER CARAVEL
+"$ui/test" sign-in describe edit pages
 
 status() { curl -sS --noproxy '*' --path-as-is --output /dev/null --write-out '%{http_code}' "${LINK%%/ui/*}$1" "${@:2}"; }
 is "$(status /api/v1/secrets --header "Authorization: Bearer $(sed 's/.*key=//' "$dir/printed")")" 200

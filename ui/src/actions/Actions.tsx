@@ -1,15 +1,18 @@
-// What can be done to an object. The server decides whether this user may.
+// What can be done to one object, or to the selected rows of a table. Only what the user may do is offered.
 
+import type { CronJob } from "kubernetes-types/batch/v1";
+import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
-import { MERGE_PATCH, request } from "../api/client";
-import { useRequest } from "../api/poll";
-import { type KubeObject, pathTo, type Resource } from "../api/resources";
+import { useAccess } from "../api/access";
+import { asApiError, MERGE_PATCH, request } from "../api/client";
+import { keyOf } from "../api/live";
+import { type KubeObject, pathOf, pathTo, type Resource, titleOf } from "../api/resources";
 import { printable } from "../format";
-import { listLink } from "../route";
-import { Problem } from "../widgets/Problem";
+import { objectLink } from "../route";
 import { ROLLS_OUT } from "../workload";
 import { Confirm } from "./Confirm";
 import { drain } from "./drain";
+import { Replicas } from "./Replicas";
 
 const LOSSES: Record<string, string> = {
   namespaces: "Everything in it is deleted too.",
@@ -18,72 +21,141 @@ const LOSSES: Record<string, string> = {
   persistentvolumes: "Its data may be deleted too, unless its reclaim policy is Retain.",
   "customresourcedefinitions.apiextensions.k8s.io": "Every object of this kind is deleted too, in all namespaces.",
 };
+const LISTED = 100;
+const AT_ONCE = 4;
 
-export function Actions({ resource, object }: { resource: Resource; object: KubeObject }) {
-  const [path, name] = [pathTo(resource, object), printable(object.metadata?.name ?? "")];
-  const { paused, unschedulable } = (object.spec ?? {}) as { paused?: boolean; unschedulable?: boolean };
-  const patch = (spec: unknown, subresource = "") =>
-    request(path + subresource, { method: "PATCH", contentType: MERGE_PATCH, body: { spec } });
-  const restart = () =>
-    patch({
-      template: { metadata: { annotations: { "kubectl.kubernetes.io/restartedAt": new Date().toISOString() } } },
-    });
-  const remove = async () => {
-    await request(path, {
-      method: "DELETE",
-      body: { propagationPolicy: "Background", preconditions: { uid: object.metadata?.uid } },
-    });
-    location.hash = listLink(resource.id, object.metadata?.namespace);
-  };
-  const cordon = unschedulable ? "Uncordon" : "Cordon";
-  return (
-    <div class="actions">
-      {resource.subresources.includes("scale") && (
-        <Confirm
-          verb="Scale"
-          title={`Scale ${name}`}
-          action={(form) => patch({ replicas: Number(form.get("replicas")) }, "/scale")}
-        >
-          <Replicas path={`${path}/scale`} />
-        </Confirm>
-      )}
-      {ROLLS_OUT.has(resource.id) && !paused && (
-        <Confirm verb="Restart" title={`Restart ${name}`} action={restart}>
-          <p>Its pods are replaced, following its update strategy.</p>
-        </Confirm>
-      )}
-      {resource.id === "nodes" && (
-        <>
-          <Confirm verb={cordon} title={`${cordon} ${name}`} action={() => patch({ unschedulable: !unschedulable })}>
-            <p>
-              {unschedulable
-                ? "New pods can be scheduled on it again."
-                : "No new pods are scheduled on it. Those on it stay."}
-            </p>
-          </Confirm>
-          <Drain node={object.metadata?.name ?? ""} />
-        </>
-      )}
-      {resource.verbs.includes("delete") && (
-        <Confirm danger verb="Delete" title={`Delete ${resource.kind} ${name}`} action={remove}>
-          <p>{LOSSES[resource.id] ?? "Objects that it owns are deleted too."} This cannot be undone.</p>
-        </Confirm>
-      )}
-    </div>
-  );
+type Act = (object: KubeObject, form: FormData) => Promise<unknown>;
+
+interface Props {
+  resource: Resource;
+  /** A table's rows have only their metadata. */
+  objects: KubeObject[];
+  /** The namespace of them all, if there is one. */
+  namespace: string;
+  onDone?: (verb: string) => void;
 }
 
-/** The scale subresource knows the number also for a custom resource. */
-function Replicas({ path }: { path: string }) {
-  const { data, error } = useRequest<{ spec?: { replicas?: number } }>(path, 3600);
+/** One that is refused does not stop the others. */
+async function actOnAll(objects: KubeObject[], act: (object: KubeObject) => Promise<unknown>, signal: AbortSignal) {
+  const [queue, refusals] = [[...objects], [] as string[]];
+  const work = async () => {
+    for (let object; !signal.aborted && (object = queue.shift());) {
+      const prefix = objects.length > 1 ? `${keyOf(object).replace(/^\//, "")}: ` : "";
+      await act(object).catch((error: unknown) => refusals.push(prefix + asApiError(error).message));
+    }
+  };
+  await Promise.all(Array.from({ length: AT_ONCE }, work));
+  const summary = objects.length > 1 ? [`${refusals.length} of ${objects.length} failed.`] : [];
+  if (refusals.length > 0) throw new Error([...summary, ...refusals.slice(0, LISTED)].join("\n"));
+}
+
+/** As `kubectl create job --from`. */
+async function runNow({ metadata: { name = "", namespace, uid } = {}, spec }: CronJob): Promise<KubeObject> {
+  const { metadata: { labels, annotations } = {}, spec: jobSpec } = spec?.jobTemplate ?? {};
+  const metadata = {
+    generateName: `${name.slice(0, 50).replace(/\.$/, "")}-manual-`,
+    labels,
+    annotations: { "cronjob.kubernetes.io/instantiate": "manual", ...annotations },
+    ownerReferences: [{ apiVersion: "batch/v1", kind: "CronJob", name, uid, controller: true }],
+  };
+  const body = { apiVersion: "batch/v1", kind: "Job", metadata, spec: jobSpec };
+  return request(pathOf({ group: "batch", version: "v1", plural: "jobs" }, namespace), { method: "POST", body });
+}
+
+export function Actions({ resource, objects, namespace, onDone }: Props) {
+  const { id, group, plural } = resource;
+  const only = objects.length === 1 ? objects[0] : undefined;
+  const access = useAccess(namespace);
+  const may = (verb: string, subresource = "") => access(verb, group, plural + subresource, only?.metadata?.name);
+  const subject = only ? printable(only.metadata?.name ?? "") : `${objects.length} ${titleOf(resource)}`;
+  const spec = only?.spec as { paused?: boolean; unschedulable?: boolean; suspend?: boolean } | undefined;
+  const patch = (object: KubeObject, changes: unknown, subresource = "") =>
+    request(pathTo(resource, object) + subresource, {
+      method: "PATCH",
+      contentType: MERGE_PATCH,
+      body: { spec: changes },
+    });
+
+  const action = (verb: string, act: Act, body: ComponentChildren, danger = false) => (
+    <Confirm
+      key={verb}
+      danger={danger}
+      verb={verb}
+      title={`${verb} ${danger && only ? `${resource.kind} ` : ""}${subject}`}
+      action={async (form, signal) => {
+        await actOnAll(objects, (object) => act(object, form), signal);
+        if (!signal.aborted) onDone?.(verb);
+      }}
+    >
+      {!only && (
+        <ul class="progress" aria-label="Selected">
+          {objects.slice(0, LISTED).map((it) => (
+            <li key={keyOf(it)}>{printable(keyOf(it).replace(/^\//, ""))}</li>
+          ))}
+          {objects.length > LISTED && <li>and {objects.length - LISTED} more</li>}
+        </ul>
+      )}
+      {body}
+    </Confirm>
+  );
+  /** The two actions that set and clear a flag; only the one that changes something, if the flag is known. */
+  const toggle = (flag: "unschedulable" | "suspend", set: [string, string], clear: [string, string]) =>
+    [set, clear].map(
+      ([verb, text], index) =>
+        (!spec || !!spec[flag] === !!index) && action(verb, (it) => patch(it, { [flag]: !index }), <p>{text}</p>),
+    );
+  const scale: Act = (it, form) => patch(it, { replicas: Number(form.get("replicas")) }, "/scale");
+  const restart: Act = (it) =>
+    patch(it, {
+      template: { metadata: { annotations: { "kubectl.kubernetes.io/restartedAt": new Date().toISOString() } } },
+    });
+  const run: Act = async (it) => {
+    const job = await runNow(it.spec ? (it as CronJob) : await request<CronJob>(pathTo(resource, it)));
+    if (only) location.hash = objectLink("jobs.batch", job);
+  };
+  const remove: Act = (it) =>
+    request(pathTo(resource, it), {
+      method: "DELETE",
+      body: { propagationPolicy: "Background", preconditions: { uid: it.metadata?.uid } },
+    });
+
   return (
-    <>
-      <Problem error={error} />
-      <label>
-        Replicas
-        <input name="replicas" type="number" min={0} required defaultValue={data && String(data.spec?.replicas ?? 0)} />
-      </label>
-    </>
+    <div class="actions">
+      {resource.subresources.includes("scale") &&
+        may("patch", "/scale") &&
+        action("Scale", scale, <Replicas resource={resource} objects={objects} namespace={namespace} />)}
+      {ROLLS_OUT.has(id) &&
+        !spec?.paused &&
+        may("patch") &&
+        action("Restart", restart, <p>The pods are replaced, following the update strategy.</p>)}
+      {id === "cronjobs.batch" &&
+        access("create", "batch", "jobs") &&
+        action(
+          "Run now",
+          run,
+          <p>A Job starts from the template, whatever the schedule and the concurrency policy.</p>,
+        )}
+      {id === "cronjobs.batch" &&
+        may("patch") &&
+        toggle(
+          "suspend",
+          ["Suspend", "No more Jobs are started. Running ones continue."],
+          ["Resume", "Jobs start on schedule again. A missed one may start at once."],
+        )}
+      {id === "nodes" &&
+        may("patch") &&
+        toggle(
+          "unschedulable",
+          ["Cordon", "No new pods are scheduled there. Running ones stay."],
+          ["Uncordon", "New pods can be scheduled there again."],
+        )}
+      {id === "nodes" && only && may("patch") && access("create", "", "pods/eviction") && (
+        <Drain node={only.metadata?.name ?? ""} />
+      )}
+      {resource.verbs.includes("delete") &&
+        may("delete") &&
+        action("Delete", remove, <p>{LOSSES[id] ?? "Owned objects are deleted too."} This cannot be undone.</p>, true)}
+    </div>
   );
 }
 

@@ -8,6 +8,9 @@ import { Problem } from "../widgets/Problem";
 
 interface Props {
   verb: string;
+  /** Of the button that opens the dialog, if it is not the verb. */
+  label?: string;
+  onOpen?: () => void;
   title: string;
   danger?: boolean;
   /** Gets the dialog's fields. The signal aborts when the dialog is closed. */
@@ -19,7 +22,14 @@ export function Confirm(props: Props) {
   const [open, setOpen] = useState(false);
   return (
     <>
-      <button onClick={() => setOpen(true)}>{props.verb}</button>
+      <button
+        onClick={() => {
+          props.onOpen?.();
+          setOpen(true);
+        }}
+      >
+        {props.label ?? props.verb}
+      </button>
       {open && <Question {...props} onClose={() => setOpen(false)} />}
     </>
   );

@@ -67,16 +67,21 @@ async function sendOnce(path: string, options: Options): Promise<Response> {
   if (token) headers.Authorization = `Bearer ${token}`;
   if (body !== undefined) headers["Content-Type"] = options.contentType ?? "application/json";
   const fieldManager = options.method && "caravel-ui";
-  const response = await fetch(url(path, { pretty: "false", fieldManager, ...options.query }), {
+  const target = url(path, { pretty: "false", fieldManager, ...options.query });
+  const init: RequestInit = {
     method: options.method,
     headers,
     body: body === undefined || typeof body === "string" ? body : JSON.stringify(body),
     cache: "no-store",
     redirect: "error",
     signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(signal ? [signal] : [])]),
-  }).catch(() => {
-    throw new ApiError(0, "The server cannot be reached.");
-  });
+  };
+  // A browser aborts its requests whenever a network interface changes, so a read gets a second attempt.
+  const response = await fetch(target, init)
+    .catch((error: Error) => (options.method ? Promise.reject(error) : fetch(target, init)))
+    .catch(() => {
+      throw new ApiError(0, "The server cannot be reached.");
+    });
   for (const [, text = ""] of (response.headers.get("Warning") ?? "").matchAll(/299 - "((?:[^"\\]|\\.)*)"/g)) {
     options.onWarning?.(text.replace(/\\(.)/g, "$1"));
   }

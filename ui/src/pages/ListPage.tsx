@@ -1,21 +1,25 @@
-// All objects of one kind.
+// All objects of one kind, and actions on those that are selected.
 
 import { useState } from "preact/hooks";
+import { Actions } from "../actions/Actions";
+import { useAccess } from "../api/access";
 import { useLive } from "../api/live";
-import { useRequest } from "../api/poll";
-import { type KubeObject, pathOf, type Resource, titleOf } from "../api/resources";
+import { pathOf, type Resource, titleOf } from "../api/resources";
+import { useUsageColumns } from "../api/usage";
 import { listLink, readRoute, type Route } from "../route";
+import { Namespaces } from "../widgets/Namespaces";
 import { Table } from "../widgets/Table";
 
 export function ListPage({ at, resource }: { at: Route; resource: Resource }) {
+  const { id, group, plural, verbs } = resource;
   const namespace = resource.namespaced ? at.namespace : "";
-  const live = useLive({
-    path: pathOf(resource, namespace),
-    table: resource.plural === "events" ? "full" : "metadata",
-  });
+  const live = useLive({ path: pathOf(resource, namespace), table: plural === "events" ? "full" : "metadata" });
+  const usage = useUsageColumns(id, namespace);
+  const access = useAccess(namespace);
+  const may = (verb: string) => verbs.includes(verb) && plural !== "events" && access(verb, group, plural);
   const [wide, setWide] = useState(false);
   const setFilter = (filter: string) => {
-    history.replaceState(null, "", listLink(resource.id, namespace, filter));
+    history.replaceState(null, "", listLink(id, namespace, filter));
     readRoute();
   };
   const enterTable = (event: KeyboardEvent) => {
@@ -31,7 +35,7 @@ export function ListPage({ at, resource }: { at: Route; resource: Resource }) {
           <span class="muted">{live.rows.length.toLocaleString("en") + (live.loading ? "…" : "")}</span>
         </h1>
         {resource.namespaced && (
-          <Namespaces value={namespace} onChange={(it) => (location.hash = listLink(resource.id, it, at.filter))} />
+          <Namespaces value={namespace} onChange={(it) => (location.hash = listLink(id, it, at.filter))} />
         )}
         <input
           type="search"
@@ -44,42 +48,29 @@ export function ListPage({ at, resource }: { at: Route; resource: Resource }) {
         <label class="check">
           <input type="checkbox" checked={wide} onChange={() => setWide(!wide)} /> All columns
         </label>
+        {may("create") && (
+          <a class="button" href={listLink("create", namespace, id)} aria-label={`New ${resource.kind}`}>
+            New
+          </a>
+        )}
       </header>
       {live.error?.status === 403 && resource.namespaced && !namespace && (
         <p>If your rights are limited to a namespace, enter its name above.</p>
       )}
       <Table
-        resource={resource.id}
+        key={namespace}
+        resource={id}
         live={live}
         filter={at.filter}
         namespaces={resource.namespaced && !namespace}
         wide={wide}
+        extras={usage}
+        actions={
+          may("delete") || may("patch")
+            ? (objects, clear) => <Actions resource={resource} objects={objects} namespace={namespace} onDone={clear} />
+            : undefined
+        }
       />
     </div>
-  );
-}
-
-/** A text field for users who may not list namespaces. */
-function Namespaces({ value, onChange }: { value: string; onChange: (namespace: string) => void }) {
-  const { data, error } = useRequest<{ items: KubeObject[] }>("/api/v1/namespaces", 30, { limit: "2000" });
-  if (error && !data) {
-    return (
-      <input
-        aria-label="Namespace"
-        placeholder="Namespace"
-        defaultValue={value}
-        onChange={(event) => onChange(event.currentTarget.value.trim())}
-      />
-    );
-  }
-  const names = new Set(["", value, ...(data?.items ?? []).map((it) => it.metadata?.name ?? "")]);
-  return (
-    <select aria-label="Namespace" value={value} onChange={(event) => onChange(event.currentTarget.value)}>
-      {[...names].sort().map((it) => (
-        <option key={it} value={it}>
-          {it || "All namespaces"}
-        </option>
-      ))}
-    </select>
   );
 }

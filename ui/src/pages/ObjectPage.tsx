@@ -2,8 +2,10 @@
 
 import type { Pod } from "kubernetes-types/core/v1";
 import { Actions } from "../actions/Actions";
+import { useAccess } from "../api/access";
 import { useLive } from "../api/live";
-import { type Catalog, type KubeObject, pathOf, type Resource, titleOf } from "../api/resources";
+import { type KubeObject, pathOf, type Resource, titleOf } from "../api/resources";
+import { OwnNamespace } from "../describe/Blocks";
 import { printable } from "../format";
 import { Logs } from "../logs/Logs";
 import { listLink, objectLink, type Route } from "../route";
@@ -14,15 +16,22 @@ import { podsOf } from "../workload";
 import { Editor } from "../yaml/Editor";
 import { Summary } from "./Summary";
 
-export function ObjectPage({ at, resource, catalog }: { at: Route; resource: Resource; catalog: Catalog }) {
+export function ObjectPage({ at, resource }: { at: Route; resource: Resource }) {
   const namespace = resource.namespaced ? at.namespace : "";
   const live = useLive({ path: pathOf(resource, namespace), name: at.name, table: "full" });
   const row = live.rows[0];
   const object: KubeObject | undefined = row?.object;
   const isPod = resource.id === "pods";
   const pods = object && podsOf(resource, object);
-  const hasLogs = isPod || (pods && resource.id !== "nodes");
-  const tabs = ["Summary", "YAML", ...(hasLogs ? ["Logs"] : []), ...(isPod ? ["Terminal"] : [])];
+  const may = useAccess(namespace);
+  const mayOnPods = (verb: string, subresource: string) =>
+    may(verb, "", `pods/${subresource}`, isPod ? at.name : undefined);
+  const hasLogs = (isPod || (pods && resource.id !== "nodes")) && mayOnPods("get", "log");
+  const hasTerminal = isPod && mayOnPods("get", "exec") && mayOnPods("create", "exec");
+  const leave = (verb: string) => {
+    if (verb === "Delete") location.hash = listLink(resource.id, namespace);
+  };
+  const tabs = ["Summary", "YAML", ...(hasLogs ? ["Logs"] : []), ...(hasTerminal ? ["Terminal"] : [])];
   const tab = tabs.find((it) => it.toLowerCase() === at.tab) ?? "Summary";
   return (
     <div class={tab === "Summary" ? "page" : "page fill"}>
@@ -36,7 +45,7 @@ export function ObjectPage({ at, resource, catalog }: { at: Route; resource: Res
             {printable(at.name)} {object?.metadata?.deletionTimestamp && <Badge text="Terminating" />}
           </h1>
         </div>
-        {object && <Actions resource={resource} object={object} />}
+        {object && <Actions resource={resource} objects={[object]} namespace={namespace} onDone={leave} />}
       </header>
       <Problem error={live.error?.isTemporary && object ? undefined : live.error} />
       {!object && !live.error && (
@@ -55,7 +64,11 @@ export function ObjectPage({ at, resource, catalog }: { at: Route; resource: Res
               </a>
             ))}
           </nav>
-          {tab === "Summary" && <Summary resource={resource} row={row} columns={live.columns} catalog={catalog} />}
+          {tab === "Summary" && (
+            <OwnNamespace.Provider value={namespace}>
+              <Summary resource={resource} row={row} columns={live.columns} />
+            </OwnNamespace.Provider>
+          )}
           {tab === "YAML" && <Editor resource={resource} object={object} />}
           {tab === "Logs" && <Logs source={pods ?? { path: pathOf(resource, namespace), name: at.name }} />}
           {tab === "Terminal" && <Terminal pod={object as Pod} />}

@@ -1,17 +1,26 @@
 // Everything about one object on one page. The kind decides which panels there are.
 
-import type { Pod } from "kubernetes-types/core/v1";
+import type { Node, Pod } from "kubernetes-types/core/v1";
+import { useAccess } from "../api/access";
 import { type Column, type Row, useLive } from "../api/live";
-import { type Catalog, NODES, PODS, type Resource } from "../api/resources";
+import { NODES, PODS, type Resource } from "../api/resources";
+import { useUsageColumns } from "../api/usage";
+import { Data } from "../data/Data";
+import { hasValues } from "../data/values";
+import { Blocks } from "../describe/Blocks";
+import { describe } from "../describe/kinds";
 import { count } from "../format";
+import { Allocated } from "../panels/Allocated";
 import { Autoscaler, AutoscalersOf } from "../panels/Autoscaler";
 import { Conditions } from "../panels/Conditions";
-import { Containers } from "../panels/Containers";
 import { Details } from "../panels/Details";
 import { Events } from "../panels/Events";
 import { Pending } from "../panels/Pending";
+import { Endpoints, Related } from "../panels/Related";
 import { Rollout } from "../panels/Rollout";
 import { Usage } from "../panels/Usage";
+import { useStore } from "../store";
+import { isNarrow } from "../widgets/narrow";
 import { Section } from "../widgets/Section";
 import { Table } from "../widgets/Table";
 import { childrenOf, isOwnedBy, podsOf, ROLLS_OUT } from "../workload";
@@ -20,12 +29,18 @@ interface Props {
   resource: Resource;
   row: Row;
   columns: Column[];
-  catalog: Catalog;
 }
 
-export function Summary({ resource, row, columns, catalog }: Props) {
+export function Summary({ resource, row, columns }: Props) {
   const [{ id }, { object }] = [resource, row];
-  const selected = podsOf(resource, object);
+  const namespace = object.metadata?.namespace;
+  const may = useAccess(namespace);
+  const selected = may("list", "", "pods") ? podsOf(resource, object) : undefined;
+  const usage = useUsageColumns(selected && "pods", namespace, selected?.labelSelector);
+  const isPhone = useStore(isNarrow);
+  const blocks = <Blocks blocks={describe(id, object)} />;
+  // A workload's or a node's state matters more than its spec.
+  const isStateFirst = id !== "services" && (!!podsOf(resource, object) || id === "cronjobs.batch");
   const pods = useLive(selected && { ...selected, table: "metadata" });
   const candidates = useLive(childrenOf(resource, object));
   const children = candidates.rows.filter((it) => isOwnedBy(it.object, object));
@@ -34,14 +49,24 @@ export function Summary({ resource, row, columns, catalog }: Props) {
   return (
     <>
       {pod?.status?.phase === "Pending" && !pod.spec?.nodeName && <Pending pod={pod} />}
-      <Details resource={resource} row={row} columns={columns} catalog={catalog} />
+      <Details resource={resource} row={row} columns={columns} />
       {id === "horizontalpodautoscalers.autoscaling" && <Autoscaler hpa={object} />}
-      {pod && <Containers pod={pod} />}
+      {hasValues(object) && <Data resource={resource} object={object} />}
+      {id === "services" && <Endpoints service={object} />}
+      {!isStateFirst && blocks}
+      {id === "nodes" && <Allocated node={object as Node} />}
+      <Related resource={resource} object={object} />
       {pod?.spec?.nodeName && <Usage of={PODS} objects={[object]} />}
       {id === "nodes" && <Usage of={NODES} objects={[object]} />}
       {selected && (
         <Section title="Pods" note={count(pods.rows.length, "pod")}>
-          <Table resource="pods" live={pods} namespaces={id === "nodes"} wide={id !== "nodes"} />
+          <Table
+            resource="pods"
+            live={pods}
+            namespaces={id === "nodes"}
+            wide={id !== "nodes" && !isPhone}
+            extras={usage}
+          />
         </Section>
       )}
       {id === "cronjobs.batch" && (
@@ -63,8 +88,9 @@ export function Summary({ resource, row, columns, catalog }: Props) {
           error={candidates.error}
         />
       )}
+      {isStateFirst && blocks}
       <Conditions object={object} />
-      {resource.plural !== "events" && (
+      {resource.plural !== "events" && may("list", "", "events") && (
         <Events
           resource={resource}
           object={object}

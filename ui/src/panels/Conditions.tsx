@@ -13,7 +13,7 @@ export function Conditions({ object }: { object: KubeObject }) {
   if (!Array.isArray(conditions) || conditions.length === 0) return null;
   return (
     <Section title="Conditions">
-      <Plain columns={["Type", "Status", "Since", "Reason", "Message"]}>
+      <Plain stacks columns={["Type", "Status", "Since", "Reason", "Message"]}>
         {(conditions as (Record<string, unknown> | null)[]).slice(0, SHOWN).map((it, index) => (
           <tr key={index}>
             <td class="nowrap">{cellText(it?.type)}</td>

@@ -1,72 +1,75 @@
-// An object's columns, owners and labels.
+// An object's columns and its metadata: namespace, owners, labels, annotations and finalizers.
 
-import type { HorizontalPodAutoscaler } from "kubernetes-types/autoscaling/v2";
-import type { ComponentChildren } from "preact";
 import type { Column, Row } from "../api/live";
-import { byKind, type Catalog, type Resource } from "../api/resources";
+import type { Resource } from "../api/resources";
+import { conceal } from "../data/values";
+import { Facts, Shown } from "../describe/Blocks";
+import { link, linkTo, type Value } from "../describe/model";
 import { cellText, printable } from "../format";
-import { objectLink } from "../route";
+import { listLink } from "../route";
 import { Age } from "../widgets/Age";
-import { Badge } from "../widgets/Badge";
+import { readinessOf } from "../widgets/fields";
+
+/** Columns that the description below shows better. */
+const DESCRIBED = /^(Age|Containers|Images|Selector|Pod-Selector|Message|Subobject|Source|First Seen|Count)$/;
+const MAX_LABELS = 200;
 
 interface Props {
   resource: Resource;
   row: Row;
   columns: Column[];
-  catalog: Catalog;
 }
 
-export function Details({ resource, row: { object, cells }, columns, catalog }: Props) {
-  const { namespace, labels = {}, ownerReferences = [], creationTimestamp } = object.metadata ?? {};
-  const link = (
-    { apiVersion = "", kind, name }: { apiVersion?: string; kind: string; name: string },
-    text = `${kind}/${name}`,
-  ) => {
-    const to = byKind(catalog, apiVersion, kind);
-    return to ? (
-      <a href={objectLink(to.id, { metadata: { name, namespace: to.namespaced ? namespace : "" } })}>
-        {printable(text)}
-      </a>
-    ) : (
-      printable(text)
-    );
-  };
-  const facts: [string, ComponentChildren][] = [];
+export function Details({ resource, row, columns }: Props) {
+  const { namespace, labels = {}, ownerReferences = [], creationTimestamp, ...metadata } = row.object.metadata ?? {};
+  const annotations = Object.entries(conceal(row.object).metadata?.annotations ?? {});
+  const facts: [string, Value][] = [];
   for (const [index, { name, format }] of columns.entries()) {
-    const text = cellText(cells[index]);
-    if (format === "name" || name === "Age" || text === "" || text === "<none>") continue;
-    const target =
-      resource.group === "autoscaling" &&
-      name === "Reference" &&
-      (object as HorizontalPodAutoscaler).spec?.scaleTargetRef;
-    if (target) facts.push([name, link(target)]);
-    else if (resource.id === "pods" && name === "Node") facts.push([name, link({ kind: "Node", name: text }, text)]);
-    else facts.push([name, name === "Status" ? <Badge text={text} /> : text]);
+    const text = cellText(row.cells[index]);
+    const isRepeated = DESCRIBED.test(name) || (resource.plural === "events" && name === "Object");
+    if (format === "name" || isRepeated || /^(|<none>|<unset>)$/.test(text)) continue;
+    if (resource.id === "pods" && name === "Node") facts.push([name, link("Node", text)]);
+    else if (name === "Ready") facts.push([name, { badge: text, tone: readinessOf(columns)(row) }]);
+    else facts.push([name, /^(Status|Phase|Type)$/.test(name) ? { badge: text } : text]);
   }
-  if (resource.id === "secrets" || resource.id === "configmaps") {
-    const { data, binaryData } = object as { data?: object; binaryData?: object };
-    facts.push(["Keys", Object.keys({ ...data, ...binaryData }).join(", ") || "–"]);
-  }
-  facts.push(
-    ["Age", <Age since={creationTimestamp} />],
-    ...ownerReferences.map((it): [string, ComponentChildren] => ["Owner", link(it)]),
-  );
+  if (namespace) facts.push(["Namespace", link("Namespace", namespace)]);
+  for (const owner of ownerReferences) facts.push(["Owner", linkTo({ ...owner, namespace })]);
+  if (metadata.finalizers) facts.push(["Finalizers", metadata.finalizers]);
+  if (metadata.deletionTimestamp) facts.push(["Deletion time", { time: metadata.deletionTimestamp }]);
   return (
     <section class="card" aria-label="Details">
       <dl class="facts">
         {facts.map(([name, value], index) => (
           <div key={index}>
-            <dt>{name}</dt>
-            <dd>{value}</dd>
+            <dt>{printable(name)}</dt>
+            <dd>
+              <Shown value={value} />
+            </dd>
           </div>
         ))}
+        <div>
+          <dt>Age</dt>
+          <dd>
+            <Age since={creationTimestamp} />
+          </dd>
+        </div>
       </dl>
       {Object.keys(labels).length > 0 && (
         <ul class="labels" aria-label="Labels">
-          {Object.entries(labels).map((it) => (
-            <li key={it[0]}>{it.join("=")}</li>
-          ))}
+          {Object.entries(labels)
+            .slice(0, MAX_LABELS)
+            .map((label) => (
+              <li key={label[0]}>
+                <a href={listLink(resource.id, namespace, label.join("="))}>{label.join("=")}</a>
+              </li>
+            ))}
         </ul>
+      )}
+      {annotations.length > 0 && (
+        <details class="annotations">
+          <summary>Annotations ({annotations.length})</summary>
+          <Facts facts={annotations.map(([key, value]) => [key, { code: value }])} />
+        </details>
       )}
     </section>
   );

@@ -3,6 +3,8 @@
 import type { Event } from "kubernetes-types/core/v1";
 import { useLive } from "../api/live";
 import { EVENTS, type KubeObject, pathOf, type Resource } from "../api/resources";
+import { Shown } from "../describe/Blocks";
+import { linkTo } from "../describe/model";
 import { printable } from "../format";
 import { Age } from "../widgets/Age";
 import { Badge } from "../widgets/Badge";
@@ -38,7 +40,7 @@ export function Events({
       <Problem error={live.error} />
       {events.length === 0 && !live.error && <p class="empty">{live.loading ? "Loading…" : "No recent events."}</p>}
       {events.length > 0 && (
-        <Plain columns={["Last seen", "Reason", ...(isWide ? ["Object"] : []), "Message"]}>
+        <Plain stacks columns={["Last seen", "Reason", ...(isWide ? ["Object"] : []), "Message"]}>
           {events.slice(0, SHOWN).map((it) => (
             <tr key={it.metadata.uid}>
               <td class="nowrap">
@@ -48,7 +50,11 @@ export function Events({
               <td class="nowrap">
                 <Badge text={printable(it.reason ?? "")} tone={it.type === "Warning" ? "warn" : ""} />
               </td>
-              {isWide && <td class="nowrap">{printable(`${it.involvedObject.kind}/${it.involvedObject.name}`)}</td>}
+              {isWide && (
+                <td class="nowrap">
+                  <Shown value={linkTo(it.involvedObject)} />
+                </td>
+              )}
               <td>{printable(it.message ?? "")}</td>
             </tr>
           ))}

@@ -1,6 +1,7 @@
 // A workload's revisions, with a way back to each.
 
 import { Confirm } from "../actions/Confirm";
+import { useAccess } from "../api/access";
 import { request } from "../api/client";
 import { type KubeObject, pathTo, type Resource } from "../api/resources";
 import { printable } from "../format";
@@ -22,24 +23,30 @@ interface Props {
 
 export function Rollout({ resource, object, revisions, error }: Props) {
   const sorted = revisions.map((it) => revisionOf(object, it)).sort((a, b) => b.number - a.number);
+  const mayPatch = useAccess(object.metadata?.namespace)(
+    "patch",
+    resource.group,
+    resource.plural,
+    object.metadata?.name,
+  );
   const hasCounts = object.kind === "Deployment";
   const isPaused = (object.spec as { paused?: boolean }).paused;
   return (
     <Section title="Rollout" note={<Badge {...progressOf(object)} />}>
       <Problem error={error} />
-      <Plain columns={["Revision", "Images", ...(hasCounts ? ["Pods"] : []), "Age", "Change cause", "Action"]}>
+      <Plain stacks columns={["Revision", "Images", ...(hasCounts ? ["Pods"] : []), "Age", "Change cause", "Action"]}>
         {sorted.map((it, index) => (
           <tr key={it.number}>
-            <td>{it.number}</td>
-            <td>{printable(it.images)}</td>
-            {hasCounts && <td>{it.replicas}</td>}
-            <td>
+            <td data-label="Revision">{it.number}</td>
+            <td data-label="Images">{printable(it.images)}</td>
+            {hasCounts && <td data-label="Pods">{it.replicas}</td>}
+            <td data-label="Age">
               <Age since={it.created} />
             </td>
-            <td>{printable(it.cause) || "–"}</td>
+            <td data-label="Cause">{printable(it.cause) || "–"}</td>
             <td>
               {index === 0 && <span class="muted">current</span>}
-              {index > 0 && !isPaused && (
+              {index > 0 && !isPaused && mayPatch && (
                 <Confirm
                   verb="Roll back"
                   title={`Roll back to revision ${it.number}`}

@@ -1,5 +1,6 @@
 // CPU and memory of a node or of some pods over the last hour.
 
+import { useAccess } from "../api/access";
 import { ApiError, request } from "../api/client";
 import { usePolled } from "../api/poll";
 import { type KubeObject, type Location, metricsOf, pathTo } from "../api/resources";
@@ -12,7 +13,17 @@ const SHOWN = 6;
 /** Seconds since 1970, cores, bytes. */
 type Sample = [number, number, number];
 
-export function Usage({ of, objects }: { of: Location; objects: KubeObject[] }) {
+interface Props {
+  of: Location;
+  objects: KubeObject[];
+}
+
+export function Usage(props: Props) {
+  const may = useAccess(props.objects[0]?.metadata?.namespace);
+  return may("get", metricsOf(props.of).group, props.of.plural) ? <Graphs {...props} /> : null;
+}
+
+function Graphs({ of, objects }: Props) {
   const shown = objects.slice(0, SHOWN);
   const load = async (object: KubeObject, signal: AbortSignal) => {
     const path = pathTo(metricsOf(of), object);

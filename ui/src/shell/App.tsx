@@ -1,20 +1,25 @@
 // The frame around every page, and which page an address shows.
 
 import { useEffect, useErrorBoundary, useRef, useState } from "preact/hooks";
+import { useAccess } from "../api/access";
 import { usePolled } from "../api/poll";
 import { discover } from "../api/discovery";
 import type { Catalog } from "../api/resources";
 import { outage, session } from "../api/session";
+import { CreatePage } from "../pages/CreatePage";
 import { ListPage } from "../pages/ListPage";
 import { ObjectPage } from "../pages/ObjectPage";
 import { Overview } from "../pages/Overview";
-import { readRoute, type Route, route } from "../route";
+import { listLink, readRoute, type Route, route } from "../route";
 import { useStore } from "../store";
+import { Kinds } from "../widgets/ObjectLink";
 import { Problem } from "../widgets/Problem";
 import { Header } from "./Header";
 import { Palette } from "./Palette";
 import { Sidebar } from "./Sidebar";
 import { SignIn } from "./SignIn";
+
+const NO_KINDS: Catalog = new Map();
 
 export function App() {
   const [now, why] = [useStore(session), useStore(outage)];
@@ -34,12 +39,19 @@ function Frame({ user }: { user: string }) {
   const { data: catalog, error } = usePolled("discovery", 15, discover);
   const [searching, setSearching] = useState(false);
   const [namespace, setNamespace] = useState(at.namespace);
+  // For users who may not list all namespaces at once: the last one that they opened.
+  const [home, setHome] = useState(at.namespace || "default");
+  const [isMenuOpen, setMenuOpen] = useState(false);
+  const mayAtHome = useAccess(home);
+  const mayCreate = [...(catalog?.values() ?? [])].some((it) => mayAtHome("create", it.group, it.plural));
   const main = useRef<HTMLElement>(null);
   const page = [at.resource, at.name && at.namespace, at.name].join("/");
 
   useEffect(() => {
     if (!at.name && catalog?.get(at.resource)?.namespaced) setNamespace(at.namespace);
+    if (at.namespace) setHome(at.namespace);
   }, [at, catalog]);
+  useEffect(() => setMenuOpen(false), [at]);
   useEffect(() => {
     document.title = `${at.name || at.resource || "Overview"} · Caravel`;
     main.current?.focus();
@@ -49,7 +61,7 @@ function Frame({ user }: { user: string }) {
     const onKey = (event: KeyboardEvent) => {
       const target = event.target as Element;
       if (target.closest("dialog, .xterm")) return;
-      const isPlain = !target.closest("input, textarea, select") && !event.ctrlKey && !event.metaKey;
+      const isPlain = !target.closest("input, textarea, select, .editor") && !event.ctrlKey && !event.metaKey;
       if ((event.key === "k" && (event.ctrlKey || event.metaKey)) || (isPlain && event.key === ":")) setSearching(true);
       else if (isPlain && event.key === "/") document.querySelector<HTMLElement>("main [type=search]")?.focus();
       else return;
@@ -60,13 +72,29 @@ function Frame({ user }: { user: string }) {
   }, []);
 
   return (
-    <div class="frame">
-      <Header user={user} onSearch={() => setSearching(true)} />
-      <Sidebar catalog={catalog} current={at.resource} namespace={namespace} />
+    <div class={isMenuOpen ? "frame menu-open" : "frame"}>
+      <Header
+        user={user}
+        createLink={mayCreate ? listLink("create", at.namespace || namespace || home) : undefined}
+        isMenuOpen={isMenuOpen}
+        onMenu={() => setMenuOpen(!isMenuOpen)}
+        onSearch={() => setSearching(true)}
+      />
+      <Sidebar
+        catalog={catalog}
+        current={at.resource}
+        namespace={namespace}
+        home={home}
+        onFollow={() => setMenuOpen(false)}
+      />
       <main ref={main} tabIndex={-1}>
-        {catalog ? <Page key={page} at={at} catalog={catalog} /> : <Problem error={error} />}
+        <Kinds.Provider value={catalog ?? NO_KINDS}>
+          {catalog ? <Page key={page} at={at} catalog={catalog} /> : <Problem error={error} />}
+        </Kinds.Provider>
       </main>
-      {searching && catalog && <Palette catalog={catalog} namespace={namespace} onClose={() => setSearching(false)} />}
+      {searching && catalog && (
+        <Palette catalog={catalog} namespace={namespace} home={home} onClose={() => setSearching(false)} />
+      )}
     </div>
   );
 }
@@ -77,10 +105,7 @@ function Page({ at, catalog }: { at: Route; catalog: Catalog }) {
   const resource = catalog.get(at.resource);
   if (failure) return <Problem error={new Error("This page cannot be shown. Use kubectl for this object.")} />;
   if (!at.resource) return <Overview />;
+  if (at.resource === "create") return <CreatePage at={at} catalog={catalog} />;
   if (!resource) return <Problem error={new Error(`The server has no resource "${at.resource}".`)} />;
-  return at.name ? (
-    <ObjectPage at={at} resource={resource} catalog={catalog} />
-  ) : (
-    <ListPage at={at} resource={resource} />
-  );
+  return at.name ? <ObjectPage at={at} resource={resource} /> : <ListPage at={at} resource={resource} />;
 }

@@ -1,44 +1,32 @@
-// Links to the common kinds, then to custom resources and all the others by API group.
+// Links to the common kinds, then to custom resources and all the others by API group. Only those that the user may list.
 
 import { type Catalog, type Resource, titleOf } from "../api/resources";
 import { listLink } from "../route";
-
-const SECTIONS: Record<string, string[]> = {
-  Cluster: ["nodes", "namespaces", "events"],
-  Workloads: [
-    "pods",
-    "deployments.apps",
-    "statefulsets.apps",
-    "daemonsets.apps",
-    "jobs.batch",
-    "cronjobs.batch",
-    "horizontalpodautoscalers.autoscaling",
-  ],
-  Network: ["services", "ingresses.networking.k8s.io", "networkpolicies.networking.k8s.io"],
-  "Config and storage": ["configmaps", "secrets", "persistentvolumeclaims", "persistentvolumes"],
-};
-const COMMON = new Set(Object.values(SECTIONS).flat());
-const isBuiltIn = (group: string) => !group.includes(".") || /^(?!gateway|snapshot).*\.k8s\.io$/.test(group);
+import { COMMON, isBuiltIn, SECTIONS, useScope } from "./kinds";
 
 interface Props {
   catalog?: Catalog;
   current: string;
   namespace: string;
+  home: string;
+  onFollow: () => void;
 }
 
-export function Sidebar({ catalog, current, namespace }: Props) {
+export function Sidebar({ catalog, current, namespace, home, onFollow }: Props) {
+  const scopeOf = useScope(home);
+  const listable = (it: Resource | undefined) => !!it && scopeOf(it) !== undefined;
   const link = (it: Resource | undefined) =>
     it && (
       <a
         key={it.id}
         title={it.id}
-        href={listLink(it.id, it.namespaced ? namespace : "")}
+        href={listLink(it.id, it.namespaced ? scopeOf(it) || namespace : "")}
         aria-current={it.id === current ? "page" : undefined}
       >
         {titleOf(it)}
       </a>
     );
-  const others = [...(catalog?.values() ?? [])].filter((it) => !COMMON.has(it.id));
+  const others = [...(catalog?.values() ?? [])].filter((it) => !COMMON.has(it.id) && listable(it));
   const groups = (builtIn: boolean) =>
     [...new Set(others.map((it) => it.group))]
       .filter((group) => isBuiltIn(group) === builtIn)
@@ -49,22 +37,25 @@ export function Sidebar({ catalog, current, namespace }: Props) {
           {others.filter((it) => it.group === group).map(link)}
         </details>
       ));
-  const custom = groups(false);
+  const [custom, builtIn] = [groups(false), groups(true)];
+  const sections = Object.entries(SECTIONS)
+    .map(([title, ids]) => ({ title, kinds: ids.map((id) => catalog?.get(id)).filter(listable) }))
+    .filter(({ kinds }) => kinds.length > 0);
   return (
-    <nav class="side" aria-label="Kinds">
+    <nav class="side" aria-label="Kinds" onClick={({ target }) => (target as Element).closest("a") && onFollow()}>
       <a href="#/" aria-current={current ? undefined : "page"}>
         Overview
       </a>
-      {Object.entries(SECTIONS).map(([title, ids]) => (
+      {sections.map(({ title, kinds }) => (
         <div key={title}>
           <p>{title}</p>
-          {ids.map((id) => link(catalog?.get(id)))}
+          {kinds.map(link)}
         </div>
       ))}
       {custom.length > 0 && <p>Custom resources</p>}
       {custom}
-      <p>Other kinds</p>
-      {groups(true)}
+      {builtIn.length > 0 && <p>Other kinds</p>}
+      {builtIn}
     </nav>
   );
 }

@@ -6,10 +6,12 @@ import { useLayoutEffect, useRef } from "preact/hooks";
 export function Dialog({
   title,
   onClose,
+  closesOnBackdrop,
   children,
 }: {
   title: string;
   onClose: () => void;
+  closesOnBackdrop?: boolean;
   children: ComponentChildren;
 }) {
   const dialog = useRef<HTMLDialogElement>(null);
@@ -21,8 +23,18 @@ export function Dialog({
       opener?.focus();
     };
   }, []);
+  const onClick = ({ target, offsetX: x, offsetY: y }: MouseEvent) => {
+    const { offsetWidth = 0, offsetHeight = 0 } = dialog.current ?? {};
+    if (closesOnBackdrop && target === dialog.current && (x < 0 || y < 0 || x > offsetWidth || y > offsetHeight))
+      onClose();
+  };
   return (
-    <dialog ref={dialog} aria-label={title} onCancel={onClose}>
+    <dialog
+      ref={dialog}
+      aria-label={title}
+      onCancel={(event) => event.target === dialog.current && onClose()}
+      onClick={onClick}
+    >
       <h2>{title}</h2>
       {children}
     </dialog>

@@ -2,9 +2,16 @@
 
 import type { ComponentChildren } from "preact";
 
-export function Plain({ columns, children }: { columns: string[]; children: ComponentChildren }) {
+interface Props {
+  columns: string[];
+  /** On a phone, a row's cells stack, each after its `data-label`. */
+  stacks?: boolean;
+  children: ComponentChildren;
+}
+
+export function Plain({ columns, stacks, children }: Props) {
   return (
-    <div class="plain" tabIndex={0}>
+    <div class={stacks ? "plain stacks" : "plain"} tabIndex={0}>
       <table>
         <thead>
           <tr>

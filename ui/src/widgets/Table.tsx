@@ -1,17 +1,25 @@
 // A live table with the server's columns, for any number of rows: sortable, filtered, and navigable with the arrow keys.
 
+import type { ComponentChildren } from "preact";
 import { useMemo, useRef, useState } from "preact/hooks";
 import { keyOf, type Live, type Row } from "../api/live";
-import { cellText } from "../format";
+import type { KubeObject } from "../api/resources";
+import { cellText, toneOf } from "../format";
 import { objectLink } from "../route";
+import { useStore } from "../store";
 import { Age } from "./Age";
 import { Badge } from "./Badge";
-import { type Field, fieldsOf, select, type Sort } from "./fields";
+import { essentials, type Extra, type Field, fieldsOf, select, type Sort, subjectOf } from "./fields";
+import { isNarrow } from "./narrow";
+import { ObjectLink } from "./ObjectLink";
 import { Problem } from "./Problem";
 import { useWindow } from "./window";
 
-/** As in table.css. */
-const ROW_HEIGHT = 32;
+/** As in table.css and phone.css. */
+const [ROW_HEIGHT, PHONE_ROW_HEIGHT] = [32, 48];
+/** Events wrap their messages, so their rows have no fixed height, and come this many at a time. */
+const WRAPPED_ROWS = 200;
+const NO_EXTRAS: Extra[] = [];
 
 interface Props {
   resource: string;
@@ -19,17 +27,58 @@ interface Props {
   filter?: string;
   namespaces?: boolean;
   wide?: boolean;
+  /** Columns that the server's table does not have. */
+  extras?: Extra[];
+  /** Makes rows selectable. It gets the selected objects that match the filter. */
+  actions?: (objects: KubeObject[], clear: () => void) => ComponentChildren;
 }
 
-export function Table({ resource, live, filter = "", namespaces = false, wide = false }: Props) {
-  const [sort, setSort] = useState<Sort>();
-  const fields = useMemo(() => fieldsOf(live, namespaces, wide), [live, namespaces, wide]);
-  const rows = useMemo(() => select(live.rows, fields, filter, sort), [live.rows, fields, filter, sort]);
-  const scroller = useRef<HTMLDivElement>(null);
-  const [first, end] = useWindow(scroller, rows.length, ROW_HEIGHT);
+const uidOf = (row: Row) => row.object.metadata?.uid;
 
+function Cell({ resource, field, row }: { resource: string; field: Field; row: Row }) {
+  const text = cellText(field.value(row));
+  const subject = field.role === "object" && subjectOf(row);
+  if (subject) return <ObjectLink to={subject} text={text} />;
+  if (field.role === "age") return <Age since={text} />;
+  if (field.role === "status") return <Badge text={text} tone={field.tone?.(row) ?? toneOf(text)} />;
+  if (field.role === "link") return <a href={objectLink(resource, row.object)}>{text}</a>;
+  return text === "<none>" ? <span class="muted">–</span> : <>{text}</>;
+}
+
+export function Table({
+  resource,
+  live,
+  filter = "",
+  namespaces = false,
+  wide = false,
+  extras = NO_EXTRAS,
+  actions,
+}: Props) {
+  const [sort, setSort] = useState<Sort>();
+  const [selection, setSelection] = useState(new Set<string | undefined>());
+  const [limit, setLimit] = useState(WRAPPED_ROWS);
+  const wraps = /^events($|\.events\.k8s\.io$)/.test(resource);
+  const isPhone = useStore(isNarrow);
+  const isCompact = isPhone && !wraps && !wide;
+  const height = isPhone ? PHONE_ROW_HEIGHT : ROW_HEIGHT;
+  const all = useMemo(() => fieldsOf(live, namespaces, wide, extras), [live, namespaces, wide, extras]);
+  const fields = isCompact ? essentials(all) : all;
+  const rows = useMemo(() => select(live.rows, all, filter, sort), [live.rows, all, filter, sort]);
+  const selected = useMemo(() => rows.filter((row) => selection.has(uidOf(row))), [rows, selection]);
+  const scroller = useRef<HTMLDivElement>(null);
+  const inView = useWindow(scroller, rows.length, height);
+  const [first, end] = wraps ? [0, Math.min(limit, rows.length)] : inView;
+
+  const toggle = (row: Row) => {
+    const next = new Set(selection);
+    if (!next.delete(uidOf(row))) next.add(uidOf(row));
+    setSelection(next);
+  };
+  const clear = () => setSelection(new Set());
   const onKeyDown = (event: KeyboardEvent) => {
     const at = Number((event.target as Element).closest("tr")?.getAttribute("aria-rowindex") ?? 1) - 2;
+    if (event.ctrlKey || event.metaKey) return;
+    if (event.key === "x" && actions && rows[at]) return toggle(rows[at]);
     const moves: Record<string, number> = {
       ArrowDown: at + 1,
       j: at + 1,
@@ -41,29 +90,24 @@ export function Table({ resource, live, filter = "", namespaces = false, wide = 
       End: rows.length,
     };
     const move = moves[event.key];
-    if (move === undefined || event.ctrlKey || event.metaKey) return;
+    if (move === undefined) return;
     event.preventDefault();
-    const to = Math.max(0, Math.min(rows.length - 1, move));
+    const to = Math.max(0, Math.min((wraps ? end : rows.length) - 1, move));
     const link = () => scroller.current?.querySelector<HTMLElement>(`[aria-rowindex="${to + 2}"] a`);
     if (link()) return link()?.focus();
-    scroller.current?.scrollTo({ top: to * ROW_HEIGHT });
+    scroller.current?.scrollTo({ top: to * height });
     requestAnimationFrame(() => setTimeout(() => link()?.focus()));
   };
-  const cell = (field: Field, row: Row) => {
-    const text = cellText(field.value(row));
-    if (field.role === "age") return <Age since={text} />;
-    if (field.role === "status") return <Badge text={text} />;
-    if (field.role === "link") return <a href={objectLink(resource, row.object)}>{text}</a>;
-    return text === "<none>" ? <span class="muted">–</span> : text;
-  };
   const spacer = (count: number) =>
-    count > 0 && <tr aria-hidden="true" style={{ height: `${count * ROW_HEIGHT}px` }} />;
+    !wraps && count > 0 && <tr aria-hidden="true" style={{ height: `${count * height}px` }} />;
+  const widthOf = ({ name, role, width }: Field) =>
+    (isCompact && role === "link") || (wraps && name === "Message") ? undefined : `${width}ch`;
 
   return (
     <>
       <Problem error={live.error?.isTemporary && live.rows.length ? undefined : live.error} />
       <div
-        class="table"
+        class={wraps ? "table wraps" : "table"}
         ref={scroller}
         onKeyDown={onKeyDown}
         aria-busy={live.loading}
@@ -72,21 +116,36 @@ export function Table({ resource, live, filter = "", namespaces = false, wide = 
         <table
           aria-label={resource}
           aria-rowcount={rows.length + 1}
-          style={{ minWidth: `${fields.reduce((sum, it) => sum + it.width, 0)}ch` }}
+          style={{
+            minWidth:
+              isCompact || wraps ? undefined : `${fields.reduce((sum, it) => sum + it.width, actions ? 4 : 0)}ch`,
+          }}
         >
           <thead>
             <tr aria-rowindex={1}>
-              {fields.map(({ name, description, width }) => {
+              {actions && (
+                <th class="select">
+                  <input
+                    type="checkbox"
+                    aria-label="Select all"
+                    checked={selected.length > 0}
+                    indeterminate={selected.length > 0 && selected.length < rows.length}
+                    onChange={() => (selected.length > 0 ? clear() : setSelection(new Set(rows.map(uidOf))))}
+                  />
+                </th>
+              )}
+              {fields.map((field) => {
+                const { name, description } = field;
                 const direction = sort?.name === name ? sort.direction : undefined;
                 return (
-                  <th key={name} style={{ width: `${width}ch` }} aria-sort={direction}>
+                  <th key={name} style={{ width: widthOf(field) }} aria-sort={direction}>
                     <button
                       title={description}
                       onClick={() =>
                         setSort({ name, direction: direction === "ascending" ? "descending" : "ascending" })
                       }
                     >
-                      {name}
+                      {cellText(name)}
                     </button>
                   </th>
                 );
@@ -97,9 +156,22 @@ export function Table({ resource, live, filter = "", namespaces = false, wide = 
             {spacer(first)}
             {rows.slice(first, end).map((row, at) => (
               <tr key={keyOf(row.object)} aria-rowindex={first + at + 2}>
+                {actions && (
+                  <td class="select">
+                    <input
+                      type="checkbox"
+                      aria-label={`Select ${cellText(row.object.metadata?.name)}`}
+                      checked={selection.has(uidOf(row))}
+                      onChange={() => toggle(row)}
+                    />
+                  </td>
+                )}
                 {fields.map((field) => (
-                  <td key={field.name} title={cellText(field.value(row))}>
-                    {cell(field, row)}
+                  <td key={field.name} data-label={field.name} title={wraps ? undefined : cellText(field.value(row))}>
+                    <Cell resource={resource} field={field} row={row} />
+                    {isCompact && namespaces && field.role === "link" && (
+                      <small>{row.object.metadata?.namespace}</small>
+                    )}
                   </td>
                 ))}
               </tr>
@@ -107,10 +179,27 @@ export function Table({ resource, live, filter = "", namespaces = false, wide = 
             {spacer(rows.length - end)}
           </tbody>
         </table>
+        {wraps && end < rows.length && (
+          <button class="quiet" onClick={() => setLimit(limit + WRAPPED_ROWS)}>
+            Show more ({(rows.length - end).toLocaleString("en")} left)
+          </button>
+        )}
         {rows.length === 0 && (
           <p class="empty">{live.loading ? "Loading…" : filter ? "Nothing matches the filter." : "There are none."}</p>
         )}
       </div>
+      {actions && selected.length > 0 && (
+        <section class="toolbar selection" aria-label="Selection">
+          <strong>{selected.length.toLocaleString("en")} selected</strong>
+          {actions(
+            selected.map((row) => row.object),
+            clear,
+          )}
+          <button class="quiet" onClick={clear}>
+            Clear
+          </button>
+        </section>
+      )}
     </>
   );
 }

@@ -1,8 +1,9 @@
 // A table's columns, and its rows filtered and sorted. Pure.
 
 import type { Event } from "kubernetes-types/core/v1";
-import type { Live, Row } from "../api/live";
-import { cellText } from "../format";
+import type { Column, Live, Row } from "../api/live";
+import type { Reference } from "../describe/model";
+import { cellText, type Tone } from "../format";
 
 /** Widths are in `ch`, the width of a digit. */
 const MAX_WIDTH = 56;
@@ -11,12 +12,19 @@ const LAST_SEEN = "Last Seen";
 /** So many rows decide the widths. */
 const SAMPLE = 300;
 
-export interface Field {
+export interface Extra {
   name: string;
-  description?: string;
-  role?: "link" | "age" | "status";
-  width: number;
   value: (row: Row) => unknown;
+  /** What it is sorted by, if not by its text. */
+  order?: (row: Row) => number;
+}
+
+export interface Field extends Extra {
+  description?: string;
+  /** "object" links to an event's object. */
+  role?: "link" | "age" | "status" | "object";
+  tone?: (row: Row) => Tone;
+  width: number;
 }
 
 export interface Sort {
@@ -37,7 +45,38 @@ export const lastSeen = (it: Event & { deprecatedLastTimestamp?: string }): stri
   it.metadata.creationTimestamp ??
   "";
 
-export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boolean): Field[] {
+/** The object of an event of either API group. */
+export function subjectOf({ object }: Row): Reference | undefined {
+  const { involvedObject, regarding = involvedObject } = object as Partial<Event> & {
+    regarding?: Event["involvedObject"];
+  };
+  const { apiVersion = "", kind, name, namespace } = regarding ?? {};
+  return kind && name ? { group: /^(.*)\//.exec(apiVersion)?.[1], kind, name, namespace } : undefined;
+}
+
+/** The color of a row's Ready column: `0/1`, a number below Desired, or False. A pod that has completed is not marked. */
+export function readinessOf(columns: Column[]): (row: Row) => Tone {
+  const [ready, desired, status] = ["Ready", "Desired", "Status"].map((name) =>
+    columns.findIndex((it) => it.name === name),
+  );
+  return ({ cells }) => {
+    const [has = "", wants = cellText(cells[desired ?? -1])] = cellText(cells[ready ?? -1]).split("/");
+    if (has === "False") return "bad";
+    if (!(Number(has) < Number(wants)) || /^(Completed|Succeeded)$/.test(cellText(cells[status ?? -1]))) return "";
+    return Number(has) === 0 ? "bad" : "warn";
+  };
+}
+
+/** What fits on a phone: the name, and the columns that tell whether the object is well. */
+export function essentials(fields: Field[]): Field[] {
+  const others = fields.filter((it) => it.role !== "link" && it.name !== "Namespace");
+  const telling = others.filter((it) => it.role === "status");
+  const chosen = telling.length > 0 ? telling.slice(0, 2) : others.slice(0, 1);
+  const narrowed = chosen.map((it) => ({ ...it, width: Math.min(it.name === "Ready" ? 6 : 18, it.width - 2) }));
+  return [...fields.filter((it) => it.role === "link"), ...narrowed];
+}
+
+export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boolean, extras: Extra[] = []): Field[] {
   const fields: Omit<Field, "width">[] = [];
   for (const [index, { name, description, format, priority }] of columns.entries()) {
     if (priority && (!wide || rows.every((row) => row.cells[index] === "<none>"))) continue;
@@ -46,6 +85,10 @@ export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boo
     else if (name === "Age") fields.push({ name, description, role: "age", value: created });
     else if (name === LAST_SEEN && rows[0]?.object.kind === "Event")
       fields.push({ name, description, role: "age", value: (row) => lastSeen(row.object as Event) });
+    else if (name === "Object" && rows[0]?.object.kind === "Event")
+      fields.push({ name, description, role: "object", value: cell });
+    else if (name === "Ready")
+      fields.push({ name, description, role: "status", tone: readinessOf(columns), value: cell });
     else
       fields.push({ name, description, role: /^(Status|Phase|Type)$/.test(name) ? "status" : undefined, value: cell });
   }
@@ -55,15 +98,20 @@ export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boo
     if (reason) reason.role = "link";
     else fields.push({ name: "Name", role: "link", value: nameOf });
   }
+  const age = fields.findIndex((it) => it.name === "Age");
+  fields.splice(age < 0 ? fields.length : age, 0, ...extras);
   if (namespaces) fields.unshift({ name: "Namespace", value: namespaceOf });
   const sample = rows.filter((_, index) => index % Math.ceil(rows.length / SAMPLE) === 0);
   const isCrowded = fields.some((it) => it.name === "Message");
   return fields.map((field) => {
     if (field.name === "Message") return { ...field, width: MAX_WIDTH };
     const lengths = field.role === "age" ? [6] : sample.map((row) => cellText(field.value(row)).length);
-    const most = field.role === "link" && field.name === "Name" ? MAX_WIDTH : MAX_WIDTH / (isCrowded ? 3.5 : 2);
+    const most =
+      field.role === "link" && field.name === "Name"
+        ? MAX_WIDTH
+        : MAX_WIDTH / (isCrowded && field.role !== "object" ? 2.5 : 2);
     const width = Math.min(most, Math.ceil(LETTER_WIDTH * Math.max(field.name.length + 1, ...lengths)));
-    return { ...field, width: width + (field.role === "status" ? 5 : 3) };
+    return { ...field, width: width + (field.role === "status" && !field.tone ? 5 : 3) };
   });
 }
 
@@ -77,13 +125,13 @@ export function select(rows: Row[], fields: Field[], filter: string, sort?: Sort
   };
   const field = fields.find((it) => (sort ? it.name === sort.name : it.name === LAST_SEEN && it.role === "age"));
   const sign = (sort?.direction === "descending" ? -1 : 1) * (field?.role === "age" ? -1 : 1);
-  const key = (row: Row) => (field ? cellText(field.value(row)) : "");
+  const key = (row: Row) => (field && !field.order ? cellText(field.value(row)) : "");
   const compare = (a: string, b: string) => (a === b ? 0 : collator.compare(a, b));
   return (words.length ? rows.filter(matches) : rows)
-    .map((row) => ({ row, key: key(row) }))
+    .map((row) => ({ row, key: key(row), order: field?.order?.(row) ?? 0 }))
     .sort(
       (a, b) =>
-        sign * compare(a.key, b.key) ||
+        sign * (a.order - b.order || compare(a.key, b.key)) ||
         compare(namespaceOf(a.row), namespaceOf(b.row)) ||
         compare(nameOf(a.row), nameOf(b.row)),
     )

@@ -1,116 +1,133 @@
 // Shows an object as YAML and edits it. Nothing is saved before a server-side dry run has shown what would change.
 
 import { useState } from "preact/hooks";
-import { asApiError, request } from "../api/client";
+import { useAccess } from "../api/access";
+import { request } from "../api/client";
 import { credentials } from "../api/credentials";
 import { type KubeObject, pathTo, type Resource } from "../api/resources";
 import { session } from "../api/session";
+import { useShown } from "../data/shown";
+import { conceal, hasValues, HIDDEN, plainTextKeys, restore } from "../data/values";
 import { printable } from "../format";
 import { Problem } from "../widgets/Problem";
+import { useTask } from "../widgets/task";
 import { Changes } from "./Changes";
+import { CodeEditor } from "./CodeEditor";
+import { parseManifests } from "./documents";
 import { difference, editablePart, hasUnsafeInteger, toYaml, withResourceVersion } from "./manifest";
+import { PlainText } from "./PlainText";
 
 interface Draft {
   original: KubeObject;
+  /** The text that the edit began with. */
+  start: string;
   text: string;
-  preview?: { lines: string[]; warnings: string[] };
+  preview?: { before: KubeObject; after: KubeObject; warnings: string[] };
 }
 
 /** By UID. They outlast a visit to another page. */
 const drafts = new Map<string, Draft>();
 addEventListener("beforeunload", (event) => {
-  if ([...drafts.values()].some((it) => it.text !== toYaml(it.original))) event.preventDefault();
+  if ([...drafts.values()].some((it) => it.text !== it.start)) event.preventDefault();
 });
 session.subscribe(() => session.value.state === "out" && !credentials.value && drafts.clear());
 
+/** The draft of a Secret or ConfigMap, with the values that it left hidden. */
+function withValues({ text, original }: Draft): KubeObject {
+  const [manifest, ...more] = parseManifests(text);
+  if (!manifest || more.length > 0) throw new Error("The text must be one object.");
+  return restore(manifest.object, original);
+}
+
 export function Editor({ resource, object }: { resource: Resource; object: KubeObject }) {
-  const uid = object.metadata?.uid ?? "";
+  const { uid = "", namespace, name } = object.metadata ?? {};
   const [draft, showDraft] = useState(drafts.get(uid));
   const setDraft = (it: Draft | undefined) => {
     if (it) drafts.set(uid, it);
     else drafts.delete(uid);
     showDraft(it);
   };
-  const [error, setError] = useState<Error>();
-  const [busy, setBusy] = useState(false);
+  const task = useTask();
+  const [shown, setShown] = useShown(object);
+  const [suspects, setSuspects] = useState<string[]>([]);
+  const [isBinary, setBinary] = useState(false);
+  const mayEdit = useAccess(namespace)("update", resource.group, resource.plural, name);
   const editable = (it: KubeObject) => editablePart(it, resource.subresources.includes("status"));
+  const visible = (it: KubeObject, before = it) => (shown ? it : conceal(it, before));
 
-  const submit = async ({ original, text }: Draft, isDryRun: boolean) => {
+  const submit = async (edited: Draft, isDryRun: boolean) => {
+    const { original } = edited;
+    const restored = hasValues(original) ? withValues(edited) : undefined;
+    const plain = restored ? plainTextKeys(restored, original) : [];
+    const isAccepted = isBinary && plain.every((key) => suspects.includes(key));
+    setSuspects(plain);
+    setBinary(isAccepted);
+    if (plain.length > 0 && !isAccepted) return;
     const path = pathTo(resource, original);
-    const current = await request<KubeObject>(path);
-    if (editable(current) !== editable(original)) {
+    const before = await request<KubeObject>(path);
+    if (editable(before) !== editable(original)) {
       throw new Error("Someone else changed this object meanwhile. Copy your changes, cancel, and edit it again.");
     }
+    const text = restored ? toYaml(restored) : edited.text;
     // A change of the status alone is not a conflict.
-    const body = withResourceVersion(text, original.metadata?.resourceVersion, current.metadata?.resourceVersion);
+    const body = withResourceVersion(text, original.metadata?.resourceVersion, before.metadata?.resourceVersion);
     const query = { dryRun: isDryRun ? "All" : undefined, fieldValidation: "Strict" };
     const warnings: string[] = [];
-    const result = await request<KubeObject>(path, {
+    const after = await request<KubeObject>(path, {
       method: "PUT",
       contentType: "application/yaml",
       body,
       query,
       onWarning: (it) => warnings.push(it),
     });
-    setDraft(
-      isDryRun
-        ? { original, text, preview: { lines: difference(editable(current), editable(result)), warnings } }
-        : undefined,
-    );
+    setDraft(isDryRun ? { ...edited, preview: { before, after, warnings } } : undefined);
   };
-  const button = (label: string, act: () => Promise<void> | void, primary = false) => {
-    const run = async () => {
-      setError(undefined);
-      setBusy(true);
-      try {
-        await act();
-      } catch (thrown) {
-        setError(asApiError(thrown));
-      }
-      setBusy(false);
-    };
-    return (
-      <button class={primary ? "primary" : ""} aria-disabled={busy} onClick={() => busy || void run()}>
-        {label}
-      </button>
-    );
-  };
+  const button = (label: string, act: () => Promise<void> | void, primary = false) => (
+    <button class={primary ? "primary" : ""} aria-disabled={task.busy} onClick={() => task.run(act)}>
+      {label}
+    </button>
+  );
   const edit = () => {
     if (hasUnsafeInteger(object))
       throw new Error("This object has an integer that a browser would round. Use kubectl edit.");
-    setDraft({ original: object, text: toYaml(object) });
+    const start = toYaml(visible(object));
+    setSuspects([]);
+    setDraft({ original: object, start, text: start });
   };
 
   const preview = draft?.preview;
+  const isTyping = draft && !preview;
   return (
     <>
       <div class="toolbar">
-        {!draft && resource.verbs.includes("update") && button("Edit", edit)}
-        {draft && !preview && button("Preview changes", () => submit(draft, true), true)}
+        {!draft && mayEdit && resource.verbs.includes("update") && button("Edit", edit)}
+        {isTyping && button("Preview changes", () => submit(draft, true), true)}
         {draft && preview && button("Apply", () => submit(draft, false), true)}
         {draft && preview && button("Keep editing", () => setDraft({ ...draft, preview: undefined }))}
         {draft && button("Cancel", () => setDraft(undefined))}
+        {hasValues(object) && !isTyping && button(shown ? "Hide values" : "Show values", () => setShown(!shown))}
+        {isTyping && hasValues(object) && draft.text.includes(HIDDEN) && (
+          <span class="muted">A value that you leave as {HIDDEN} is kept.</span>
+        )}
         {preview && (
           <span class="muted">The server's dry run, with its defaults and admission. Nothing is saved yet.</span>
         )}
       </div>
-      <Problem error={error} />
+      <Problem error={task.error} />
+      {isTyping && <PlainText keys={suspects} accepted={isBinary} onAccept={setBinary} />}
       {preview?.warnings.map((it) => (
         <p key={it} class="problem warning">
           {printable(it)}
         </p>
       ))}
       {preview ? (
-        <Changes lines={preview.lines} />
+        <Changes
+          lines={difference(editable(visible(preview.before)), editable(visible(preview.after, preview.before)))}
+        />
       ) : (
-        <textarea
-          class="code"
-          aria-label="YAML"
-          spellcheck={false}
-          wrap="off"
-          readOnly={!draft}
-          value={draft?.text ?? toYaml(object)}
-          onInput={(event) => draft && setDraft({ ...draft, text: event.currentTarget.value })}
+        <CodeEditor
+          text={draft?.text ?? toYaml(visible(object))}
+          onChange={draft && ((text) => setDraft({ ...draft, text }))}
         />
       )}
     </>

@@ -8,6 +8,8 @@ import { chromium, type Page } from "playwright-core";
 
 const PATIENCE_MS = Number(process.env.PATIENCE_MS ?? 120_000);
 
+export const MARKUP = "<img src=x onerror=alert(1)>";
+
 export const env = (name: string) => process.env[name] ?? assert.fail(`${name} is not set`);
 export const run = (program: string, args: string[], input = "") =>
   execFileSync(program, args, { input, encoding: "utf8" }).trim();
@@ -79,3 +81,16 @@ export const sees = (where: Pick<Page, "getByText">, text: string | RegExp) => w
 export const press = (where: Pick<Page, "getByRole">, name: string) =>
   where.getByRole("button", { name, exact: true }).first().click();
 export const open = (page: Page, hash: string) => page.evaluate((it) => (location.hash = it), hash);
+
+/** Presses a button, and the one of the same name in the dialog that it opens. */
+export async function confirm(
+  page: Page,
+  verb: string,
+  fill?: () => Promise<void>,
+  where: Pick<Page, "getByRole"> = page,
+) {
+  await press(where, verb);
+  await fill?.();
+  await press(page.getByRole("dialog"), verb);
+  await page.getByRole("dialog").waitFor({ state: "detached" });
+}

@@ -1,19 +1,10 @@
-// Every page, as the administrator through `caravel ui`. LINK is the link that it gave to the browser; the objects are in objects.yaml.
+// Tables, workloads and nodes, as the administrator through `caravel ui`. LINK is the link that it gave to the browser; the objects are in objects.yaml.
 
 import assert from "node:assert/strict";
-import type { Page } from "playwright-core";
-import { browse, env, kubectl, open, press, region, run, sees, until } from "./browser";
+import { browse, confirm, env, kubectl, MARKUP, open, press, region, run, sees, until } from "./browser";
 
-const MARKUP = "<img src=x onerror=alert(1)>";
 const lab = (verb: string) => run(env("CARAVEL"), ["lab", verb, "--dir", env("LAB"), "server-1"]);
 const web = (path: string) => kubectl(`get deployment web -o jsonpath={${path}}`);
-
-async function confirm(page: Page, verb: string, fill?: () => Promise<void>) {
-  await press(page, verb);
-  await fill?.();
-  await press(page.getByRole("dialog"), verb);
-  await page.getByRole("dialog").waitFor({ state: "detached" });
-}
 
 await browse([new URL(env("LINK")).origin], {
   "the overview shows the quorum, nodes and findings": async (page) => {
@@ -33,8 +24,10 @@ await browse([new URL(env("LINK")).origin], {
   },
   "a table is live, paged and draws only the rows in view": async (page) => {
     await page.keyboard.press("Control+k");
-    await page.getByRole("combobox", { name: "Kind" }).fill("cm");
+    await page.getByRole("combobox", { name: "Name or kind" }).fill("cm");
+    await page.getByRole("option", { name: "ConfigMaps", selected: true }).waitFor();
     await page.keyboard.press("Enter");
+    await page.getByRole("heading", { name: /^ConfigMaps/ }).waitFor();
     await page.getByLabel("Namespace").selectOption("many");
     await page.getByRole("heading", { name: "ConfigMaps 601", exact: true }).waitFor();
     assert.ok((await page.locator("tbody tr").count()) < 100);
@@ -48,16 +41,6 @@ await browse([new URL(env("LINK")).origin], {
     await page.getByRole("heading", { name: "ConfigMaps 601", exact: true }).waitFor();
     await page.getByRole("searchbox").fill("c-599");
     await until("one row is left", async () => (await page.locator("tbody tr").count()) === 1);
-  },
-  "custom resources have their columns, and markup stays text": async (page) => {
-    await open(page, "#/sails.example.com");
-    await page.getByRole("columnheader", { name: "Cloth" }).waitFor();
-    await page.getByRole("cell", { name: MARKUP }).waitFor();
-    await open(page, "#/clusterroles.rbac.authorization.k8s.io?q=onerror");
-    await page.getByRole("link", { name: MARKUP }).click();
-    await page.getByRole("heading", { name: MARKUP }).waitFor();
-    await sees(region(page, "Events"), "No recent events.");
-    assert.equal(await page.locator("main img").count(), 0);
   },
   "a pending pod says why, for each node": async (page) => {
     await open(page, "#/pods/default/greedy");
@@ -83,26 +66,8 @@ await browse([new URL(env("LINK")).origin], {
     await region(page, "Pods").getByText("2 pods").waitFor();
     await sees(region(page, "Events"), /^Pod\/web-/);
   },
-  "YAML is edited with a dry run": async (page) => {
-    await page.getByRole("link", { name: "YAML" }).click();
-    await press(page, "Edit");
-    const text = await page.getByRole("textbox").inputValue();
-    await page.getByRole("textbox").fill(text.replace("revisionHistoryLimit: 10", "revisionHistoryLimt: 7"));
-    await press(page, "Preview changes");
-    await sees(page.getByRole("alert"), 'unknown field "spec.revisionHistoryLimt"');
-    await page.getByRole("textbox").fill(text.replace("revisionHistoryLimit: 10", "revisionHistoryLimit: 7"));
-    await press(page, "Preview changes");
-    await sees(region(page, "Changes"), /^\+ +revisionHistoryLimit: 7/);
-    assert.equal(web(".spec.revisionHistoryLimit"), "10");
-  },
-  "the edit outlasts another view, and is applied": async (page) => {
-    await page.getByRole("link", { name: "Summary" }).click();
-    await page.getByRole("link", { name: "YAML" }).click();
-    await press(page, "Apply");
-    await until("it is stored", () => web(".spec.revisionHistoryLimit") === "7");
-  },
   "the logs of all pods are one stream, with search": async (page) => {
-    await page.getByRole("link", { name: "Logs" }).click();
+    await page.getByRole("navigation", { name: "Views" }).getByRole("link", { name: "Logs" }).click();
     await page.getByRole("searchbox").fill("ONERROR");
     await sees(page, "2 lines of 2 containers");
     const lines = (await page.getByRole("log").innerText()).split("\n");

@@ -1,0 +1,120 @@
+// The values of Secrets and ConfigMaps: decoding them without loss, and hiding them. Pure.
+
+import type { KubeObject } from "../api/resources";
+
+export interface Keyed extends KubeObject {
+  data?: Record<string, string>;
+  binaryData?: Record<string, string>;
+  stringData?: Record<string, string>;
+  immutable?: boolean;
+}
+
+export interface Entry {
+  key: string;
+  /** As in the object. */
+  stored: string;
+  bytes: Uint8Array<ArrayBuffer>;
+  /** Unset if the value is not text. */
+  text?: string;
+}
+
+export const HIDDEN = "(hidden)";
+const CHANGED = "(hidden, changed)";
+const VALUE_FIELDS = ["data", "binaryData", "stringData"] as const;
+
+export const hasValues = ({ apiVersion, kind }: KubeObject): boolean =>
+  apiVersion === "v1" && (kind === "Secret" || kind === "ConfigMap");
+
+export const fromBase64 = (text: string): Uint8Array<ArrayBuffer> =>
+  Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0));
+
+export const toBase64 = (bytes: Uint8Array): string =>
+  btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+
+/** Undefined unless the bytes are UTF-8 without control characters, other than white space and escape. */
+export function asText(bytes: Uint8Array): string | undefined {
+  if (bytes.some((byte) => byte < 32 && ![9, 10, 13, 27].includes(byte))) return undefined;
+  try {
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
+  } catch {
+    return undefined;
+  }
+}
+
+export function entriesOf({ kind, data = {}, binaryData = {} }: Keyed): Entry[] {
+  const read = (values: Record<string, string>, decode: (stored: string) => Uint8Array<ArrayBuffer>) =>
+    Object.entries(values).map(([key, stored]) => {
+      const bytes = decode(stored ?? "");
+      return { key, stored, bytes, text: asText(bytes) };
+    });
+  const own = read(data, kind === "Secret" ? fromBase64 : (text) => new TextEncoder().encode(text));
+  return [...own, ...read(binaryData, fromBase64)].sort((a, b) => a.key.localeCompare(b.key));
+}
+
+/** The merge patch that sets a key, or removes it if there are no bytes. */
+export function patchOf({ kind }: Keyed, key: string, bytes?: Uint8Array): object {
+  if (kind === "Secret") return { data: { [key]: bytes ? toBase64(bytes) : null } };
+  const text = bytes && asText(bytes);
+  return { data: { [key]: text ?? null }, binaryData: { [key]: bytes && text === undefined ? toBase64(bytes) : null } };
+}
+
+/** A text area turns every line ending into LF, so only a value with one kind of ending survives it. */
+export function lineEndingOf(text: string): "\n" | "\r\n" | undefined {
+  if (!text.includes("\r")) return "\n";
+  return /\r(?!\n)|(?<!\r)\n/.test(text) ? undefined : "\r\n";
+}
+
+/** kubectl's last-applied annotation, and those of other tools that keep a copy of the manifest. */
+const holdsCopy = (key: string, value: string) =>
+  /last-applied|\/applied$|\/original$/.test(key) || /\b(data|stringData|binaryData)\\?"?:/.test(value);
+
+type Values = Record<string, string> | undefined;
+
+/** Maps each value that is hidden. `pick` finds the same value in another version of the object. */
+function mapValues(object: Keyed, map: (value: string, pick: (from: Keyed) => string | undefined) => string): Keyed {
+  const mapped = (of: (from: Keyed) => Values, applies: (key: string, value: string) => boolean = () => true) => {
+    const values = of(object);
+    if (!values || typeof values !== "object") return values;
+    const pick = (key: string) => (from: Keyed) => (Object.hasOwn(of(from) ?? {}, key) ? of(from)?.[key] : undefined);
+    return Object.fromEntries(
+      Object.entries(values).map(([key, value]) => [key, applies(key, value) ? map(value, pick(key)) : value]),
+    );
+  };
+  const annotations = mapped(
+    (from) => from.metadata?.annotations,
+    (key, value) => value === HIDDEN || holdsCopy(key, value),
+  );
+  const result: Keyed = { ...object, metadata: { ...object.metadata, ...(annotations && { annotations }) } };
+  for (const field of VALUE_FIELDS) if (object[field]) result[field] = mapped((from) => from[field]);
+  return result;
+}
+
+/** Marks the values that differ from those of `before`, so that a diff still shows which keys change. */
+export function conceal(object: Keyed, before = object): Keyed {
+  if (!hasValues(object)) return object;
+  return mapValues(object, (value, pick) => ([value, undefined].includes(pick(before)) ? HIDDEN : CHANGED));
+}
+
+/** Puts back the values that an edit left hidden. */
+export function restore(edited: Keyed, original: Keyed): Keyed {
+  return mapValues(edited, (value, pick) => {
+    const restored = value === HIDDEN ? pick(original) : value;
+    if (restored === undefined) throw new Error(`A new or renamed key has the value ${HIDDEN}. Show the values first.`);
+    return restored;
+  });
+}
+
+/** The new values in a Secret's `data` that were probably typed as plain text: they are not the base64 of any text. */
+export function plainTextKeys(secret: Keyed, before?: Keyed): string[] {
+  if (secret.kind !== "Secret" || !hasValues(secret)) return [];
+  const isEncodedText = (value: string) => {
+    try {
+      return asText(fromBase64(value)) !== undefined;
+    } catch {
+      return false;
+    }
+  };
+  return Object.entries(secret.data ?? {})
+    .filter(([key, value]) => value && value !== before?.data?.[key] && !isEncodedText(value))
+    .map(([key]) => key);
+}
