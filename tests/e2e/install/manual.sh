@@ -120,7 +120,7 @@ stop $first
 on $second 'mv /var/lib/caravel/server /var/lib/caravel/server.old'
 manual $first 'caravel snapshot restore FILE --replace' "$backup"
 restored $first
-on $second "sed -Ei '/^(join|token|token-file):/d' /etc/caravel/config.yaml"
+on $second "sed -Ei '/^(join:|token:|token-file:| *- https:)/d' /etc/caravel/config.yaml"
 join=$(manual $first 'caravel member add')
 install $second 'caravel install up --join=https://ADDRESS:6443 --token=TOKEN' ADDRESS="$address" TOKEN="${join##* }"
 serves $second
