@@ -1,96 +1,80 @@
-// The first page: is the cluster healthy, and what needs attention?
+// The first page: what is broken, and then the state of the cluster or of one namespace.
 
-import type { Node } from "kubernetes-types/core/v1";
-import type { ComponentChildren } from "preact";
-import { useLive } from "../api/live";
-import { useRequest } from "../api/poll";
-import { NODES, pathOf, PODS } from "../api/resources";
-import type { Tone } from "../format";
+import { review } from "../api/access";
+import { useRequestIf } from "../api/readable";
+import type { Catalog } from "../api/resources";
+import { count, printable } from "../format";
+import { Findings } from "../overview/Findings";
+import { useFindings } from "../overview/observe";
+import { useScope } from "../overview/scope";
+import { PENDING, Tiles } from "../overview/Tiles";
 import { Doctor } from "../panels/Doctor";
-import { isReady, Nodes } from "../panels/Nodes";
+import { Nodes } from "../panels/Nodes";
 import { type Quorum, Servers } from "../panels/Servers";
-import { listLink } from "../route";
-import { Age } from "../widgets/Age";
+import { listLink, type Route } from "../route";
+import { Namespaces } from "../widgets/Namespaces";
+import { Section } from "../widgets/Section";
+import { Table } from "../widgets/Table";
 
-const BACKUP_MAX_AGE_S = 2 * 86_400;
-
-function Tile({
-  title,
-  tone,
-  detail,
-  children,
-}: {
-  title: string;
-  tone: Tone;
-  detail?: ComponentChildren;
-  children: ComponentChildren;
-}) {
+export function Overview({ at, catalog }: { at: Route; catalog: Catalog }) {
+  const { namespace, isAllowed } = useScope(at);
   return (
-    <div class={`card tile ${tone}`}>
-      <dt>{title}</dt>
-      <dd class="figure">{children}</dd>
-      <dd class="muted">{detail}</dd>
+    <div class="page">
+      <header class="title">
+        <h1>Overview {namespace && <span class="muted">{printable(namespace)}</span>}</h1>
+        <Namespaces key={at.namespace} value={at.namespace} onChange={(it) => (location.hash = listLink("", it))} />
+      </header>
+      {namespace !== undefined && !isAllowed && (
+        <p class="card">
+          You may not list pods in {namespace ? "this namespace" : "all namespaces"}. Choose a namespace in which you
+          have rights.
+        </p>
+      )}
+      {namespace !== undefined && (isAllowed || !namespace) && (
+        <State
+          key={namespace}
+          catalog={catalog}
+          namespace={namespace}
+          hasPods={isAllowed}
+          listsPending={at.filter === PENDING}
+        />
+      )}
     </div>
   );
 }
 
-export function Overview() {
-  const quorum = useRequest<Quorum>("/caravel/servers", 5);
-  const nodes = useLive<Node>({ path: pathOf(NODES) });
-  const pending = useLive({ path: pathOf(PODS), fieldSelector: "status.phase=Pending", table: "metadata" });
-  const servers = quorum.data?.servers ?? [];
-  const up = servers.filter((it) => !it.error).length;
-  const ready = nodes.rows.filter((it) => isReady(it.object)).length;
-  const backup = quorum.data?.lastBackup;
-  const known = (is: unknown, tone: Tone): Tone => (is ? tone : "");
-  const [hasNodes, hasPods] = [!nodes.loading && !nodes.error, !pending.loading && !pending.error];
+interface Props {
+  catalog: Catalog;
+  namespace: string;
+  hasPods: boolean;
+  listsPending: boolean;
+}
+
+function State({ catalog, namespace, hasPods, listsPending }: Props) {
+  const observed = useFindings(catalog, namespace);
+  const mayGet = (path: string) => !namespace && review("", { verb: "get", path });
+  const quorum = useRequestIf<Quorum>(mayGet("/caravel/servers"), "/caravel/servers", 5);
+  const { pending, nodes, findings } = observed;
   return (
-    <div class="page">
-      <header class="title">
-        <h1>Overview</h1>
-      </header>
-      {nodes.error?.status === 403 && (
-        <p>
-          Your rights do not cover the whole cluster. Open <a href={listLink("pods")}>Pods</a> and enter a namespace.
-        </p>
-      )}
-      <dl class="tiles">
-        <Tile
-          title="Servers up"
-          tone={known(quorum.data, up === servers.length ? "good" : "bad")}
-          detail={quorum.data && `quorum needs ${quorum.data.quorum}`}
-        >
-          {quorum.data ? `${up} of ${servers.length}` : "–"}
-        </Tile>
-        <Tile title="Nodes ready" tone={known(hasNodes, ready > 0 && ready === nodes.rows.length ? "good" : "bad")}>
-          {hasNodes ? `${ready} of ${nodes.rows.length}` : "–"}
-        </Tile>
-        <Tile
+    <>
+      {listsPending ? (
+        <Section
           title="Pending pods"
-          tone={known(hasPods, pending.rows.length ? "warn" : "good")}
-          detail={pending.rows.length > 0 && <a href={listLink("pods", "", "Pending")}>see why</a>}
-        >
-          {hasPods ? pending.rows.length.toLocaleString("en") : "–"}
-        </Tile>
-        <Tile
-          title="Last backup"
-          tone={known(quorum.data, backup && backup > quorum.data!.now - BACKUP_MAX_AGE_S ? "good" : "warn")}
-          detail={quorum.data && !backup && <code>caravel snapshot save</code>}
-        >
-          {backup ? (
+          note={
             <>
-              <Age since={backup * 1000} /> ago
+              {count(pending.rows.length, "pod")} · <a href={listLink("", namespace)}>back to all problems</a>
             </>
-          ) : quorum.data ? (
-            "none"
-          ) : (
-            "–"
-          )}
-        </Tile>
-      </dl>
-      <Doctor />
-      <Servers quorum={quorum} />
-      <Nodes nodes={nodes} />
-    </div>
+          }
+        >
+          <Table resource="pods" live={pending} namespaces={!namespace} />
+        </Section>
+      ) : (
+        (hasPods || findings.length > 0) && <Findings observed={observed} catalog={catalog} namespace={namespace} />
+      )}
+      <Tiles observed={observed} quorum={quorum.data} namespace={namespace} />
+      {mayGet("/caravel/doctor") && <Doctor />}
+      {mayGet("/caravel/servers") && <Servers quorum={quorum} />}
+      {!namespace && nodes.rows.length > 0 && <Nodes nodes={nodes} />}
+    </>
   );
 }

@@ -9,6 +9,7 @@ import { Data } from "../data/Data";
 import { hasValues } from "../data/values";
 import { Blocks } from "../describe/Blocks";
 import { describe } from "../describe/kinds";
+import { Flow } from "../flow/Flow";
 import { count } from "../format";
 import { Allocated } from "../panels/Allocated";
 import { Autoscaler, AutoscalersOf } from "../panels/Autoscaler";
@@ -49,6 +50,7 @@ export function Summary({ resource, row, columns }: Props) {
   return (
     <>
       {pod?.status?.phase === "Pending" && !pod.spec?.nodeName && <Pending pod={pod} />}
+      <Flow resource={resource} object={object} />
       <Details resource={resource} row={row} columns={columns} />
       {id === "horizontalpodautoscalers.autoscaling" && <Autoscaler hpa={object} />}
       {hasValues(object) && <Data resource={resource} object={object} />}

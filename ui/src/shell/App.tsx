@@ -6,6 +6,7 @@ import { usePolled } from "../api/poll";
 import { discover } from "../api/discovery";
 import type { Catalog } from "../api/resources";
 import { outage, session } from "../api/session";
+import { FLOW, FlowPage } from "../flow/Flow";
 import { CreatePage } from "../pages/CreatePage";
 import { ListPage } from "../pages/ListPage";
 import { ObjectPage } from "../pages/ObjectPage";
@@ -104,7 +105,8 @@ function Page({ at, catalog }: { at: Route; catalog: Catalog }) {
   const [failure] = useErrorBoundary() as [unknown, () => void];
   const resource = catalog.get(at.resource);
   if (failure) return <Problem error={new Error("This page cannot be shown. Use kubectl for this object.")} />;
-  if (!at.resource) return <Overview />;
+  if (!at.resource) return <Overview at={at} catalog={catalog} />;
+  if (at.resource === FLOW) return <FlowPage at={at} catalog={catalog} />;
   if (at.resource === "create") return <CreatePage at={at} catalog={catalog} />;
   if (!resource) return <Problem error={new Error(`The server has no resource "${at.resource}".`)} />;
   return at.name ? <ObjectPage at={at} resource={resource} /> : <ListPage at={at} resource={resource} />;

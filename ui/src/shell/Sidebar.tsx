@@ -1,6 +1,7 @@
 // Links to the common kinds, then to custom resources and all the others by API group. Only those that the user may list.
 
 import { type Catalog, type Resource, titleOf } from "../api/resources";
+import { FLOW } from "../flow/Flow";
 import { listLink } from "../route";
 import { COMMON, isBuiltIn, SECTIONS, useScope } from "./kinds";
 
@@ -45,6 +46,9 @@ export function Sidebar({ catalog, current, namespace, home, onFollow }: Props) 
     <nav class="side" aria-label="Kinds" onClick={({ target }) => (target as Element).closest("a") && onFollow()}>
       <a href="#/" aria-current={current ? undefined : "page"}>
         Overview
+      </a>
+      <a href={listLink(FLOW, namespace)} aria-current={current === FLOW ? "page" : undefined}>
+        Follow a request
       </a>
       {sections.map(({ title, kinds }) => (
         <div key={title}>

@@ -29,7 +29,9 @@ await browse([SERVER, env("ISSUER")], {
   "a user has only their own rights": async (page) => {
     await signIn(page, kubectl("create token viewer"));
     await sees(page, "system:serviceaccount:default:viewer");
-    await sees(region(page, "Doctor"), "cannot get path");
+    await sees(region(page, "Needs attention").getByRole("listitem").filter({ hasText: "greedy" }), "Insufficient cpu");
+    await sees(page, "Not checked, since you may not list them: TLS Secrets.");
+    assert.equal(await page.getByRole("alert").count(), 0);
     await open(page, "#/pods/default/greedy");
     await sees(region(page, "Why is this pod pending?"), "need the right to list nodes");
     await open(page, "#/pods/default/page/terminal");
