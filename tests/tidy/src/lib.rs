@@ -2,6 +2,7 @@
 
 pub mod circles;
 pub mod codec;
+pub mod markdown;
 pub mod paths;
 
 const SPAWNERS: &str = include_str!("../spawners.txt");

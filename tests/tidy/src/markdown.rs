@@ -1,0 +1,79 @@
+//! The links and anchors of a Markdown page, as GitHub renders them. Only inline links and `#` headings are read.
+
+use std::collections::BTreeSet;
+
+/// What a page links to, and what can be linked in it.
+#[derive(Debug, Default)]
+pub struct Page {
+    /// The targets of links and images without a scheme, as written.
+    pub links: Vec<String>,
+    /// The anchors of its headings.
+    pub anchors: BTreeSet<String>,
+}
+
+impl Page {
+    /// Reads a page. Fenced blocks and code spans contain neither links nor headings.
+    pub fn parse(text: &str) -> Self {
+        let mut page = Self::default();
+        let mut fenced = false;
+        for line in text.lines() {
+            if line.trim_start().starts_with("```") {
+                fenced = !fenced;
+            } else if !fenced {
+                page.read_line(line);
+            }
+        }
+        page
+    }
+
+    fn read_line(&mut self, line: &str) {
+        if line.starts_with('#')
+            && let Some(heading) = line.trim_start_matches('#').strip_prefix(' ')
+        {
+            self.add_anchor(heading.trim());
+        }
+        let prose: String = line.split('`').step_by(2).collect();
+        let targets = prose
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| Some(rest.split_once(')')?.0))
+            .filter(|target| !target.contains(':'));
+        self.links.extend(targets.map(str::to_owned));
+    }
+
+    /// A repeated heading gets the suffix `-1`, then `-2`.
+    fn add_anchor(&mut self, heading: &str) {
+        let mut slug = heading.to_lowercase().replace(' ', "-");
+        slug.retain(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_'));
+        let mut anchor = slug.clone();
+        let mut repeats = 0;
+        while !self.anchors.insert(anchor) {
+            repeats += 1;
+            anchor = format!("{slug}-{repeats}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Page;
+
+    #[test]
+    fn links_are_relative_and_outside_code() {
+        let page = Page::parse(
+            "[`a`](a.md#b), ![c](c.png), [d](https://example.com), `[e](f)`\n```\n[g](h)\n```\n[i](#j)",
+        );
+        assert_eq!(page.links, ["a.md#b", "c.png", "#j"]);
+    }
+
+    #[test]
+    fn anchors_are_those_of_github() {
+        let page = Page::parse(
+            "# A node's `local-path`: why?\n## Limits\n```sh\n# comment\n```\n### Limits\n#tag",
+        );
+        assert_eq!(
+            Vec::from_iter(page.anchors),
+            ["a-nodes-local-path-why", "limits", "limits-1"]
+        );
+    }
+}
