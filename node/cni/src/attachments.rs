@@ -60,10 +60,15 @@ impl Attachments {
     /// Reads the records in `directory`, which need not exist. Those of an interrupted ADD or an earlier boot are due for a DEL.
     pub fn open(settings: Settings, directory: PathBuf) -> Self {
         let mut entries = BTreeMap::new();
-        for mut record in Record::read_all(&directory) {
-            if record.result.is_none() && !record.released {
-                invoke::kill_abandoned(&record.container_id);
-            }
+        let records = Record::read_all(&directory);
+        if !records.is_empty() {
+            // What a finished ADD has started in the background belongs to its pod.
+            invoke::kill_abandoned(|id, command| {
+                let record = records.iter().find(|record| record.container_id == id);
+                record.is_some_and(|record| command == "DEL" || record.result.is_none())
+            });
+        }
+        for mut record in records {
             record.released = !record.is_live() || !netns::exists(&record.netns);
             entries.insert(
                 record.container_id.clone(),

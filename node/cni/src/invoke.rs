@@ -169,17 +169,22 @@ fn failure(status: ExitStatus, output: &[u8], log: &[u8]) -> PluginError {
     }
 }
 
-/// Kills the plugins that a daemon left running when it died. They could otherwise allocate an address after its DEL.
-pub(crate) fn kill_abandoned(container_id: &str) {
-    let mark = format!("CNI_CONTAINERID={container_id}");
+/// Kills the plugins that a daemon left running when it died, by their `CNI_CONTAINERID` and `CNI_COMMAND`. An ADD could otherwise
+/// allocate an address after its DEL, and a DEL could hold its lock or its namespace for ever.
+pub(crate) fn kill_abandoned(is_abandoned: impl Fn(&str, &str) -> bool) {
     for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Ok(pid) = process.file_name().to_string_lossy().parse() else {
             continue;
         };
         let variables = std::fs::read(process.path().join("environ")).unwrap_or_default();
-        if variables
-            .split(|byte| *byte == 0)
-            .any(|variable| variable == mark.as_bytes())
+        let variables = String::from_utf8_lossy(&variables);
+        let value = |prefix: &str| {
+            variables
+                .split('\0')
+                .find_map(|variable| variable.strip_prefix(prefix))
+        };
+        if let (Some(id), Some(command)) = (value("CNI_CONTAINERID="), value("CNI_COMMAND="))
+            && is_abandoned(id, command)
         {
             // A plugin leads its group, which includes a delegate that is just being started.
             let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);

@@ -88,9 +88,7 @@ impl Node {
 
     /// The process ID of a plugin that `HANGS`, once it does.
     async fn hanging(&self) -> String {
-        while !self.read("pid").ends_with('\n') {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        until(|| self.read("pid").ends_with('\n')).await;
         self.read("pid").trim().to_owned()
     }
 }
@@ -103,16 +101,20 @@ impl Drop for Node {
 
 const HANGS: &str = "sleep 600 & echo $! > pid; wait";
 
-async fn until_killed(pid: &str) {
-    let runs = || fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
-    let killed = async {
-        while runs() {
+async fn until(holds: impl Fn() -> bool) {
+    let poll = async {
+        while !holds() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), killed)
+    tokio::time::timeout(Duration::from_secs(60), poll)
         .await
         .unwrap();
+}
+
+async fn until_killed(pid: &str) {
+    let runs = || fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
+    until(|| !runs()).await;
 }
 
 fn request(uid: &str) -> Request<'_> {
@@ -288,6 +290,72 @@ async fn the_next_daemon_deletes_after_a_crash_or_a_reboot() {
     assert_eq!(node.calls(), "good ADD, good DEL");
     assert!(node.read("good.DEL.env").contains("CNI_NETNS=\n"));
     assert!(!node.has_leftovers());
+}
+
+#[tokio::test]
+async fn the_next_daemon_kills_a_del_that_hangs() {
+    let Some(node) = Node::new() else { return };
+    node.plugin("bad", GOOD, HANGS);
+    let crashed = node.open();
+    crashed
+        .add(node.network("1.0.0", &["bad"]), request("u1"))
+        .await
+        .unwrap();
+    let mut interrupted = Box::pin(crashed.delete("u1"));
+    let pid = tokio::select! {
+        pid = node.hanging() => pid,
+        _ = &mut interrupted => unreachable!(),
+    };
+    let restarted = node.open();
+    until_killed(&pid).await;
+    // The file of a running script is replaced, not overwritten.
+    fs::remove_file(node.path("bad")).unwrap();
+    node.plugin("bad", GOOD, ":");
+    restarted.delete("u1").await.unwrap();
+    assert!(!node.has_leftovers());
+}
+
+#[tokio::test]
+async fn a_del_that_finds_nothing_has_succeeded() {
+    let Some(node) = Node::new() else { return };
+    for (message, has_namespace, succeeds) in [
+        ("Link not found", true, true),
+        ("open /run/netns/x: no such file or directory", false, true),
+        ("dial agent.sock: no such file or directory", true, false),
+    ] {
+        node.plugin(
+            "old",
+            GOOD,
+            &format!(r#"echo '{{"msg": "{message}"}}'; exit 1"#),
+        );
+        let attachments = node.open();
+        attachments
+            .add(node.network("1.0.0", &["old"]), request("u1"))
+            .await
+            .unwrap();
+        if !has_namespace {
+            node.unmount();
+        }
+        assert_eq!(
+            attachments.delete("u1").await.is_ok(),
+            succeeds,
+            "{message}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_del_that_fails_after_a_reboot_does_not_keep_its_pod_down() {
+    let Some(node) = Node::new() else { return };
+    node.plugin("bad", GOOD, "exit 1");
+    let network = node.network("1.0.0", &["bad"]);
+    node.open()
+        .add(network.clone(), request("u1"))
+        .await
+        .unwrap();
+    node.unmount();
+    node.open().add(network, request("u1")).await.unwrap();
+    assert_eq!(node.calls(), "bad ADD, bad DEL, bad ADD");
 }
 
 #[tokio::test]
