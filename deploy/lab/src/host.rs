@@ -12,6 +12,7 @@ use anyhow::Context as _;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 const NONE: Option<&str> = None;
@@ -37,7 +38,12 @@ pub fn create(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<(
     let system = format!("{}/{}", layout.host_cgroup(&host.name), cgroups::SYSTEM);
     cgroups::create(&system)?;
     for (own, dir) in OWN {
-        fs::create_dir_all(own).with_context(|| format!("make {own}"))?;
+        match fs::create_dir_all(own) {
+            // As with a read-only /opt. No host can then write there, so none needs its own.
+            Err(error)
+                if error.kind() == ErrorKind::ReadOnlyFilesystem && dir.starts_with("cni-") => {}
+            created => created.with_context(|| format!("make {own}"))?,
+        }
         fs::create_dir_all(layout.host(&host.name).join(dir))?;
     }
     let run = layout.host(&host.name).join("run");
@@ -110,7 +116,7 @@ fn unshare_into(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result
         mount(Some(from), to, NONE, MsFlags::MS_BIND, NONE)
             .with_context(|| format!("bind {} to {}", from.display(), to.display()))
     };
-    for (own, dir) in OWN {
+    for (own, dir) in OWN.iter().filter(|(own, _)| Path::new(own).exists()) {
         bind(&layout.host(&host.name).join(dir), Path::new(own))?;
     }
     mount(
