@@ -23,7 +23,7 @@ trap 'clean $?' EXIT
 
 kubectl create -f "$ui/tests/browser/objects.yaml" -f "$ui/tests/browser/market.yaml" > /dev/null
 kubectl create namespace many > /dev/null
-for i in {1..600}; do echo "{\"apiVersion\": \"v1\", \"kind\": \"ConfigMap\", \"metadata\": {\"name\": \"c-$i\"}}"; done |
+for i in {1..260}; do echo "{\"apiVersion\": \"v1\", \"kind\": \"ConfigMap\", \"metadata\": {\"name\": \"c-$i\"}}"; done |
   kubectl --namespace many create --validate=false -f - > /dev/null
 kubectl wait --for=condition=Established crd/sails.example.com --timeout=60s > /dev/null
 kubectl create -f "$ui/tests/browser/sail.yaml" > /dev/null

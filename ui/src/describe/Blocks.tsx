@@ -2,16 +2,17 @@
 
 import { type ComponentChildren, createContext, Fragment } from "preact";
 import { useContext, useState } from "preact/hooks";
-import { printable } from "../format";
+import { count, printable } from "../format";
 import { Age } from "../widgets/Age";
 import { Badge } from "../widgets/Badge";
 import { ObjectLink } from "../widgets/ObjectLink";
 import { Plain } from "../widgets/Plain";
 import { Section } from "../widgets/Section";
-import { type Block, type Fact, isEmpty, type Value } from "./model";
+import { type Block, type Fact, fieldCount, isEmpty, type Value } from "./model";
 
 const STEP = 100;
 const MAX_TEXT = 600;
+const MAX_UNFOLDED = 40;
 
 /** The namespace of references that name none. */
 export const OwnNamespace = createContext<string | undefined>(undefined);
@@ -91,6 +92,18 @@ export function Shown({ value }: { value: Value }) {
   );
 }
 
+/** A large tree is drawn only when it is asked for. */
+function Folded({ value }: { value: Value }) {
+  const [isOpen, setOpen] = useState(false);
+  const fields = fieldCount(value);
+  if (isOpen || fields <= MAX_UNFOLDED) return <Shown value={value} />;
+  return (
+    <button class="quiet" onClick={() => setOpen(true)}>
+      Show {count(fields, "field")}
+    </button>
+  );
+}
+
 export function Facts({ facts }: { facts: Fact[] }) {
   const [shown, more] = useFirst(facts);
   return (
@@ -100,7 +113,7 @@ export function Facts({ facts }: { facts: Fact[] }) {
           <Fragment key={index}>
             <dt>{printable(label)}</dt>
             <dd>
-              <Shown value={value} />
+              <Folded value={value} />
             </dd>
           </Fragment>
         ))}

@@ -1,5 +1,6 @@
-// Nodes, quotas, limit ranges and events. Pure.
+// Nodes, quotas, limit ranges, CRDs and events. Pure.
 
+import type { CustomResourceDefinition } from "kubernetes-types/apiextensions/v1";
 import type * as core from "kubernetes-types/core/v1";
 import type { Event as NewEvent } from "kubernetes-types/events/v1";
 import { quantity } from "../format";
@@ -52,6 +53,20 @@ export function limitRange({ spec }: core.LimitRange): Block[] {
   });
   const columns = ["Type", "Resource", "Min", "Max", "Default request", "Default limit", "Max limit/request"];
   return [{ title: "Limits", columns, rows }];
+}
+
+export function crd({ spec, status }: CustomResourceDefinition): Block[] {
+  const rows = spec.versions.map((it) => [
+    it.name,
+    it.served,
+    it.storage,
+    Object.keys(it.subresources ?? {}),
+    it.deprecated,
+  ]);
+  return [
+    { title: "Versions", columns: ["Name", "Served", "Storage", "Subresources", "Deprecated"], rows },
+    { title: "Spec", facts: [...others(without(spec, "versions")), ["Stored versions", status?.storedVersions]] },
+  ];
 }
 
 /** Of either API group. */

@@ -38,8 +38,10 @@ const DESCRIPTIONS: Record<string, (object: never) => Block[]> = {
   "clusterrolebindings.rbac.authorization.k8s.io": rbac.binding,
   serviceaccounts: rbac.serviceAccount,
   nodes: cluster.node,
+  namespaces: () => [],
   resourcequotas: cluster.quota,
   limitranges: cluster.limitRange,
+  "customresourcedefinitions.apiextensions.k8s.io": cluster.crd,
   events: cluster.event,
   "events.events.k8s.io": cluster.event,
   // Their values are hidden until asked for, in a panel of their own.

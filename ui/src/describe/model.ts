@@ -39,6 +39,7 @@ export interface Block {
   empty?: string;
 }
 
+const ACRONYM = /\b(api|ca|cidr|cpu|csi|dns|fs|grpc|http|id|ip|nfs|os|tcp|tls|ttl|uid|url)\b/gi;
 const MAX_DEPTH = 12;
 const TIMESTAMP = /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z$/;
 /** Fields whose keys are the user's own, and are not reworded. */
@@ -74,7 +75,9 @@ export const selector = (labels: LabelSelector | undefined, all = ""): Value => 
 export function labelOf(field: string): string {
   if (!/^[a-z][a-zA-Z\d]*$/.test(field)) return field;
   const label = field.replace(/(?<=[a-z\d])(?=[A-Z])|(?<=[A-Z]{2})(?=[A-Z][a-z]{2})/g, " ");
-  return label.charAt(0).toUpperCase() + label.slice(1).replace(/ [A-Z](?=[a-z])/g, (start) => start.toLowerCase());
+  const sentence =
+    label.charAt(0).toUpperCase() + label.slice(1).replace(/ [A-Z](?=[a-z])/g, (start) => start.toLowerCase());
+  return sentence.replace(ACRONYM, (word) => word.toUpperCase());
 }
 
 /** Any JSON value. */
@@ -99,6 +102,13 @@ export function others(fields: object | undefined): Fact[] {
 
 export function without<T extends object>(fields: T | undefined, ...keys: (keyof T)[]): object {
   return Object.fromEntries(Object.entries(fields ?? {}).filter(([key]) => !keys.includes(key as keyof T)));
+}
+
+/** How many labelled fields a value holds, at any depth. */
+export function fieldCount(value: Value): number {
+  if (typeof value !== "object" || value === null) return 0;
+  if (Array.isArray(value)) return value.reduce<number>((sum, item) => sum + fieldCount(item), 0);
+  return "facts" in value ? value.facts.length + fieldCount(value.facts) : 0;
 }
 
 function linksIn(value: Value): Reference[] {

@@ -46,12 +46,12 @@ function variables({ prefix, secretRef, configMapRef }: core.EnvFromSource): Val
 }
 
 function state({ running, waiting, terminated: exit }: core.ContainerState = {}): Value {
-  if (running) return words({ badge: "Running" }, running.startedAt && { time: running.startedAt });
+  if (running) return words({ badge: "Running" }, running.startedAt && words("started", { time: running.startedAt }));
   if (waiting) return [{ badge: waiting.reason ?? "Waiting" }, waiting.message];
   if (!exit) return undefined;
-  const signal = exit.signal ? `signal ${exit.signal}` : "";
+  const result = `with exit code ${exit.exitCode}${exit.signal ? ` (signal ${exit.signal})` : ""}${exit.finishedAt ? "," : ""}`;
   const finished = exit.finishedAt && { time: exit.finishedAt };
-  return [words({ badge: exit.reason ?? "Terminated" }, `exit code ${exit.exitCode}`, signal, finished), exit.message];
+  return [words({ badge: exit.reason ?? "Terminated" }, result, finished), exit.message];
 }
 
 function container(role: string, spec: core.Container, status?: core.ContainerStatus): Block {

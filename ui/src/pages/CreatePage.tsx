@@ -40,6 +40,7 @@ export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
   const { text } = useStore(draft);
   const [namespace, setNamespace] = useState(at.namespace || "default");
   const [outcomes, setOutcomes] = useState<Outcome[]>([]);
+  const [sent, setSent] = useState("");
   const [suspects, setSuspects] = useState<string[]>([]);
   const [isBinary, setBinary] = useState(false);
   const task = useTask();
@@ -82,6 +83,7 @@ export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
     const isRetry = outcomes.some((it) => it.state !== "Created");
     const done = isRetry ? outcomes.filter((it) => it.state === "Created") : [];
     const results: Outcome[] = [];
+    setSent(text);
     const { signal } = abort.current;
     for (const manifest of manifests) {
       const isSame = ({ manifest: { body }, object: { metadata } }: Outcome) =>
@@ -140,6 +142,7 @@ export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
           <Described
             block={{
               title: "Results",
+              note: sent === text ? "" : "before the last edit",
               columns: ["Object", "Namespace", "Result", "Message"],
               rows: outcomes.map(rowOf),
             }}

@@ -48,7 +48,7 @@ export function ListPage({ at, resource }: { at: Route; resource: Resource }) {
         <label class="check">
           <input type="checkbox" checked={wide} onChange={() => setWide(!wide)} /> All columns
         </label>
-        {may("create") && (
+        {may("create") && id !== "nodes" && (
           <a class="button" href={listLink("create", namespace, id)} aria-label={`New ${resource.kind}`}>
             New
           </a>

@@ -39,9 +39,10 @@ export function Summary({ resource, row, columns }: Props) {
   const selected = may("list", "", "pods") ? podsOf(resource, object) : undefined;
   const usage = useUsageColumns(selected && "pods", namespace, selected?.labelSelector);
   const isPhone = useStore(isNarrow);
-  const blocks = <Blocks blocks={describe(id, object)} />;
-  // A workload's or a node's state matters more than its spec.
+  const blocks = describe(id, object);
+  // The state of a workload, a node or a pod's containers comes before the events, and the spec after them.
   const isStateFirst = id !== "services" && (!!podsOf(resource, object) || id === "cronjobs.batch");
+  const leading = isStateFirst ? [] : blocks.filter((it) => id !== "pods" || /container /i.test(it.title));
   const pods = useLive(selected && { ...selected, table: "metadata" });
   const candidates = useLive(childrenOf(resource, object));
   const children = candidates.rows.filter((it) => isOwnedBy(it.object, object));
@@ -50,12 +51,12 @@ export function Summary({ resource, row, columns }: Props) {
   return (
     <>
       {pod?.status?.phase === "Pending" && !pod.spec?.nodeName && <Pending pod={pod} />}
-      <Flow resource={resource} object={object} />
       <Details resource={resource} row={row} columns={columns} />
+      <Flow resource={resource} object={object} />
       {id === "horizontalpodautoscalers.autoscaling" && <Autoscaler hpa={object} />}
       {hasValues(object) && <Data resource={resource} object={object} />}
       {id === "services" && <Endpoints service={object} />}
-      {!isStateFirst && blocks}
+      <Blocks blocks={leading} />
       {id === "nodes" && <Allocated node={object as Node} />}
       <Related resource={resource} object={object} />
       {pod?.spec?.nodeName && <Usage of={PODS} objects={[object]} />}
@@ -90,7 +91,6 @@ export function Summary({ resource, row, columns }: Props) {
           error={candidates.error}
         />
       )}
-      {isStateFirst && blocks}
       <Conditions object={object} />
       {resource.plural !== "events" && may("list", "", "events") && (
         <Events
@@ -99,6 +99,7 @@ export function Summary({ resource, row, columns }: Props) {
           related={selected || id === "cronjobs.batch" ? related : undefined}
         />
       )}
+      <Blocks blocks={blocks.filter((it) => !leading.includes(it))} />
     </>
   );
 }

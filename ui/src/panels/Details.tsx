@@ -11,7 +11,8 @@ import { Age } from "../widgets/Age";
 import { readinessOf } from "../widgets/fields";
 
 /** Columns that the description below shows better. */
-const DESCRIBED = /^(Age|Containers|Images|Selector|Pod-Selector|Message|Subobject|Source|First Seen|Count)$/;
+const DESCRIBED =
+  /^(Age|Created At|Containers|Images|Selector|Pod-Selector|Message|Subobject|Source|First Seen|Count)$/;
 const MAX_LABELS = 200;
 
 interface Props {

@@ -38,7 +38,7 @@ export function Palette({ catalog, namespace, home, onClose }: Props) {
     found.flatMap((it) => it.names),
     words,
   );
-  const kinds = matchingKinds(words.length > 0 ? listable : usual, text).slice(
+  const kinds = matchingKinds(words.length > 0 ? listable : usual, text, objects.length === 0).slice(
     0,
     objects.length > 0 ? SHOWN_KINDS : SHOWN,
   );

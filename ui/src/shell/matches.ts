@@ -12,10 +12,11 @@ export const wordsOf = (text: string): string[] =>
     .split(/[\s/]+/)
     .filter(Boolean);
 
-export function matchingKinds(kinds: Resource[], text: string): Resource[] {
+/** `anywhere` also takes a text from the middle of a kind's name. */
+export function matchingKinds(kinds: Resource[], text: string, anywhere: boolean): Resource[] {
   const wanted = text.trim().toLowerCase();
   const rank = (it: Resource) => (isCalled(it, wanted) ? 0 : it.id.startsWith(wanted) ? 1 : 2);
-  return kinds.filter((it) => rank(it) < 2 || it.id.includes(wanted)).sort((a, b) => rank(a) - rank(b));
+  return kinds.filter((it) => rank(it) < 2 || (anywhere && it.id.includes(wanted))).sort((a, b) => rank(a) - rank(b));
 }
 
 /** The kinds that the words name, such as `rs` in `rs web`. */

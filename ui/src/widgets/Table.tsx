@@ -16,9 +16,11 @@ import { Problem } from "./Problem";
 import { useWindow } from "./window";
 
 /** As in table.css and phone.css. */
-const [ROW_HEIGHT, PHONE_ROW_HEIGHT] = [32, 48];
+const [ROW_HEIGHT, PHONE_ROW_HEIGHT] = [32, 56];
 /** Events wrap their messages, so their rows have no fixed height, and come this many at a time. */
 const WRAPPED_ROWS = 200;
+/** In `ch`. */
+const [CROWDED, MIN_NAME] = [112, 30];
 const NO_EXTRAS: Extra[] = [];
 
 interface Props {
@@ -62,7 +64,7 @@ export function Table({
   const isCompact = isPhone && !wraps && !wide;
   const height = isPhone ? PHONE_ROW_HEIGHT : ROW_HEIGHT;
   const all = useMemo(() => fieldsOf(live, namespaces, wide, extras), [live, namespaces, wide, extras]);
-  const fields = isCompact ? essentials(all) : all;
+  const fields = isCompact ? all.filter((it) => it.role === "link") : all;
   const rows = useMemo(() => select(live.rows, all, filter, sort), [live.rows, all, filter, sort]);
   const selected = useMemo(() => rows.filter((row) => selection.has(uidOf(row))), [rows, selection]);
   const scroller = useRef<HTMLDivElement>(null);
@@ -100,8 +102,11 @@ export function Table({
   };
   const spacer = (count: number) =>
     !wraps && count > 0 && <tr aria-hidden="true" style={{ height: `${count * height}px` }} />;
-  const widthOf = ({ name, role, width }: Field) =>
-    (isCompact && role === "link") || (wraps && name === "Message") ? undefined : `${width}ch`;
+  const total = fields.reduce((sum, it) => sum + it.width, actions ? 4 : 0);
+  // In a crowded table, the name gives way before the table scrolls sideways.
+  const spare = total > CROWDED ? Math.max(0, (fields.find((it) => it.role === "link")?.width ?? 0) - MIN_NAME) : 0;
+  const widthOf = ({ role, width }: Field) =>
+    wraps || (role === "link" && (isCompact || spare)) ? undefined : `${width}ch`;
 
   return (
     <>
@@ -117,8 +122,7 @@ export function Table({
           aria-label={resource}
           aria-rowcount={rows.length + 1}
           style={{
-            minWidth:
-              isCompact || wraps ? undefined : `${fields.reduce((sum, it) => sum + it.width, actions ? 4 : 0)}ch`,
+            minWidth: isCompact || wraps ? undefined : `${total - spare}ch`,
           }}
         >
           <thead>
@@ -169,8 +173,15 @@ export function Table({
                 {fields.map((field) => (
                   <td key={field.name} data-label={field.name} title={wraps ? undefined : cellText(field.value(row))}>
                     <Cell resource={resource} field={field} row={row} />
-                    {isCompact && namespaces && field.role === "link" && (
-                      <small>{row.object.metadata?.namespace}</small>
+                    {isCompact && (
+                      <small>
+                        {essentials(all).map((it) => (
+                          <span key={it.name}>
+                            {it.role || it.name === "Namespace" ? "" : `${cellText(it.name)}: `}
+                            <Cell resource={resource} field={it} row={row} />
+                          </span>
+                        ))}
+                      </small>
                     )}
                   </td>
                 ))}

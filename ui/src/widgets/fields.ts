@@ -8,6 +8,9 @@ import { cellText, type Tone } from "../format";
 /** Widths are in `ch`, the width of a digit. */
 const MAX_WIDTH = 56;
 const LETTER_WIDTH = 0.93;
+/** The size of the text in headers and badges. */
+const SMALL = 0.9;
+const PADDING = 2.6;
 const LAST_SEEN = "Last Seen";
 /** So many rows decide the widths. */
 const SAMPLE = 300;
@@ -67,13 +70,11 @@ export function readinessOf(columns: Column[]): (row: Row) => Tone {
   };
 }
 
-/** What fits on a phone: the name, and the columns that tell whether the object is well. */
+/** What a phone shows below the name: the columns that tell whether the object is well, and its namespace. */
 export function essentials(fields: Field[]): Field[] {
   const others = fields.filter((it) => it.role !== "link" && it.name !== "Namespace");
-  const telling = others.filter((it) => it.role === "status");
-  const chosen = telling.length > 0 ? telling.slice(0, 2) : others.slice(0, 1);
-  const narrowed = chosen.map((it) => ({ ...it, width: Math.min(it.name === "Ready" ? 6 : 18, it.width - 2) }));
-  return [...fields.filter((it) => it.role === "link"), ...narrowed];
+  const telling = others.filter((it) => it.role === "status").reverse();
+  return [...(telling.length > 0 ? telling : others.slice(0, 1)), ...fields.filter((it) => it.name === "Namespace")];
 }
 
 export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boolean, extras: Extra[] = []): Field[] {
@@ -102,16 +103,12 @@ export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boo
   fields.splice(age < 0 ? fields.length : age, 0, ...extras);
   if (namespaces) fields.unshift({ name: "Namespace", value: namespaceOf });
   const sample = rows.filter((_, index) => index % Math.ceil(rows.length / SAMPLE) === 0);
-  const isCrowded = fields.some((it) => it.name === "Message");
   return fields.map((field) => {
-    if (field.name === "Message") return { ...field, width: MAX_WIDTH };
-    const lengths = field.role === "age" ? [6] : sample.map((row) => cellText(field.value(row)).length);
-    const most =
-      field.role === "link" && field.name === "Name"
-        ? MAX_WIDTH
-        : MAX_WIDTH / (isCrowded && field.role !== "object" ? 2.5 : 2);
-    const width = Math.min(most, Math.ceil(LETTER_WIDTH * Math.max(field.name.length + 1, ...lengths)));
-    return { ...field, width: width + (field.role === "status" && !field.tone ? 5 : 3) };
+    const lengths = field.role === "age" ? [5] : sample.map((row) => cellText(field.value(row)).length);
+    const most = field.role === "link" && field.name === "Name" ? MAX_WIDTH : MAX_WIDTH / 2;
+    const cells = Math.max(0, ...lengths) * (field.role === "status" ? SMALL : 1) + (field.role === "status" ? 2.5 : 0);
+    const width = LETTER_WIDTH * Math.max((field.name.length + 1) * SMALL, cells);
+    return { ...field, width: Math.ceil(Math.min(most, width) + PADDING) };
   });
 }
 

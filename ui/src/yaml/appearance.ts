@@ -23,7 +23,7 @@ export const appearance = [
     ".cm-tooltip": { ...control, borderRadius: "6px", boxShadow: "0 4px 14px #0003" },
     ".cm-tooltip.cm-tooltip-autocomplete > ul": { fontFamily: "var(--mono)" },
     ".cm-tooltip-autocomplete ul li[aria-selected]": { background: "var(--accent)", color: "var(--on-accent)" },
-    ".cm-completionInfo": { maxHeight: "240px", overflow: "auto" },
+    ".cm-completionInfo": { maxHeight: "240px", overflow: "auto", overflowWrap: "anywhere" },
     ".cm-panels": { ...surface, borderColor: "var(--line)" },
     ".cm-button, .cm-textfield": { ...control, fontSize: "13px" },
     ".cm-panel.cm-search [name=close]": { color: "var(--text)" },

@@ -8,7 +8,7 @@ import { load, YAMLException } from "js-yaml";
 import { request } from "../api/client";
 import { type Catalog, segment } from "../api/resources";
 import { cellText } from "../format";
-import { type Document, documentsOf, fieldsIn, typeOf, typingAt } from "./outline";
+import { type Document, documentsOf, fieldsIn, isBlank, typeOf, typingAt } from "./outline";
 import { ITEM, KindSchema, kindsOf, type Schemas } from "./schema";
 
 const FRESH_MS = 300_000;
@@ -54,7 +54,7 @@ const documentAt = (text: Text, position: number): Document =>
   documentsOf(text.toString()).findLast((it) => it.from <= position) ?? { from: 0, text: "" };
 
 async function check(document: Document, catalog: Catalog): Promise<Diagnostic[]> {
-  if (document.text.length > MAX_CHECKED || !/^\s*[^\s#]/m.test(document.text)) return [];
+  if (document.text.length > MAX_CHECKED || isBlank(document.text)) return [];
   try {
     load(document.text);
   } catch (error) {

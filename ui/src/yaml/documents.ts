@@ -3,7 +3,7 @@
 import { CORE_SCHEMA, intYaml11Tag, load, mergeTag, YAMLException } from "js-yaml";
 import type { KubeObject } from "../api/resources";
 import { hasUnsafeInteger } from "./manifest";
-import { documentsOf } from "./outline";
+import { documentsOf, isBlank } from "./outline";
 
 /** The API's limit for one request. */
 export const MAX_BYTES = 3 << 20;
@@ -34,7 +34,7 @@ function checkSize(value: unknown): void {
 export function parseManifests(text: string): Manifest[] {
   if (text.length > MAX_BYTES) throw new Error("The text is larger than 3 MiB. Use kubectl.");
   const manifests = documentsOf(text).flatMap(({ from, text: body }): Manifest[] => {
-    if (!/^\s*[^\s#]/m.test(body)) return [];
+    if (isBlank(body)) return [];
     const fail = (offset: number, reason: string) =>
       new Error(`Line ${text.slice(0, from + offset).split("\n").length}: ${reason}.`);
     const checked = (value: unknown): KubeObject => {

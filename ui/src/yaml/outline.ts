@@ -30,6 +30,9 @@ export function documentsOf(text: string): Document[] {
   return [...documents, { from, text: text.slice(from) }];
 }
 
+/** Only comments and white space. */
+export const isBlank = (text: string): boolean => !/^[ \t]*[^\s#]/m.test(text);
+
 const unquoted = (key: string) => key.replace(/^(["'])(.*)\1$/, "$2");
 
 /** Also of a document that is being typed, and does not parse. */
@@ -56,7 +59,7 @@ export function fieldsIn({ from, text }: Document): Field[] {
   return fields;
 }
 
-const LINE = /^(?<lead>(?: *- )* *)(?:(?<key>[^\s#:][^:]*):(?: +|$))?(?<rest>.*)$/;
+const LINE = /^(?<lead>(?: *- )* *)(?:(?<key>[^\s#:][^:]*):(?: +|$))?(?<rest>.*)$/s;
 
 /**
  * What is being typed at the end of `before`, by indentation, since the line is not yet valid: a key of `path`, or its value.

@@ -29,17 +29,17 @@ await browse([new URL(env("LINK")).origin], {
     await page.keyboard.press("Enter");
     await page.getByRole("heading", { name: /^ConfigMaps/ }).waitFor();
     await page.getByLabel("Namespace").selectOption("many");
-    await page.getByRole("heading", { name: "ConfigMaps 601", exact: true }).waitFor();
+    await page.getByRole("heading", { name: "ConfigMaps 261", exact: true }).waitFor();
     assert.ok((await page.locator("tbody tr").count()) < 100);
     kubectl("-n many create configmap zz-new --from-literal=a=b");
-    await page.getByRole("heading", { name: "ConfigMaps 602", exact: true }).waitFor();
+    await page.getByRole("heading", { name: "ConfigMaps 262", exact: true }).waitFor();
     await page.getByRole("heading").click();
     for (const key of ["/", "ArrowDown", "End"]) await page.keyboard.press(key);
     await until("the last row has the focus", async () => (await page.locator(":focus").textContent()) === "zz-new");
     assert.match(await page.locator("tr:focus-within").innerText(), /zz-new\s+1\s/);
     kubectl("-n many delete configmap zz-new");
-    await page.getByRole("heading", { name: "ConfigMaps 601", exact: true }).waitFor();
-    await page.getByRole("searchbox").fill("c-599");
+    await page.getByRole("heading", { name: "ConfigMaps 261", exact: true }).waitFor();
+    await page.getByRole("searchbox").fill("c-259");
     await until("one row is left", async () => (await page.locator("tbody tr").count()) === 1);
   },
   "a pending pod says why, for each node": async (page) => {

@@ -35,9 +35,9 @@ await browse([SERVER, env("ISSUER")], {
     await open(page, "#/pods/default/greedy");
     await sees(region(page, "Why is this pod pending?"), "need the right to list nodes");
     await open(page, "#/pods/default/page/terminal");
-    await sees(page, 'resource "pods/exec"');
-    await page.getByRole("link", { name: "Logs" }).click();
+    await page.getByRole("navigation", { name: "Views" }).getByRole("link", { name: "Logs" }).click();
     await sees(page.getByRole("log"), "serving");
+    assert.equal(await page.getByRole("link", { name: "Terminal" }).count(), 0);
   },
   "a pod's page cannot read the credentials": async (page) => {
     assert.match((await stored(page)) ?? "", /token/);
