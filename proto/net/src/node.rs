@@ -16,6 +16,8 @@ pub const SEGMENTS: &str = "network.caravel.io/segments";
 pub const OVERLAY: &str = "network.caravel.io/overlay";
 /// The ports of load balancers and Ingresses that programs or host ports on the machine use.
 pub const PORTS_IN_USE: &str = "network.caravel.io/ports-in-use";
+/// `chained` or `cni`. Only a node that calls CNI plugins has it.
+pub const POD_NETWORK: &str = "network.caravel.io/pod-network";
 /// The IP family in which cluster DNS answers on the node's bridge address. Absent on nodes of release 0.3.0.
 pub const SERVES_DNS: &str = "network.caravel.io/serves-dns";
 /// While pod traffic is encrypted: the node's public key, and its UDP port.

@@ -1,10 +1,11 @@
-//! Names the add-ons that wait for something that their nodes do not offer: another runtime's socket, or calls of a CNI plugin.
+//! Names the add-ons that wait for something that their nodes do not offer: another runtime's socket, calls of a CNI plugin, or a kubelet process.
 //!
-//! Such an add-on installs without an error. It is recognized by the `hostPath` volumes of its pods.
+//! Such an add-on installs without an error. It is recognized by the `hostPath` volumes or the command of its pods.
 
 use super::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};
-use k8s_openapi::api::core::v1::{HostPathVolumeSource, Node, Pod};
+use caravel_net::node::POD_NETWORK;
+use k8s_openapi::api::core::v1::{Container, HostPathVolumeSource, Node, Pod};
 use kube::api::ListParams;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,8 +13,6 @@ use std::time::Duration;
 
 const PAGE: u32 = 500;
 const WITHIN: Duration = Duration::from_secs(30);
-/// Only a node that calls CNI plugins has this annotation.
-pub(super) const POD_NETWORK: &str = "network.caravel.io/pod-network";
 const CRI_SOCKET: &str = "/run/caravel/cri/cri.sock";
 /// The file or directory of each runtime's socket, also in other distributions.
 const RUNTIMES: [(&str, &str); 11] = [
@@ -148,7 +147,27 @@ fn of_pod(pod: &Pod, without_cni: &BTreeSet<String>) -> Vec<Finding> {
         let message = format!("installs a CNI plugin, but node {node} calls none");
         found.push(notice("addon-cni-unused", message, remedy.to_owned()));
     }
+    if spec.containers.iter().any(searches_for_kubelet) {
+        let message = "searches for a kubelet process, which Caravel does not have";
+        let remedy = "install Longhorn with `csi.kubeletRootDir=/var/lib/kubelet`";
+        found.push(notice(
+            "addon-kubelet-process",
+            message.to_owned(),
+            remedy.to_owned(),
+        ));
+    }
     found
+}
+
+/// Unless it is told the kubelet's directory, Longhorn reads it from the arguments of a `kubelet` or `k3s` process.
+fn searches_for_kubelet(container: &Container) -> bool {
+    let words = Vec::from_iter(container.command.iter().chain(&container.args).flatten());
+    let has_word = |start: &str| words.iter().any(|word| word.starts_with(start));
+    let mut variables = container.env.iter().flatten();
+    has_word("longhorn-manager")
+        && has_word("deploy-driver")
+        && !has_word("--kubelet-root-dir")
+        && !variables.any(|variable| variable.name == "KUBELET_ROOT_DIR")
 }
 
 /// The first path that is a runtime's socket, and that runtime. Agents mount every socket that they know, so ours among them is enough.
@@ -175,6 +194,29 @@ fn absent_runtime<'a>(
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn longhorn_needs_the_kubelets_directory() {
+        for (command, variable, findings) in [
+            ("longhorn-manager -d deploy-driver", "NODE_NAME", 1),
+            ("longhorn-manager -d deploy-driver", "KUBELET_ROOT_DIR", 0),
+            (
+                "longhorn-manager deploy-driver --kubelet-root-dir=/a",
+                "A",
+                0,
+            ),
+            ("longhorn-manager -d daemon", "NODE_NAME", 0),
+        ] {
+            let command = Vec::from_iter(command.split(' '));
+            let container = json!({"name": "a", "command": command, "env": [{"name": variable}]});
+            let pod = serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
+            assert_eq!(
+                of_pod(&pod, &BTreeSet::new()).len(),
+                findings,
+                "{command:?}"
+            );
+        }
+    }
 
     #[test]
     fn add_ons_are_recognized_by_their_host_paths() {

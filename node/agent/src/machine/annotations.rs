@@ -5,6 +5,7 @@ mod free_space;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_net::node::POD_NETWORK;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::{ObjectRef, Store};
@@ -14,8 +15,6 @@ use crate::context::NodeContext;
 
 /// Finds what somebody else has changed, and repeats a failed write. It costs no request.
 const PERIOD: Duration = Duration::from_secs(5);
-/// Tells `caravel doctor` that the node calls CNI plugins.
-const POD_NETWORK: &str = "network.caravel.io/pod-network";
 
 /// Never returns.
 pub(crate) async fn keep(context: Arc<NodeContext>, nodes: Store<Node>) {

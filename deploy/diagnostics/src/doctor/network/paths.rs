@@ -1,10 +1,9 @@
 //! The path between each pair of nodes, as findings. Pure.
 
 use super::verdicts::{Observed, finding};
-use crate::doctor::add_ons::POD_NETWORK;
 use crate::doctor::findings::{Finding, Severity};
 use caravel_net::Family;
-use caravel_net::node::{self, Site};
+use caravel_net::node::{self, POD_NETWORK, Site};
 use caravel_wireguard::{Implementation, Path, PeerStatus};
 use std::collections::BTreeMap;
 
