@@ -15,3 +15,11 @@ said=$(k get pod apart -o jsonpath='{.status.phase} {.status.containerStatuses[0
 said=$("$CARAVEL" doctor 2>&1) || true
 [[ $said == *'/apart: spec.volumes[0]'* ]] || die "$said"
 ok 'a pod does not run without a volume source that Caravel lacks'
+
+shows 'Warning: spec.scheduling: Caravel does not support pod groups' k create --dry-run=server -f - <<< 'apiVersion: batch/v1
+kind: Job
+metadata: {name: gang}
+spec:
+  scheduling: {}
+  template: {spec: {restartPolicy: Never, containers: [{name: main, image: "busybox:1.36"}]}}'
+ok "a Job's spec.scheduling is ignored with a warning"

@@ -92,12 +92,6 @@ pub fn validate(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
             );
         }
     }
-    if spec.scheduling.is_some() {
-        errors.forbidden(
-            &at.child("scheduling"),
-            "not supported: the pods of a Job are scheduled one by one",
-        );
-    }
     pod::spec::validate_template(errors, &spec.template, &at.child("template"));
     restart_policy(errors, spec, at);
 }
