@@ -359,6 +359,7 @@ impl Actor {
         let mut next = held;
         for (container, state) in &self.seen.images {
             let ImageState::Failed {
+                image,
                 again,
                 failures,
                 reason: "ErrImagePull",
@@ -376,10 +377,6 @@ impl Actor {
             if shown > now {
                 next = Some(next.map_or(shown, |known: Timestamp| known.min(shown)));
             } else if self.told.insert(format!("pull {container} {failures}")) {
-                let image = self
-                    .container(container)
-                    .and_then(|container| container.image)
-                    .unwrap_or_default();
                 self.context.events.container(
                     &self.pod,
                     container,

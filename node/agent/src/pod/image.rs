@@ -15,6 +15,8 @@ use crate::status::events::Kind;
 
 /// Why a container has no image, with the reason it waits for.
 pub(crate) struct NoImage {
+    /// The container's image, or that of a volume which it mounts.
+    pub image: String,
     pub reason: &'static str,
     pub message: String,
 }
@@ -34,7 +36,11 @@ pub(crate) async fn ensure(
     let fail = |event_reason, reason: &'static str, message: String| {
         event(Kind::Warning, event_reason, message.clone());
         event(Kind::Warning, "Failed", format!("Error: {reason}"));
-        NoImage { reason, message }
+        NoImage {
+            image: image.to_owned(),
+            reason,
+            message,
+        }
     };
     let uninspected = |error| {
         fail(

@@ -208,6 +208,8 @@ pub(crate) enum ImageState {
     Present,
     /// `reason` is ErrImagePull, InvalidImageName or ErrImageNeverPull.
     Failed {
+        /// The container's image, or that of a volume which it mounts.
+        image: String,
         reason: &'static str,
         message: String,
         failures: u32,

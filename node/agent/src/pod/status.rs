@@ -408,6 +408,7 @@ fn why_waiting(
         return (failure.reason.into(), Some(failure.message.clone()));
     }
     if let Some(ImageState::Failed {
+        image,
         reason,
         message,
         failures,
@@ -423,8 +424,7 @@ fn why_waiting(
             return (
                 "ImagePullBackOff".into(),
                 Some(format!(
-                    "Back-off pulling image \"{}\": ErrImagePull: {message}",
-                    image(spec)
+                    "Back-off pulling image \"{image}\": ErrImagePull: {message}"
                 )),
             );
         }

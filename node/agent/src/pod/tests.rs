@@ -166,6 +166,7 @@ fn plans() {
         seen.images.insert(
             "main".into(),
             ImageState::Failed {
+                image: "a:1".into(),
                 reason: "ErrImagePull",
                 message: "x".into(),
                 failures: 1,
@@ -521,6 +522,7 @@ fn statuses() {
         seen.images.insert(
             "main".into(),
             ImageState::Failed {
+                image: "volume:1".into(),
                 reason: "ErrImagePull",
                 message: "refused".into(),
                 failures: 1,
@@ -549,7 +551,7 @@ fn statuses() {
         ("waiting for init", init(), with(ready(), "init", vec![running(0)]), 0, format!("Pending | init Running last - x0; main PodInitializing last - x0 | Initialized ContainersNotInitialized containers with incomplete status: [init]; {not}")),
         ("after init", init(), with(with(ready(), "init", vec![ended(0, 0, 0, 0, 1)]), "main", vec![running(0)]), 2, "Running | init Completed:0 last - x0 ready; main Running last - x0 ready | ".into()),
         ("a failed pull", one("Always"), failed_pull.clone(), 1, format!("Pending | main ErrImagePull(refused) last - x0 | {not}")),
-        ("later", one("Always"), failed_pull, 4, format!("Pending | main ImagePullBackOff(Back-off pulling image \"a:1\": ErrImagePull: refused) last - x0 | {not}")),
+        ("later", one("Always"), failed_pull, 4, format!("Pending | main ImagePullBackOff(Back-off pulling image \"volume:1\": ErrImagePull: refused) last - x0 | {not}")),
         ("crashed once", one("Always"), with(ready(), "main", vec![ended(0, 0, 5, 0, 1)]), 1, format!("Running | main Error:5 last - x0 | {not}")),
         ("backing off", one("Always"), with(ready(), "main", vec![ended(0, 0, 5, 0, 1), ended(1, 1, 5, 2, 3)]), 4, format!("Running | main CrashLoopBackOff(back-off 10s restarting failed container=main pod=p_n(u)) last Error:5 x1 | {not}")),
         ("restarted", one("Always"), with(ready(), "main", vec![ended(0, 0, 137, 0, 1), running(1)]), 4, "Running | main Running last OOMKilled:137 x1 ready | ".into()),

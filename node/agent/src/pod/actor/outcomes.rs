@@ -195,6 +195,7 @@ impl Actor {
                 self.seen.images.insert(
                     container,
                     ImageState::Failed {
+                        image: error.image,
                         reason: error.reason,
                         message: error.message,
                         failures: *failures,
