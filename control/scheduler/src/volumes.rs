@@ -35,7 +35,7 @@ pub struct Volumes {
     /// Why no node will do, whatever it is like.
     pub refusal: Option<String>,
     /// Where bound volumes can be reached.
-    bound: Vec<VolumeTopology>,
+    bound: Vec<Bound>,
     /// Is there a bound volume that does not exist?
     gone: bool,
     /// Claims that get their volumes with the pod's node, the smallest first.
@@ -56,6 +56,14 @@ pub struct Location<'a> {
 
 /// Node selector terms of which one must match; if empty, every node matches.
 type VolumeTopology = Vec<NodeTerm>;
+
+#[derive(Clone, Debug, PartialEq)]
+struct Bound {
+    claim: String,
+    topology: VolumeTopology,
+    /// The node that holds it, if its node affinity names only one.
+    node: Option<String>,
+}
 
 #[derive(Clone, Debug, PartialEq)]
 struct Open {
@@ -133,7 +141,11 @@ impl Volumes {
         if binding::is_bound(&claim) {
             let name = ObjectName::cluster(binding::volume_of(&claim).unwrap_or_default());
             match cluster.get::<PersistentVolume>(&name)? {
-                Some(volume) => self.bound.push(place(&volume)),
+                Some(volume) => self.bound.push(Bound {
+                    claim: claim.metadata.name().to_owned(),
+                    topology: place(&volume),
+                    node: only_node(&volume),
+                }),
                 None => self.gone = true,
             }
             return Ok(());
@@ -183,10 +195,18 @@ impl Volumes {
         !self.open.is_empty()
     }
 
+    /// The claims whose bound volumes exclude this node, each with the only node that holds its volume.
+    pub fn unreachable(&self, node: Location<'_>) -> impl Iterator<Item = (&str, Option<&str>)> {
+        let bound = self.bound.iter();
+        bound
+            .filter(move |volume| !reaches(&volume.topology, node))
+            .map(|volume| (volume.claim.as_str(), volume.node.as_deref()))
+    }
+
     /// Why the node will not do; empty if it will.
     pub fn refusals(&self, node: Location<'_>) -> Vec<&'static str> {
         let mut reasons = Vec::new();
-        if !self.bound.iter().all(|place| reaches(place, node)) {
+        if self.unreachable(node).next().is_some() {
             reasons.push(ELSEWHERE);
         }
         let lacks_room = |(open, choice): &(&Open, Choice<'_>)| {
@@ -345,6 +365,20 @@ fn place(volume: &PersistentVolume) -> VolumeTopology {
         .unwrap_or_default()
 }
 
+fn only_node(volume: &PersistentVolume) -> Option<String> {
+    let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
+    let [term] = &affinity.required.as_ref()?.node_selector_terms[..] else {
+        return None;
+    };
+    let rules = term.match_fields.iter().chain(&term.match_expressions);
+    rules.flatten().find_map(
+        |rule| match (&*rule.key, &*rule.operator, rule.values.as_deref()?) {
+            ("metadata.name" | "kubernetes.io/hostname", "In", [node]) => Some(node.clone()),
+            _ => None,
+        },
+    )
+}
+
 fn reaches(place: &VolumeTopology, node: Location<'_>) -> bool {
     place.is_empty()
         || place
@@ -368,7 +402,7 @@ pub fn settled(pod: &Pod, node: Location<'_>, cluster: &Snapshot) -> Option<Resu
     if let Some(why) = volumes.refusal {
         return Some(Err(why));
     }
-    if !volumes.bound.iter().all(|place| reaches(place, node)) {
+    if volumes.unreachable(node).next().is_some() {
         return Some(Err(format!(
             "a volume cannot be reached from node {:?}",
             node.name

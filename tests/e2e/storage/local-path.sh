@@ -33,6 +33,11 @@ ready second
 [[ $(on node-2 'ls /run/disk/volumes') != *large* ]] || die "the deleted volume's directory is still there"
 ok "a class has its own directory; without overcommit a claim waits for space"
 
+pod elsewhere 'persistentVolumeClaim: {claimName: only}' 'nodeSelector: {kubernetes.io/hostname: node-2}' | create
+eventually 30 shows 'the volume of claim only is on node-1' "$CARAVEL" explain-pending elsewhere
+kubectl delete pod/elsewhere > /dev/null
+ok "explain-pending names the node that holds a volume"
+
 { claim roomy disk 2Mi && user roomy 'nodeSelector: {kubernetes.io/hostname: node-1}'; } | create
 ready roomy
 { claim huge disk 1Ti && user huge 'nodeSelector: {kubernetes.io/hostname: node-1}'; } | create

@@ -105,11 +105,22 @@ pub fn claims(pod: &PodView, _: &NodeView) -> Vec<String> {
     )]
 }
 
-pub fn volumes(pod: &PodView, _: &NodeView) -> Vec<String> {
-    let (namespace, claims) = (&pod.name.namespace, pod.claims.join(" "));
-    vec![format!(
-        "provide volumes that this node can reach (kubectl -n {namespace} describe pvc {claims})"
-    )]
+pub fn volumes(pod: &PodView, node: &NodeView) -> Vec<String> {
+    let namespace = &pod.name.namespace;
+    let unreachable = pod.volumes.unreachable(node.location());
+    let mut advice = Vec::from_iter(unreachable.map(|(claim, holder)| match holder {
+        Some(holder) => {
+            format!("the volume of claim {claim} is on {holder}, so the pod can run only there")
+        }
+        None => format!("the node affinity of the volume of claim {claim} excludes this node"),
+    }));
+    if advice.is_empty() {
+        let claims = pod.claims.join(" ");
+        advice.push(format!(
+            "no volume can be bound or provisioned on this node (kubectl -n {namespace} describe pvc {claims})"
+        ));
+    }
+    advice
 }
 
 pub fn spread(pod: &PodView, node: &NodeView) -> Vec<String> {
