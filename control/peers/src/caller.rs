@@ -55,7 +55,7 @@ impl Caller {
     pub(crate) fn check<T>(request: &Request<T>, store: &Store) -> Result<Self, Status> {
         let server = server_of(request)?;
         let caller = Self::read(request.metadata())
-            .ok_or_else(|| Status::invalid_argument("the call does not say who speaks"))?;
+            .ok_or_else(|| Status::invalid_argument("the request does not identify its sender"))?;
         if caller.from != server {
             return Err(Status::permission_denied(format!(
                 "the certificate is server {server}'s, the call says {}",
@@ -99,7 +99,7 @@ pub(crate) fn server_of<T>(request: &Request<T>) -> Result<u64, Status> {
     certificates
         .as_deref()
         .and_then(|chain| tls::server_of(chain.first()?))
-        .ok_or_else(|| Status::permission_denied("the certificate is no server's"))
+        .ok_or_else(|| Status::permission_denied("the certificate is not a server's"))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ const AGAIN: Duration = Duration::from_millis(100);
 /// Why the membership was not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    #[error("this server does not lead")]
+    #[error("this server is not the leader")]
     NotLeader,
     #[error("no leader was reached: {0}")]
     Unreached(String),
@@ -28,7 +28,7 @@ pub enum MembershipError {
     Refused(String),
     #[error(transparent)]
     Roster(#[from] RosterError),
-    #[error("the outcome is unknown: {0}. Look at the list of members")]
+    #[error("the outcome is unknown: {0}. Check `caravel member list`")]
     Unsettled(String),
 }
 
@@ -189,7 +189,7 @@ impl Membership {
 async fn again(deadline: Instant) -> Result<(), MembershipError> {
     if Instant::now() >= deadline {
         return Err(MembershipError::Unreached(
-            "no server leads with a majority".into(),
+            "there is no leader with a quorum".into(),
         ));
     }
     sleep(AGAIN).await;
@@ -233,7 +233,7 @@ impl LocalMembership<'_> {
         tracing::info!(server = member.id, name = %member.name, "admitted as a learner");
         match members.promote(member.id, Instant::now() + CATCH_UP).await {
             Ok(()) => {
-                tracing::info!(server = member.id, "has a vote");
+                tracing::info!(server = member.id, "promoted to voter");
                 Ok(Admission { voter: true })
             }
             Err(MemberError::Behind(_)) => Ok(Admission { voter: false }),

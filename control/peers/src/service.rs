@@ -252,7 +252,7 @@ impl PeerRpc for PeerService {
             .incoming
             .begin(&begin.transfer, begin.from)
             .map_err(refused)?;
-        tracing::info!(from_frame = begin.from, "a snapshot arrives");
+        tracing::info!(from_frame = begin.from, "receiving a snapshot");
         let image = self.receive(transfer, parts).await?;
         let snapshot = SnapshotOf::<TypeConfig, Image> {
             meta: head.meta,
@@ -294,7 +294,7 @@ impl PeerRpc for PeerService {
         let batch: Batch = self.read(request)?;
         match self.peer.propose(batch).await {
             Ok(outcomes) => Ok(self.frame(&outcomes)),
-            Err(ForwardError::Nothing) => Err(Status::unavailable("this server does not lead")),
+            Err(ForwardError::Nothing) => Err(Status::unavailable("this server is not the leader")),
             Err(ForwardError::Unknown) => Err(Status::aborted("the outcome is unknown")),
             Err(ForwardError::Full(why)) => Err(Status::resource_exhausted(why)),
         }
@@ -307,7 +307,7 @@ impl PeerRpc for PeerService {
         self.check(&request)?;
         match self.peer.read_index().await {
             Ok(index) => Ok(self.frame(&index)),
-            Err(_) => Err(Status::unavailable("this server does not lead")),
+            Err(_) => Err(Status::unavailable("this server is not the leader")),
         }
     }
 

@@ -254,7 +254,7 @@ async fn strangers_and_refilled_disks_are_refused() {
     };
     outsider.speak_as(servers[1].store.identity(), tls);
     let refused = outsider.keys(&to).await.unwrap_err();
-    assert!(refused.message().contains("no server's"), "{refused}");
+    assert!(refused.message().contains("not a server's"), "{refused}");
     // A server's own certificate on a disk that was wiped and filled anew, and one under another's number.
     let wiped = Server::start(&authority, 2, Some(cluster)).await;
     let refused = wiped.transport.keys(&to).await.unwrap_err();

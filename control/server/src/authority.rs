@@ -61,7 +61,7 @@ pub(crate) async fn changed(store: &Store, after: Revision) {
 }
 
 pub(crate) fn stored(snapshot: &Snapshot) -> Result<Option<(AuthorityPem, Revision)>> {
-    const UNREADABLE: &str = "the cluster's authority in the store cannot be read";
+    const UNREADABLE: &str = "the cluster's CA in the datastore cannot be read";
     let Some(entry) = snapshot.entry(&Key::from(KEY)) else {
         return Ok(None);
     };
@@ -100,10 +100,10 @@ pub(crate) async fn load_or_create(store: &Store) -> Result<Authority> {
             Ok(_) => return Ok(made),
             // Another server was first: take its.
             Err(CommitError::Conflict(..)) => {}
-            Err(error) => return Err(error).context("keep the cluster's new authority"),
+            Err(error) => return Err(error).context("store the cluster's new CA"),
         }
     }
-    anyhow::bail!("the cluster's authority was created by another server but cannot be found")
+    anyhow::bail!("the cluster's CA was created by another server but cannot be found")
 }
 
 /// The serving side: a certificate that renews itself, for every name this server is reached by.

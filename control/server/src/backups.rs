@@ -9,12 +9,12 @@ use crate::config::ServerConfig;
 use crate::datastore::Datastore;
 use crate::event::Recorder;
 use crate::last_backup;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use caravel_apiserver::ApiServer;
 use caravel_exporter::warnings::Warning;
 use caravel_store::Store;
 use caravel_store::backup::{self, Backup, BackupError, BackupHead};
-use caravel_store::keys::{self, KeyRing};
+use caravel_store::keys::{self, KeyError, KeyRing};
 use std::fs;
 use std::io::{Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -120,7 +120,7 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
         }
         Ok(path)
     });
-    Ok((head, saved.await.context("save a backup")??))
+    Ok((head, saved.await.context("save a snapshot")??))
 }
 
 /// Deletes the files of saves that a crash interrupted. A recent one may be another process's, in a shared directory.
@@ -190,9 +190,9 @@ async fn keep_saving(
             tokio::time::sleep(every.min(RETRY)).await;
             continue;
         };
-        tracing::info!(path = %path.display(), "a backup was saved");
+        tracing::info!(path = %path.display(), "saved a snapshot");
         if let Err(error) = last_backup::note(&store, &head).await {
-            tracing::warn!("a backup was saved and not written down: {error:#}");
+            tracing::warn!("the snapshot was saved, but its time was not recorded: {error:#}");
         }
         newest.send_replace(Some((head, path)));
         tokio::time::sleep(every).await;
@@ -248,14 +248,16 @@ pub fn read(file: &Path, keys: &Path, told: &mut dyn FnMut(Stage)) -> Result<Bac
     let read = backup::read(std::io::BufReader::with_capacity(1 << 20, from), keys);
     read.map_err(|error| {
         let (file, keys) = (file.display(), keys.display());
-        let said = match &error {
-            BackupError::Key(_) | BackupError::Keys(_) => format!(
-                "{file} cannot be opened by the keys in {keys}. Each server of the cluster that it was taken from has them in \
-                 /etc/caravel/keys (keys in its --etc-dir): copy that directory here, for root only, and name it with --keys"
-            ),
-            _ => format!("{file}, opened by the keys in {keys} (--keys)"),
-        };
-        anyhow::Error::new(error).context(said)
+        let remedy = "Run this on a server of the snapshot's cluster, or pass --keys with a copy of that server's keys directory";
+        match error {
+            BackupError::Keys(KeyError::Missing(_)) => {
+                anyhow!("no encryption keys in {keys}. {remedy}")
+            }
+            BackupError::Key(key) => {
+                anyhow!("{file} is encrypted with key {key}, which is not in {keys}. {remedy}")
+            }
+            error => anyhow::Error::new(error).context(format!("read {file} with the keys in {keys}")),
+        }
     })
 }
 
@@ -295,7 +297,7 @@ pub fn restore(
     let begun = caravel_store::is_begun(&db);
     ensure!(
         asked.replace || !begun,
-        "{} holds a store already: give --replace to move it aside",
+        "{} already contains a datastore; pass --replace to move it aside",
         db.display()
     );
     if let Some(from) = asked.keys {
@@ -419,7 +421,7 @@ mod tests {
         };
         let refused = restore(&config, asked, &mut |_| ()).unwrap_err();
         let refused = format!("{refused:#}");
-        assert!(refused.contains("/etc/caravel/keys"), "{refused}");
+        assert!(refused.starts_with("no encryption keys in"), "{refused}");
         assert!(refused.contains("--keys"), "{refused}");
         assert!(!config.data_dir.exists());
 

@@ -269,7 +269,7 @@ fn extension_authentication(authority: &Authority) -> Value {
 
 fn resource_type(group: &str, plural: &str) -> Result<&'static ResourceType> {
     caravel_api::kinds::by_resource(group, "v1", plural)
-        .with_context(|| format!("{plural} is no kind of this server"))
+        .with_context(|| format!("{plural} is not a resource of this server"))
 }
 
 /// Would it go through a little later? No leader was there, or it was lost, or another server was faster.

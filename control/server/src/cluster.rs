@@ -109,7 +109,7 @@ impl ClusterService {
                 })
                 .collect(),
             Err(status) => {
-                tracing::debug!(leader = leader.id, %status, "the leader was not asked how far the others are");
+                tracing::debug!(leader = leader.id, %status, "cannot get the replication progress from the leader");
                 Vec::new()
             }
         }
@@ -313,7 +313,7 @@ impl Cluster for ClusterService {
         // Once all of it was taken.
         let noted = async move {
             if let Err(error) = last_backup::note(&store, &head).await {
-                tracing::warn!("a snapshot was saved and not written down: {error:#}");
+                tracing::warn!("the snapshot was saved, but its time was not recorded: {error:#}");
             }
             None
         };
@@ -389,7 +389,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<RotateKeysResponse>, Status> {
         match rotation::begin(self.store()).await {
             Ok(key) => {
-                tracing::info!(key, "a new sealing key is being handed round");
+                tracing::info!(key, "distributing a new encryption key");
                 Ok(Response::new(RotateKeysResponse { key }))
             }
             Err(error @ rotation::BeginError::UnderWay(_)) => {

@@ -233,11 +233,11 @@ impl Running {
         self.stop.cancel();
         let all = async { while self.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(GRACE, all).await.is_err() {
-            tracing::warn!("some parts of the server did not end in time and were dropped");
+            tracing::warn!("some parts of the server did not stop in time and were aborted");
         }
         match unasked {
             None => Ok(()),
-            Some(Ok(Ok(part))) => anyhow::bail!("the {part} ended unasked"),
+            Some(Ok(Ok(part))) => anyhow::bail!("the {part} stopped unexpectedly"),
             Some(Ok(Err(why))) => anyhow::bail!(why),
             Some(Err(error)) => {
                 Err(anyhow::Error::new(error).context("a part of the server failed"))

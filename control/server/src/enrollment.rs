@@ -30,7 +30,7 @@ pub(crate) struct Enrollment {
 impl Enrollment {
     /// The cluster's number.
     pub fn cluster(&self) -> Result<u128> {
-        u128::from_str_radix(&self.cluster, 16).context("the cluster's number")
+        u128::from_str_radix(&self.cluster, 16).context("the cluster's ID")
     }
 
     /// What is written down in `etc`, if anything.

@@ -197,8 +197,9 @@ impl Join for JoinService {
             .addresses
             .iter()
             .map(|text| {
-                text.parse::<IpAddr>()
-                    .map_err(|_| Status::invalid_argument(format!("{text:?} is no IP address")))
+                text.parse::<IpAddr>().map_err(|_| {
+                    Status::invalid_argument(format!("{text:?} is not a valid IP address"))
+                })
             })
             .collect::<Result<Vec<_>, _>>()?;
         if renews {

@@ -25,22 +25,22 @@ impl Collector for StoreMetrics {
         let mut families = vec![
             gauge(
                 "caravel_raft_term",
-                "The term of consensus that this server is in.",
+                "The current Raft term of this server.",
                 status.term as f64,
             ),
             gauge(
                 "caravel_raft_is_leader",
-                "1 where this server leads.",
+                "1 if this server is the leader.",
                 flag(status.leads),
             ),
             gauge(
                 "caravel_raft_has_leader",
-                "1 where this server is in touch with a leader that has a majority.",
+                "1 if this server is in contact with a leader that has a quorum.",
                 flag(*self.0.contact().borrow()),
             ),
             gauge(
                 "caravel_raft_voters",
-                "Servers that have a vote.",
+                "Number of voting servers.",
                 status.voters.len() as f64,
             ),
             gauge(
@@ -85,7 +85,7 @@ impl Collector for StoreMetrics {
             ),
             histogram(
                 "caravel_raft_append_duration_seconds",
-                "How long this server takes to have new entries on its disk.",
+                "Time to write new log entries to this server's disk.",
                 &status.appends,
             ),
             histogram(
@@ -95,12 +95,12 @@ impl Collector for StoreMetrics {
             ),
             gauge(
                 "caravel_sealing_key",
-                "The number of the key that this server seals new records with.",
+                "ID of the key that this server encrypts new records with.",
                 f64::from(encryption.key),
             ),
             gauge(
                 "caravel_sealing_pending",
-                "1 while records are left that an older key seals.",
+                "1 while some records are still encrypted with an older key.",
                 flag(encryption.is_reencrypting()),
             ),
             gauge(
@@ -120,7 +120,7 @@ impl Collector for StoreMetrics {
             ),
             gauge(
                 "caravel_store_disk_full",
-                "1 where this server's disk has too little room to take writes.",
+                "1 if this server's disk has too little free space for writes.",
                 f64::from(u8::from(status.full.is_some())),
             ),
             gauge(
@@ -176,13 +176,13 @@ impl StoreMetrics {
         };
         let lag = family(
             "caravel_raft_replica_lag_entries",
-            "Entries that a server lacks of the leader's log, as the leader knows.",
+            "Log entries by which a server lags behind the leader.",
             MetricType::GAUGE,
             of(&|member| member.lag(end).map(|lag| lag as f64)),
         );
         let silent = family(
             "caravel_raft_replica_silent_seconds",
-            "How long ago a server last answered the leader, as the leader knows.",
+            "Time since a server last responded to the leader.",
             MetricType::GAUGE,
             of(&|member| member.silent_ms(led).map(|silent| silent as f64 / 1000.0)),
         );

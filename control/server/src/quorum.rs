@@ -54,8 +54,8 @@ fn decide(begun: bool, place: Option<Enrollment>, join: bool) -> Result<Start> {
         (true, place) => Start::Return(place),
         (false, Some(place)) if place.admitted && !join => bail!(
             "this machine is server {} of cluster {}, but its data directory is empty. A server without its disk must not come \
-             back under its old number. With other servers left: remove it there (`caravel member remove {}`), then start this one \
-             with --join URL --token TOKEN. With none left: restore a backup. To begin anew: remove the directory peer beside the keys",
+             back under its old ID. With other servers left: remove it there (`caravel member remove {}`), then start this one \
+             with --join URL --token TOKEN. With none left: restore a backup. To create a new cluster: remove the directory peer beside the keys",
             place.id,
             place.cluster,
             place.id
@@ -109,7 +109,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     let tls = credentials(&config.etc_dir, &store, place.as_ref()).await?;
     transport.speak_as(store.identity(), tls.clone());
     let served = caravel_peers::serve(listener, &tls, &store, transport.clone())
-        .context("serve the peers' port")?;
+        .context("serve the peer port")?;
     let renewal = PeerCertificate {
         store: store.clone(),
         transport: transport.clone(),
@@ -127,13 +127,13 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
             Ok(()) => break,
             // The majority was lost again meanwhile, or whoever led.
             Err(error @ (RosterError::NoQuorum(_) | RosterError::Busy)) => {
-                tracing::warn!(%error, "this server cannot be written down yet");
+                tracing::warn!(%error, "this server cannot be registered yet");
             }
             Err(RosterError::Commit(error)) if !matches!(error, CommitError::TooLarge) => {
-                tracing::warn!(%error, "this server cannot be written down yet");
+                tracing::warn!(%error, "this server cannot be registered yet");
                 sleep(AGAIN).await;
             }
-            Err(error) => return Err(error).context("write this server down"),
+            Err(error) => return Err(error).context("register this server"),
         }
     }
     // Before anything is dated. A server that is off must not delay the start for long.
@@ -194,8 +194,8 @@ impl Quorum {
                 .transfer(None, Instant::now() + HAND_OVER)
                 .await;
             match handed {
-                Ok(to) => tracing::info!(to, "handed over the leadership"),
-                Err(error) => tracing::warn!(%error, "the leadership was not handed over"),
+                Ok(to) => tracing::info!(to, "transferred the leadership"),
+                Err(error) => tracing::warn!(%error, "the leadership was not transferred"),
             }
         }
         self.store.shutdown().await;
@@ -258,7 +258,7 @@ async fn mended(
             targets.push(Target { id, address });
         }
     }
-    tracing::warn!(what = %lost.what, "the objects cannot be read: asking another server for its own");
+    tracing::warn!(what = %lost.what, "the objects cannot be read: requesting them from another server");
     let tls =
         caravel_threads::blocking(|| enrollment::load_tls(&config.etc_dir))?.context(NO_TLS)?;
     transport.speak_as(lost.identity, tls);
@@ -346,7 +346,7 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<Enrollm
     let cluster: [u8; 16] = answer
         .cluster
         .try_into()
-        .map_err(|_| anyhow::anyhow!("the server told no cluster number"))?;
+        .map_err(|_| anyhow::anyhow!("the server's response has no cluster ID"))?;
     let cluster = u128::from_be_bytes(cluster);
     let place = Enrollment {
         cluster: format!("{cluster:032x}"),
@@ -359,7 +359,10 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<Enrollm
             .map(|peer| (peer.id, peer.address))
             .collect(),
     };
-    ensure!(!place.peers.is_empty(), "the server told of no peers");
+    ensure!(
+        !place.peers.is_empty(),
+        "the server's response lists no peers"
+    );
     let tls = PeerTls {
         ca: answer.ca_certificates,
         certificate: answer.certificate,
@@ -375,7 +378,7 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<Enrollm
     caravel_store::keys::take_over(&config.etc_dir.join("keys"), &keys, current)?;
     enrollment::save_tls(&config.etc_dir, &tls)?;
     place.save(&config.etc_dir)?;
-    tracing::info!(id = place.id, cluster = %place.cluster, "got a number from the cluster");
+    tracing::info!(id = place.id, cluster = %place.cluster, "received a server ID from the cluster");
     Ok(place)
 }
 
@@ -395,7 +398,7 @@ async fn key_ring(
         }
     }
     bail!(
-        "no server handed over the key ring: {}. Is the peers' port open between the servers?",
+        "no server sent the encryption keys: {}. Check that the peer port is open between the servers",
         refused.join("; ")
     )
 }
@@ -417,7 +420,7 @@ async fn take_part(
         if store.status().leads {
             // Alone, at another address than before.
             let moved = store.members().add(me.id, &me.peer_address).await;
-            moved.context("tell the cluster this server's address")?;
+            moved.context("report this server's address to the cluster")?;
             continue;
         }
         for target in targets(store, peers, me.id) {
@@ -432,14 +435,14 @@ async fn take_part(
             match transport.admit(&target, request).await {
                 Ok(answer) if answer.voter => break,
                 Ok(_) => {
-                    tracing::info!("a learner so far: catching up");
+                    tracing::info!("joined as a learner: catching up");
                     break;
                 }
                 Err(status) if caravel_peers::refuses(&status) => {
                     bail!("the cluster does not admit this server: {}", status.message())
                 }
                 Err(status) => said.now_and_then(|| {
-                    tracing::warn!(server = target.id, address = %target.address, reason = %status.message(), "not admitted yet: check that the other servers run, and that the peers' port is open both ways")
+                    tracing::warn!(server = target.id, address = %target.address, reason = %status.message(), "not admitted yet: check that the other servers run, and that the peer port is open in both directions")
                 }),
             }
         }
@@ -479,8 +482,8 @@ async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
             tracing::warn!(
                 voters = ?status.voters,
                 leader = ?status.leader,
-                "waiting for a majority of the servers: start the others, and open the peers' port to them. If another one was reset or \
-                 restored, move this one's data directory away and join again: until then, --join is ignored. If all others are lost for good, stop this \
+                "waiting for a majority of the servers: start the others, and open the peer port to them. If another one was reset or \
+                 restored, move this one's data directory away and join again: until then, --join is ignored. If all others are permanently lost, stop this \
                  one and run `caravel server --cluster-reset`"
             );
         });

@@ -47,7 +47,7 @@ pub(crate) struct ClusterKeys {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BeginError {
     #[error(
-        "key {0} is being handed round already; `caravel certificate keys` shows whom it waits for"
+        "key {0} is already being distributed; `caravel certificate keys` shows which servers lack it"
     )]
     UnderWay(u32),
     #[error("{0:#}")]
@@ -60,7 +60,7 @@ pub(crate) fn agreed(snapshot: &Snapshot) -> Result<Option<(ClusterKeys, Revisio
         return Ok(None);
     };
     let agreed = serde_json::from_slice(&entry.json)
-        .context("the record of the cluster's sealing keys cannot be read")?;
+        .context("the record of the cluster's encryption keys cannot be read")?;
     Ok(Some((agreed, entry.revision)))
 }
 
@@ -97,7 +97,9 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
         }
         None => {
             let (keys, current) = store.keys();
-            let key = keys.get(&current).context("the key in use is not held");
+            let key = keys
+                .get(&current)
+                .context("this server lacks the current key");
             let fingerprint = fingerprint(key.map_err(failed)?);
             let named = Named {
                 id: current,
@@ -132,7 +134,7 @@ async fn new_key(store: &Store, least: u32) -> Result<Named> {
             fingerprint: fingerprint(&key),
         })
     });
-    made.await.context("make a key")?
+    made.await.context("generate a key")?
 }
 
 /// What a server does next about its keys.
@@ -205,11 +207,11 @@ pub(crate) async fn follow(membership: Membership) {
         match turn(&membership).await {
             Ok(round) => {
                 if round.silent != waits && !round.silent.is_empty() {
-                    tracing::warn!(servers = ?round.silent, "the next sealing key waits for servers that do not answer");
+                    tracing::warn!(servers = ?round.silent, "the new encryption key waits for unreachable servers");
                 }
                 waits = round.silent;
             }
-            Err(error) => tracing::warn!("replacing the sealing key: {error:#}"),
+            Err(error) => tracing::warn!("rotating the encryption key: {error:#}"),
         }
         tokio::time::sleep(LOOK).await;
     }
@@ -235,10 +237,7 @@ async fn turn(membership: &Membership) -> Result<Round> {
         (KeyAction::Retire(id), ..) => {
             let store = store.clone();
             tokio::task::spawn_blocking(move || store.retire_key(id)).await??;
-            tracing::info!(
-                key = id,
-                "no record needs this key any more: it is put aside"
-            );
+            tracing::info!(key = id, "no record needs this key any more: it is retired");
         }
         (KeyAction::Fetch(named), known, epoch) => {
             let (found, asked) = fetch(membership, &named).await;
@@ -257,7 +256,7 @@ async fn turn(membership: &Membership) -> Result<Round> {
             let key = held
                 .get(&next.id)
                 .copied()
-                .context("the next key is held")?;
+                .context("store the new encryption key")?;
             round = hand_round(membership, next.id, key).await;
             if !round.refused.is_empty() {
                 replace(store, &agreed, revision, epoch).await?;
@@ -300,7 +299,7 @@ async fn replace(
     let next = new_key(store, least).await?;
     tracing::warn!(
         key = next.id,
-        "the next sealing key is replaced by another new one"
+        "the new encryption key is replaced by a newer one"
     );
     let agreed = ClusterKeys {
         next: Some(next),
@@ -332,7 +331,7 @@ async fn hand_round(membership: &Membership, id: u32, key: [u8; 32]) -> Round {
                 round.refused.push(target.id);
             }
             Err(status) => {
-                tracing::debug!(to = target.id, %status, "the next key was not handed over");
+                tracing::debug!(to = target.id, %status, "the new encryption key was not distributed");
                 round.silent.push(target.id);
             }
         }

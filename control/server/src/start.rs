@@ -163,7 +163,7 @@ async fn everything(
         };
         match made {
             Err(error) if bootstrap::is_temporary(&error) => {
-                tracing::warn!("not everything is there yet: {error:#}");
+                tracing::warn!("some built-in objects are not created yet: {error:#}");
                 tokio::time::sleep(AGAIN).await;
             }
             made => return made,

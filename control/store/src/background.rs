@@ -380,7 +380,9 @@ pub(crate) fn start_hand_over(owned: &Owned, raft: Raft, alarm: Alarm) {
             if due && leads_others && alarm.text().is_some() {
                 last = Some(Instant::now());
                 match members.transfer(None, Instant::now() + HOUSEKEEPING).await {
-                    Ok(to) => tracing::warn!(to, "the disk is full: another server leads now"),
+                    Ok(to) => {
+                        tracing::warn!(to, "the disk is full: another server is now the leader")
+                    }
                     Err(error) => {
                         tracing::warn!(%error, "the disk is full, and no other server took over")
                     }

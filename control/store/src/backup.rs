@@ -55,19 +55,19 @@ pub struct BackupHead {
 pub enum BackupError {
     #[error("reading it: {0}")]
     Io(#[from] io::Error),
-    #[error("it is no backup, or one of a version this program does not know")]
+    #[error("it is not a snapshot, or its format is newer than this release")]
     Foreign,
     #[error("it is damaged: {0}")]
     Damaged(&'static str),
     #[error(
-        "it is sealed with a key that is not here ({0}). Give the keys of the cluster it was taken from"
+        "it is encrypted with a key that is missing ({0}). Pass --keys with the keys of its cluster"
     )]
     Key(u32),
     #[error(transparent)]
     Keys(#[from] KeyError),
     #[error("it is damaged: {0}")]
     Content(#[from] TransferError),
-    #[error("{0} holds a store already. Move it away first")]
+    #[error("{0} already contains a datastore. Move it away first")]
     Begun(std::path::PathBuf),
     #[error("{0} holds no cluster data")]
     Empty(std::path::PathBuf),
@@ -142,7 +142,7 @@ fn length(from: &mut impl Read, sum: &mut Sha256) -> Result<u32, BackupError> {
     let mut length = [0; 4];
     exact(from, &mut length, sum)?;
     match u32::from_be_bytes(length) {
-        length if length > LONGEST => Err(BackupError::Damaged("a piece is too long")),
+        length if length > LONGEST => Err(BackupError::Damaged("a chunk is too long")),
         length => Ok(length),
     }
 }
@@ -186,9 +186,9 @@ pub fn read(mut from: impl Read, keys: &Path) -> Result<Backup, BackupError> {
             .map_err(|error| match error {
                 EncryptionError::NoKey(id) => BackupError::Key(id),
                 EncryptionError::Version(_) => BackupError::Foreign,
-                EncryptionError::Broken => {
-                    BackupError::Damaged("a piece does not match its seal, or the key is another")
-                }
+                EncryptionError::Broken => BackupError::Damaged(
+                    "a chunk cannot be decrypted: it was modified, or the key is wrong",
+                ),
             })?;
         assembly.push(&frame)?;
     }
@@ -196,11 +196,13 @@ pub fn read(mut from: impl Read, keys: &Path) -> Result<Backup, BackupError> {
     let mut found = [0; 32];
     exact(&mut from, &mut found, &mut Sha256::new())?;
     if expected.as_slice() != found {
-        return Err(BackupError::Damaged("its checksum is another"));
+        return Err(BackupError::Damaged("its checksum does not match"));
     }
     let image = assembly.finish()?;
     if image.0.count() as u64 != head.objects || image.0.revision().0 != head.revision {
-        return Err(BackupError::Damaged("its head belongs to another state"));
+        return Err(BackupError::Damaged(
+            "its header does not match its content",
+        ));
     }
     Ok(Backup {
         head,

@@ -29,13 +29,13 @@ const RETIRED: &str = "retired";
 pub enum KeyError {
     #[error("{path}: {cause}", path = .0.display(), cause = .1)]
     Io(PathBuf, io::Error),
-    #[error("{path}: there is no key here, but the data is sealed with one. Restore the keys that belong to it", path = .0.display())]
+    #[error("no encryption keys in {path}, but the data is encrypted. Restore that directory from a backup or another server", path = .0.display())]
     Missing(PathBuf),
     #[error("{path}: {1}", path = .0.display())]
     Bad(PathBuf, &'static str),
     #[error("the key ring has no key {0}")]
     Unknown(u32),
-    #[error("the key ring has another key {0}")]
+    #[error("the key ring has a different key {0}")]
     Other(u32),
 }
 
@@ -250,7 +250,7 @@ fn current(dir: &Path, keys: &BTreeMap<u32, [u8; KEY]>) -> Result<u32, KeyError>
             let id = text.trim().parse().ok();
             id.filter(|id| keys.contains_key(id)).ok_or(KeyError::Bad(
                 path,
-                "it names a key that is not here. Restore the keys as they were",
+                "it names a missing key. Restore the keys from a backup",
             ))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -278,13 +278,15 @@ fn key_bytes(path: &Path) -> Result<[u8; KEY], KeyError> {
     if fs::metadata(path).map_err(fail)?.permissions().mode() & 0o077 != 0 {
         return Err(KeyError::Bad(
             path.to_owned(),
-            "others may read this key. Make it readable by its owner only (chmod 600)",
+            "other users can read this key. Make it readable by its owner only (chmod 600)",
         ));
     }
-    fs::read(path)
-        .map_err(fail)?
-        .try_into()
-        .map_err(|_| KeyError::Bad(path.to_owned(), "a key has 32 bytes. Restore this file"))
+    fs::read(path).map_err(fail)?.try_into().map_err(|_| {
+        KeyError::Bad(
+            path.to_owned(),
+            "a key must be 32 bytes long. Restore this file",
+        )
+    })
 }
 
 fn write_key(dir: &Path, id: u32, key: &[u8; KEY]) -> Result<(), KeyError> {

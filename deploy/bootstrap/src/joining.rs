@@ -85,7 +85,7 @@ pub async fn identity(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identi
 
 pub fn keep(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let file = dir.join(FILE);
-    fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
+    fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     let part = file.with_extension("part");
     let mut out = fs::OpenOptions::new()
         .create(true)
@@ -113,9 +113,9 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
     check_name(joining.node)?;
     anyhow::ensure!(
         !joining.servers.is_empty(),
-        "this node has not joined yet: give --server https://ADDRESS:6443 and --token"
+        "this node has not joined yet: pass --server https://ADDRESS:6443 and --token"
     );
-    let token = joining.token.context("this node has not joined yet: give the --token that `caravel token create` prints on a server")?;
+    let token = joining.token.context("this node has not joined yet: pass the --token that `caravel token create` prints on a server")?;
     let (client_key, client_csr) = certificate::signing_request(joining.node)?;
     let (server_key, server_csr) = certificate::signing_request(joining.node)?;
     let mut request = SignNodeRequest {
@@ -164,7 +164,7 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
         servers,
     } = answer
         .cluster
-        .context("the server told nothing about the cluster")?;
+        .context("the server's response lacks the cluster's settings")?;
     Ok(Identity {
         node: joining.node.to_owned(),
         client_cert: answer.client_certificate,

@@ -237,7 +237,7 @@ impl Resident {
         match (plan(seen, self.grace), predecessor) {
             (Transition::Replace, _) => {
                 std::fs::rename(self.file(NEWEST), self.file(PREDECESSOR))
-                    .context("put the old process aside")?;
+                    .context("retire the old process")?;
                 *asked = None;
                 children.push(self.start()?);
             }
@@ -295,7 +295,7 @@ impl Resident {
         let built = std::fs::metadata(&self.program)
             // Not the path: an upgrade renames the program after its trial.
             .and_then(|file| Ok((file.ino(), file.modified()?)))
-            .with_context(|| format!("look at {}", self.program.display()))?;
+            .with_context(|| format!("inspect {}", self.program.display()))?;
         Ok(format!(
             "{built:?} {} {:x}",
             self.arguments().join(" "),
@@ -353,7 +353,7 @@ impl Resident {
         let process = i32::try_from(child.id())
             .ok()
             .and_then(Process::of)
-            .context("it ended at once")?;
+            .context("it exited immediately")?;
         process.save(&self.file(NEWEST))?;
         private(&self.file("args"), &self.fingerprint()?)
     }

@@ -62,7 +62,7 @@ impl Servers {
         let saved =
             std::fs::write(&beside, text).and_then(|()| std::fs::rename(&beside, &self.file));
         if let Err(error) = saved {
-            tracing::warn!(file = %self.file.display(), %error, "the list of servers is not written down");
+            tracing::warn!(file = %self.file.display(), %error, "the list of servers cannot be saved");
         }
     }
 
@@ -107,7 +107,7 @@ impl Servers {
         };
         let client = match connect::client(config, url) {
             Ok(client) => client,
-            Err(error) => return tracing::error!(%error, "the list of servers cannot be followed"),
+            Err(error) => return tracing::error!(%error, "the list of servers cannot be watched"),
         };
         let slices: Api<EndpointSlice> = Api::namespaced(client, "default");
         let only = watcher::Config::default().fields("metadata.name=kubernetes");

@@ -8,14 +8,14 @@ pub async fn terminated() {
         signal(SignalKind::terminate()),
         signal(SignalKind::interrupt()),
     ) else {
-        tracing::error!("signals cannot be received; only SIGKILL ends this process");
+        tracing::error!("signals cannot be received; only SIGKILL terminates this process");
         return std::future::pending().await;
     };
     tokio::select! {
         _ = term.recv() => {}
         _ = int.recv() => {}
     }
-    tracing::info!("asked to end");
+    tracing::info!("received a shutdown signal");
 }
 
 /// Runs `work` on a thread of its own and waits: what it does to its namespaces ends with it.

@@ -10,11 +10,13 @@ use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
+use rustls::CertificateError;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::ToSocketAddrs;
 use tokio::time::timeout;
 
 /// Whoever does not show a certificate by then does not.
@@ -126,7 +128,7 @@ async fn of_node(client: &kube::Client, ca: &str, node: &Node) -> Result<Span, S
         })) => Ok(Span { from, until }),
         Ok(Some(Route::Failed(why))) => Err(why),
         Ok(None) => at(address, NODE_PORT, ca).await,
-        Err(_) => Err(format!("no answer within {} s", within.as_secs())),
+        Err(_) => Err(format!("no response within {} s", within.as_secs())),
     }
 }
 
@@ -155,15 +157,39 @@ pub async fn of_url(url: &str, ca: &str) -> Result<Span, String> {
 
 /// The certificate shown at an address; it must be the cluster's.
 pub async fn at(ip: IpAddr, port: u16, ca: &str) -> Result<Span, String> {
-    let shown = timeout(SHOW, show(ip, port, ca)).await;
+    let shown = timeout(SHOW, show((ip, port), ServerName::from(ip), ca)).await;
     match shown {
         Ok(Ok(span)) => Ok(span),
         Ok(Err(error)) => Err(format!("{error:#}")),
-        Err(_) => Err(format!("no answer within {} s", SHOW.as_secs())),
+        Err(_) => Err(format!("no response within {} s", SHOW.as_secs())),
     }
 }
 
-async fn show(ip: IpAddr, port: u16, ca: &str) -> anyhow::Result<Span> {
+/// Whether the server at `url` has a certificate that is not valid for `host`. False if that cannot be found out.
+pub async fn lacks_name(url: &str, host: &str, ca: &str) -> bool {
+    let handshake = async {
+        let url = url::Url::parse(url)?;
+        let own = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
+        show((own, url.port().unwrap_or(443)), name, ca).await
+    };
+    let Ok(Err(error)) = timeout(SHOW, handshake).await else {
+        return false;
+    };
+    let cause = error.downcast_ref().and_then(std::io::Error::get_ref);
+    matches!(
+        cause.and_then(|cause| cause.downcast_ref()),
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
+        ))
+    )
+}
+
+async fn show(
+    address: impl ToSocketAddrs,
+    name: ServerName<'static>,
+    ca: &str,
+) -> anyhow::Result<Span> {
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
         roots.add(certificate?)?;
@@ -171,14 +197,14 @@ async fn show(ip: IpAddr, port: u16, ca: &str) -> anyhow::Result<Span> {
     let config = rustls::ClientConfig::builder()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    let stream = tokio::net::TcpStream::connect((ip, port)).await?;
+    let stream = tokio::net::TcpStream::connect(address).await?;
     let stream = tokio_rustls::TlsConnector::from(Arc::new(config))
-        .connect(ServerName::from(ip), stream)
+        .connect(name, stream)
         .await?;
     let chain = stream.get_ref().1.peer_certificates();
     let leaf = chain
         .and_then(|chain| chain.first())
-        .context("it showed no certificate")?;
+        .context("it presented no certificate")?;
     span(leaf)
 }
 

@@ -283,7 +283,7 @@ fn nftables() -> Finding {
         if there {
             "yes"
         } else {
-            "maps or NAT chains cannot be made"
+            "maps or NAT chains cannot be created"
         },
         "a kernel with CONFIG_NF_TABLES and CONFIG_NFT_NAT; modprobe nf_tables nft_chain_nat",
     )

@@ -11,3 +11,8 @@ pub fn is_there(member: &Member) -> bool {
 pub fn refused(status: &tonic::Status) -> anyhow::Error {
     anyhow::anyhow!("{} ({:?})", status.message(), status.code())
 }
+
+/// Whether the text of a [`refused`] error says that the caller lacks permission.
+pub(crate) fn is_forbidden(error: &str) -> bool {
+    error.ends_with(&format!("({:?})", tonic::Code::PermissionDenied))
+}

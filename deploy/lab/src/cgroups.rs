@@ -41,7 +41,7 @@ pub fn create(path: &str) -> anyhow::Result<()> {
                 Ok(()) => inherit_cpuset(&parent, &at),
                 Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
                 Err(e) => {
-                    return Err(e).with_context(|| format!("make the cgroup {}", at.display()));
+                    return Err(e).with_context(|| format!("create the cgroup {}", at.display()));
                 }
             }
         }
@@ -105,7 +105,7 @@ pub fn kill_all(path: &str, patience: Duration) -> anyhow::Result<()> {
         }
         anyhow::ensure!(
             Instant::now() < end,
-            "processes of the lab do not end: {pids:?}"
+            "processes of the lab did not exit: {pids:?}"
         );
         for pid in pids {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);

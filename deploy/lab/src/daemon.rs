@@ -154,7 +154,7 @@ fn spawn(layout: &Layout, name: &str, mut command: Command) -> anyhow::Result<()
         .spawn()
         .with_context(|| format!("start {name}"))?;
     let process = Process::of(child.id() as i32)
-        .with_context(|| format!("{name} ended at once; see its log"))?;
+        .with_context(|| format!("{name} exited immediately; see its log"))?;
     process.save(&layout.pid_file(name))
 }
 
@@ -179,7 +179,7 @@ pub fn kill(layout: &Layout, host: &Host) -> anyhow::Result<()> {
 /// Freezes the daemon: it does nothing, and does not notice.
 pub fn pause(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     let process = running(layout, host)
-        .with_context(|| format!("{} does not run: there is nothing to pause", host.name))?;
+        .with_context(|| format!("{} is not running: there is nothing to pause", host.name))?;
     process.send(Signal::SIGSTOP)
 }
 

@@ -14,7 +14,7 @@ const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 pub fn down(layout: &Layout) -> anyhow::Result<()> {
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
-        "a lab belongs to root: run it as root"
+        "removing a lab needs root privileges: run it as root"
     );
     let record = Record::load(layout).ok();
     let is_lab = layout.record().exists() || layout.dir().join("hosts").is_dir();
@@ -41,7 +41,7 @@ pub fn remove_all(layout: &Layout) -> anyhow::Result<()> {
     let begun = Instant::now();
     let step = |what: &str| tracing::debug!(after = ?begun.elapsed(), "{what}");
     cgroups::kill_all(&layout.cgroup(), PATIENCE)?;
-    step("ended the processes");
+    step("stopped the processes");
     // The pins: with them go the hosts' namespaces and all mounts in these.
     mounts::detach_below(layout.dir())?;
     step("unpinned the namespaces");

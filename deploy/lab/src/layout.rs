@@ -30,7 +30,7 @@ impl Layout {
         for (own, _) in OWN.iter().chain(&[("/run", "")]) {
             anyhow::ensure!(
                 !dir.starts_with(own),
-                "a lab cannot lie under {own}: every host has its own; choose another --dir"
+                "a lab cannot be inside {own}: every host has its own; choose another --dir"
             );
         }
         let id = hex::encode(&Sha256::digest(dir.as_os_str().as_encoded_bytes())[..3]);

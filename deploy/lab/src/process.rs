@@ -57,7 +57,7 @@ impl Process {
     }
 
     pub fn send(self, signal: Signal) -> anyhow::Result<()> {
-        anyhow::ensure!(self.runs(), "process {} has ended", self.pid);
+        anyhow::ensure!(self.runs(), "process {} has exited", self.pid);
         kill(Pid::from_raw(self.pid), signal)
             .with_context(|| format!("send {signal} to process {}", self.pid))
     }
@@ -71,7 +71,7 @@ impl Process {
         while self.runs() || self.is_exiting() {
             anyhow::ensure!(
                 Instant::now() < end,
-                "process {} does not end within {} s of {signal}",
+                "process {} did not exit within {} s of {signal}",
                 self.pid,
                 patience.as_secs()
             );

@@ -125,7 +125,7 @@ impl Record {
         let path = layout.record();
         let text = std::fs::read(&path).with_context(|| {
             format!(
-                "there is no lab in {}: `caravel lab up` makes one",
+                "there is no lab in {}: `caravel lab up` creates one",
                 layout.dir().display()
             )
         })?;

@@ -76,7 +76,7 @@ fn has_lines(layout: &Layout, record: &Record, options: &UpOptions) -> anyhow::R
             .unwrap_or_default();
         if let Some(line) = wanted.iter().find(|line| !text.contains(line.trim())) {
             anyhow::bail!(
-                "the lab in {dir} was made without `{line}`; remove it first with `caravel lab down --dir {dir}`",
+                "the lab in {dir} was created without `{line}`; remove it first with `caravel lab down --dir {dir}`",
                 dir = layout.dir().display()
             );
         }
@@ -130,7 +130,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
             Ok(())
         }
         Err(error) => {
-            progress.say("failed; the hosts are left as they are: look at them with `lab exec`, at their logs, and remove them with `lab down`");
+            progress.say("failed; the hosts are left as they are: inspect them with `lab exec`, read their logs, and remove them with `lab down`");
             Err(error)
         }
     }
@@ -139,11 +139,11 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
 fn check(options: &UpOptions) -> anyhow::Result<()> {
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
-        "a lab makes network namespaces and mounts: run it as root"
+        "a lab creates network namespaces and mounts: run it as root"
     );
     anyhow::ensure!(
         [1, 3, 5].contains(&options.servers),
-        "--servers {}: 1, 3 or 5 servers agree best; an even number bears no more failures than one less",
+        "--servers {}: use 1, 3 or 5 servers; an even number tolerates no more failures than one server fewer",
         options.servers
     );
     anyhow::ensure!((1..=50).contains(&options.nodes), "--nodes must be 1 to 50");
@@ -200,7 +200,7 @@ async fn resume(layout: &Layout, record: &Record, plugin: Option<Cni>) -> anyhow
     let progress = Progress::begin();
     daemon::start_balancer(layout)?;
     start(layout, record, plugin, &progress).await?;
-    progress.done("ready (it was there already)");
+    progress.done("ready (the lab already existed)");
     Ok(())
 }
 
@@ -312,7 +312,7 @@ async fn server_ready(
     loop {
         if daemon::running(layout, server).is_none() {
             anyhow::bail!(
-                "{} has ended:\n{}",
+                "{} has exited:\n{}",
                 server.name,
                 daemon::tail(&layout.log(&server.name))
             );
@@ -358,7 +358,7 @@ async fn server_token(layout: &Layout) -> anyhow::Result<String> {
     Api::namespaced(client, SECRET_NAMESPACE)
         .create(&PostParams::default(), &stored.to_secret()?)
         .await
-        .context("keep a join token")?;
+        .context("store a join token")?;
     Ok(token.to_string())
 }
 
@@ -376,7 +376,7 @@ async fn ready(kubeconfig: &Kubeconfig) -> anyhow::Result<kube::Client> {
     let request = http::Request::get("/readyz").body(Vec::new())?;
     tokio::time::timeout(Duration::from_secs(5), client.request_text(request))
         .await
-        .context("/readyz does not answer")??;
+        .context("/readyz does not respond")??;
     Ok(client)
 }
 
@@ -409,7 +409,7 @@ async fn nodes_ready(
         for host in &waiting {
             anyhow::ensure!(
                 daemon::running(layout, host).is_some(),
-                "{} has ended:\n{}",
+                "{} has exited:\n{}",
                 host.name,
                 daemon::tail(&layout.log(&host.name))
             );

@@ -29,6 +29,8 @@ use crate::state::{Current, State};
 
 const HTTP: u16 = 80;
 const HTTPS: u16 = 443;
+/// Common name of the self-signed certificate for hosts without a Secret.
+const DEFAULT_SUBJECT: &str = "Caravel Ingress default certificate";
 const HANDSHAKE: Duration = Duration::from_secs(10);
 const POOL_LIFETIME: Duration = Duration::from_secs(30);
 /// For open requests, once the ports are closed.
@@ -98,8 +100,11 @@ impl Server {
     }
 
     pub fn new(current: Current, certificates: Loaded) -> anyhow::Result<Self> {
-        let made = rcgen::generate_simple_self_signed(["ingress.invalid".to_owned()])?;
-        let (chain, key) = (made.cert.pem(), made.signing_key.serialize_pem());
+        let key = rcgen::KeyPair::generate()?;
+        let mut params = rcgen::CertificateParams::new(["ingress.invalid".to_owned()])?;
+        let subject = &mut params.distinguished_name;
+        subject.push(rcgen::DnType::CommonName, DEFAULT_SUBJECT);
+        let (chain, key) = (params.self_signed(&key)?.pem(), key.serialize_pem());
         let fallback =
             caravel_ingress_rules::certificate::from_pem(chain.as_bytes(), key.as_bytes());
         let resolver = Resolver {

@@ -66,7 +66,7 @@ impl JoinError {
     /// What to do if a temporary error lasts.
     pub fn remedy(&self) -> &'static str {
         match self {
-            JoinError::Clock(..) => "let a time service set both (systemd-timesyncd or chrony)",
+            JoinError::Clock(..) => "synchronize both with NTP (systemd-timesyncd or chrony)",
             JoinError::Unreachable(..) => {
                 "check the address, that the server runs, and that no firewall blocks its port"
             }

@@ -525,7 +525,7 @@ impl<'a> Field<'a> {
             sleep(AGAIN).await;
         };
         let words = self.lab.last_words(name)?;
-        let mended = words.contains("mended");
+        let mended = words.contains("repaired: ");
         self.notes.push(match seen {
             Seen::Served if mended => format!("{done}: repaired from another server"),
             Seen::Served => format!("{done}: harmless"),

@@ -131,8 +131,8 @@ impl Lab {
         let mended = lines[lines.len().saturating_sub(60)..]
             .iter()
             .rev()
-            .take_while(|line| !line.contains("asked to end"))
-            .find(|line| line.contains("mended"));
+            .take_while(|line| !line.contains("received a shutdown signal"))
+            .find(|line| line.contains("repaired: "));
         let last = from.map_or("", |from| lines[from]);
         Ok(mended.map_or(last.to_owned(), |mended| format!("{mended} {last}")))
     }

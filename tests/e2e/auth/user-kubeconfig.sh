@@ -13,3 +13,8 @@ shows 'system:masters group is not allowed' "$CARAVEL" kubeconfig --kubeconfig "
 shows 'User "joe" cannot create' "$CARAVEL" kubeconfig --kubeconfig "$dir/joe" --user root
 shows 'between 10m and' "$CARAVEL" kubeconfig --kubeconfig "$KUBECONFIG" --user joe --ttl 1m
 ok "caravel kubeconfig issues a certificate with the user's groups and lifetime"
+
+warnings() { { "$CARAVEL" kubeconfig --kubeconfig "$KUBECONFIG" --server "$1" > /dev/null; } 2>&1; }
+eventually 60 shows 'is not valid for api.example.test' warnings https://api.example.test:6443
+gives '' warnings https://localhost:6443
+ok "caravel kubeconfig --server warns of a name that the server's certificate lacks"

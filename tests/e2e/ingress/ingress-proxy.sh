@@ -59,6 +59,7 @@ eventually 90 shows "www.shop.test /a?b https $server" get -H 'X-Forwarded-For: 
 is "$(get -o /dev/null -w '%{http_version}' https://www.shop.test/)" 2
 is "$(get -w '%{http_code} %{redirect_url}' 'http://www.shop.test/a?b')" '308 https://www.shop.test/a?b'
 is "$(code http://www.shop.test/.well-known/acme-challenge/x) $(code http://other.test/)" '200 404'
+shows 'Caravel Ingress default certificate' get --insecure --verbose https://other.test/
 watch_shows 30 "$node" k get ingress web
 certificate
 eventually 30 get -f https://www.shop.test/
@@ -124,7 +125,7 @@ k rollout status deployment web --timeout=120s
 proxy() { lab exec node-1 -- cat /run/caravel/ingress.pid; }
 before=$(proxy)
 lab exec node-1 -- truncate -s 0 /run/caravel/ingress.args
-eventually 60 grep -q 'asked to end' "$LAB/logs/node-1.log"
+eventually 60 grep -q 'received a shutdown signal' "$LAB/logs/node-1.log"
 eventually 60 test ! -e "/proc/${before%% *}"
 [[ $(proxy) != "$before" ]]
 lab kill node-1

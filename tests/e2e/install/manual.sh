@@ -38,7 +38,7 @@ manual() { # HOST LINE [PLACEHOLDER=VALUE]...
 confine() { echo "cgroup-parent: ${cgroup%/*}/$1" > "$LAB/hosts/$1/etc/config.yaml"; }
 empty() {
   confine "$1"
-  has "$(manual "$1" 'caravel uninstall')" 'Caravel is gone'
+  has "$(manual "$1" 'caravel uninstall')" 'Caravel was removed'
   confine "$1"
 }
 start() { { on "$1" "echo \$\$ > $work/$1.pid; exec $2" || true; } >> "$work/$1.log" 2>&1 & } # HOST LINE
@@ -67,7 +67,7 @@ on $node 'caravel check' > /dev/null
 install $node 'caravel install up'
 eventually 120 shows ' Ready ' manual $node 'kubectl get nodes'
 eventually 60 shows control-plane manual $node 'kubectl get nodes'
-has "$(manual $node 'caravel uninstall --keep-data')" 'Caravel is gone'
+has "$(manual $node 'caravel uninstall --keep-data')" 'Caravel was removed'
 on $node 'ls /etc/caravel/keys /etc/caravel/config.yaml /var/lib/caravel/server/db' > /dev/null
 empty $node
 ok 'one machine: installed and removed'

@@ -43,7 +43,7 @@ of_another_kubelet=(/var/{lib/kubelet/pods/,log/pods/default_web_}5d0c2c3e-7a55-
 foreign=(/var/lib/caravel/node/{photos,containers,images,tls,volumes}/mine /var/lib/kubelet/seccomp/mine /var/log/pods/mine
   /etc/caravel/{static-pods/.,keys/}mine /var/lib/caravel/server/snapshots/mine "${of_another_kubelet[@]/%//mine}")
 for file in "${foreign[@]}"; do on_node install -D /dev/null "$file"; done
-has "$(on_node "$CARAVEL" uninstall --yes --keep-data)" 'Caravel is gone from this machine'
+has "$(on_node "$CARAVEL" uninstall --yes --keep-data)" 'Caravel was removed from this machine'
 is "$(on_node find /var/lib/caravel/node -type f ! -name mine ! -name own)" "/var/lib/caravel/node/volumes/$volume/file"
 ok '--keep-data keeps the volumes, and nothing else of the node'
 has "$(on_node "$CARAVEL" uninstall --yes)" 'kept the other files in /var/lib/caravel/node'
@@ -52,7 +52,7 @@ on_node umount /var/lib/caravel/node/disk
 on_node rm "${foreign[@]}"
 on_node rmdir /var/lib/caravel/node/{disk,photos} /var/lib/kubelet/seccomp "${of_another_kubelet[@]}"
 ok 'files that Caravel did not create stay'
-has "$(on_node "$CARAVEL" uninstall --yes)" 'Caravel is gone from this machine'
+has "$(on_node "$CARAVEL" uninstall --yes)" 'Caravel was removed from this machine'
 is "$(traces)" '' 'what an uninstalled node leaves'
-has "$(on_node "$CARAVEL" uninstall --yes)" 'Caravel is gone from this machine'
+has "$(on_node "$CARAVEL" uninstall --yes)" 'Caravel was removed from this machine'
 ok 'a node is uninstalled without a trace, and again'

@@ -118,7 +118,7 @@ on server-3 sh -c "umask 077; echo '${join##* }' > /etc/caravel/join-token"
 own start server-3
 eventually 60 has_voters 3
 has "$("$CARAVEL" member list)" '4    server-3'
-is "$("$CARAVEL" member promote server-3)" 'server 4 has a vote'
+is "$("$CARAVEL" member promote server-3)" 'server 4 is a voter'
 has "$("$CARAVEL" member promote server-9 2>&1 || true)" 'server-9'
 ok "it joined again under a new number, and has its vote"
 
@@ -131,7 +131,7 @@ on server-1 "$CARAVEL" snapshot verify "$other/one.snapshot" | grep -q '^whole: 
 restore() { on server-1 "$CARAVEL" snapshot restore "$other/one.snapshot" --replace --advertise-address "$(address server-1)" "$@"; }
 on server-1 mv /etc/caravel/keys /etc/caravel/copied
 refused=$(restore 2>&1) && die 'restored without a key'
-has "$refused" 'Each server of the cluster that it was taken from has them in /etc/caravel/keys'
+has "$refused" 'no encryption keys in /etc/caravel/keys'
 restore --keys /etc/caravel/copied
 own start server-1
 eventually 60 kubectl get configmap after-the-leader

@@ -168,7 +168,7 @@ def leader_jumps_ahead(cluster: Cluster, rng: random.Random) -> Iterator[None]:
     leader = cluster.leader()
     ca, since = cluster.credential(leader, "certificate-authority"), log_size(cluster, leader)
     cluster.clocks.skew(leader, rng.randint(11, 30) * YEAR)
-    checks.log_names(cluster, leader, since, "let a time service set")
+    checks.log_names(cluster, leader, since, "with NTP")
     with_wrong_clocks(cluster)
     cluster.get(f"{JOBS}/finished")
     require(cluster.credential(leader, "certificate-authority") == ca, "the CA was renewed by a wrong clock")
@@ -201,7 +201,7 @@ def server_boots_years_ahead(cluster: Cluster, rng: random.Random) -> Iterator[N
     since = log_size(cluster, server)
     cluster.clocks.skew(server, rng.randint(2, 30) * YEAR)
     cluster.power_on(server)
-    checks.log_names(cluster, server, since, "let a time service set")
+    checks.log_names(cluster, server, since, "with NTP")
     with_wrong_clocks(cluster, cut_off=server)
     yield
 
@@ -213,7 +213,7 @@ def node_boots_years_ahead(cluster: Cluster, rng: random.Random) -> Iterator[Non
     since = log_size(cluster, AWAY_NODE)
     cluster.clocks.skew(AWAY_NODE, rng.randint(2, 30) * YEAR)
     cluster.power_on(AWAY_NODE)
-    checks.log_names(cluster, AWAY_NODE, since, "let a time service set")
+    checks.log_names(cluster, AWAY_NODE, since, "with NTP")
     with_wrong_clocks(cluster, cut_off=AWAY_NODE)
     yield
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const MAX_CLIENTS: usize = 8;
 /// Longer than a node waits between attempts.
 const LISTED_FOR: Duration = Duration::from_secs(40);
-const REMEDY: &str = "let a time service set its clock (systemd-timesyncd or chrony)";
+const REMEDY: &str = "synchronize its clock with NTP (systemd-timesyncd or chrony)";
 
 static LISTED: Mutex<BTreeMap<IpAddr, (Instant, Warning)>> = Mutex::new(BTreeMap::new());
 

@@ -20,7 +20,7 @@ const TICK: Duration = Duration::from_secs(1);
 const PERIOD: Duration = Duration::from_secs(10);
 /// A server that reaches no other for this long believes its own clock: they may refuse it because they have moved on.
 const ALONE: Duration = Duration::from_secs(15);
-const SET_CLOCK: &str = "let a time service set the clocks (systemd-timesyncd or chrony)";
+const SET_CLOCK: &str = "synchronize the clocks with NTP (systemd-timesyncd or chrony)";
 
 /// Whether another server's clock was set at the last comparison.
 static PEER_HAS_DATE: AtomicBool = AtomicBool::new(false);

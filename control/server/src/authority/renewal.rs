@@ -36,7 +36,7 @@ pub(crate) fn check_clock(warning: &mut Option<Warning>) {
         *warning = None;
     } else if warning.is_none() {
         let message = "the clock is more than a day behind a time that has already passed, so this server may accept expired credentials, and others may refuse it";
-        let remedy = "let a time service set it (systemd-timesyncd or chrony). If it is right and was ahead before, this clears in a day";
+        let remedy = "synchronize it with NTP (systemd-timesyncd or chrony). If it is right and was ahead before, this clears in a day";
         tracing::warn!("{message}: {remedy}");
         *warning = Some(Warning::problem(message, remedy));
     }

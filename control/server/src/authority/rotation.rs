@@ -59,7 +59,7 @@ pub(crate) async fn finish(
 
 fn may_start(status: &CaStatusResponse) -> Result<(), String> {
     if !status.previous_ca.is_empty() {
-        return Err("a CA rotation is in progress: `caravel certificate ca` shows how far it is, and `caravel certificate rotate-ca --finish` ends it".into());
+        return Err("a CA rotation is in progress: `caravel certificate ca` shows its state, and `caravel certificate rotate-ca --finish` completes it".into());
     }
     servers_are_current(status)
 }

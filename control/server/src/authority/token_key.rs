@@ -48,7 +48,7 @@ fn check_step(
 ) -> Result<(), &'static str> {
     match (last.filter(|it| it.previous.is_some()), request.finish) {
         (Some(_), false) => Err(
-            "a rotation of the token key is in progress: `caravel certificate rotate-token-key --finish` ends it",
+            "a rotation of the token key is in progress: `caravel certificate rotate-token-key --finish` completes it",
         ),
         (None, true) => Err("no rotation of the token key is in progress"),
         (Some(rotation), true) if !request.force && now < rotation.started + OVERLAP => Err(

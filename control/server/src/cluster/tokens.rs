@@ -56,7 +56,7 @@ impl Tokens {
             .create(Secret::resource_type(), SECRET_NAMESPACE, secret)
             .await
             .map_err(|error| status(&error))?;
-        tracing::info!(id = %token.id, role = %scope, "made a join token");
+        tracing::info!(id = %token.id, role = %scope, "created a join token");
         Ok(CreateJoinTokenResponse {
             id: token.id.clone(),
             token: token.to_string(),

@@ -95,7 +95,7 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
         );
     }
     if own.leader == 0 {
-        let message = "no server leads with a majority: writes are refused";
+        let message = "there is no leader with a quorum: writes are refused";
         raise(Kind::NoQuorum, 0, message.into());
     }
     if let Some(mean) = own.flush.filter(|mean| *mean >= SLOW) {
@@ -114,7 +114,7 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
         );
     } else if own.disk_bytes > 0 && own.disk_free < LITTLE.max(own.disk_bytes / PART) {
         let message = format!(
-            "server {}: {} MiB are left where its data lies",
+            "server {}: {} MiB are free on its data disk",
             own.id,
             own.disk_free >> 20
         );
@@ -125,18 +125,19 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
         let silent = member.silent_ms.map(Duration::from_millis);
         if let Some(silent) = silent.filter(|silent| *silent > SILENT) {
             let seconds = silent.as_secs();
-            let message = format!("server {id} ({name}) has not answered for {seconds} s");
+            let message = format!("server {id} ({name}) has not responded for {seconds} s");
             raise(Kind::MemberSilent, id, message);
             if let Some(key) = own.next_key {
-                let message = format!("the new sealing key {key} waits for server {id} ({name})");
+                let message =
+                    format!("the new encryption key {key} waits for server {id} ({name})");
                 raise(Kind::RotationWaits, id, message);
             }
         } else if let Some(lag) = member.lag.filter(|lag| *lag > FAR) {
-            let message = format!("server {id} ({name}) lacks {lag} entries of the log");
+            let message = format!("server {id} ({name}) is {lag} log entries behind the leader");
             raise(Kind::MemberLags, id, message);
         }
         if member.role() == Role::Learner {
-            let message = format!("server {id} ({name}) has no vote yet");
+            let message = format!("server {id} ({name}) is still a learner");
             raise(Kind::MemberWithoutVote, id, message);
         }
     }
@@ -146,7 +147,7 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
         .count();
     if voters > 1 && voters % 2 == 0 {
         let message = format!(
-            "{voters} voters bear no more failures than {}: add one or remove one",
+            "{voters} voters tolerate no more failures than {}: add one or remove one",
             voters - 1
         );
         raise(Kind::EvenVoters, 0, message);
@@ -222,14 +223,20 @@ mod tests {
         };
         let said = alarms(&members, &own);
         for (kind, expected) in [
-            (Kind::NoQuorum, "no server leads"),
-            (Kind::MemberSilent, "server 2 (s2) has not answered for 9 s"),
+            (Kind::NoQuorum, "there is no leader"),
+            (
+                Kind::MemberSilent,
+                "server 2 (s2) has not responded for 9 s",
+            ),
             (Kind::RotationWaits, "key 2 waits for server 2 (s2)"),
-            (Kind::MemberLags, "server 3 (s3) lacks 20000 entries"),
-            (Kind::MemberWithoutVote, "server 3 (s3) has no vote"),
+            (
+                Kind::MemberLags,
+                "server 3 (s3) is 20000 log entries behind",
+            ),
+            (Kind::MemberWithoutVote, "server 3 (s3) is still a learner"),
             (Kind::EvenVoters, "2 voters"),
             (Kind::DiskSlow, "takes 210 ms"),
-            (Kind::DiskNearlyFull, "100 MiB are left"),
+            (Kind::DiskNearlyFull, "100 MiB are free"),
         ] {
             assert!(
                 said.iter()

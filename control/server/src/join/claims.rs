@@ -44,9 +44,11 @@ pub(super) struct InUse {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
-    #[error("node name {0:?} has a meaning of its own in the cluster: give another --node-name")]
+    #[error("node name {0:?} is reserved: choose another --node-name")]
     Reserved(String),
-    #[error("node name {0:?} is a server's, and this is not its machine: give another --node-name")]
+    #[error(
+        "node name {0:?} is a server's, and this is not its machine: choose another --node-name"
+    )]
     ServersName(String),
     #[error("{0} is not a valid node address: set --node-ip to an address of this machine")]
     NoMachine(IpAddr),
@@ -55,12 +57,14 @@ pub(super) enum Refusal {
     )]
     Overlap(IpAddr, IpNet),
     #[error(
-        "{0} is a server's address, and this is not its machine: give this machine's own as --node-ip"
+        "{0} is a server's address, and this is not its machine: set --node-ip to an address of this machine"
     )]
     ServersAddress(IpAddr),
-    #[error("node {0:?} is up on another machine: give another --node-name, or stop that one")]
+    #[error("node {0:?} is up on another machine: choose another --node-name, or stop that one")]
     Up(String),
-    #[error("{0} is the address of node {1:?}, which is up: give this machine's own as --node-ip")]
+    #[error(
+        "{0} is the address of node {1:?}, which is up: set --node-ip to an address of this machine"
+    )]
     Taken(IpAddr, String),
 }
 

@@ -24,11 +24,11 @@ const HEADER: usize = 1 + 4 + NONCE;
 /// Why a encrypted record cannot be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncryptionError {
-    #[error("the record is sealed in a format this version does not know ({0})")]
+    #[error("the record is encrypted in a format this version does not know ({0})")]
     Version(u8),
-    #[error("the record is sealed with key {0}, which the key ring does not have")]
+    #[error("the record is encrypted with key {0}, which the key ring does not have")]
     NoKey(u32),
-    #[error("the record does not match its seal")]
+    #[error("the record cannot be decrypted")]
     Broken,
 }
 

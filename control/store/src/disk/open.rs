@@ -170,7 +170,7 @@ fn open_found(config: &StoreConfig) -> Result<Recovered, OpenError> {
     };
     if config.keys_dir.starts_with(&config.dir) {
         return Err(OpenError::Config(format!(
-            "the keys directory {} lies in the data directory; keep it elsewhere",
+            "the keys directory {} is inside the data directory; keep it elsewhere",
             config.keys_dir.display()
         )));
     }
@@ -209,7 +209,7 @@ fn open_directory(config: &StoreConfig) -> Result<Recovered, OpenError> {
     match &found.lost {
         // The whole log is there: it makes all objects again.
         Some(lost) if lost.since.is_none() => {
-            tracing::warn!(what = %lost.what, "mended: the objects are made again from the log");
+            tracing::warn!(what = %lost.what, "repaired: the objects were rebuilt from the log");
             anew(config, found.writer, None)?;
             let found = open_found(config)?;
             match &found.lost {
@@ -450,7 +450,7 @@ fn decrypted(file: &Path, config: &StoreConfig, name: &str, error: EncryptionErr
         _ => damaged(
             file,
             format!(
-                "its record {name}: {error} (or the keys in {} are not the ones it was sealed with)",
+                "its record {name}: {error} (or the keys in {} are not the ones it was encrypted with)",
                 config.keys_dir.display()
             ),
         ),

@@ -127,7 +127,10 @@ fn install(writer: &mut Writer, received: Received) -> io::Result<()> {
     installed
         .try_recv()
         .map_err(|_| io::Error::other("the disk did not answer"))??;
-    tracing::warn!(objects, "mended: the objects are another server's now");
+    tracing::warn!(
+        objects,
+        "repaired: the objects were copied from another server"
+    );
     Ok(())
 }
 

@@ -115,7 +115,7 @@ pub struct NoPeers;
 
 fn nobody<E: From<Unreachable<TypeConfig>>>(to: &Target) -> E {
     Unreachable::new(&AnyError::error(format!(
-        "there is no way to replica {}",
+        "there is no connection to replica {}",
         to.id
     )))
     .into()

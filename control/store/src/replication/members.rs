@@ -63,14 +63,14 @@ impl Replica {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum MemberError {
     /// Only the leader changes it; here is who leads, if known.
-    #[error("this server does not lead")]
+    #[error("this server is not the leader")]
     NotLeader(Option<Target>),
     #[error("there is no member {0}")]
     Unknown(u64),
     #[error("another change of the membership is under way; try again when it is done")]
     Busy,
     #[error(
-        "without server {id} only {living} of {voters} voters would answer, which is no majority. Bring the silent ones back or remove them first"
+        "without server {id}, only {living} of {voters} voters would be reachable, which is no majority. Start or remove the unreachable servers first"
     )]
     Majority {
         id: u64,
@@ -79,9 +79,7 @@ pub enum MemberError {
     },
     #[error("server {0} is the only voter")]
     Last(u64),
-    #[error(
-        "server {0} did not catch up in time; it goes on as a learner and can be promoted later"
-    )]
+    #[error("server {0} did not catch up in time; it remains a learner and can be promoted later")]
     Behind(u64),
     #[error(
         "server {id} supports log entries up to level {supports}, and the cluster is at level {level}: start a newer release on it"
@@ -91,7 +89,7 @@ pub enum MemberError {
         supports: Level,
         level: Level,
     },
-    #[error("no other voter answers that could lead")]
+    #[error("no other voter is reachable to become the leader")]
     Nobody,
     #[error("server {0} does not answer: it cannot take the leadership")]
     Silent(u64),

@@ -60,7 +60,7 @@ pub(super) async fn sleep_unless_set(period: Duration, before: Reading) {
 pub(super) fn tls_remedy(error: &str) -> Option<&'static str> {
     let (_, cause) = error.split_once("invalid peer certificate: ")?;
     if cause.starts_with("certificate expired") || cause.starts_with("certificate not valid yet") {
-        return Some("this machine's clock or the server's is wrong: let a time service set both");
+        return Some("this machine's clock or the server's is wrong: synchronize both with NTP");
     }
     let is_foreign = cause.starts_with("UnknownIssuer") || cause.starts_with("BadSignature");
     is_foreign.then_some("the server has another CA than this node: to join its cluster, delete tls in node-data-dir and restart with a new token")

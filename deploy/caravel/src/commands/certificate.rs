@@ -83,7 +83,7 @@ async fn wait(client: &mut ClusterClient<Channel>, key: u32) -> anyhow::Result<(
         let Some(now) = now else { return Ok(()) };
         if Instant::now() > deadline {
             bail!(
-                "not done yet: {now}. It goes on by itself; `caravel certificate keys` shows how far it is"
+                "the rotation has not finished: {now}. It continues in the background; `caravel certificate keys` shows its progress"
             );
         }
         if now != said {
@@ -104,27 +104,27 @@ fn progress(sealing: &SealingResponse, key: u32) -> Option<String> {
     if sealing.key < key {
         let silent = named(&|member| !member.reached);
         return Some(match silent.as_str() {
-            "" => "the new key is being handed to every server".to_owned(),
+            "" => "distributing the new key to all servers".to_owned(),
             silent => {
-                format!("the new key is used once every server holds it; no answer from {silent}")
+                format!("the new key is used once every server has it; no response from {silent}")
             }
         });
     }
     let behind = named(&|member| {
         !member.reached || member.key < key || member.resealing || member.holds.len() > 1
     });
-    (!behind.is_empty()).then(|| format!("what the old key sealed is sealed again on {behind}"))
+    (!behind.is_empty()).then(|| format!("re-encrypting data on {behind}"))
 }
 
 fn keys_table(sealing: &SealingResponse) -> String {
     let mut text = format!(
-        "{:<4} {:<16} {:<5} {:<12} SEALED\n",
+        "{:<4} {:<16} {:<5} {:<12} ENCRYPTED\n",
         "ID", "NAME", "KEY", "HOLDS"
     );
     for member in &sealing.members {
         let holds: Vec<String> = member.holds.iter().map(u32::to_string).collect();
         let (key, holds, state) = match (member.reached, member.resealing) {
-            (false, _) => ("-".to_owned(), "-".to_owned(), "no answer"),
+            (false, _) => ("-".to_owned(), "-".to_owned(), "no response"),
             (true, true) => (
                 member.key.to_string(),
                 holds.join(","),
@@ -138,7 +138,7 @@ fn keys_table(sealing: &SealingResponse) -> String {
         ));
     }
     if sealing.next > 0 {
-        text.push_str(&format!("key {} is being handed round\n", sealing.next));
+        text.push_str(&format!("key {} is being distributed\n", sealing.next));
     }
     text
 }
@@ -167,7 +167,7 @@ fn when(seconds: i64) -> String {
 
 fn table(shown: &[CertificateStatus]) -> String {
     let now = Timestamp::now().as_second();
-    let mut text = format!("{:<28} {:<22} DAYS LEFT\n", "CERTIFICATE", "ENDS");
+    let mut text = format!("{:<28} {:<22} DAYS LEFT\n", "CERTIFICATE", "EXPIRES");
     for one in shown {
         let (ends, left) = match &one.span {
             Ok(span) => (when(span.until), ((span.until - now) / 86_400).to_string()),
@@ -211,18 +211,18 @@ mod tests {
         let cases = [
             (
                 sealing(1, vec![member("a", 1, &[1], false)]),
-                Some("being handed"),
+                Some("distributing"),
             ),
             (
                 sealing(1, vec![member("b", 0, &[], false)]),
-                Some("no answer from b"),
+                Some("no response from b"),
             ),
             (
                 sealing(
                     2,
                     vec![member("a", 2, &[1, 2], true), member("b", 2, &[2], false)],
                 ),
-                Some("again on a"),
+                Some("re-encrypting data on a"),
             ),
             (sealing(2, vec![member("a", 2, &[2], false)]), None),
         ];

@@ -22,5 +22,5 @@ pub fn configured(config: &Path) -> anyhow::Result<PathBuf> {
         read => read.with_context(|| format!("read {}", config.display()))?,
     };
     let daemon = crate::commands::install::settings::daemon("node", &text, config)?;
-    of(&daemon).context("`caravel node` is not understood")
+    of(&daemon).context("cannot parse the settings of `caravel node`")
 }

@@ -15,7 +15,7 @@ pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     }
     if let Some(file) = &args.bundle {
         diagnosis.write_bundle(file, &kubeconfig).await?;
-        eprintln!("{}: look through it before you send it", file.display());
+        eprintln!("{}: review it before you share it", file.display());
     }
     Ok(ExitCode::from(u8::from(diagnosis.has_problems())))
 }

@@ -37,7 +37,9 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
         .snapshot()
         .get::<Pod>(&ObjectName::new(namespace, name))?;
     let pod = pod.with_context(|| {
-        format!("pod {name:?} not found in namespace {namespace:?}; name another with -n")
+        format!(
+            "pod {name:?} not found in namespace {namespace:?}; select another namespace with -n"
+        )
     })?;
     list::<Node>(&client, &mut objects).await?;
     list::<Namespace>(&client, &mut objects).await?;
@@ -83,7 +85,7 @@ async fn list<K: Kind>(client: &kube::Client, objects: &mut Listed) -> Result<()
         let page = match tokio::time::timeout(DEADLINE, api.list(&params)).await {
             Ok(Err(kube::Error::Api(status))) => Err(anyhow!("{}", status.message)),
             Ok(page) => page.map_err(Into::into),
-            Err(_) => Err(anyhow!("no answer within {} s", DEADLINE.as_secs())),
+            Err(_) => Err(anyhow!("no response within {} s", DEADLINE.as_secs())),
         };
         let page = page.with_context(|| format!("list {}", K::resource_type().plural))?;
         for mut object in page.items {

@@ -32,7 +32,7 @@ pub async fn run(command: ImageCommand) -> anyhow::Result<()> {
         ImageCommand::Remove { store, reference } => {
             anyhow::ensure!(
                 open(&store)?.remove(&reference)?,
-                "there is no image {reference:?} here"
+                "there is no image {reference:?} on this node"
             );
         }
     }

@@ -188,7 +188,7 @@ pub async fn run(args: &InstallArgs, config: &Path) -> anyhow::Result<ExitCode> 
         for (name, remedy) in &lacking {
             eprintln!("MISSING  {name}: {remedy}");
         }
-        anyhow::bail!("this machine lacks what is named above; nothing was changed");
+        anyhow::bail!("this machine does not meet the requirements above; nothing was changed");
     }
     let machine = Machine {
         program: std::env::current_exe().context("find this program's file")?,
@@ -294,7 +294,7 @@ async fn wait(daemon: &Command, part: Part) -> anyhow::Result<()> {
         }
         anyhow::ensure!(
             Instant::now() < end,
-            "it is started, but not ready after {} s: look at `journalctl -u {}`",
+            "it has started, but is not ready after {} s: see `journalctl -u {}`",
             PATIENCE.as_secs(),
             part.unit()
         );
@@ -328,7 +328,7 @@ fn next(daemon: &Command) -> anyhow::Result<()> {
         return Ok(());
     };
     println!(
-        "\nThe cluster answers:\n\n    kubectl --kubeconfig {} get nodes",
+        "\nThe cluster is ready:\n\n    kubectl --kubeconfig {} get nodes",
         config.kubeconfig_path().display()
     );
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -353,7 +353,7 @@ fn next(daemon: &Command) -> anyhow::Result<()> {
 
 fn others(config: &caravel_server::ServerConfig, token: &str) {
     println!(
-        "\nOn a machine that shall run pods:\n\n    caravel install node --server={} --token={token}\n\nFor another server, first here: caravel member add",
+        "\nTo add a node, run this on its machine:\n\n    caravel install node --server={} --token={token}\n\nTo add a server, first run this here: caravel member add",
         config.shared_url().unwrap_or_else(|| config.node_url())
     );
 }

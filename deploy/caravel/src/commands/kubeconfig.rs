@@ -5,6 +5,7 @@ pub mod load;
 use crate::cli::KubeconfigArgs;
 use anyhow::{Context as _, anyhow, bail};
 use caravel_client::{Api, Credential, Kubeconfig};
+use caravel_diagnostics::certificate::lacks_name;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestSpec,
@@ -32,6 +33,7 @@ pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
             issued.with_context(|| format!("request a certificate for {user:?}"))?;
         kubeconfig.user.clone_from(user);
     }
+    let original = kubeconfig.server.clone();
     if let Some(server) = &args.server {
         kubeconfig.server.clone_from(server);
     }
@@ -49,6 +51,13 @@ pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
             "warning: {} works only on this machine; give another address with --server",
             kubeconfig.server
         ),
+        Some(host)
+            if args.server.is_some() && lacks_name(&original, host, &kubeconfig.ca).await =>
+        {
+            eprintln!(
+                "warning: the certificate of the server at {original} is not valid for {host}. To use that name for it, add the name to tls-san and restart the server"
+            )
+        }
         Some(_) => {}
     }
     print!("{}", kubeconfig.to_yaml()?);

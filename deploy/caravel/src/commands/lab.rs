@@ -69,7 +69,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             // What a lab left behind whose directory is gone is removed all the same.
             take_down(&layout).await?;
             match was {
-                true => println!("the lab in {} is gone", layout.dir().display()),
+                true => println!("removed the lab in {}", layout.dir().display()),
                 false => println!("there is no lab in {}", layout.dir().display()),
             }
         }
@@ -170,7 +170,7 @@ async fn take_down(layout: &Layout) -> anyhow::Result<()> {
         tokio::select! {
             done = &mut done => return done?,
             () = tokio::time::sleep(Duration::from_millis(500)) => progress.at(|| {
-                format!("ending it and deleting its files: {} s", begun.elapsed().as_secs())
+                format!("stopping it and deleting its files: {} s", begun.elapsed().as_secs())
             }),
         }
     }

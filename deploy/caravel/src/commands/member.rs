@@ -46,7 +46,10 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
                 minutes => format!("{minutes} min"),
             };
             eprintln!(
-                "Run this on the new machine. The token expires in {ttl}.\n\n    caravel install server {flags}\n\nOr, in the foreground and without a systemd unit:\n"
+                "Run one of these on the new machine. The token expires in {ttl}.\n\n\
+                 For a server only:\n\n    caravel install server {flags}\n\n\
+                 For a server that also runs pods:\n\n    caravel install up {flags}\n\n\
+                 For a server in the foreground, without a systemd unit:\n"
             );
             // Scripts run or parse this line.
             println!("caravel server {flags}");
@@ -67,7 +70,7 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
                 .promote_member(PromoteMemberRequest { id })
                 .await
                 .map_err(|status| refused(&status))?;
-            println!("server {id} has a vote");
+            println!("server {id} is a voter");
         }
         MemberCommand::TransferLeadership { admin, server } => {
             let (_, mut client) = connect(&admin).await?;
@@ -79,7 +82,7 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
                 .transfer_leadership(TransferLeadershipRequest { to })
                 .await
                 .map_err(|status| refused(&status))?;
-            println!("server {} leads", answer.into_inner().leader);
+            println!("server {} is the leader", answer.into_inner().leader);
         }
     }
     Ok(())

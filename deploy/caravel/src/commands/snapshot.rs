@@ -10,7 +10,7 @@ use caravel_server::backups::{self, Restore, S3Config, Stage};
 use caravel_store::backup::BackupHead;
 use serde_json::json;
 use std::fs;
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -63,7 +63,12 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                     said(&mut progress, stage)
                 })
             });
-            println!("whole: {}", words(&read.await??.head));
+            let summary = words(&read.await??.head);
+            eprintln!("The snapshot is valid: {summary}");
+            // Scripts match this line.
+            if !std::io::stdout().is_terminal() {
+                println!("whole: {summary}");
+            }
         }
         SnapshotCommand::Restore {
             file,
@@ -87,7 +92,7 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
             let (head, aside) = restored.await??;
             println!("restored: {}", words(&head));
             if let Some(aside) = aside {
-                println!("the store that was here is now {}", aside.display());
+                println!("the old datastore is now {}", aside.display());
             }
             println!(
                 "start this server (on a new machine: `caravel install server`). For each other server, move its data directory away and run the command that `caravel member add` prints"
@@ -131,7 +136,7 @@ async fn save(
     let first = next
         .map_err(|status| member::refused(&status))?
         .context("the server sent nothing")?;
-    let info = first.info.context("the server sent no head")?;
+    let info = first.info.context("the server sent no snapshot header")?;
     let path = file.unwrap_or_else(|| backups::file_name(&head(&info)).into());
     let part = path.with_extension("part");
     let mut out = fs::OpenOptions::new()
@@ -165,7 +170,12 @@ async fn save(
     out.sync_all()?;
     fs::rename(&part, &path).with_context(|| format!("write {}", path.display()))?;
     drop(progress);
-    eprintln!("{} in {:.1} MiB", words(&head(&info)), mib(bytes as u64));
+    eprintln!(
+        "Saved {} ({:.1} MiB): {}",
+        path.display(),
+        mib(bytes as u64),
+        words(&head(&info))
+    );
     Ok((head(&info), path))
 }
 

@@ -68,11 +68,11 @@ async fn answered<T>(
 ) -> anyhow::Result<kube::Result<T>> {
     match tokio::time::timeout(WITHIN, asked).await {
         Ok(Err(kube::Error::Api(status))) if status.code == 503 => {
-            bail!("{}; `caravel doctor` says more", status.message)
+            bail!("{}; run `caravel doctor` for details", status.message)
         }
         Ok(done) => Ok(done),
         Err(_) => bail!(
-            "no server answered within {} s; `caravel doctor` says more",
+            "no server responded within {} s; run `caravel doctor` for details",
             WITHIN.as_secs()
         ),
     }
@@ -102,7 +102,7 @@ pub async fn make(
     let secret = stored.to_secret()?;
     answered(secrets.create(&PostParams::default(), &secret))
         .await?
-        .context("keep the join token")?;
+        .context("store the join token")?;
     Ok(token.to_string())
 }
 

@@ -47,7 +47,7 @@ impl InstallPaths {
             read => read.with_context(|| format!("read {}", config.display()))?,
         };
         let Command::Up(args) = settings::daemon("up", &text, config)? else {
-            anyhow::bail!("`caravel up` is not understood");
+            anyhow::bail!("cannot parse the settings of `caravel up`");
         };
         Ok(Self {
             node: args.node.node_data_dir,
@@ -78,7 +78,7 @@ impl InstallPaths {
         all
     }
 
-    /// What is lost for good.
+    /// What will be deleted permanently.
     fn data(&self) -> Vec<Owned> {
         let mut all = owned::below(&self.node, owned::VOLUMES);
         all.extend(owned::below(&self.server, owned::SERVER));
@@ -90,7 +90,7 @@ impl InstallPaths {
 pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
-        "what is to be removed belongs to root: run it as root"
+        "uninstalling needs root privileges: run it as root"
     );
     let places = InstallPaths::read(config)?;
     let (mut going, data) = (places.of_the_node(), places.data());
@@ -98,7 +98,7 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     if !args.keep_data {
         going.extend(data);
     }
-    println!("This ends Caravel and all its containers on this machine, and removes:");
+    println!("This stops Caravel and all its containers on this machine, and removes:");
     for owned in &going {
         match owned.paths().as_slice() {
             [] => {}
@@ -182,19 +182,19 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     for root in left.collect::<BTreeSet<_>>() {
         println!("kept the other files in {}", root.display());
     }
-    println!("Caravel is gone from this machine");
+    println!("Caravel was removed from this machine");
     Ok(ExitCode::SUCCESS)
 }
 
 fn confirmed(data: bool) -> anyhow::Result<bool> {
     anyhow::ensure!(
         std::io::stdin().is_terminal(),
-        "nobody is there to ask: say --yes"
+        "cannot ask for confirmation without a terminal: pass --yes"
     );
     if data {
-        print!("The cluster's data on this machine is lost for good. ");
+        print!("The cluster's data on this machine will be deleted permanently. ");
     }
-    print!("Go on? [y/N] ");
+    print!("Continue? [y/N] ");
     std::io::stdout().flush()?;
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer)?;
@@ -282,7 +282,7 @@ fn end(processes: &[Process], patience: Duration) -> anyhow::Result<()> {
             }
             let gone = Instant::now() + Duration::from_secs(5);
             while processes.iter().any(Process::is_alive) {
-                anyhow::ensure!(Instant::now() < gone, "a process does not end");
+                anyhow::ensure!(Instant::now() < gone, "a process did not exit");
                 std::thread::sleep(Duration::from_millis(20));
             }
             return Ok(());

@@ -3,6 +3,7 @@
 use clap::{Arg, ArgAction, Command};
 use serde_json::Value;
 use std::error::Error as _;
+use std::num::{IntErrorKind, ParseIntError};
 
 /// The flags for `key: value`, or everything that is wrong, each as the rest of a sentence that begins with the key.
 pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, Vec<String>> {
@@ -98,7 +99,10 @@ fn refusal(arg: &Arg, text: &str) -> Option<String> {
         .err()?;
     let choices = arg.get_possible_values();
     let why = match error.source() {
-        Some(cause) => cause.to_string(),
+        Some(cause) => match cause.downcast_ref().map(ParseIntError::kind) {
+            Some(IntErrorKind::InvalidDigit) => "expected a whole number".to_owned(),
+            _ => cause.to_string(),
+        },
         None if choices.is_empty() => "it must not be empty".to_owned(),
         None => format!(
             "expected one of {}",

@@ -82,7 +82,7 @@ pub(super) fn confine(
     }
     // The daemon's score would have the kernel kill pods first.
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "0") {
-        tracing::warn!(?service, %error, "the OOM score stays the daemon's");
+        tracing::warn!(?service, %error, "cannot set the OOM score");
     }
     for (address, kind) in &listeners {
         sockets::reserve(*address, *kind)
@@ -132,7 +132,7 @@ fn raise_open_files() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
     if let Err(error) = raised {
-        tracing::warn!(%error, "the limit of open files stays as it is");
+        tracing::warn!(%error, "cannot raise the limit of open files");
     }
 }
 

@@ -75,7 +75,7 @@ pub async fn write(
     for (name, path, kept) in ASKED {
         let text = match &client {
             Ok(client) => ask(client, path, kept).await,
-            Err(error) => format!("not asked: {error}\n"),
+            Err(error) => format!("request not sent: {error}\n"),
         };
         files.push(((*name).to_owned(), text));
     }
@@ -117,19 +117,19 @@ async fn ask(client: &kube::Client, path: &str, kept: &[&str]) -> String {
     let request = http::Request::get(path).body(Vec::new());
     let request = match request {
         Ok(request) => request,
-        Err(error) => return format!("not asked: {error}\n"),
+        Err(error) => return format!("request not sent: {error}\n"),
     };
     let text = match timeout(WITHIN, client.request_text(request)).await {
         Ok(Ok(text)) => text,
-        Ok(Err(error)) => return format!("not answered: {error}\n"),
-        Err(_) => return format!("not answered within {} s\n", WITHIN.as_secs()),
+        Ok(Err(error)) => return format!("request failed: {error}\n"),
+        Err(_) => return format!("no response within {} s\n", WITHIN.as_secs()),
     };
     if kept.is_empty() {
         return text;
     }
     match serde_json::from_str::<Value>(&text) {
         Ok(list) => format!("{:#}\n", bare(&list, kept)),
-        Err(error) => format!("not understood: {error}\n"),
+        Err(error) => format!("invalid response: {error}\n"),
     }
 }
 
@@ -190,8 +190,8 @@ async fn journal() -> String {
         .output();
     match timeout(WITHIN, asked).await {
         Ok(Ok(output)) => String::from_utf8_lossy(&output.stdout).into_owned(),
-        Ok(Err(error)) => format!("no journal here: {error}\n"),
-        Err(_) => "the journal did not answer\n".to_owned(),
+        Ok(Err(error)) => format!("cannot read the journal: {error}\n"),
+        Err(_) => "journalctl timed out\n".to_owned(),
     }
 }
 

@@ -74,7 +74,7 @@ pub struct Facts {
 pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, String>, Vec<Server>) {
     let members = match timeout(WITHIN, members(kubeconfig)).await {
         Ok(members) => members.map_err(|error| format!("{error:#}")),
-        Err(_) => Err(format!("no answer within {} s", WITHIN.as_secs())),
+        Err(_) => Err(format!("no response within {} s", WITHIN.as_secs())),
     };
     let there = members.iter().flatten().filter(|one| member::is_there(one));
     let servers = join_all(there.map(|member| server(kubeconfig, member))).await;
@@ -134,7 +134,7 @@ async fn server(kubeconfig: &Kubeconfig, member: &Member) -> Server {
         timeout(WITHIN, ask),
         certificate::of_url(&member.api_url, &kubeconfig.ca)
     );
-    let asked = asked.unwrap_or_else(|_| Err(format!("no answer within {} s", WITHIN.as_secs())));
+    let asked = asked.unwrap_or_else(|_| Err(format!("no response within {} s", WITHIN.as_secs())));
     let skew = asked.as_ref().ok().map(|(_, skew)| *skew);
     Server {
         member: member.clone(),
@@ -155,7 +155,7 @@ async fn nodes(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<NodeFacts>> {
         anyhow::Ok((client, nodes, leases))
     };
     let Ok(listed) = timeout(2 * WITHIN, Box::pin(lists)).await else {
-        anyhow::bail!("no answer within {} s", 2 * WITHIN.as_secs());
+        anyhow::bail!("no response within {} s", 2 * WITHIN.as_secs());
     };
     let (client, nodes, leases) = listed?;
     let certificates = certificate::of_nodes(&client, &kubeconfig.ca, &nodes.items).await;

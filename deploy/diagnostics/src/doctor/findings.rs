@@ -3,6 +3,7 @@
 use super::facts::{Facts, NodeFacts, Server};
 use super::node_remedies;
 use crate::certificate::Span;
+use crate::member;
 use caravel_rpc::cluster::v1::Alarm;
 use caravel_rpc::cluster::v1::alarm::Kind;
 use caravel_rpc::cluster::v1::member::Role;
@@ -94,12 +95,18 @@ impl Findings {
 
 fn quorum(facts: &Facts, found: &mut Findings) {
     if let Err(why) = &facts.members {
-        found.problem(
-            "no-server",
-            "",
-            format!("no server tells of the cluster: {why}"),
-            "check the address in the kubeconfig, and `systemctl status caravel-server` (caravel for `caravel up`) on the servers. One that has just started opens its port only when it reaches a majority: start the others, and check their clocks. Its journal names what it waits for",
-        );
+        let (message, remedy) = if member::is_forbidden(why) {
+            (
+                "doctor needs an administrator's kubeconfig",
+                "run it as root on a server, or pass --kubeconfig",
+            )
+        } else {
+            (
+                "cannot list the cluster's servers",
+                "check the address in the kubeconfig, and `systemctl status caravel-server` (caravel for `caravel up`) on the servers. A server that has just started opens its port only when it has a quorum: start the others, and check their clocks. Its log says what it is waiting for",
+            )
+        };
+        found.problem("no-server", "", format!("{message}: {why}"), remedy);
         return;
     }
     let (living, voters) = voters(facts);
@@ -114,23 +121,23 @@ fn quorum(facts: &Facts, found: &mut Findings) {
         found.problem(
             "no-quorum",
             "",
-            format!("{living} of {voters} voters answer, {needed} must: nothing can be written"),
-            "start the servers that do not answer. If their disks are lost: stop a remaining server and run `caravel server --cluster-reset` on it",
+            format!("{living} of {voters} voters are reachable, and a quorum needs {needed}: all writes fail"),
+            "start the unreachable servers. If their disks are lost, stop a remaining server and run `caravel server --cluster-reset` on it",
         );
     } else if leaders.is_empty() {
         found.problem(
             "no-leader",
             "",
-            "a majority of the servers answers, and none of them leads",
-            "the servers do not reach each other: is the peers' port (2380) open between them?",
+            "a majority of the servers is reachable, but there is no leader",
+            "the servers cannot reach each other: open the peer port (2380) between them",
         );
     } else if leaders.len() > 1 {
         let all: Vec<String> = leaders.iter().map(u64::to_string).collect();
         found.problem(
             "leaders-differ",
             "",
-            format!("the servers follow different leaders ({}): one of them lags behind an election, or is cut off", all.join(", ")),
-            "ask again in a few seconds; if it stays so, is the peers' port (2380) open between all servers?",
+            format!("the servers follow different leaders ({}): one of them has missed an election, or is partitioned", all.join(", ")),
+            "run doctor again in a few seconds. If this persists, check that the peer port (2380) is open between all servers",
         );
     }
     if voters == 1 && living == 1 {
@@ -138,8 +145,8 @@ fn quorum(facts: &Facts, found: &mut Findings) {
             Severity::Notice,
             "one-server",
             "",
-            "the cluster has one server: it stops with that machine",
-            "`caravel member add` prints what to run on two more",
+            "the cluster has one server, so the API is unavailable while that machine is down",
+            "for high availability, add two servers with `caravel member add`",
         );
     }
 }
@@ -163,6 +170,8 @@ fn successor(facts: &Facts, server: &Server) -> Option<u64> {
         .max()
 }
 
+const START_SERVER: &str = "run `systemctl start caravel-server` on that machine (in a lab: `caravel lab start`). If its address has changed, correct or remove advertise-address in its config.yaml and restart it";
+
 fn servers(facts: &Facts, found: &mut Findings) {
     let named = |server: &Server| format!("server {} ({})", server.member.id, server.member.name);
     let (living, all) = voters(facts);
@@ -172,14 +181,14 @@ fn servers(facts: &Facts, found: &mut Findings) {
         if let Some(now) = successor(facts, server) {
             silent.insert(server.member.id);
             let counts = match server.member.role() {
-                Role::Voter => ", and still counts as a voter that never answers",
+                Role::Voter => ", and counts as an unreachable voter",
                 _ => "",
             };
             found.problem(
                 "server-replaced",
                 &server.member.name,
                 format!(
-                    "{} is gone: its machine joined again as server {now}. The old number stays a member{counts}",
+                    "{} was replaced: its machine joined again as server {now}. The old ID is still a member{counts}",
                     named(server)
                 ),
                 format!("`caravel member remove {}`", server.member.id),
@@ -190,16 +199,17 @@ fn servers(facts: &Facts, found: &mut Findings) {
                 "server-down",
                 &server.member.name,
                 format!(
-                    "{} does not answer at {}: {why}",
+                    "{} does not respond at {}: {why}",
                     named(server),
                     server.member.api_url
                 ),
-                match majority {
-                    true => format!(
-                        "start it again (there: `systemctl start caravel-server`; of a lab: `caravel lab start`). If it runs under a new address, correct or remove advertise-address in its config.yaml and restart it; if it is gone for ever: `caravel member remove {}`, and add another",
+                if majority {
+                    format!(
+                        "{START_SERVER}. If it is permanently lost, run `caravel member remove {}` and add a new server",
                         server.member.id
-                    ),
-                    false => "start it again (there: `systemctl start caravel-server`; of a lab: `caravel lab start`). If it runs under a new address, correct or remove advertise-address in its config.yaml and restart it".to_owned(),
+                    )
+                } else {
+                    START_SERVER.to_owned()
                 },
             );
         }
@@ -233,42 +243,42 @@ fn servers(facts: &Facts, found: &mut Findings) {
             Kind::MemberSilent => (
                 Severity::Problem,
                 "server-silent",
-                "it answers here and not the leader: is the peers' port (2380) open between the servers?",
+                "it is reachable from here, but not from the leader: open the peer port (2380) between the servers",
             ),
             Kind::MemberLags => (
                 Severity::Problem,
                 "server-lags",
-                "it is catching up, or its disk or network is too slow: look again in a minute",
+                "it is catching up, or its disk or network is too slow: check again in a minute",
             ),
             Kind::MemberWithoutVote => (
                 Severity::Problem,
                 "server-without-vote",
-                "it gets its vote when it has caught up; `caravel member promote` gives it one now",
+                "it becomes a voter when it has caught up; `caravel member promote` promotes it now",
             ),
             Kind::StoreStopped => (
                 Severity::Problem,
                 "store-stopped",
-                "look at its journal: a disk error stops a server. Restart it; if it refuses, join it as a new one",
+                "check its log for a disk error, and restart it. If it does not start, join it again as a new server",
             ),
             Kind::DiskSlow => (
                 Severity::Problem,
                 "disk-slow",
-                "every write waits for this disk: give the server's data a faster one, with nothing else busy on it",
+                "every write waits for this disk: move the server's data to a faster disk that nothing else uses heavily",
             ),
             Kind::DiskNearlyFull => (
                 Severity::Problem,
                 "disk-nearly-full",
-                "make room on the file system of --server-data-dir: writes are refused when it is full",
+                "free up space on the file system of --server-data-dir: writes are refused when it is full",
             ),
             Kind::RotationWaits => (
                 Severity::Problem,
                 "rotation-waits",
-                "start that server, or remove it (`caravel member remove`): the key is used once all hold it",
+                "start that server, or remove it (`caravel member remove`): the key is used once all servers have it",
             ),
             Kind::EvenVoters => (
                 Severity::Notice,
                 "even-voters",
-                "`caravel member add` prints what to run on one more machine",
+                "add a server with `caravel member add`",
             ),
             Kind::Unspecified => (Severity::Problem, "alarm", "see the server's journal"),
         };
@@ -276,7 +286,7 @@ fn servers(facts: &Facts, found: &mut Findings) {
     }
 }
 
-pub(super) const SET_CLOCK: &str = "let a time service set its clock (systemd-timesyncd or chrony); certificates, tokens and leases depend on it";
+pub(super) const SET_CLOCK: &str = "synchronize its clock with NTP (systemd-timesyncd or chrony); certificates, tokens and leases depend on it";
 
 fn clocks(facts: &Facts, found: &mut Findings) {
     for server in &facts.servers {
@@ -342,7 +352,7 @@ fn versions(facts: &Facts, found: &mut Findings) {
             "version-skew",
             "",
             format!("the servers run different releases: {}", list(&releases)),
-            "bring all servers to one release: the level of the cluster's log entries rises by itself once all support it",
+            "upgrade all servers to the same release; new storage formats are enabled once every server supports them",
         );
     }
     let kubelets: BTreeSet<&str> = facts
@@ -357,7 +367,7 @@ fn versions(facts: &Facts, found: &mut Findings) {
             "version-skew",
             "",
             format!("the nodes run different releases: {}", list(&kubelets)),
-            "bring all nodes to the servers' release",
+            "upgrade all nodes to the servers' release",
         );
     }
 }
@@ -375,7 +385,7 @@ fn nodes(facts: &Facts, found: &mut Findings) {
                     "nodes-unknown",
                     "",
                     format!("the nodes cannot be listed: {why}"),
-                    "mend the servers first",
+                    "fix the servers first",
                 );
             }
             return;
@@ -385,7 +395,7 @@ fn nodes(facts: &Facts, found: &mut Findings) {
         if !is_ready(node) {
             let (status, reason, message) = node.ready.clone().unwrap_or_default();
             let word = match status.as_str() {
-                "Unknown" => "does not report",
+                "Unknown" => "does not send heartbeats",
                 _ => "is not ready",
             };
             found.problem(
@@ -424,7 +434,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
             (
                 whose,
                 &server.certificate,
-                "a server renews its own: check its clock. Restart one of a release before 0.4.0",
+                "servers renew their certificates automatically: check its clock. If it runs a release before 0.4.0, restart it",
             )
         });
     let nodes = facts.nodes.iter().flatten().filter(|node| is_ready(node));
@@ -433,7 +443,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
         (
             whose,
             &node.certificate,
-            "a node renews its own in time: look at its journal, and restart it",
+            "nodes renew their certificates automatically: check its log, and restart it",
         )
     });
     for (whose, span, remedy) in own.chain(servers).chain(nodes) {
@@ -455,8 +465,8 @@ fn certificates(facts: &Facts, found: &mut Findings) {
             Err(why) => found.problem(
                 "certificate-unseen",
                 &whose,
-                format!("the certificate of {whose} cannot be seen or is not the cluster's: {why}"),
-                "does its daemon run, and is its port reachable from here? If so, restart it",
+                format!("the certificate of {whose} cannot be retrieved, or is not signed by the cluster's CA: {why}"),
+                "check that its daemon is running and that its port is reachable from here. If both are true, restart it",
             ),
         }
     }
@@ -475,9 +485,9 @@ fn backups(facts: &Facts, found: &mut Findings) {
     let Some(health) = seen.next() else { return };
     let now = u64::try_from(facts.now).unwrap_or(0);
     let message = match &health.last_snapshot {
-        None => "no backup was saved yet".to_owned(),
+        None => "no snapshot has been saved since the cluster was created or restored".to_owned(),
         Some(saved) if now.saturating_sub(saved.created) > BACKUP => format!(
-            "the newest backup is {} days old",
+            "the newest snapshot is {} days old",
             now.saturating_sub(saved.created) / 86_400
         ),
         Some(_) => return,
@@ -487,7 +497,7 @@ fn backups(facts: &Facts, found: &mut Findings) {
         "no-backup",
         "",
         message,
-        "`caravel snapshot save FILE`, and keep the file and the keys somewhere else; servers save one every --snapshot-interval",
+        "run `caravel snapshot save FILE`, and store the file and the encryption keys on another machine. Servers also save one every --snapshot-interval",
     );
 }
 

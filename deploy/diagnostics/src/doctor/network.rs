@@ -39,7 +39,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, image: &str) -> Vec<Finding> {
         eprintln!("testing the network from pods in the namespace {name}");
         let observed = tokio::select! {
             observed = tokio::time::timeout(START + RUN + START, Box::pin(observe(&client, &name, image))) => {
-                observed.context("the API server stopped answering").flatten()
+                observed.context("the API server stopped responding").flatten()
             }
             () = caravel_bootstrap::signals::terminated() => Err(anyhow::anyhow!("it was interrupted")),
         };

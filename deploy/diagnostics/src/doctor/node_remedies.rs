@@ -37,7 +37,7 @@ pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
         ),
     ];
     if status == "Unknown" {
-        return "check that the machine is on, has the right date and reaches a server's port 6443, then `systemctl status caravel-node` there (caravel for `caravel up`). If it is gone for good: `kubectl delete node`";
+        return "check that the machine is on, has the right date and reaches a server's port 6443, then `systemctl status caravel-node` there (caravel for `caravel up`). If it is permanently lost: `kubectl delete node`";
     }
     let known = BY_MESSAGE.iter().find(|(text, _)| message.contains(text));
     known.map_or(

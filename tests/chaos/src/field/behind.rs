@@ -58,7 +58,7 @@ impl Field<'_> {
         ]
         .concat();
         let leader = self.name(crate::scenario::LEADER)?;
-        let sent = |field: &Self| field.lab.said(&name, "a snapshot arrives");
+        let sent = |field: &Self| field.lab.said(&name, "receiving a snapshot");
         let installed = |field: &Self| field.lab.said(&name, "a snapshot was installed");
         let (sent_before, installed_before) = (sent(self)?, installed(self)?);
         self.lab.lab("heal", &[]).await?;

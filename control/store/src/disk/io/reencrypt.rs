@@ -53,7 +53,7 @@ impl Writer {
             self.old.log_below = self.log_end;
             self.old.state = Some(After::default());
             self.tell_old();
-            tracing::info!(key = id, "records are sealed with another key");
+            tracing::info!(key = id, "re-encrypting records with a new key");
         }
         done.push(Done::Chosen(chosen, reply));
         Ok(())
@@ -117,7 +117,7 @@ impl Writer {
         self.write_log()?;
         self.flush()?;
         self.tell_old();
-        tracing::info!("everything but the log is sealed with the current key");
+        tracing::info!("everything but the log is encrypted with the current key");
         Ok(())
     }
 

@@ -174,7 +174,7 @@ pub fn complete(daemon: &Command) -> anyhow::Result<()> {
         Command::Node(args) => {
             anyhow::ensure!(
                 !args.server.is_empty() && (args.token.is_some() || args.token_file.is_some()),
-                "a node needs to know whom to join: --server=https://ADDRESS:6443 and --token, as `caravel token create` prints it on a server"
+                "a node needs --server=https://ADDRESS:6443 and --token. `caravel token create` on a server prints a token"
             );
             (&args.server, Some(&args.settings))
         }

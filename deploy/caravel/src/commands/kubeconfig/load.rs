@@ -25,7 +25,7 @@ pub fn text(admin: &AdminArgs) -> anyhow::Result<String> {
     for path in &paths {
         let shown = path.display();
         let text = caravel_yaml::read_file(path).with_context(|| {
-            format!("read {shown} (run this on a server, or give --kubeconfig)")
+            format!("read {shown} (run this on a server, or pass --kubeconfig)")
         })?;
         let file: Map<String, Value> = caravel_yaml::from_str(&text)
             .with_context(|| format!("{shown}: the kubeconfig is not readable"))?;

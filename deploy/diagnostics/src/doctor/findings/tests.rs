@@ -265,3 +265,14 @@ fn each_illness_is_named_once() {
         );
     }
 }
+
+#[test]
+fn a_user_without_permission_is_not_told_to_restart_servers() {
+    let mut facts = healthy();
+    let refusal = member::refused(&tonic::Status::permission_denied("forbidden"));
+    facts.members = Err(refusal.to_string());
+    let found = findings(&facts);
+    assert_eq!(found[0].code, "no-server");
+    assert!(found[0].message.contains("administrator's kubeconfig"));
+    assert!(!found[0].remedy.contains("systemctl"));
+}

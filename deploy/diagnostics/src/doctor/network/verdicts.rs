@@ -159,15 +159,15 @@ fn verdict(
         ("pod" | "node", _) if is_encrypted && peer.is_none_or(|peer| peer.path.is_none()) => ("network-port", "WireGuard has no path".into(), "open UDP port 51820, or that of --wireguard-port, on one of the two nodes or on a third that both reach; if that node is behind NAT, set its node-external-ip".into()),
         ("pod" | "node", _) if is_encrypted => ("network-pods", "WireGuard has a path, but packets with pod IPs are dropped".into(), "allow forwarding of the cluster CIDR in the machines' firewalls".into()),
         ("pod" | "node", _) if from == to => ("network-pods", "pods of one node do not reach each other".into(), "allow forwarding on the pods' bridge in the machine's firewall".into()),
-        ("node", _) => ("network-nodes", "neither the node nor its pods answer".into(), "check the routes and firewalls between these machines, and their --node-ip".into()),
+        ("node", _) => ("network-nodes", "neither the node nor its pods respond".into(), "check the routes and firewalls between these machines, and their --node-ip".into()),
         ("pod", Some(Path::Tunnel(_))) => ("network-port", "UDP port 8472 (VXLAN) is blocked".into(), "allow it between the nodes in both directions, or the port of --vxlan-port if you set one".into()),
         ("pod", _) => ("network-pods", "packets with pod IPs are dropped".into(), "allow forwarding of the cluster CIDR in the machines' firewalls; if the network checks source addresses, set `overlay: always` on the nodes".into()),
         ("mtu", _) => match detail.split_once('/')? {
             ("", mtu) => ("network-mtu", format!("packets of the pods' MTU {mtu} are lost"), "set a lower `mtu` on all nodes".into()),
             (fits, mtu) => ("network-mtu", format!("pods have the MTU {mtu}, but only {fits} bytes get through"), format!("set `mtu: {fits}` on all nodes, or raise the MTU of the links between them")),
         },
-        ("dns", _) => ("network-dns", "cluster DNS (port 53) does not answer".into(), "allow UDP and TCP port 53 from the pods' range to the cluster DNS address in the machine's firewall, and see the node's log".into()),
-        ("service", _) => ("network-service", "a Service's cluster IP does not answer".into(), "see `nft list table ip caravel` and the node's log".into()),
+        ("dns", _) => ("network-dns", "cluster DNS (port 53) does not respond".into(), "allow UDP and TCP port 53 from the pods' range to the cluster DNS address in the machine's firewall, and see the node's log".into()),
+        ("service", _) => ("network-service", "a Service's cluster IP does not respond".into(), "see `nft list table ip caravel` and the node's log".into()),
         ("nodeport", _) => ("network-port", format!("the node port TCP {} is blocked", detail.rsplit(':').next()?), "allow the range of --service-node-port-range to the nodes".into()),
         _ => return None,
     };
@@ -197,7 +197,7 @@ mod tests {
             ),
             (
                 "node b 10.42.1.2\nnode c 10.42.2.2\ndone",
-                "neither the node nor its pods answer from a to b, from a to c",
+                "neither the node nor its pods respond from a to b, from a to c",
             ),
             (
                 "mtu c 1350/1450\ndone",
@@ -213,7 +213,7 @@ mod tests {
             ),
             (
                 "dns - probe\ndone",
-                "cluster DNS (port 53) does not answer on a",
+                "cluster DNS (port 53) does not respond on a",
             ),
         ] {
             let observed = Observed {
