@@ -366,7 +366,7 @@ impl GrpcTransport {
                         .arrived(to, &transfer)
                         .await
                         .map_err(|_| status.clone())?;
-                    tracing::info!(to = to.id, from, %status, "sending a snapshot goes on where it broke off");
+                    tracing::info!(to = to.id, from, %status, "resuming an interrupted snapshot transfer");
                 }
             }
         }
