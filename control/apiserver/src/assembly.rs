@@ -88,6 +88,7 @@ impl ApiServer {
             decoding: Default::default(),
             outbox: Outbox::new(),
             streams: Streams::new(caravel_threads::cores()),
+            log_searches: Default::default(),
             write_queue: Default::default(),
             advertise: config.advertise,
             authority: config.authority,

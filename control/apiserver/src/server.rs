@@ -50,6 +50,7 @@ pub struct ApiServer {
     pub(crate) decoding: DecodingBudgets,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) streams: Streams,
+    pub(crate) log_searches: crate::proxy::log_search::Searches,
     pub(crate) advertise: String,
     pub(crate) audit: Option<audit::Log>,
     pub(crate) computed: Groups,

@@ -13,6 +13,7 @@ pub(crate) mod image_flags;
 mod install;
 mod kubeconfig;
 mod lab;
+pub(crate) mod logs;
 pub(crate) mod metrics;
 mod node;
 mod quorum;
@@ -117,6 +118,8 @@ pub enum Command {
     Doctor(DoctorArgs),
     /// Explain, for each node, why a Pending pod cannot be scheduled there and what would help.
     ExplainPending(ExplainPendingArgs),
+    /// Search the logs of a pod, a workload or a namespace, including deleted pods. Exits with 3 if lines may be missing.
+    Logs(Box<logs::LogsArgs>),
     /// Print the admin kubeconfig, or create one for a user.
     Kubeconfig(KubeconfigArgs),
     /// Check an upgrade, or apply it to the whole cluster.

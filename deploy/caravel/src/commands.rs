@@ -11,6 +11,7 @@ pub(crate) mod image;
 pub(crate) mod install;
 pub(crate) mod kubeconfig;
 pub(crate) mod lab;
+pub(crate) mod logs;
 pub(crate) mod member;
 pub(crate) mod progress;
 pub(crate) mod snapshot;

@@ -163,6 +163,7 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
             .map(|()| ExitCode::SUCCESS),
         Command::Doctor(args) => Box::pin(commands::doctor::run(args)).await,
         Command::ExplainPending(args) => Box::pin(commands::explain_pending::run(args)).await,
+        Command::Logs(args) => Box::pin(commands::logs::run(*args)).await,
         Command::Check(args) => {
             let text = caravel_yaml::read_file(config).unwrap_or_default();
             let parse = |command| commands::install::settings::daemon(command, &text, config).ok();

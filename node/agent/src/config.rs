@@ -31,6 +31,7 @@ pub struct NodeConfig {
     pub kubelet_dir: PathBuf,
     /// `/var/log/pods`.
     pub pod_logs: PathBuf,
+    pub log_retention: caravel_logs::Retention,
     /// `/run/caravel`.
     pub run_dir: PathBuf,
     /// Archives to import at the start; `data_dir/images` is always one of them.

@@ -38,6 +38,7 @@ pub(crate) struct NodeContext {
     pub events: Events,
     pub objects: ObjectCache,
     pub pods: Pods,
+    pub kept_logs: Arc<crate::kept_logs::KeptLogs>,
     /// The built-in network. Absent until the node has a pod range, and with `pod-network: cni`.
     pub network: watch::Receiver<Option<Arc<PodNetwork>>>,
     pub network_facts: crate::machine::network::facts::NetworkFacts,

@@ -13,6 +13,7 @@ mod csi;
 mod devices;
 mod dra;
 mod image_peers;
+mod kept_logs;
 mod machine;
 mod metrics;
 mod offline;
@@ -28,6 +29,7 @@ mod spawn;
 mod status;
 
 pub use admission::Sysctls;
+pub use caravel_logs::Retention;
 pub use config::{CniConfig, Manifests, NetworkMode, NodeConfig};
 pub use machine::drain::Drain;
 pub use machine::permissions::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, close_directories};

@@ -147,6 +147,7 @@ pub async fn run_with(
             OfflineMode::Active(pods) => pods.clone(),
             OfflineMode::Disabled | OfflineMode::Standby(_) => Pods::default(),
         },
+        kept_logs: caravel_threads::blocking(|| crate::kept_logs::KeptLogs::open(&config)),
         network,
         network_facts: Default::default(),
         cni: caravel_cni::Attachments::open(
@@ -325,7 +326,9 @@ pub async fn run_with(
     tasks.start(image_collection::keep(context.clone(), collector.clone()));
     let scraped = Arc::new(Scraped::new(&context.config.name, &context.config.run_dir));
 
+    let logs_api = (!context.is_offline()).then(|| api.clone());
     for work in [
+        context.kept_logs.clone().maintain(logs_api).boxed(),
         network::standalone::keep_saved(context.clone()).boxed(),
         plugins::registry::keep(context.clone()).boxed(),
         devices::plugin::keep(context.clone()).boxed(),
@@ -410,6 +413,7 @@ pub async fn run_with(
         },
     );
     state.image_peers = Some(context.image_peers.clone());
+    state.log_search = Some(server::LogSearch::new(context.kept_logs.clone()));
     let served = server::serve(context.config.listen, certificates, state, shutdown.clone()).await;
     shutdown.cancel();
     tasks.ended().await;

@@ -38,6 +38,7 @@ mod images;
 mod introspection;
 mod listener;
 mod log_reading;
+mod log_search;
 mod query;
 pub(crate) mod running;
 mod system_logs;
@@ -49,6 +50,7 @@ pub(crate) use access::Access;
 use connections::{Holder, Slot};
 use identity::Caller;
 pub(crate) use introspection::Introspection;
+pub(crate) use log_search::LogSearch;
 use query::Query;
 
 pub(crate) type Body = UnsyncBoxBody<Bytes, std::io::Error>;
@@ -68,6 +70,7 @@ pub(crate) struct State {
     pub walks: stats::walks::Walks,
     pub places: NodePaths,
     pub image_peers: Option<Arc<crate::image_peers::ImagePeers>>,
+    pub log_search: Option<LogSearch>,
     pub introspection: Introspection,
 }
 
@@ -104,6 +107,7 @@ impl State {
             rates: stats::usage::Rates::default(),
             places,
             image_peers: None,
+            log_search: None,
         }
     }
 }
@@ -232,6 +236,10 @@ async fn handle(
         ["containerLogs", namespace, pod, container] if read_only => {
             log_reading::answer(&state, namespace, pod, container, &query).await
         }
+        [caravel_log_search::wire::PATH, _] if method == Method::POST => match &state.log_search {
+            Some(search) => search.answer(request).await,
+            None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+        },
         ["exec", namespace, pod, container] | ["exec", namespace, pod, _, container] => {
             commands::exec(&state, (namespace, pod, container), &query, request).await
         }

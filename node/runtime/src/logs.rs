@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
-mod line;
+pub mod line;
 
 /// How often a follower at the end looks for more.
 const PULSE: Duration = Duration::from_millis(100);

@@ -23,6 +23,7 @@ use crate::endpoints::upgrade;
 use crate::endpoints::verbs;
 use crate::endpoints::{certificate_feed, policy_feed};
 use crate::filters::authorization;
+use crate::proxy::log_search;
 use crate::proxy::node_proxy;
 use crate::proxy::pod_proxy;
 use crate::proxy::websocket;
@@ -285,6 +286,9 @@ async fn part_of(
     }
     let target = target(context, resource_type, sub.name);
     match (sub.name, info.verb.as_str()) {
+        ("log", _) if log_search::is_requested(context) => {
+            futures::FutureExt::boxed(log_search::search(api, context)).await
+        }
         ("log", _) => {
             let log = node_proxy::log(api, context, &target).await?;
             websocket::offer(&api.outbox, log, request, websocket::Content::Log)

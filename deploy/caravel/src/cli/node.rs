@@ -163,6 +163,8 @@ pub struct NodeSettings {
     pub offline_cache: bool,
     #[command(flatten)]
     pub eviction: crate::cli::eviction::EvictionArgs,
+    #[command(flatten)]
+    pub log_retention: crate::cli::logs::LogRetentionArgs,
     /// Total time for pods to terminate when the machine shuts down. 0s disables graceful node shutdown.
     #[arg(long, env = "CARAVEL_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", default_value = "1m30s", value_parser = crate::cli::duration::parse)]
     pub shutdown_grace_period: std::time::Duration,

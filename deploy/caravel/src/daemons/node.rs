@@ -337,6 +337,7 @@ fn config(
         data_dir: settings.node_data_dir,
         kubelet_dir: "/var/lib/kubelet".into(),
         pod_logs: "/var/log/pods".into(),
+        log_retention: settings.log_retention.retention(),
         run_dir: "/run/caravel".into(),
         image_dirs: settings.image_dir,
         image_thresholds: thresholds(

@@ -218,7 +218,8 @@ impl Actor {
         let mut devices = self.context.devices.counts.subscribe();
         let log_directory = logs::log_directory(&self.context, &self.pod);
         caravel_threads::blocking(|| {
-            marker::create(&self.context.config.data_dir, &uid, &log_directory)
+            marker::create(&self.context.config.data_dir, &uid, &log_directory);
+            self.context.kept_logs.track(&self.pod);
         });
         self.adopt_address();
         self.adopt_probes();
@@ -278,9 +279,8 @@ impl Actor {
                 () = tokio::time::sleep_until(wake) => {}
             }
         }
-        // Logs go with the pod, as upstream's do.
         let (context, pod) = (self.context.clone(), self.pod.clone());
-        spawn::blocking(move || logs::remove_all(&context, &pod)).await;
+        spawn::blocking(move || logs::retire(&context, &pod)).await;
         caravel_threads::blocking(|| marker::remove(&self.context.config.data_dir, &uid));
         self.context.pods.remove(self.uid());
         // Nobody needs to be woken for this.
@@ -400,6 +400,9 @@ impl Actor {
         self.seen.gone |= new.gone;
         let downward = self.pod.metadata.labels != new.pod.metadata.labels
             || self.pod.metadata.annotations != new.pod.metadata.annotations;
+        if downward || self.pod.metadata.owner_references != new.pod.metadata.owner_references {
+            caravel_threads::blocking(|| self.context.kept_logs.track(&new.pod));
+        }
         self.seen.resize.pending = new.pending;
         let specs = self.pod.spec.as_ref().zip(new.pod.spec.as_ref());
         let resized = specs.is_some_and(|(old, new)| caravel_pod::resize::is_resized(old, new));

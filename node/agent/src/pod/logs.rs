@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use caravel_api::ObjectMetaExt as _;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::steps::pod_directory;
@@ -50,8 +51,10 @@ pub(crate) fn message_path(
         .join(format!("termination-{restart}"))
 }
 
-/// Removes the files of one attempt, rotated logs too. Blocks.
+/// Moves the logs of one attempt to the kept logs, and removes its other files. Blocks.
 pub(crate) fn remove_attempt(context: &NodeContext, pod: &Pod, container: &str, restart: u32) {
+    let now = caravel_api::time::local();
+    (context.kept_logs.archive).keep_run(pod.metadata.uid(), container, restart, now);
     let log = format!("{restart}.log");
     for file in entries(&log_directory(context, pod).join(container)) {
         if file.file_name().to_string_lossy().starts_with(&log) {
@@ -62,7 +65,16 @@ pub(crate) fn remove_attempt(context: &NodeContext, pod: &Pod, container: &str, 
     remove_links(context, &log_path(context, pod, container, restart));
 }
 
-/// Blocks.
+/// Moves the logs of a pod that leaves the node to the kept logs. Blocks.
+pub(crate) fn retire(context: &NodeContext, pod: &Pod) {
+    let archive = &context.kept_logs.archive;
+    context.kept_logs.track(pod);
+    archive.keep_pod(pod.metadata.uid(), caravel_api::time::local());
+    remove_all(context, pod);
+    archive.untrack(pod.metadata.uid());
+}
+
+/// Keeps nothing. Blocks.
 pub(crate) fn remove_all(context: &NodeContext, pod: &Pod) {
     let directory = log_directory(context, pod);
     let _ = caravel_tree::remove(&directory);

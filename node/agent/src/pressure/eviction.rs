@@ -71,6 +71,9 @@ impl Manager {
         if due.iter().any(|shortage| shortage.signal.is_disk()) {
             self.reclaim_disk(&due).await;
             due = self.observe();
+            while self.release_kept_logs(&due).await {
+                due = self.observe();
+            }
             self.delete_logs(&due, |_| true).await;
             due = self.observe();
         }
@@ -104,6 +107,14 @@ impl Manager {
             }
             self.images.delete_unused(context).await;
         }
+    }
+
+    /// Deletes half of the kept logs if that helps. False if it does not, or none are left.
+    async fn release_kept_logs(&self, due: &[Shortage]) -> bool {
+        let directory = &self.context.config.data_dir;
+        let logs = self.context.kept_logs.clone();
+        (due.iter()).any(|it| measure::is_measured_by(&self.context, it.signal, directory))
+            && blocking(move || logs.archive.release_half()).await
     }
 
     /// Deletes the logs of the terminated pods that `selects` accepts by their `status.reason`, if that helps.

@@ -23,7 +23,7 @@ impl Holder {
     pub fn of(user: &str, path: &[&str]) -> Self {
         match path {
             [
-                "containerLogs" | "exec" | "attach" | "portForward",
+                "containerLogs" | "searchLogs" | "exec" | "attach" | "portForward",
                 namespace,
                 ..,
             ] => Self::Namespace((*namespace).to_owned()),

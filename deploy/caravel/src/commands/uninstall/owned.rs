@@ -13,6 +13,7 @@ pub(super) const NODE: &[&str] = &[
     "containers/<id>",
     "image-store",
     "images/caravel-lab-*",
+    "kept-logs/<id>",
     "network/<id>",
     "offline-cache",
     "offline-cache.new",

@@ -1,0 +1,225 @@
+//! `pods/NAME/log?report=search`: searches the logs of running and deleted pods on all nodes, and merges them by time (ADR 68).
+//!
+//! It is authorized and audited as `get pods/log`. If the client disconnects, the connections to the nodes close, which stops them.
+
+mod node_response;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use caravel_api::{ApiError, Kind as _, ObjectMetaExt as _, ObjectName};
+use caravel_auth::Attributes;
+use caravel_log_search::wire::{self, Summary};
+use caravel_log_search::{ALL_PODS, FailedNode, Newest, Query, Results, Truncated};
+use caravel_store::Snapshot;
+use caravel_threads::shares::{Permit, Pool};
+use futures::StreamExt as _;
+use http::{Method, Request, Response, StatusCode, header};
+use http_body_util::BodyExt as _;
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::{Namespace, Node};
+use parking_lot::Mutex;
+
+use crate::connection::body::{self, Body};
+use crate::encoding::respond;
+use crate::filters::authorization;
+use crate::proxy::kubelet;
+use crate::request::context::RequestContext;
+use crate::request::holder::Holder;
+use crate::request::{freshness, offload};
+use crate::server::ApiServer;
+
+const MAX_SEARCHES: usize = 16;
+const MAX_SEARCHES_PER_HOLDER: usize = 4;
+const NODES_AT_ONCE: usize = 64;
+/// A node searches for 10 seconds at most.
+const NODE_DEADLINE: Duration = Duration::from_secs(25);
+const DEADLINE: Duration = Duration::from_secs(45);
+const MAX_JOBS: usize = 1000;
+
+/// The searches that this server is running.
+pub(crate) struct Searches(Pool<Holder>);
+
+/// A node's address, or why it is not asked.
+type Target = Result<caravel_tunnel::Node, String>;
+
+impl Default for Searches {
+    fn default() -> Self {
+        Self(Pool::new(MAX_SEARCHES))
+    }
+}
+
+impl Searches {
+    fn admit(&self, holder: Holder) -> Result<Permit<Holder>, ApiError> {
+        let permit = self.0.take(holder.clone(), 1).map_err(|_| busy())?;
+        if self.0.held_by(&holder) > MAX_SEARCHES_PER_HOLDER {
+            return Err(busy());
+        }
+        Ok(permit)
+    }
+}
+
+fn busy() -> ApiError {
+    ApiError::too_many_requests("too many log searches are running; try again later", 2)
+}
+
+pub(crate) fn is_requested(context: &RequestContext) -> bool {
+    context.query.text("report") == Some("search")
+}
+
+pub(crate) async fn search(
+    api: &ApiServer,
+    context: &RequestContext,
+) -> Result<Response<Body>, ApiError> {
+    if context.info.name == ALL_PODS {
+        // A rule with `resourceNames` must not cover every pod, even if it names this placeholder.
+        let attributes = Attributes {
+            name: "",
+            ..context.info.attributes(&context.user)
+        };
+        authorization::allowed(&attributes, &authorization::decide(api, &attributes))?;
+    }
+    let permit = api.log_searches.admit(context.holder())?;
+    // A server that lags could name a namespace that has been replaced.
+    let snapshot = freshness::current(&api.store).await?;
+    let prepare = move || {
+        let nodes = nodes(&snapshot, context.query.text("node"))?;
+        Ok::<_, ApiError>((request(context, &snapshot)?, nodes))
+    };
+    let (request, nodes) = offload::run_for(context.holder(), offload::LARGE, prepare).await?;
+    let results = tokio::select! {
+        () = permit.revoked() => return Err(busy()),
+        results = offload::run_future(offload::LARGE, gather(api, &request, nodes)) => results?,
+    };
+    let encode = || serde_json::to_vec(&results);
+    let json = offload::run_for(context.holder(), offload::LARGE, encode).await;
+    let json = json.map_err(ApiError::internal)?.into();
+    Ok(respond::plain(StatusCode::OK, "application/json", json))
+}
+
+fn request(context: &RequestContext, snapshot: &Snapshot) -> Result<wire::Request, ApiError> {
+    let name = &context.info.namespace;
+    let parameter = |name: &str| context.query.text(name);
+    let mut query = Query::parse(&context.info.name, &parameter, caravel_api::time::now())
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let namespace = (snapshot.get::<Namespace>(&ObjectName::cluster(name)))
+        .map_err(ApiError::internal)?
+        .and_then(|namespace| wire::Namespace::of(&namespace.metadata))
+        .ok_or_else(|| ApiError::not_found(Namespace::resource_type(), name))?;
+    if let Some(workload) = query.workload.as_mut().filter(|it| it.kind == "CronJob") {
+        workload.jobs = jobs_of(snapshot, &ObjectName::new(name, &workload.name));
+    }
+    Ok(wire::Request { namespace, query })
+}
+
+fn jobs_of(snapshot: &Snapshot, cron_job: &ObjectName) -> BTreeSet<String> {
+    let Ok(Some(cron_job)) = snapshot.get::<CronJob>(cron_job) else {
+        return BTreeSet::new();
+    };
+    let range = Job::resource_type().prefix(Some(cron_job.metadata.namespace()));
+    let owned = snapshot.owned_by(cron_job.metadata.uid());
+    let jobs = owned.filter(|entry| range.contains(&entry.key));
+    let names = jobs.map(|entry| entry.key.object().name);
+    names.take(MAX_JOBS).collect()
+}
+
+/// Any node may have had a pod of the namespace.
+fn nodes(snapshot: &Snapshot, only: Option<&str>) -> Result<BTreeMap<String, Target>, ApiError> {
+    let mut targets = BTreeMap::new();
+    for node in snapshot.all::<Node>(None).flatten() {
+        let name = node.metadata.name();
+        if only.is_none_or(|only| only == name) {
+            targets.insert(name.to_owned(), target(&node));
+        }
+    }
+    match only {
+        Some(name) if targets.is_empty() => Err(ApiError::not_found(Node::resource_type(), name)),
+        _ => Ok(targets),
+    }
+}
+
+/// A node that is down would delay every search by the time that a connection may take.
+fn target(node: &Node) -> Target {
+    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
+    if conditions.any(|it| it.type_ == "Ready" && it.status == "Unknown") {
+        return Err("the node has stopped reporting its status".to_owned());
+    }
+    kubelet::target(node).map_err(|_| "the node has no address".to_owned())
+}
+
+async fn gather(
+    api: &ApiServer,
+    request: &wire::Request,
+    nodes: BTreeMap<String, Target>,
+) -> Result<Results, ApiError> {
+    let json = Bytes::from(serde_json::to_vec(request).map_err(ApiError::internal)?);
+    let newest = Mutex::new(Newest::new(request.query.lines));
+    let end = tokio::time::Instant::now() + DEADLINE;
+    let mut asked = Vec::new();
+    for (node, target) in nodes {
+        let (json, newest) = (json.clone(), &newest);
+        asked.push(async move {
+            let deadline = end.min(tokio::time::Instant::now() + NODE_DEADLINE);
+            let asking = Box::pin(ask(api, target, request, json, newest));
+            let result = tokio::time::timeout_at(deadline, asking).await;
+            let late = |_| Err("the node did not respond in time".to_owned());
+            (node, result.unwrap_or_else(late))
+        });
+    }
+    let responses = futures::stream::iter(asked).buffer_unordered(NODES_AT_ONCE);
+    let mut results = Results::default();
+    for (node, response) in responses.collect::<BTreeMap<_, _>>().await {
+        match response {
+            Ok(summary) => {
+                results.truncated = Truncated::later(results.truncated, summary.truncated);
+                results.scanned_bytes = results.scanned_bytes.saturating_add(summary.scanned_bytes);
+            }
+            Err(reason) => results.failed_nodes.push(FailedNode { node, reason }),
+        }
+    }
+    let (lines, dropped) = newest.into_inner().finish();
+    results.lines = lines;
+    results.truncated = Truncated::later(results.truncated, dropped);
+    Ok(results)
+}
+
+async fn ask(
+    api: &ApiServer,
+    target: Target,
+    request: &wire::Request,
+    json: Bytes,
+    newest: &Mutex<Newest>,
+) -> Result<Summary, String> {
+    let node = target?;
+    let post = Request::builder()
+        .method(Method::POST)
+        .uri(format!("/{}/{}", wire::PATH, request.namespace.name))
+        .header(header::HOST, caravel_net::host_port(&node.host, node.port))
+        .header(header::CONTENT_TYPE, "application/json")
+        .body(body::full(json))
+        .map_err(|_| "the node's address is not valid")?;
+    let response = kubelet::send(&api.dialer, &node, post).await;
+    let response = response.map_err(|error| node_response::shortened(&error.to_string()))?;
+    let response = response.map(|body| body.map_err(Into::into).boxed_unsync());
+    node_response::read(response, &node.name, &request.query, newest).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_holder_runs_only_a_few_log_searches_at_once() {
+        let searches = Searches::default();
+        let admit = |name: &str| searches.admit(Holder::Namespace(name.into())).ok();
+        let mut held = Vec::new();
+        for tenant in ["a", "b", "c", "d"] {
+            let permits = Vec::from_iter(std::iter::from_fn(|| admit(tenant)));
+            assert_eq!(permits.len(), MAX_SEARCHES_PER_HOLDER);
+            held.extend(permits);
+        }
+        assert!(admit("another").is_some());
+        assert_eq!(held.iter().filter(|it| it.is_revoked()).count(), 1);
+    }
+}

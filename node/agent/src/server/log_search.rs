@@ -1,0 +1,110 @@
+//! `/searchLogs/NAMESPACE`: searches the logs of a namespace's running and deleted pods (ADR 68). Not upstream's.
+//!
+//! All searches share one thread, in slices that go to the namespaces in turn. A search whose connection closes gets no further slice.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_log_search::wire::{self, Record};
+use caravel_logs::Search;
+use caravel_threads::fair::FairSemaphore;
+use caravel_threads::shares::Pool;
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Limited};
+use hyper::body::Incoming;
+use tokio::time::Instant;
+
+use super::{Body, text};
+use crate::kept_logs::KeptLogs;
+use crate::spawn::blocking;
+
+const MAX_REQUEST: usize = 256 << 10;
+const MAX_SEARCHES: usize = 16;
+const MAX_SCANNED_BYTES: u64 = 2 << 30;
+const MAX_TIME: Duration = Duration::from_secs(10);
+const SLICE: Duration = Duration::from_millis(50);
+
+pub(crate) struct LogSearch {
+    logs: Arc<KeptLogs>,
+    /// Both by namespace.
+    searches: Pool<String>,
+    thread: FairSemaphore<String>,
+}
+
+impl LogSearch {
+    pub fn new(logs: Arc<KeptLogs>) -> Self {
+        Self {
+            logs,
+            searches: Pool::new(MAX_SEARCHES),
+            thread: FairSemaphore::new(1),
+        }
+    }
+
+    pub async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
+        let deadline = Instant::now() + MAX_TIME;
+        let Ok(Some(request)) = tokio::time::timeout_at(deadline, decode(request)).await else {
+            return text(StatusCode::BAD_REQUEST, "the body is not a log search");
+        };
+        let busy = || {
+            let message = "too many log searches are running on the node";
+            text(StatusCode::TOO_MANY_REQUESTS, message)
+        };
+        let Ok(permit) = self.searches.take(request.namespace.name.clone(), 1) else {
+            return busy();
+        };
+        tokio::select! {
+            () = permit.revoked() => busy(),
+            result = self.search(request, deadline) => match result {
+                Ok(records) => super::answer(StatusCode::OK, "application/x-ndjson", records),
+                Err(problem) => text(StatusCode::BAD_REQUEST, &problem),
+            },
+        }
+    }
+
+    async fn search(&self, request: wire::Request, deadline: Instant) -> Result<Vec<u8>, String> {
+        let namespace = request.namespace.name.clone();
+        let logs = self.logs.clone();
+        let list = move || Search::new(&logs.archive, &request, MAX_SCANNED_BYTES);
+        let mut search = self.in_turn(&namespace, list).await?;
+        let mut has_more = true;
+        while has_more && Instant::now() < deadline {
+            let slice = move || {
+                let end = std::time::Instant::now() + SLICE;
+                let has_more = search.advance(&mut || std::time::Instant::now() >= end);
+                (search, has_more)
+            };
+            (search, has_more) = self.in_turn(&namespace, slice).await;
+        }
+        (self.in_turn(&namespace, move || encode(search)).await).map_err(|error| error.to_string())
+    }
+
+    async fn in_turn<T: Send + 'static>(
+        &self,
+        namespace: &String,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let permit = self.thread.acquire(namespace).await;
+        // The work holds the permit, since it goes on if this future is dropped.
+        blocking(move || {
+            let _permit = permit;
+            work()
+        })
+        .await
+    }
+}
+
+async fn decode(request: Request<Incoming>) -> Option<wire::Request> {
+    let body = Limited::new(request.into_body(), MAX_REQUEST).collect();
+    serde_json::from_slice(&body.await.ok()?.to_bytes()).ok()
+}
+
+fn encode(search: Search) -> serde_json::Result<Vec<u8>> {
+    let (lines, summary) = search.finish();
+    let mut body = Vec::new();
+    let records = lines.into_iter().rev().map(Record::Line);
+    for record in records.chain([Record::End(summary)]) {
+        serde_json::to_writer(&mut body, &record)?;
+        body.push(b'\n');
+    }
+    Ok(body)
+}

@@ -1,0 +1,145 @@
+//! The directory of kept logs: one folder for each pod, with its record and the files that left `/var/log/pods`.
+//!
+//! Keeping is best effort. A full or broken disk loses logs, and never holds up a pod.
+
+mod index;
+mod namespaces;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use caravel_log_search::wire::Namespace;
+use jiff::Timestamp;
+use parking_lot::Mutex;
+
+use crate::files::{self, LogName};
+use crate::quota::KeptFile;
+use crate::record::PodRecord;
+use index::Index;
+
+/// Below the node's data directory.
+pub const DIRECTORY: &str = "kept-logs";
+
+/// If either is zero, nothing is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Retention {
+    pub max_bytes: u64,
+    /// From the moment that a file was kept.
+    pub max_age: Duration,
+}
+
+pub struct Archive {
+    retention: Retention,
+    index: Mutex<Index>,
+}
+
+/// A pod that a search may read.
+pub(crate) struct Source {
+    pub record: PodRecord,
+    pub is_live: bool,
+    pub live_directory: PathBuf,
+    pub kept_directory: PathBuf,
+}
+
+impl Archive {
+    /// `pod_logs` is `/var/log/pods`. Limits that were lowered take effect with the first [`Archive::sweep`].
+    #[must_use]
+    pub fn open(root: PathBuf, pod_logs: PathBuf, mut retention: Retention) -> Self {
+        if retention.max_age.is_zero() {
+            retention.max_bytes = 0;
+        }
+        Self {
+            retention,
+            index: Mutex::new(Index::load(root, pod_logs, retention.max_bytes)),
+        }
+    }
+
+    /// Records a pod that is on this node, or its new labels. True if its namespace's UID has yet to be established.
+    pub fn track(&self, record: PodRecord) -> bool {
+        self.index.lock().track(record)
+    }
+
+    /// Keeps the log of one run of a container. The caller then deletes what is left of it.
+    pub fn keep_run(&self, uid: &str, container: &str, restart: u32, now: Timestamp) {
+        let is_run = |name: &LogName| name.container == container && name.restart == restart;
+        self.keep(uid, &is_run, now);
+    }
+
+    /// Keeps all logs of a pod that leaves the node. The caller then deletes what is left of them.
+    pub fn keep_pod(&self, uid: &str, now: Timestamp) {
+        self.keep(uid, &|_| true, now);
+    }
+
+    /// The pod has left the node, and its directory below `/var/log/pods` is deleted.
+    pub fn untrack(&self, uid: &str) {
+        let mut index = self.index.lock();
+        if let Some(pod) = index.pods.get_mut(uid) {
+            pod.is_live = false;
+        }
+        index.remove_if_unused(uid);
+    }
+
+    fn keep(&self, uid: &str, selects: &dyn Fn(&LogName) -> bool, now: Timestamp) {
+        let max_bytes = self.retention.max_bytes;
+        let directories = self.index.lock().prepare_move(uid);
+        let Some((from, directory)) = directories.filter(|_| max_bytes > 0) else {
+            return;
+        };
+        let mut live = files::live(&from);
+        live.retain(|file| selects(&file.name));
+        for file in live {
+            // Without the lock: across file systems, this is a copy.
+            let to = directory.join(file.name.kept());
+            match files::move_tail(&file.path, &to, max_bytes, now) {
+                Ok(size) => {
+                    let kept = KeptFile {
+                        kept: now,
+                        name: file.name,
+                        pod_uid: uid.to_owned(),
+                    };
+                    let mut index = self.index.lock();
+                    index.insert(kept, size);
+                    index.shrink_to(max_bytes);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, file = %file.path.display(), "the log was not kept");
+                }
+            }
+        }
+    }
+
+    /// Enforces both limits, and deletes the records of pods that left nothing.
+    pub fn sweep(&self, now: Timestamp) {
+        let oldest = now.checked_sub(self.retention.max_age);
+        let oldest = oldest.unwrap_or(Timestamp::MIN);
+        let mut index = self.index.lock();
+        index.delete_where(&|_, file| file.kept < oldest);
+        index.shrink_to(self.retention.max_bytes);
+        for uid in Vec::from_iter(index.pods.keys().cloned()) {
+            index.remove_if_unused(&uid);
+        }
+    }
+
+    /// For disk pressure: deletes half of what is kept, from the largest namespaces. False if nothing was kept.
+    pub fn release_half(&self) -> bool {
+        let mut index = self.index.lock();
+        let used = index.quota.used();
+        index.shrink_to(used / 2);
+        used > 0
+    }
+
+    pub(crate) fn sources(&self, namespace: &Namespace) -> Vec<Source> {
+        let index = self.index.lock();
+        let pods = index.pods.values();
+        pods.filter(|pod| pod.record.is_of(namespace, pod.is_live))
+            .map(|pod| Source {
+                record: pod.record.clone(),
+                is_live: pod.is_live,
+                live_directory: index.live_directory(&pod.record),
+                kept_directory: index.directory(&pod.record.uid),
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,216 @@
+//! What the directory of kept logs holds, in memory. Each change is made on disk and here together.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder};
+use std::io::Write as _;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+
+use crate::files::{self, LogName, PARTIAL};
+use crate::quota::{KeptFile, Quota};
+use crate::record::PodRecord;
+
+const RECORD: &str = "pod.json";
+
+pub(super) struct Pod {
+    pub record: PodRecord,
+    /// It is on this node, and may still leave logs.
+    pub is_live: bool,
+    is_saved: bool,
+    /// With the time at which each was kept.
+    files: BTreeMap<LogName, Timestamp>,
+}
+
+pub(super) struct Index {
+    root: PathBuf,
+    pod_logs: PathBuf,
+    /// By UID.
+    pub pods: BTreeMap<String, Pod>,
+    pub quota: Quota,
+}
+
+impl Pod {
+    fn new(record: PodRecord, is_saved: bool) -> Self {
+        Self {
+            record,
+            is_live: false,
+            is_saved,
+            files: BTreeMap::new(),
+        }
+    }
+}
+
+impl Index {
+    /// Logs without a readable record have no known owner, and are deleted.
+    pub fn load(root: PathBuf, pod_logs: PathBuf, max_bytes: u64) -> Self {
+        let mut index = Self {
+            root,
+            pod_logs,
+            pods: BTreeMap::new(),
+            quota: Quota::new(max_bytes),
+        };
+        for directory in files::entries(&index.root).map(|entry| entry.path()) {
+            let json = fs::read(directory.join(RECORD)).unwrap_or_default();
+            match serde_json::from_slice::<PodRecord>(&json) {
+                Ok(record) if directory.ends_with(&record.uid) => index.load_pod(record),
+                _ => remove_directory(&directory),
+            }
+        }
+        index
+    }
+
+    fn load_pod(&mut self, record: PodRecord) {
+        let uid = record.uid.clone();
+        self.pods.insert(uid.clone(), Pod::new(record, true));
+        for entry in files::entries(&self.directory(&uid)) {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.ends_with(PARTIAL) {
+                let _ = fs::remove_file(entry.path());
+            } else if let Some(name) = LogName::parse_kept(&name)
+                && let Ok(metadata) = entry.metadata()
+            {
+                let kept = metadata.modified().ok().and_then(|it| it.try_into().ok());
+                let file = KeptFile {
+                    kept: kept.unwrap_or(name.written),
+                    name,
+                    pod_uid: uid.clone(),
+                };
+                self.insert(file, metadata.len());
+            }
+        }
+    }
+
+    pub fn directory(&self, uid: &str) -> PathBuf {
+        self.root.join(uid)
+    }
+
+    pub fn live_directory(&self, record: &PodRecord) -> PathBuf {
+        self.pod_logs.join(record.log_directory())
+    }
+
+    pub fn track(&mut self, mut record: PodRecord) -> bool {
+        let uid = record.uid.clone();
+        let pod = (self.pods.entry(uid.clone())).or_insert_with(|| Pod::new(record.clone(), false));
+        record.namespace_uid.clone_from(&pod.record.namespace_uid);
+        // A newer revision alone is not worth a write.
+        pod.record.revision = record.revision;
+        pod.is_saved &= pod.record == record;
+        pod.record = record;
+        pod.is_live = true;
+        let is_unbound = pod.record.namespace_uid.is_none();
+        self.save(&uid);
+        is_unbound
+    }
+
+    /// Where a pod's files come from, and where they go.
+    pub fn prepare_move(&mut self, uid: &str) -> Option<(PathBuf, PathBuf)> {
+        self.save(uid);
+        let from = self.live_directory(&self.pods.get(uid)?.record);
+        Some((from, self.directory(uid)))
+    }
+
+    pub fn bind(&mut self, uid: &str, namespace_uid: &str) {
+        if let Some(pod) = self.pods.get_mut(uid) {
+            pod.record.namespace_uid = Some(namespace_uid.to_owned());
+            pod.is_saved = false;
+            self.save(uid);
+        }
+    }
+
+    fn save(&mut self, uid: &str) {
+        let directory = self.directory(uid);
+        let Some(pod) = self.pods.get_mut(uid).filter(|pod| !pod.is_saved) else {
+            return;
+        };
+        let created = (DirBuilder::new().recursive(true).mode(0o700)).create(&directory);
+        let saved = created.and_then(|()| {
+            files::replace(&directory.join(RECORD), |file| {
+                file.write_all(&serde_json::to_vec(&pod.record)?)
+            })
+        });
+        match saved {
+            Ok(()) => pod.is_saved = true,
+            Err(error) => tracing::debug!(%error, uid, "the record for a pod's logs was not saved"),
+        }
+    }
+
+    /// Counts a file that is on disk.
+    pub fn insert(&mut self, file: KeptFile, size: u64) {
+        let Some(pod) = self.pods.get_mut(&file.pod_uid) else {
+            return;
+        };
+        // It is kept twice if the daemon was killed before it deleted the original.
+        if let Some(kept) = pod.files.insert(file.name.clone(), file.kept) {
+            let replaced = KeptFile {
+                kept,
+                ..file.clone()
+            };
+            self.quota.remove(&pod.record.namespace, &replaced);
+        }
+        self.quota.insert(&pod.record.namespace, file, size);
+    }
+
+    pub fn shrink_to(&mut self, max_bytes: u64) {
+        while let Some(victim) = self.quota.victim(max_bytes) {
+            let path = self.path(&victim.file);
+            let shorten = |tail| files::move_tail(&path, &path, tail, victim.file.kept).ok();
+            match victim.tail.and_then(shorten) {
+                Some(size) => self.insert(victim.file, size),
+                None => self.delete(&victim.namespace, &victim.file),
+            }
+        }
+    }
+
+    pub fn delete_where(&mut self, selects: &dyn Fn(&Pod, &KeptFile) -> bool) {
+        let mut selected = Vec::new();
+        for (uid, pod) in &self.pods {
+            for (name, kept) in &pod.files {
+                let file = KeptFile {
+                    kept: *kept,
+                    name: name.clone(),
+                    pod_uid: uid.clone(),
+                };
+                if selects(pod, &file) {
+                    selected.push((pod.record.namespace.clone(), file));
+                }
+            }
+        }
+        for (namespace, file) in selected {
+            self.delete(&namespace, &file);
+        }
+    }
+
+    fn path(&self, file: &KeptFile) -> PathBuf {
+        self.directory(&file.pod_uid).join(file.name.kept())
+    }
+
+    fn delete(&mut self, namespace: &str, file: &KeptFile) {
+        let _ = fs::remove_file(self.path(file));
+        self.quota.remove(namespace, file);
+        if let Some(pod) = self.pods.get_mut(&file.pod_uid) {
+            pod.files.remove(&file.name);
+        }
+        self.remove_if_unused(&file.pod_uid);
+    }
+
+    /// Forgets a pod that is gone and has no files. One that was deleted while the node was off has yet to leave its own.
+    pub fn remove_if_unused(&mut self, uid: &str) {
+        let is_unused = |pod: &Pod| {
+            !pod.is_live && pod.files.is_empty() && !self.live_directory(&pod.record).exists()
+        };
+        if self.pods.get(uid).is_some_and(is_unused) {
+            self.pods.remove(uid);
+            remove_directory(&self.directory(uid));
+        }
+    }
+}
+
+/// A pod's folder is flat.
+fn remove_directory(directory: &Path) {
+    for entry in files::entries(directory) {
+        let _ = fs::remove_file(entry.path());
+    }
+    let _ = fs::remove_dir(directory);
+}

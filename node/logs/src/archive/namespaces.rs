@@ -1,0 +1,75 @@
+//! Binds records to the UID of their namespace, and deletes the logs of namespaces that are gone.
+
+use std::collections::BTreeSet;
+
+use caravel_log_search::wire::Namespace;
+
+use super::Archive;
+use crate::record::PodRecord;
+
+impl Archive {
+    /// The names of all namespaces with a record here, or of those with one that lacks the UID.
+    pub fn namespaces(&self, only_unbound: bool) -> BTreeSet<String> {
+        let index = self.index.lock();
+        let records = index.pods.values().map(|pod| &pod.record);
+        records
+            .filter(|record| !only_unbound || record.namespace_uid.is_none())
+            .map(|record| record.namespace.clone())
+            .collect()
+    }
+
+    /// The UIDs of a namespace's pods. Take them before reading the namespace: its state says nothing about pods that come later.
+    pub fn pods_of(&self, namespace: &str) -> BTreeSet<String> {
+        let index = self.index.lock();
+        let records = index.pods.values().map(|pod| &pod.record);
+        records
+            .filter(|record| record.namespace == namespace)
+            .map(|record| record.uid.clone())
+            .collect()
+    }
+
+    /// Applies what the API says of the namespace of `pods`; `None` if it does not exist. Returns the records that it does not
+    /// decide, since the namespace changed after their pod was last seen. If such a pod still exists, [`Archive::bind`] it.
+    pub fn reconcile(
+        &self,
+        pods: &BTreeSet<String>,
+        current: Option<&Namespace>,
+    ) -> Vec<PodRecord> {
+        let mut index = self.index.lock();
+        let mut undecided = Vec::new();
+        let mut foreign = BTreeSet::new();
+        let mut joining = Vec::new();
+        for pod in pods.iter().filter_map(|uid| index.pods.get(uid)) {
+            let record = &pod.record;
+            let bound = record.namespace_uid.as_deref();
+            let Some(namespace) = current else {
+                foreign.insert(record.uid.clone());
+                continue;
+            };
+            if bound == Some(&namespace.uid) {
+                continue;
+            }
+            if bound.is_some() {
+                foreign.insert(record.uid.clone());
+            }
+            if record.is_of(namespace, pod.is_live) {
+                joining.push((record.uid.clone(), &namespace.uid));
+            } else if bound.is_none() {
+                undecided.push(record.clone());
+            }
+        }
+        if !foreign.is_empty() {
+            index.delete_where(&|pod, _| foreign.contains(&pod.record.uid));
+        }
+        for (uid, namespace_uid) in joining {
+            index.bind(&uid, namespace_uid);
+        }
+        undecided
+    }
+
+    /// Settles a record that [`Archive::reconcile`] left undecided. Without a UID, no search will see the pod.
+    pub fn bind(&self, pod_uid: &str, namespace_uid: Option<&str>) {
+        let namespace_uid = namespace_uid.unwrap_or_default();
+        self.index.lock().bind(pod_uid, namespace_uid);
+    }
+}

@@ -1,0 +1,142 @@
+//! What is kept, for how long, and for whom.
+
+use std::fs;
+use std::path::Path;
+
+use crate::PodRecord;
+use crate::testing::{HOUR, Node, at, namespace};
+
+const MIB: u64 = 1 << 20;
+
+#[test]
+fn logs_outlive_their_run_their_pod_and_the_daemon_until_they_expire() {
+    let node = Node::new(MIB);
+    let shop = namespace("shop", "1", 1);
+    let pod = node.start("shop", "web");
+    node.write(&pod, "main/0.log.20260101-000000.0", &[(1, "rotated")]);
+    node.write(&pod, "main/0.log", &[(2, "crashed")]);
+    node.write(&pod, "main/1.log", &[(3, "running")]);
+    node.archive.keep_run("web", "main", 0, at(10));
+    assert_eq!(node.search(&shop, ""), ["rotated", "crashed", "running"]);
+    node.delete(&pod, HOUR);
+
+    let node = Node::open(node.top, MIB);
+    node.archive.sweep(at(HOUR + 5));
+    assert_eq!(node.search(&shop, ""), ["rotated", "crashed", "running"]);
+    node.archive.sweep(at(HOUR + 11));
+    assert_eq!(node.search(&shop, ""), ["running"]);
+    node.archive.sweep(at(2 * HOUR + 1));
+    assert_eq!(node.kept_pods(), 0);
+}
+
+#[test]
+fn a_pod_that_was_deleted_while_the_node_was_off_keeps_its_logs() {
+    let node = Node::new(MIB);
+    let pod = node.start("shop", "web");
+    node.write(&pod, "main/0.log", &[(1, "last words")]);
+    let node = Node::open(node.top, MIB);
+    node.archive.sweep(at(2));
+    node.delete(&pod, 3);
+    let found = node.search(&namespace("shop", "1", 1), "labelSelector=app=web");
+    assert_eq!(found, ["last words"]);
+}
+
+#[test]
+fn without_retention_only_running_pods_are_found() {
+    let node = Node::new(MIB);
+    let [earlier, deleted, running] = ["earlier", "deleted", "running"].map(|name| {
+        let pod = node.start("shop", name);
+        node.write(&pod, "main/0.log", &[(1, name)]);
+        pod
+    });
+    node.delete(&earlier, 2);
+    let node = Node::open(node.top, 0);
+    node.archive.track(running);
+    node.delete(&deleted, 2);
+    node.archive.sweep(at(3));
+    assert_eq!(node.search(&namespace("shop", "1", 1), ""), ["running"]);
+    assert_eq!(node.kept_pods(), 1);
+}
+
+#[test]
+fn a_flood_keeps_its_last_lines_and_disk_pressure_releases_everything() {
+    let node = Node::new(MIB / 4);
+    let quiet = node.start("quiet", "quiet");
+    node.write(&quiet, "main/0.log", &[(1, "needed")]);
+    node.delete(&quiet, 2);
+    let flood = node.start("flood", "flood");
+    let lines = Vec::from_iter((0..1000).map(|n| (n, format!("{n:01000}"))));
+    node.write(&flood, "main/0.log", &lines);
+    node.delete(&flood, 1000);
+
+    let tail = node.search(&namespace("flood", "1", 1), "");
+    assert!((60..250).contains(&tail.len()), "{}", tail.len());
+    assert_eq!(tail.last(), Some(&lines[999].1));
+    assert!(node.archive.release_half());
+    assert_eq!(node.search(&namespace("quiet", "1", 1), ""), ["needed"]);
+    while node.archive.release_half() {}
+    assert_eq!(node.kept_pods(), 0);
+}
+
+#[test]
+fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
+    let node = Node::new(MIB);
+    let reconcile = |current| {
+        let pods = node.archive.pods_of("shop");
+        node.archive.reconcile(&pods, current)
+    };
+    let (old, new) = (namespace("shop", "old", 1), namespace("shop", "new", 20));
+    let bound = node.start("shop", "bound");
+    let static_pod = PodRecord {
+        revision: None,
+        ..node.start("shop", "static")
+    };
+    node.archive.track(static_pod.clone());
+    assert_eq!(reconcile(Some(&old)), []);
+    let unbound = node.start("shop", "unbound");
+    for pod in [&bound, &unbound, &static_pod] {
+        node.write(pod, "main/0.log", &[(1, &pod.name)]);
+    }
+    node.delete(&bound, 2);
+    node.delete(&unbound, 2);
+    node.archive.keep_run("static", "main", 0, at(2));
+    node.write(&static_pod, "main/1.log", &[(3, "before"), (7, "after")]);
+    assert_eq!(node.search(&old, "").len(), 5);
+
+    let new = caravel_log_search::wire::Namespace {
+        created: at(5),
+        ..new
+    };
+    assert_eq!(node.search(&new, ""), ["after"]);
+    assert_eq!(reconcile(Some(&new)), [unbound]);
+    node.archive.bind("unbound", None);
+    assert_eq!(reconcile(Some(&new)), []);
+    assert_eq!(node.kept_pods(), 1);
+    node.delete(&static_pod, 8);
+    assert_eq!(node.search(&new, ""), ["after"]);
+    reconcile(None);
+    assert_eq!(node.kept_pods(), 0);
+}
+
+#[test]
+fn the_first_format_of_kept_logs_still_opens() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/kept-logs");
+    let top = tempfile::tempdir().unwrap();
+    for pod in crate::files::entries(&fixture) {
+        let copy = top.path().join("kept").join(pod.file_name());
+        fs::create_dir_all(&copy).unwrap();
+        for file in crate::files::entries(&pod.path()) {
+            fs::copy(file.path(), copy.join(file.file_name())).unwrap();
+        }
+    }
+    // What a power cut can leave.
+    let damaged = top.path().join("kept/damaged");
+    fs::create_dir(&damaged).unwrap();
+    fs::write(damaged.join("pod.json"), "").unwrap();
+
+    let node = Node::open(top, MIB);
+    let shop = namespace("shop", "7c1d2f0a-5b7e-4c56-9a53-2f6f0c1e8d44", 9000);
+    let found = node.search(&shop, "workload=deploy/web&labelSelector=app=web");
+    assert_eq!(found, ["listening", "out of memory", "listening again"]);
+    assert_eq!(node.kept_pods(), 1);
+}

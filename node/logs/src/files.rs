@@ -1,0 +1,124 @@
+//! The names of log files, live and kept, and how one is moved or shortened.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+
+/// The suffix of a file that is being written.
+pub(crate) const PARTIAL: &str = ".part";
+
+/// One file of a container's CRI log.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LogName {
+    /// When the container last wrote to it.
+    pub written: Timestamp,
+    pub container: String,
+    pub restart: u32,
+    /// Its name below `/var/log/pods`: `3.log`, with a suffix if it was rotated.
+    original: String,
+}
+
+impl LogName {
+    fn new(container: &str, written: Timestamp, original: &str) -> Option<Self> {
+        Some(Self {
+            written,
+            container: container.to_owned(),
+            restart: original.split_once(".log")?.0.parse().ok()?,
+            original: original.to_owned(),
+        })
+    }
+
+    /// `CONTAINER.NANOSECONDS.ORIGINAL`. The time keeps the runs of a static pod apart, which may return with the same UID.
+    pub fn kept(&self) -> String {
+        let written = self.written.as_nanosecond();
+        format!("{}.{written}.{}", self.container, self.original)
+    }
+
+    pub fn parse_kept(name: &str) -> Option<Self> {
+        let (container, rest) = name.split_once('.')?;
+        let (written, original) = rest.split_once('.')?;
+        let written = Timestamp::from_nanosecond(written.parse::<i64>().ok()?.into()).ok()?;
+        Self::new(container, written, original).filter(|_| !name.ends_with(PARTIAL))
+    }
+}
+
+pub(crate) struct LiveFile {
+    pub name: LogName,
+    pub path: PathBuf,
+    pub metadata: fs::Metadata,
+}
+
+pub(crate) fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+/// The logs in a pod's directory below `/var/log/pods`, oldest first. Symbolic links are left out.
+pub(crate) fn live(directory: &Path) -> Vec<LiveFile> {
+    let file = |container: &fs::DirEntry, entry: fs::DirEntry| {
+        let metadata = entry.metadata().ok().filter(fs::Metadata::is_file)?;
+        let name = LogName::new(
+            container.file_name().to_str()?,
+            metadata.modified().ok()?.try_into().ok()?,
+            entry.file_name().to_str()?,
+        )?;
+        let path = entry.path();
+        Some(LiveFile {
+            name,
+            path,
+            metadata,
+        })
+    };
+    let mut files = Vec::new();
+    for container in entries(directory) {
+        files.extend(entries(&container.path()).filter_map(|entry| file(&container, entry)));
+    }
+    files.retain(|file| file.metadata.len() > 0);
+    files.sort_by(|one, other| one.name.cmp(&other.name));
+    files
+}
+
+/// Moves the last `max_bytes` of `from` to `to`, from the start of a line, and returns their size. `kept` becomes the modification time.
+/// If the file had to be copied, `from` is left to the caller.
+pub(crate) fn move_tail(
+    from: &Path,
+    to: &Path,
+    max_bytes: u64,
+    kept: Timestamp,
+) -> io::Result<u64> {
+    let source = File::open(from)?;
+    let size = source.metadata()?.len();
+    if size <= max_bytes && fs::rename(from, to).is_ok() {
+        source.set_modified(kept.into())?;
+        return Ok(size);
+    }
+    let mut source = BufReader::new(source);
+    if size > max_bytes {
+        source.seek(SeekFrom::Start(size - max_bytes - 1))?;
+        source.skip_until(b'\n')?;
+    }
+    replace(to, |file| {
+        let size = io::copy(&mut source, file)?;
+        file.set_modified(kept.into())?;
+        Ok(size)
+    })
+}
+
+/// Readers see the old file or the whole new one. Nothing is flushed: a power cut may lose kept logs.
+pub(crate) fn replace<T>(
+    path: &Path,
+    write: impl FnOnce(&mut File) -> io::Result<T>,
+) -> io::Result<T> {
+    let mut partial = path.as_os_str().to_owned();
+    partial.push(PARTIAL);
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let result = write(&mut options.open(&partial)?)
+        .and_then(|value| fs::rename(&partial, path).map(|()| value));
+    if result.is_err() {
+        let _ = fs::remove_file(&partial);
+    }
+    result
+}

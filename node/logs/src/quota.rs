@@ -1,0 +1,150 @@
+//! Decides which kept log is deleted next. Pure.
+//!
+//! The namespace that uses the most loses its oldest file, so one that stays within an equal share loses nothing to the others.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+
+use crate::files::LogName;
+
+/// Each file counts as at least this part of the size limit, which bounds their number.
+pub(crate) const MAX_FILES: u64 = 10_000;
+/// A pod's directory and record, and a file's last block.
+const OVERHEAD: u64 = 16 << 10;
+/// A namespace's last file is halved down to this size before it is deleted.
+const SMALLEST_TAIL: u64 = 8 << 10;
+
+/// Ordered by age.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct KeptFile {
+    pub kept: Timestamp,
+    pub name: LogName,
+    pub pod_uid: String,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Victim {
+    pub namespace: String,
+    pub file: KeptFile,
+    /// How many of its last bytes stay.
+    pub tail: Option<u64>,
+}
+
+#[derive(Default)]
+struct Share {
+    cost: u64,
+    /// With their sizes. Never empty.
+    files: BTreeMap<KeptFile, u64>,
+}
+
+pub(crate) struct Quota {
+    min_cost: u64,
+    shares: BTreeMap<String, Share>,
+}
+
+impl Quota {
+    pub fn new(max_bytes: u64) -> Self {
+        Self {
+            min_cost: max_bytes.div_ceil(MAX_FILES),
+            shares: BTreeMap::new(),
+        }
+    }
+
+    fn cost(&self, size: u64) -> u64 {
+        (size + OVERHEAD).max(self.min_cost)
+    }
+
+    pub fn used(&self) -> u64 {
+        self.shares.values().map(|share| share.cost).sum()
+    }
+
+    pub fn insert(&mut self, namespace: &str, file: KeptFile, size: u64) {
+        self.remove(namespace, &file);
+        let cost = self.cost(size);
+        let share = self.shares.entry(namespace.to_owned()).or_default();
+        share.cost += cost;
+        share.files.insert(file, size);
+    }
+
+    pub fn remove(&mut self, namespace: &str, file: &KeptFile) {
+        let size = (self.shares.get(namespace)).and_then(|share| share.files.get(file));
+        let cost = size.map_or(0, |size| self.cost(*size));
+        if let Some(share) = self.shares.get_mut(namespace) {
+            share.cost -= cost;
+            share.files.remove(file);
+            if share.files.is_empty() {
+                self.shares.remove(namespace);
+            }
+        }
+    }
+
+    /// `None` if no more than `max_bytes` are used.
+    pub fn victim(&self, max_bytes: u64) -> Option<Victim> {
+        if self.used() <= max_bytes {
+            return None;
+        }
+        let (namespace, share) = self.shares.iter().max_by_key(|(_, share)| share.cost)?;
+        let (file, size) = share.files.first_key_value()?;
+        let is_divisible = share.files.len() == 1 && *size >= 2 * SMALLEST_TAIL;
+        Some(Victim {
+            namespace: namespace.clone(),
+            file: file.clone(),
+            tail: (is_divisible && max_bytes > 0).then_some(size / 2),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{Rng as _, SeedableRng as _};
+
+    use super::*;
+
+    fn add(quota: &mut Quota, max_bytes: u64, namespace: &str, number: i64, size: u64) {
+        let file = KeptFile {
+            kept: Timestamp::from_second(number).unwrap(),
+            name: LogName::parse_kept("main.0.0.log").unwrap(),
+            pod_uid: number.to_string(),
+        };
+        quota.insert(namespace, file, size);
+        while let Some(victim) = quota.victim(max_bytes) {
+            match victim.tail {
+                Some(tail) => quota.insert(&victim.namespace, victim.file, tail),
+                None => quota.remove(&victim.namespace, &victim.file),
+            }
+        }
+    }
+
+    #[test]
+    fn a_namespace_within_its_share_loses_no_kept_log() {
+        const MAX: u64 = 8 << 20;
+        for seed in 0..20 {
+            let mut random = rand::rngs::StdRng::seed_from_u64(seed);
+            let mut quota = Quota::new(MAX);
+            for number in 0..300 {
+                let (namespace, size) = match number % 30 {
+                    // Ten of these are just under a third of the limit.
+                    0 => ("quiet", 240 << 10),
+                    _ if random.random() => ("flood", random.random_range(1..10 << 20)),
+                    _ => ("churn", 1),
+                };
+                add(&mut quota, MAX, namespace, number, size);
+                assert!(quota.used() <= MAX, "seed {seed}");
+            }
+            assert_eq!(quota.shares["quiet"].files.len(), 10, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn tiny_kept_logs_are_bounded_in_number() {
+        const MAX: u64 = 100 << 30;
+        let mut quota = Quota::new(MAX);
+        for number in 0..MAX_FILES.cast_signed() + 50 {
+            add(&mut quota, MAX, "churn", number, 1);
+        }
+        let files = &quota.shares["churn"].files;
+        assert!((MAX_FILES - 1..=MAX_FILES).contains(&(files.len() as u64)));
+        assert!(files.first_key_value().unwrap().0.kept.as_second() >= 50);
+    }
+}

@@ -1,0 +1,100 @@
+//! `pod.json`: what a search needs to know of a pod after its deletion. A stored format (ADR 68).
+
+use std::collections::BTreeMap;
+
+use caravel_log_search::Owner;
+use caravel_log_search::wire::Namespace;
+use serde::{Deserialize, Serialize};
+
+const MAX_LABEL_BYTES: usize = 4096;
+/// The quotes and separators of one label.
+const LABEL_OVERHEAD: usize = 6;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PodRecord {
+    pub namespace: String,
+    /// Absent until the node has established it.
+    pub namespace_uid: Option<String>,
+    pub name: String,
+    pub uid: String,
+    /// A `resourceVersion` at which the pod existed. A static pod has none.
+    pub revision: Option<u64>,
+    pub owner: Option<Owner>,
+    pub labels: BTreeMap<String, String>,
+}
+
+impl PodRecord {
+    /// As many of a pod's labels as a record holds, the shortest first.
+    #[must_use]
+    pub fn bounded_labels(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let size = |(key, value): &(&String, &String)| key.len() + value.len() + LABEL_OVERHEAD;
+        let mut sorted: Vec<_> = labels.iter().collect();
+        sorted.sort_by_key(size);
+        let mut total = 0;
+        let fitting = sorted.into_iter().take_while(|label| {
+            total += size(label);
+            total <= MAX_LABEL_BYTES
+        });
+        fitting
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect()
+    }
+
+    /// Whether the pod is known to be of this namespace, and not of an earlier one with its name. No clock is involved.
+    pub(crate) fn is_of(&self, namespace: &Namespace, is_live: bool) -> bool {
+        self.namespace == namespace.name
+            && match (self.revision, &self.namespace_uid) {
+                // A static pod runs on while its namespace is replaced.
+                (None, _) if is_live => true,
+                (_, Some(uid)) => *uid == namespace.uid,
+                (Some(revision), None) => revision >= namespace.revision,
+                (None, None) => false,
+            }
+    }
+
+    /// The name of its directory below `/var/log/pods`.
+    pub(crate) fn log_directory(&self) -> String {
+        format!("{}_{}_{}", self.namespace, self.name, self.uid)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::namespace;
+
+    #[test]
+    fn a_pod_is_of_one_namespace_only() {
+        let current = namespace("shop", "new", 100);
+        for (case, uid, revision, is_live, expected) in [
+            ("recorded", Some("new"), Some(5), false, true),
+            ("of the old one", Some("old"), Some(5), false, false),
+            ("on a node that was off", Some("old"), Some(5), true, false),
+            ("before a restore", Some("old"), Some(500), false, false),
+            ("just started", None, Some(101), true, true),
+            ("not established", None, Some(99), true, false),
+            ("static, running", Some("old"), None, true, true),
+            ("static, removed", Some("old"), None, false, false),
+            ("static, never saw a server", None, None, false, false),
+        ] {
+            let record = PodRecord {
+                namespace: "shop".into(),
+                namespace_uid: uid.map(str::to_owned),
+                revision,
+                ..PodRecord::default()
+            };
+            assert_eq!(record.is_of(&current, is_live), expected, "{case}");
+            assert!(!record.is_of(&namespace("other", "new", 100), is_live));
+        }
+    }
+
+    #[test]
+    fn thousands_of_labels_leave_a_small_record() {
+        let mut labels = BTreeMap::from_iter((0..5000).map(|n| (format!("a{n}"), "x".repeat(63))));
+        labels.insert("app".into(), "web".into());
+        let kept = PodRecord::bounded_labels(&labels);
+        assert!(kept.contains_key("app"));
+        assert!(serde_json::to_vec(&kept).unwrap().len() <= MAX_LABEL_BYTES + 1);
+    }
+}

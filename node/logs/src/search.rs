@@ -1,0 +1,173 @@
+//! One search over a namespace's logs on this node, in steps that the caller schedules.
+//!
+//! All files are read backwards together, the newest unread part first. A search that stops early is therefore complete from some
+//! time on, and says from which.
+
+mod cursor;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use caravel_api::Selector;
+use caravel_log_search::wire::{Request, Summary};
+use caravel_log_search::{Limit, Line, MAX_LINES, Matcher, Newest, Query, Stream, Truncated};
+use jiff::Timestamp;
+
+use crate::archive::{Archive, Source};
+use crate::files::{self, LogName};
+use cursor::Cursor;
+
+pub struct Search {
+    matcher: Matcher,
+    until: Timestamp,
+    max_scanned_bytes: u64,
+    sources: Vec<Source>,
+    /// By the time that no unread line exceeds, and a number. With the index of the source.
+    cursors: BTreeMap<(Timestamp, usize), (Cursor, usize)>,
+    newest: Newest,
+    scanned_bytes: u64,
+}
+
+impl Search {
+    /// Lists the files. The error says what is wrong with the query.
+    pub fn new(
+        archive: &Archive,
+        request: &Request,
+        max_scanned_bytes: u64,
+    ) -> Result<Self, String> {
+        let query = &request.query;
+        let selector = Selector::parse(&query.label_selector).map_err(|error| error.0)?;
+        let mut sources = archive.sources(&request.namespace);
+        sources.retain(|source| selects(query, &selector, source));
+        let mut cursors = BTreeMap::new();
+        for (index, source) in sources.iter().enumerate() {
+            // A static pod can be older than its namespace.
+            let since = match source.record.revision {
+                Some(_) => query.since,
+                None => query.since.max(request.namespace.created),
+            };
+            for mut cursor in open(source, query.container.as_deref()) {
+                cursor.restrict(since, query.until);
+                if let Some(bound) = cursor.bound() {
+                    cursors.insert((bound, cursors.len()), (cursor, index));
+                }
+            }
+        }
+        Ok(Self {
+            matcher: query.pattern.compile()?,
+            until: query.until,
+            max_scanned_bytes,
+            sources,
+            cursors,
+            newest: Newest::new(query.lines.min(MAX_LINES)),
+            scanned_bytes: 0,
+        })
+    }
+
+    /// The time of the newest line that is unread and could be a result.
+    fn pending(&self) -> Option<Timestamp> {
+        let ((bound, _), _) = self.cursors.last_key_value()?;
+        self.newest.wants(*bound).then_some(*bound)
+    }
+
+    fn is_over_budget(&self) -> bool {
+        self.scanned_bytes >= self.max_scanned_bytes
+    }
+
+    /// Searches until `should_pause`, which is asked after each line. False if there is nothing more to do.
+    pub fn advance(&mut self, should_pause: &mut dyn FnMut() -> bool) -> bool {
+        while self.pending().is_some()
+            && !self.is_over_budget()
+            && let Some(((_, number), (mut cursor, index))) = self.cursors.pop_last()
+        {
+            let source = &self.sources[index];
+            let name = cursor.name.clone();
+            self.scanned_bytes += cursor.read_block(&mut |line, since| {
+                if self.matcher.matches(line.content)
+                    && let Ok(time) = line.timestamp.parse()
+                    && (since..=self.until).contains(&time)
+                    && self.newest.wants(time)
+                {
+                    self.newest.push(result(source, &name, time, line));
+                }
+                !should_pause()
+            });
+            if let Some(bound) = cursor.bound() {
+                self.cursors.insert((bound, number), (cursor, index));
+            }
+            if should_pause() {
+                break;
+            }
+        }
+        self.pending().is_some() && !self.is_over_budget()
+    }
+
+    /// The matches so far, oldest first. An unfinished search counts as out of time.
+    #[must_use]
+    pub fn finish(self) -> (Vec<Line>, Summary) {
+        let limit = if self.is_over_budget() {
+            Limit::ScannedBytes
+        } else {
+            Limit::Time
+        };
+        let unread = self.pending().map(|until| Truncated { limit, until });
+        let (lines, dropped) = self.newest.finish();
+        let summary = Summary {
+            truncated: Truncated::later(dropped, unread),
+            scanned_bytes: self.scanned_bytes,
+        };
+        (lines, summary)
+    }
+}
+
+fn selects(query: &Query, selector: &Selector, Source { record, .. }: &Source) -> bool {
+    let is_owned = |workload: &caravel_log_search::Workload| {
+        (record.owner.as_ref()).is_some_and(|owner| workload.owns(owner, &record.labels))
+    };
+    query.pod.as_ref().is_none_or(|name| *name == record.name)
+        && query.workload.as_ref().is_none_or(is_owned)
+        && selector.matches(&record.labels)
+}
+
+/// A file that is being moved is listed once: live files come first, and a kept one with the same name replaces it.
+fn open(source: &Source, container: Option<&str>) -> impl Iterator<Item = Cursor> {
+    let mut cursors = BTreeMap::new();
+    for file in files::live(&source.live_directory) {
+        let kept = source.kept_directory.join(file.name.kept());
+        let cursor = Cursor::new(file.name.clone(), file.path, kept, &file.metadata);
+        cursors.insert(file.name, cursor);
+    }
+    for entry in files::entries(&source.kept_directory) {
+        if let Some(name) = entry.file_name().to_str().and_then(LogName::parse_kept)
+            && let Ok(metadata) = entry.metadata()
+        {
+            let cursor = Cursor::new(name.clone(), entry.path(), entry.path(), &metadata);
+            cursors.insert(name, cursor);
+        }
+    }
+    let cursors = cursors.into_values();
+    cursors.filter(move |cursor| container.is_none_or(|name| name == cursor.name.container))
+}
+
+fn result(
+    source: &Source,
+    name: &LogName,
+    time: Timestamp,
+    line: &caravel_runtime::logs::line::Line<'_>,
+) -> Line {
+    Line {
+        time,
+        node: String::new(),
+        pod: source.record.name.clone(),
+        pod_deleted: !source.is_live,
+        container: name.container.clone(),
+        restart: name.restart,
+        stream: if line.stderr {
+            Stream::Stderr
+        } else {
+            Stream::Stdout
+        },
+        text: String::from_utf8_lossy(line.content).into_owned(),
+    }
+}

@@ -1,0 +1,141 @@
+//! Reads one CRI log file backwards, a block at a time. It holds no descriptor in between, so a search can cover thousands of files.
+//!
+//! The times in a file are taken to rise. After the node's clock was set back, a time range can miss lines.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{DirEntryExt as _, FileExt as _, MetadataExt as _};
+use std::path::PathBuf;
+
+use caravel_runtime::logs::line::{self, Line};
+use jiff::{SignedDuration, Timestamp};
+
+use crate::files::{self, LogName};
+
+/// Several times the longest line that a shim writes.
+const BLOCK: u64 = 64 << 10;
+/// Modification times come from a coarser clock than the times of lines.
+const SLACK: SignedDuration = SignedDuration::from_secs(1);
+
+pub(super) struct Cursor {
+    pub name: LogName,
+    path: PathBuf,
+    /// Where the file goes if it is kept during the search.
+    kept_path: PathBuf,
+    inode: u64,
+    size: u64,
+    /// The bytes before this offset are unread.
+    end: u64,
+    since: Timestamp,
+    /// No unread line that is wanted is newer.
+    bound: Timestamp,
+    /// The file may end with lines after `bound`.
+    must_seek: bool,
+}
+
+impl Cursor {
+    pub fn new(name: LogName, path: PathBuf, kept_path: PathBuf, metadata: &fs::Metadata) -> Self {
+        Self {
+            bound: name.written.checked_add(SLACK).unwrap_or(Timestamp::MAX),
+            name,
+            path,
+            kept_path,
+            inode: metadata.ino(),
+            size: metadata.len(),
+            end: metadata.len(),
+            since: Timestamp::MIN,
+            must_seek: false,
+        }
+    }
+
+    pub fn restrict(&mut self, since: Timestamp, until: Timestamp) {
+        self.since = since;
+        self.must_seek = until < self.bound;
+        self.bound = self.bound.min(until);
+    }
+
+    /// `None` when the time range has been read.
+    pub fn bound(&self) -> Option<Timestamp> {
+        (self.end > 0 && self.bound >= self.since).then_some(self.bound)
+    }
+
+    /// Follows a file that was rotated or kept since it was listed.
+    fn open(&self) -> Option<File> {
+        let open = |path: &PathBuf, is_same: &dyn Fn(fs::Metadata) -> bool| {
+            let file = File::open(path).ok()?;
+            file.metadata().is_ok_and(is_same).then_some(file)
+        };
+        let by_inode = |path: &PathBuf| open(path, &|it| it.ino() == self.inode);
+        let rotated = || {
+            let mut siblings = files::entries(self.path.parent()?);
+            by_inode(&siblings.find(|entry| entry.ino() == self.inode)?.path())
+        };
+        by_inode(&self.path)
+            .or_else(|| open(&self.kept_path, &|it| it.len() == self.size))
+            .or_else(rotated)
+    }
+
+    /// Passes lines to `visit`, newest first and with the start of the time range, until it returns false or the block ends.
+    /// Returns how many bytes that took. A file that is deleted meanwhile just ends.
+    pub fn read_block(&mut self, visit: &mut dyn FnMut(&Line<'_>, Timestamp) -> bool) -> u64 {
+        let block = self.open().and_then(|file| {
+            if std::mem::take(&mut self.must_seek) {
+                self.seek(&file);
+            }
+            read(&file, self.end.saturating_sub(BLOCK), self.end)
+        });
+        let Some(block) = block else {
+            self.end = 0;
+            return 0;
+        };
+        let end = self.end;
+        let start = end - block.len() as u64;
+        // What follows the last newline is still being written. What precedes the first belongs to the next block.
+        let mut lines = block.rsplit(|byte| *byte == b'\n').peekable();
+        let mut position = end - lines.next().map_or(0, <[u8]>::len) as u64;
+        let mut oldest = None;
+        while let Some(raw) = lines.next() {
+            if start > 0 && lines.peek().is_none() {
+                break;
+            }
+            position -= raw.len() as u64 + 1;
+            if let Some(line) = line::parse(raw) {
+                oldest = Some(line.timestamp);
+                if !visit(&line, self.since) {
+                    break;
+                }
+            }
+        }
+        // A block without a whole line is not a shim's.
+        self.end = if position < end { position } else { start };
+        if let Some(time) = oldest.and_then(|text| text.parse().ok()) {
+            self.bound = self.bound.min(time);
+        }
+        end - self.end
+    }
+
+    /// Bisects to within a block of the last line that is not after `bound`.
+    fn seek(&mut self, file: &File) {
+        let mut low = 0;
+        while self.end - low > BLOCK {
+            let middle = low + (self.end - low) / 2;
+            match first_line(file, middle, self.end) {
+                Some((offset, time)) if time > self.bound => self.end = offset,
+                _ => low = middle,
+            }
+        }
+    }
+}
+
+fn read(file: &File, start: u64, end: u64) -> Option<Vec<u8>> {
+    let mut block = vec![0; usize::try_from(end - start).ok()?];
+    file.read_exact_at(&mut block, start).ok()?;
+    Some(block)
+}
+
+/// The offset and the time of the first line that starts after `start`.
+fn first_line(file: &File, start: u64, end: u64) -> Option<(u64, Timestamp)> {
+    let block = read(file, start, end.min(start + BLOCK / 2))?;
+    let mut lines = block.split(|byte| *byte == b'\n');
+    let offset = start + lines.next()?.len() as u64 + 1;
+    Some((offset, line::parse(lines.next()?)?.timestamp.parse().ok()?))
+}

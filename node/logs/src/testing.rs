@@ -1,0 +1,114 @@
+//! A node's two directories, for tests.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use caravel_log_search::wire::{Namespace, Request, Summary};
+use caravel_log_search::{ALL_PODS, Query};
+use jiff::Timestamp;
+
+use crate::{Archive, PodRecord, Retention, Search};
+
+pub(crate) const HOUR: i64 = 3600;
+
+pub(crate) fn at(second: i64) -> Timestamp {
+    Timestamp::from_second(second).unwrap()
+}
+
+pub(crate) fn namespace(name: &str, uid: &str, revision: u64) -> Namespace {
+    Namespace {
+        name: name.into(),
+        uid: uid.into(),
+        revision,
+        created: at(0),
+    }
+}
+
+/// `parameters` as in a URL, without escapes.
+pub(crate) fn request(namespace: &Namespace, parameters: &str) -> Request {
+    let get = |name: &str| {
+        let mut pairs = parameters.split('&').filter_map(|it| it.split_once('='));
+        pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
+    };
+    Request {
+        namespace: namespace.clone(),
+        query: Query::parse(get("pod").unwrap_or(ALL_PODS), &get, at(0)).unwrap(),
+    }
+}
+
+pub(crate) struct Node {
+    pub top: tempfile::TempDir,
+    pub archive: Archive,
+}
+
+impl Node {
+    pub fn new(max_bytes: u64) -> Self {
+        Self::open(tempfile::tempdir().unwrap(), max_bytes)
+    }
+
+    pub fn open(top: tempfile::TempDir, max_bytes: u64) -> Self {
+        let max_age = Duration::from_secs(HOUR.cast_unsigned());
+        let retention = Retention { max_bytes, max_age };
+        let archive = Archive::open(top.path().join("kept"), top.path().join("pods"), retention);
+        Self { top, archive }
+    }
+
+    /// Its UID is its name, and it was seen at revision 10.
+    pub fn start(&self, namespace: &str, name: &str) -> PodRecord {
+        let record = PodRecord {
+            namespace: namespace.into(),
+            name: name.into(),
+            uid: name.into(),
+            revision: Some(10),
+            labels: [("app".into(), name.into())].into(),
+            ..PodRecord::default()
+        };
+        self.archive.track(record.clone());
+        record
+    }
+
+    pub fn directory(&self, pod: &PodRecord) -> PathBuf {
+        self.top.path().join("pods").join(pod.log_directory())
+    }
+
+    /// `file` is as `main/0.log`. Each line has its second.
+    pub fn write(&self, pod: &PodRecord, file: &str, lines: &[(i64, impl AsRef<str>)]) {
+        let path = self.directory(pod).join(file);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        let line = |(second, text): &(i64, _)| {
+            format!(
+                "{:.9} stdout F {}\n",
+                at(*second),
+                AsRef::<str>::as_ref(text)
+            )
+        };
+        let mut file = File::create(path).unwrap();
+        let text: String = lines.iter().map(line).collect();
+        file.write_all(text.as_bytes()).unwrap();
+        file.set_modified(at(lines.last().unwrap().0).into())
+            .unwrap();
+    }
+
+    pub fn delete(&self, pod: &PodRecord, second: i64) {
+        self.archive.keep_pod(&pod.uid, at(second));
+        let _ = fs::remove_dir_all(self.directory(pod));
+        self.archive.untrack(&pod.uid);
+    }
+
+    pub fn search(&self, namespace: &Namespace, parameters: &str) -> Vec<String> {
+        let search = Search::new(&self.archive, &request(namespace, parameters), u64::MAX);
+        complete(search.unwrap()).0
+    }
+
+    pub fn kept_pods(&self) -> usize {
+        crate::files::entries(&self.top.path().join("kept")).count()
+    }
+}
+
+pub(crate) fn complete(mut search: Search) -> (Vec<String>, Summary) {
+    while search.advance(&mut || false) {}
+    let (lines, summary) = search.finish();
+    (lines.into_iter().map(|line| line.text).collect(), summary)
+}

@@ -1,0 +1,14 @@
+//! Log search as clients, servers and nodes share it: the query, its limits, and the results (ADR 68). Pure.
+
+mod newest;
+mod pattern;
+mod query;
+mod results;
+pub mod wire;
+mod workload;
+
+pub use newest::Newest;
+pub use pattern::{Matcher, Pattern};
+pub use query::{ALL_PODS, BadQuery, DEFAULT_LINES, MAX_LINES, Query};
+pub use results::{FailedNode, Limit, Line, MAX_BYTES, Results, Stream, Truncated};
+pub use workload::{Owner, Workload};

@@ -1,0 +1,114 @@
+//! Keeps the newest lines of any number of logs, within a count and [`MAX_BYTES`].
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+
+use crate::results::{Limit, Line, MAX_BYTES, Truncated};
+
+pub struct Newest {
+    max_lines: usize,
+    /// With their sizes. Logs are read backwards, so of two lines with one time, the later push is the older line.
+    lines: BTreeMap<(Timestamp, Reverse<u64>), (Line, usize)>,
+    pushes: u64,
+    bytes: usize,
+    truncated: Option<Truncated>,
+}
+
+impl Newest {
+    #[must_use]
+    pub fn new(max_lines: usize) -> Self {
+        Self {
+            max_lines,
+            lines: BTreeMap::new(),
+            pushes: 0,
+            bytes: 0,
+            truncated: None,
+        }
+    }
+
+    /// False once a line of this time or a later one was dropped.
+    #[must_use]
+    pub fn wants(&self, time: Timestamp) -> bool {
+        self.truncated.is_none_or(|dropped| time > dropped.until)
+    }
+
+    pub fn push(&mut self, line: Line) {
+        if !self.wants(line.time) {
+            return;
+        }
+        let size = line.size();
+        self.pushes += 1;
+        self.bytes += size;
+        self.lines
+            .insert((line.time, Reverse(self.pushes)), (line, size));
+        while let Some(limit) = self.exceeded()
+            && let Some(((until, _), (_, size))) = self.lines.pop_first()
+        {
+            self.bytes -= size;
+            self.truncated = Some(Truncated { limit, until });
+        }
+    }
+
+    fn exceeded(&self) -> Option<Limit> {
+        if self.lines.len() > self.max_lines {
+            Some(Limit::Lines)
+        } else {
+            (self.bytes > MAX_BYTES).then_some(Limit::ResponseSize)
+        }
+    }
+
+    /// Oldest first.
+    #[must_use]
+    pub fn finish(self) -> (Vec<Line>, Option<Truncated>) {
+        let lines = self.lines.into_values().map(|(line, _)| line);
+        (lines.collect(), self.truncated)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::results::Stream;
+
+    fn line(second: i64, text: &str) -> Line {
+        Line {
+            time: Timestamp::from_second(second).unwrap(),
+            node: "n".repeat(63),
+            pod: "web".into(),
+            pod_deleted: false,
+            container: "main".into(),
+            restart: u32::MAX,
+            stream: Stream::Stdout,
+            text: text.into(),
+        }
+    }
+
+    #[test]
+    fn the_newest_stay_in_the_order_of_their_log() {
+        let mut newest = Newest::new(3);
+        for (second, text) in [(5, "d"), (5, "c"), (1, "old"), (3, "b"), (2, "a")] {
+            newest.push(line(second, text));
+        }
+        let (lines, truncated) = newest.finish();
+        let texts: Vec<&str> = lines.iter().map(|it| it.text.as_str()).collect();
+        assert_eq!(texts, ["b", "c", "d"]);
+        let truncated = truncated.unwrap();
+        assert_eq!(
+            (truncated.limit, truncated.until.as_second()),
+            (Limit::Lines, 2)
+        );
+    }
+
+    #[test]
+    fn escape_codes_count_with_their_size_in_json() {
+        let mut newest = Newest::new(1000);
+        for second in 0..60 {
+            newest.push(line(second, &"\u{1b}".repeat(16 << 10)));
+        }
+        let (lines, truncated) = newest.finish();
+        assert_eq!(truncated.unwrap().limit, Limit::ResponseSize);
+        assert!(serde_json::to_vec(&lines).unwrap().len() <= MAX_BYTES);
+    }
+}

@@ -1,0 +1,115 @@
+//! The text or regular expression of a search. Matching never backtracks, and the size of the compiled form bounds its cost per byte.
+
+use regex::bytes::{Regex, RegexBuilder};
+use serde::{Deserialize, Serialize};
+
+const MAX_LENGTH: usize = 1024;
+const MAX_COMPILED: usize = 256 << 10;
+/// Each takes up to 13 ms to compile, and leaves no trace in the compiled size.
+const MAX_FOLDED_CLASSES: usize = 16;
+
+/// The empty pattern matches every line.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Pattern {
+    pub text: String,
+    pub is_regex: bool,
+    pub ignore_case: bool,
+}
+
+pub struct Matcher(Regex);
+
+impl Pattern {
+    /// Can take a fraction of a second: not for an async worker.
+    pub fn compile(&self) -> Result<Matcher, String> {
+        if self.text.len() > MAX_LENGTH {
+            return Err(format!("must be no more than {MAX_LENGTH} bytes"));
+        }
+        let source = if self.is_regex {
+            self.text.clone()
+        } else {
+            regex::escape(&self.text)
+        };
+        let flags = if self.ignore_case { "(?i)" } else { "" };
+        let folded = caravel_cel::folded_classes(&format!("{flags}{source}"), &[r"\w", "[^"]);
+        if self.is_regex && folded > MAX_FOLDED_CLASSES {
+            return Err(format!(
+                "is too complex: it ignores case in more than {MAX_FOLDED_CLASSES} Unicode classes"
+            ));
+        }
+        let build = |unicode: bool| {
+            RegexBuilder::new(&source)
+                .unicode(unicode)
+                .case_insensitive(self.ignore_case)
+                .size_limit(MAX_COMPILED)
+                .build()
+        };
+        match build(true) {
+            Ok(regex) => Ok(Matcher(regex)),
+            // One Unicode `\w` takes a fifth of the limit, so `\w{32}` gets the ASCII classes that it has in Go.
+            Err(regex::Error::CompiledTooBig(_)) => build(false)
+                .map(Matcher)
+                .map_err(|_| "is too complex: use fewer or shorter repetitions".to_owned()),
+            Err(error) => {
+                // The lines before the last repeat the pattern.
+                let message = error.to_string();
+                let cause = message.lines().last().unwrap_or_default();
+                let cause = cause.trim_start_matches("error: ");
+                Err(format!("is not a regular expression: {cause}"))
+            }
+        }
+    }
+}
+
+impl Matcher {
+    #[must_use]
+    pub fn matches(&self, line: &[u8]) -> bool {
+        self.0.is_match(line)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn compile(text: &str, is_regex: bool, ignore_case: bool) -> Result<Matcher, String> {
+        let text = text.to_owned();
+        Pattern {
+            text,
+            is_regex,
+            ignore_case,
+        }
+        .compile()
+    }
+
+    #[test]
+    fn text_and_regular_expressions() {
+        let hash = "a1".repeat(16);
+        for (pattern, is_regex, ignore_case, line, expected) in [
+            ("", false, false, &b"\xff"[..], true),
+            ("a.c", false, false, b"abc", false),
+            ("a.c", true, false, b"\xff abc", true),
+            ("\u{c9}RROR", false, true, "an \u{e9}rror".as_bytes(), true),
+            ("ERROR", false, false, b"error", false),
+            (r"^\w{32}$", true, false, hash.as_bytes(), true),
+        ] {
+            let matcher = compile(pattern, is_regex, ignore_case).unwrap();
+            assert_eq!(matcher.matches(line), expected, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn long_and_costly_patterns_are_refused() {
+        for (pattern, expected) in [
+            ("a".repeat(1025).as_str(), "no more than 1024 bytes"),
+            ("((a?){100}){100}", "too complex"),
+            (r"\pL{500}", "too complex"),
+            (&format!("(?i){}", r"[\Wa]".repeat(17)), "ignores case"),
+            ("(a", "is not a regular expression: unclosed group"),
+            (r"(a)\1", "backreferences are not supported"),
+        ] {
+            let error = compile(pattern, true, false).err().unwrap();
+            assert!(error.contains(expected), "{pattern}: {error}");
+        }
+    }
+}

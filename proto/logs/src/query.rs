@@ -1,0 +1,171 @@
+//! What to search for, from the parameters of `pods/log?report=search`.
+
+use caravel_api::Selector;
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::pattern::Pattern;
+use crate::workload::Workload;
+
+/// In place of a pod's name in the path. No pod can have it.
+pub const ALL_PODS: &str = "-";
+pub const DEFAULT_LINES: usize = 1000;
+pub const MAX_LINES: usize = 10_000;
+const MAX_PARAMETER: usize = 4096;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{parameter} {problem}")]
+pub struct BadQuery {
+    pub parameter: &'static str,
+    pub problem: String,
+}
+
+/// A line must meet all conditions. Both ends of the time range are included.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Query {
+    pub pod: Option<String>,
+    pub workload: Option<Workload>,
+    pub label_selector: String,
+    pub container: Option<String>,
+    pub since: Timestamp,
+    pub until: Timestamp,
+    pub pattern: Pattern,
+    /// How many of the newest matches are wanted.
+    pub lines: usize,
+}
+
+impl Query {
+    /// `get` returns a parameter unless it is empty. Compiles the pattern, so it is not for an async worker.
+    pub fn parse<'a>(
+        pod: &str,
+        get: &dyn Fn(&str) -> Option<&'a str>,
+        now: Timestamp,
+    ) -> Result<Self, BadQuery> {
+        for [one, other] in [["sinceTime", "sinceSeconds"], ["text", "regex"]] {
+            if get(one).is_some() && get(other).is_some() {
+                return Err(bad(one, format!("cannot be combined with {other}")));
+            }
+        }
+        let pattern = Pattern {
+            text: get("regex").or(get("text")).unwrap_or_default().to_owned(),
+            is_regex: get("regex").is_some(),
+            ignore_case: read(get, "ignoreCase", boolean)?.unwrap_or(false),
+        };
+        let parameter = if pattern.is_regex { "regex" } else { "text" };
+        pattern
+            .compile()
+            .map_err(|problem| bad(parameter, problem))?;
+        let ago = |text: &str| {
+            let seconds = text.parse().ok().filter(|seconds| *seconds > 0);
+            let back = SignedDuration::from_secs(seconds.ok_or("must be a number above 0")?);
+            Ok(now.checked_sub(back).unwrap_or(Timestamp::MIN))
+        };
+        let since = read(get, "sinceTime", time)?.or(read(get, "sinceSeconds", ago)?);
+        let query = Self {
+            pod: (pod != ALL_PODS).then(|| pod.to_owned()),
+            workload: read(get, "workload", str::parse)?,
+            label_selector: read(get, "labelSelector", selector)?.unwrap_or_default(),
+            container: read(get, "container", |name| Ok(name.to_owned()))?,
+            since: since.unwrap_or(Timestamp::MIN),
+            until: read(get, "untilTime", time)?.unwrap_or(Timestamp::MAX),
+            pattern,
+            lines: read(get, "tailLines", lines)?.unwrap_or(DEFAULT_LINES),
+        };
+        if pod.len() > 253 {
+            return Err(bad("the pod's name", "must be no more than 253 bytes"));
+        }
+        if query.until < query.since {
+            return Err(bad("the time range", "ends before it starts"));
+        }
+        Ok(query)
+    }
+}
+
+fn bad(parameter: &'static str, problem: impl Into<String>) -> BadQuery {
+    let problem = problem.into();
+    BadQuery { parameter, problem }
+}
+
+fn read<'a, T>(
+    get: &dyn Fn(&str) -> Option<&'a str>,
+    parameter: &'static str,
+    parse: impl FnOnce(&str) -> Result<T, String>,
+) -> Result<Option<T>, BadQuery> {
+    let parsed = get(parameter).map(|text| {
+        if text.len() > MAX_PARAMETER {
+            return Err(format!("must be no more than {MAX_PARAMETER} bytes"));
+        }
+        parse(text)
+    });
+    parsed
+        .transpose()
+        .map_err(|problem| bad(parameter, problem))
+}
+
+fn boolean(text: &str) -> Result<bool, String> {
+    text.parse().or(Err("must be true or false".to_owned()))
+}
+
+fn time(text: &str) -> Result<Timestamp, String> {
+    text.parse()
+        .or(Err("must be a time such as 2026-01-02T15:04:05Z".to_owned()))
+}
+
+fn selector(text: &str) -> Result<String, String> {
+    Selector::parse(text).map_err(|error| format!("is not valid: {error}"))?;
+    Ok(text.to_owned())
+}
+
+fn lines(text: &str) -> Result<usize, String> {
+    let count = text.parse().ok();
+    count
+        .filter(|count| (1..=MAX_LINES).contains(count))
+        .ok_or_else(|| format!("must be between 1 and {MAX_LINES}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(parameters: &str) -> Result<Query, BadQuery> {
+        let get = |name: &str| {
+            let mut pairs = parameters.split('&').filter_map(|it| it.split_once('='));
+            pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
+        };
+        Query::parse(ALL_PODS, &get, "2026-01-01T00:01:00Z".parse().unwrap())
+    }
+
+    #[test]
+    fn a_query_reaches_the_node_unchanged() {
+        let query = parse("sinceSeconds=60&regex=a+&workload=cj/x&labelSelector=a!=b").unwrap();
+        assert_eq!(query.since.to_string(), "2026-01-01T00:00:00Z");
+        assert_eq!((&query.pod, query.lines), (&None, DEFAULT_LINES));
+        for query in [query, parse("").unwrap()] {
+            let json = serde_json::to_string(&query).unwrap();
+            assert_eq!(serde_json::from_str::<Query>(&json).unwrap(), query);
+        }
+    }
+
+    #[test]
+    fn bad_parameters_are_named() {
+        for (parameters, expected) in [
+            ("tailLines=0", "tailLines must be between 1 and 10000"),
+            ("tailLines=10001", "tailLines must be between"),
+            ("sinceSeconds=-1", "sinceSeconds must be a number above 0"),
+            ("untilTime=yesterday", "untilTime must be a time"),
+            ("text=a&regex=b", "text cannot be combined with regex"),
+            ("regex=(", "regex is not a regular expression"),
+            ("labelSelector=a b c", "labelSelector is not valid"),
+            ("workload=web", "workload must be KIND/NAME"),
+            ("ignoreCase=maybe", "ignoreCase must be true or false"),
+            (
+                "sinceSeconds=1&untilTime=2020-01-01T00:00:00Z",
+                "the time range ends before it starts",
+            ),
+        ] {
+            let error = parse(parameters).unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{parameters}: {error}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The response to a search, as clients get it.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// The most that the lines of one response take as JSON.
+pub const MAX_BYTES: usize = 4 << 20;
+/// The JSON of a line without its strings, and a node's name, which the server adds.
+const LINE_OVERHEAD: usize = 224;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Results {
+    /// Oldest first.
+    pub lines: Vec<Line>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub truncated: Option<Truncated>,
+    /// Their lines are missing.
+    pub failed_nodes: Vec<FailedNode>,
+    pub scanned_bytes: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Line {
+    pub time: Timestamp,
+    /// Set by the server, whatever a node sends.
+    pub node: String,
+    pub pod: String,
+    pub pod_deleted: bool,
+    pub container: String,
+    /// The container's restart count when it wrote the line.
+    pub restart: u32,
+    pub stream: Stream,
+    /// As written, with U+FFFD for what is not UTF-8. It can hold escape codes.
+    pub text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Stream {
+    Stdout,
+    Stderr,
+}
+
+/// Matches after `until` are complete. A search that ends at `until` finds the older ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Truncated {
+    pub limit: Limit,
+    pub until: Timestamp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Limit {
+    /// More lines match than were asked for.
+    Lines,
+    /// [`MAX_BYTES`].
+    ResponseSize,
+    /// A node ran out of time.
+    Time,
+    /// A node has read as much as one search may.
+    ScannedBytes,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedNode {
+    pub node: String,
+    pub reason: String,
+}
+
+impl Line {
+    /// What the line counts towards [`MAX_BYTES`].
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let escaped = |byte: u8| match byte {
+            ..0x20 => 6,
+            b'"' | b'\\' => 2,
+            _ => 1,
+        };
+        let strings = [&self.pod, &self.container, &self.text];
+        let bytes = strings.into_iter().flat_map(|text| text.bytes());
+        LINE_OVERHEAD + bytes.map(escaped).sum::<usize>()
+    }
+}
+
+impl Truncated {
+    /// The one that leaves less of the time range complete.
+    #[must_use]
+    pub fn later(one: Option<Self>, other: Option<Self>) -> Option<Self> {
+        one.into_iter().chain(other).max_by_key(|it| it.until)
+    }
+}
