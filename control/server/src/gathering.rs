@@ -57,6 +57,11 @@ impl Gathering {
         self.timelines.clone()
     }
 
+    /// What evaluates queries of custom metrics.
+    pub(crate) fn adapter(&self) -> Arc<Adapter> {
+        self.adapter.clone()
+    }
+
     /// Where the autoscaler learns of changes of load.
     pub(crate) fn signals(&self) -> Arc<Signals> {
         self.signals.clone()

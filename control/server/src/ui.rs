@@ -1,15 +1,19 @@
-//! Connects the web UI's reports to the parts that know them: the scheduler, the autoscaler and the program's `doctor`.
+//! Connects the web UI's reports to the parts that know them: the store, the scheduler, metrics and the program's `doctor`.
 
+mod certificates;
 mod spawn;
+mod traffic;
 
 use crate::config::ServerConfig;
+use crate::gathering::Gathering;
+use caravel_adapter::Adapter;
 use caravel_api::{ApiError, ObjectName};
 use caravel_apiserver::ui::{Report, Ui};
 use caravel_controllers::autoscaling::Timelines;
 use caravel_store::Store;
 use futures::FutureExt as _;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,20 +30,25 @@ struct Reports {
     store: Store,
     config: ServerConfig,
     timelines: Arc<Timelines>,
+    adapter: Arc<Adapter>,
     servers: Cached,
     doctor: Cached,
     /// An explanation reads all pods and nodes: one at a time.
     explaining: Arc<Mutex<()>>,
+    /// Likewise for the certificates of all TLS Secrets.
+    parsing: Arc<Mutex<()>>,
 }
 
-pub(crate) fn new(config: &ServerConfig, store: Store, timelines: Arc<Timelines>) -> Ui {
+pub(crate) fn new(config: &ServerConfig, store: Store, gathering: &Gathering) -> Ui {
     let reports = Arc::new(Reports {
         store,
         config: config.clone(),
-        timelines,
+        timelines: gathering.timelines(),
+        adapter: gathering.adapter(),
         servers: Cached::default(),
         doctor: Cached::default(),
         explaining: Arc::default(),
+        parsing: Arc::default(),
     });
     Ui {
         files: config.ui.files,
@@ -57,6 +66,8 @@ impl Reports {
             Report::Doctor => self.check(ui.doctor, &self.doctor, DOCTOR_TTL).await,
             Report::Scheduling(name) => self.scheduling(&name).await,
             Report::Autoscaler(name) => self.autoscaler(&name),
+            Report::Certificates(namespace) => self.certificates(namespace).await,
+            Report::Traffic(namespace) => self.traffic(&namespace).await,
         }
     }
 
@@ -87,6 +98,27 @@ impl Reports {
         });
         let report = report.await.map_err(ApiError::internal)?;
         serde_json::to_value(report.map_err(ApiError::internal)?).map_err(ApiError::internal)
+    }
+
+    async fn certificates(&self, namespace: Option<String>) -> Result<Value, ApiError> {
+        let turn = self.parsing.clone().lock_owned().await;
+        let snapshot = self.store.snapshot();
+        let report = spawn::blocking(move || {
+            let _turn = turn;
+            certificates::report(&snapshot, namespace.as_deref())
+        });
+        let certificates = report.await.map_err(ApiError::internal)?;
+        Ok(serde_json::json!({ "certificates": certificates }))
+    }
+
+    async fn traffic(&self, namespace: &str) -> Result<Value, ApiError> {
+        let name = ObjectName::cluster(namespace);
+        let found = self.store.snapshot().get::<Namespace>(&name);
+        if found.map_err(ApiError::internal)?.is_none() {
+            return Err(ApiError::not_found_in("", "namespaces", namespace));
+        }
+        let rates = traffic::report(&self.adapter, namespace).await?;
+        Ok(serde_json::json!({ "rates": rates }))
     }
 
     fn autoscaler(&self, name: &ObjectName) -> Result<Value, ApiError> {

@@ -1,5 +1,5 @@
 //! Reports for the web UI and other tools (docs/operate/ui.md). A report on an object is `?report=NAME` on that object, so that whoever may
-//! get the object may read it.
+//! get the object may read it. Likewise, a report on a collection needs the right to list it.
 
 use crate::aggregation::computed::forward;
 use crate::connection::body::Body;
@@ -12,24 +12,32 @@ use caravel_api::{ApiError, ObjectName, ResourceType};
 use caravel_auth::Attributes;
 use http::{Response, StatusCode, Uri};
 
-/// The report that a `get` asks for. Other values of the parameter are ignored, like any unknown parameter.
+/// The report that a `get` or `list` asks for. Other values of the parameter are ignored, like any unknown parameter.
 pub(crate) fn requested(context: &RequestContext, resource_type: &ResourceType) -> Option<Report> {
-    let report = match (
+    let info = &context.info;
+    let object = || ObjectName::new(&*info.namespace, &*info.name);
+    let namespace = || (!info.namespace.is_empty()).then(|| info.namespace.clone());
+    // A list with the field selector `metadata.name` was authorized for that name only.
+    if info.verb == "list" && !info.name.is_empty() {
+        return None;
+    }
+    match (
         context.query.text("report")?,
+        info.verb.as_str(),
         &*resource_type.group,
         &*resource_type.plural,
     ) {
-        ("scheduling", "", "pods") => Report::Scheduling,
-        ("history", "autoscaling", "horizontalpodautoscalers") => Report::Autoscaler,
-        _ => return None,
-    };
-    Some(report(ObjectName::new(
-        &*context.info.namespace,
-        &*context.info.name,
-    )))
+        ("scheduling", "get", "", "pods") => Some(Report::Scheduling(object())),
+        ("history", "get", "autoscaling", "horizontalpodautoscalers") => {
+            Some(Report::Autoscaler(object()))
+        }
+        ("certificates", "list", "", "secrets") => Some(Report::Certificates(namespace())),
+        ("traffic", "list", "", "services") => namespace().map(Report::Traffic),
+        _ => None,
+    }
 }
 
-pub(crate) async fn of_object(
+pub(crate) async fn of_resource(
     api: &ApiServer,
     context: &RequestContext,
     uri: &Uri,
@@ -41,7 +49,9 @@ pub(crate) async fn of_object(
             let attributes = Attributes::resource(&context.user, "list", "", resource, "");
             authorization::allowed(&attributes, &authorization::decide(api, &attributes))?;
         }
-    } else if let Some(response) = forward::to_leader(api, context, uri).await? {
+    } else if matches!(report, Report::Autoscaler(_) | Report::Traffic(_))
+        && let Some(response) = forward::to_leader(api, context, uri).await?
+    {
         return Ok(response);
     }
     answer(api, report).await

@@ -256,10 +256,13 @@ async fn whole(
     let (head, body) = request.into_parts();
     match info.verb.as_str() {
         "get" => match reports::requested(context, resource_type) {
-            Some(report) => Box::pin(reports::of_object(api, context, &head.uri, report)).await,
+            Some(report) => Box::pin(reports::of_resource(api, context, &head.uri, report)).await,
             None => verbs::read::get(api, context, &target).await,
         },
-        "list" => verbs::list::list(api, context, resource_type).await,
+        "list" => match reports::requested(context, resource_type) {
+            Some(report) => Box::pin(reports::of_resource(api, context, &head.uri, report)).await,
+            None => verbs::list::list(api, context, resource_type).await,
+        },
         "create" if info.name.is_empty() => verbs::change::create(api, context, target, body).await,
         "update" | "patch" if info.name.is_empty() => Err(ApiError::method_not_allowed_here()),
         "update" => verbs::change::replace(api, context, &target, body).await,

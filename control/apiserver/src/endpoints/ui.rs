@@ -33,6 +33,10 @@ pub enum Report {
     /// Of a pod.
     Scheduling(ObjectName),
     Autoscaler(ObjectName),
+    /// Of the TLS Secrets of a namespace, or of all.
+    Certificates(Option<String>),
+    /// Of the Services of a namespace.
+    Traffic(String),
 }
 
 pub type Reports =
