@@ -22,6 +22,7 @@ clean() { # EXIT-STATUS
 trap 'clean $?' EXIT
 
 kubectl create -f "$ui/tests/browser/objects.yaml" -f "$ui/tests/browser/market.yaml" > /dev/null
+kubectl create -f "$ui/tests/browser/overview.yaml" > /dev/null
 kubectl create namespace many > /dev/null
 for i in {1..260}; do echo "{\"apiVersion\": \"v1\", \"kind\": \"ConfigMap\", \"metadata\": {\"name\": \"c-$i\"}}"; done |
   kubectl --namespace many create --validate=false -f - > /dev/null
@@ -40,6 +41,9 @@ started+=($!)
 down='{"issuer": {"url": "https://127.0.0.1:9", "audiences": ["a"]}, "claimMappings": {"username": {"claim": "sub", "prefix": "a:"}}}'
 sed -i "s|\"jwt\": \[|&$down,|" "$dir/provider/authentication.yaml"
 mv "$dir/provider/authentication.yaml" "$dir/authentication.yaml"
+
+# First, since it deletes its crashing pods.
+CARAVEL=$CARAVEL "$ui/test" overview
 
 # shellcheck disable=SC2016 # for that script
 printf '#!/bin/sh\necho "$1" > "$0.link"\n' > "$dir/browser"

@@ -78,6 +78,8 @@ export function LaneView({
     ? hopsOf({ namespace, namespaceLabels, resolved, rows: pods.rows, samples, policies, client: from })
     : [];
   const { problem } = resolved;
+  // The rate is that of all ports of the Service, and would suggest that this one works.
+  const hasRate = !(service && problem?.at === "service");
   const declared = otherPorts(resolved, samples);
   const label = clipped(`${name}${port === undefined ? "" : `:${port}`}`);
   return (
@@ -88,7 +90,7 @@ export function LaneView({
             key={entry.route.object.metadata?.uid}
             {...entry}
             traffic={
-              rates && entry.route.isBuiltIn && entry.route.namespace === namespace
+              rates && hasRate && entry.route.isBuiltIn && entry.route.namespace === namespace
                 ? trafficOf(rates, name, entry.route)
                 : undefined
             }

@@ -21,6 +21,8 @@ const LOOKS: Record<Verdict["state"], [string, Tone]> = {
 
 function explanation({ state, direction }: Verdict, from: "pod" | "proxy" | undefined): string {
   if (state === "allowed") return "";
+  if (state === "depends" && from === "proxy")
+    return "The proxy passes only if a rule covers the nodes' addresses, or kube-system and this port.";
   if (state === "depends")
     return from
       ? "It depends on addresses, ports or labels that are not known here."
