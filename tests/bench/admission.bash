@@ -65,7 +65,7 @@ measure_admission() { # ours|peer
 bench_admission() {
   local through
   peer_programs && kbench_program && bench_program || return
-  section "Admission, beside $("$KUBE_BIN/kube-apiserver" --version); here a ratio above 1 means that Caravel is better"
+  section "Admission, beside $("$KUBE_BIN/kube-apiserver" --version)"
   hold_namespace || return
   openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=bench \
     -addext subjectAltName=IP:127.0.0.1 -keyout "$work/webhook.key" -out "$work/webhook.crt" 2> /dev/null

@@ -12,7 +12,7 @@ measure_autoscaling() {
 bench_autoscaling() {
   local has_peer=1 wake start
   peer_programs && containerd_programs || has_peer=
-  section 'Autoscaling; the peer is the time in which the kubelet starts one pod, and a ratio above 1 means that Caravel is better'
+  section 'Autoscaling; the peer is the time in which the kubelet starts one pod'
   touch "$work/peer-node"
   for _ in $(rounds); do
     measure_autoscaling || return

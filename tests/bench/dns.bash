@@ -57,7 +57,7 @@ bench_dns() {
   local names side client_netns
   local -A address
   coredns_program || return
-  section "DNS from a pod, 100 names, 64 queries in flight, beside $("$COREDNS" -version | head -n 1); here a ratio above 1 means that Caravel is better"
+  section "DNS from a pod, 100 names, 64 queries in flight, beside $("$COREDNS" -version | head -n 1)"
   IMAGES=$IMAGES/busybox.tar network_lab --nodes 1 || return
   printf -- '---\n{apiVersion: v1, kind: Service, metadata: {name: s%s}, spec: {ports: [{port: 80}]}}\n' {1..100} |
     kubectl create --validate=false -f - > /dev/null

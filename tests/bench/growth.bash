@@ -26,7 +26,7 @@ bench_growth() {
   measure_growth ours 200 && measure_growth ours 100 applications && measure_growth peer 100 applications || return
   for results in "$work"/ours-growth-*-200; do
     scenario=${results##*growth-} small=$(field "$results" small) large=$(field "$results" large)
-    row "${scenario%-200}: at 2,000, beside Caravel at 200" "$large" "$small" "$(ratio "$large" "$small")" '<= 1.5'
+    row "${scenario%-200}: at 2,000, beside Caravel at 200" "$large" "$small" "$(cost_ratio "$large" "$small")" '>= 0.67'
   done
   versus 'applications, at 100: Kubernetes / Caravel' growth-applications-100 small '' less 10
   versus '  at 1,000' growth-applications-100 large '' less 10

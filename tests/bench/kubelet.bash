@@ -61,7 +61,7 @@ bench_kubelet() {
   local status
   peer_programs && containerd_programs || return
   section "Pods beside the kubelet of $("$KUBE_BIN/kubelet" --version) with containerd $("$CONTAINERD/usr/bin/containerd" --version |
-    cut -d' ' -f3); here a ratio above 1 means that Caravel is better"
+    cut -d' ' -f3)"
   for _ in $(rounds); do
     measure_our_node || return
     [[ ! -x /usr/lib/cni/bridge ]] || measure_our_node_with_bridge || return

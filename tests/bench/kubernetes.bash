@@ -96,7 +96,7 @@ versus() { # WHAT FILE KEY PARENT more|less AIM: how many times better Caravel i
 
 bench_kubernetes() {
   peer_programs && kbench_program && bench_program || return
-  section "Beside $("$KUBE_BIN/kube-apiserver" --version) with $("${ETCD:-etcd}" --version | head -n 1); here a ratio above 1 means that Caravel is better"
+  section "Beside $("$KUBE_BIN/kube-apiserver" --version) with $("${ETCD:-etcd}" --version | head -n 1)"
   hold_namespace || return
   for _ in $(rounds); do measure_plane ours && measure_plane peer || return; done
   versus 'create 1 KB ConfigMap, 1 client, per s' create-1 per_s '' more 5

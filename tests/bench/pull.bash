@@ -67,7 +67,7 @@ bench_pull() {
   inside curl --silent --noproxy '*' --retry 30 --retry-delay 1 --retry-connrefused --output /dev/null "http://$registry/v2/" || return
   read -r image_files compressed < <(inside python3 "$top/tests/bench/push_image.py" "${pulled_image%:*}" "$megabytes" "$CONTAINERD/usr/bin/containerd") || return
   section "Pulling $megabytes MB in ten layers ($image_files files, $compressed MB of gzip) beside containerd $("$CONTAINERD/usr/bin/containerd" --version |
-    cut -d' ' -f3); here a ratio above 1 means that Caravel is better"
+    cut -d' ' -f3)"
   for _ in $(rounds); do pull_ours && pull_containerd || return; done
   versus 'pull and unpack, s' pull s '' less 1.5
   versus 'peak resident, MiB' pull peak_mib '' less '<= 64 MiB'
