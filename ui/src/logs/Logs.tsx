@@ -1,20 +1,19 @@
 // The logs of a pod or of all pods of a workload in one stream, with search.
 
 import type { Pod } from "kubernetes-types/core/v1";
-import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
+import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { type Source, useLive } from "../api/live";
-import { clock, count } from "../format";
+import { count } from "../format";
+import { listLink, route } from "../route";
+import { useStore } from "../store";
 import { Problem } from "../widgets/Problem";
-import { useWindow } from "../widgets/window";
-import { type LogLine, splitAt } from "./lines";
+import type { LogLine } from "./lines";
+import { LogTools, LogView } from "./LogView";
+import { targetOf } from "./search";
 import { MAX_STREAMS, runsOf, Streams } from "./streams";
 
-/** As in code.css. */
-const LINE_HEIGHT = 20;
-
-const colorOf = (source: string) => [...source].reduce((sum, it) => (sum * 31 + it.charCodeAt(0)) % 9973, 0) % 6;
-
 export function Logs({ source }: { source: Source }) {
+  const at = useStore(route);
   const pods = useLive<Pod>(source);
   const [container, setContainer] = useState("");
   const [previous, setPrevious] = useState(false);
@@ -24,7 +23,6 @@ export function Logs({ source }: { source: Source }) {
   /** While the user reads further up, the view keeps these. */
   const [held, setHeld] = useState<LogLine[]>();
   const streams = useRef<Streams | undefined>(undefined);
-  const scroller = useRef<HTMLDivElement>(null);
 
   const all = useMemo(() => pods.rows.flatMap((it) => runsOf(it.object, previous)), [pods.rows, previous]);
   const runs = useMemo(() => all.filter((it) => !container || it.container === container), [all, container]);
@@ -43,12 +41,6 @@ export function Logs({ source }: { source: Source }) {
     () => (held ?? lines).filter((it) => !wanted || it.text.toLowerCase().includes(wanted) || it.source === wanted),
     [held, lines, wanted],
   );
-  const [first, end] = useWindow(scroller, shown.length, LINE_HEIGHT);
-  useLayoutEffect(() => {
-    if (!held) scroller.current?.scrollTo({ top: scroller.current.scrollHeight });
-  }, [shown, held]);
-  const onScroll = ({ currentTarget: it }: { currentTarget: HTMLElement }) =>
-    setHeld(it.scrollHeight - it.scrollTop - it.clientHeight < 2 * LINE_HEIGHT ? undefined : (held ?? lines));
 
   const hasSources = !source.name || all.length > 1;
   return (
@@ -71,24 +63,24 @@ export function Logs({ source }: { source: Source }) {
         <label class="check">
           <input type="checkbox" checked={previous} onChange={() => setPrevious(!previous)} /> Before the last restart
         </label>
+        <LogTools lines={shown} name={at.name} />
         <span class="muted">
           {count(shown.length, "line")} of {runs.length > MAX_STREAMS && `the first ${MAX_STREAMS} of `}
           {count(runs.length, "container")}
         </span>
+        <a href={listLink("logs", at.namespace, targetOf(at.resource, at.name, source.labelSelector))}>
+          Search older logs
+        </a>
         {held && <button onClick={() => setHeld(undefined)}>Follow</button>}
       </div>
       <Problem error={error ?? pods.error} />
-      <div class="code log" ref={scroller} onScroll={onScroll} tabIndex={0} role="log" aria-live="off" aria-label="Log">
-        <div style={{ paddingTop: `${first * LINE_HEIGHT}px`, height: `${shown.length * LINE_HEIGHT}px` }}>
-          {shown.slice(first, end).map((line, index) => (
-            <div key={first + index}>
-              <span class="muted">{line.time && clock(Date.parse(line.time))} </span>
-              {hasSources && <span class={`series-${colorOf(line.source)}`}>{line.source} </span>}
-              {splitAt(line.text, wanted).map((piece, at) => (at % 2 ? <mark key={at}>{piece}</mark> : piece))}
-            </div>
-          ))}
-        </div>
-      </div>
+      <LogView
+        lines={shown}
+        wanted={wanted}
+        hasSources={hasSources}
+        follows={!held}
+        onScroll={(isAtEnd) => setHeld(isAtEnd ? undefined : (held ?? lines))}
+      />
     </>
   );
 }

@@ -9,6 +9,8 @@ export interface LogLine {
   /** RFC 3339 in UTC with nine decimals, so that it sorts as text. */
   time: string;
   source: string;
+  /** More about the source. */
+  details?: string;
   text: string;
 }
 
@@ -38,7 +40,9 @@ export function merge(lines: LogLine[], more: LogLine[]): LogLine[] {
   return [...lines, ...more].sort((a, b) => (a.time < b.time ? -1 : Number(a.time > b.time))).slice(-MAX_LINES);
 }
 
-/** The text in pieces; every second one is a match of `wanted`, which is in lower case. */
+export const asText = (lines: LogLine[]): string => lines.map((it) => `${it.time} ${it.source} ${it.text}\n`).join("");
+
+/** The text in pieces; every second one is a match of `wanted`, in any case. */
 export function splitAt(text: string, wanted: string): string[] {
   return wanted ? text.split(new RegExp(`(${wanted.replace(/[^\w\s]/g, "\\$&")})`, "i")) : [text];
 }

@@ -7,6 +7,7 @@ import { discover } from "../api/discovery";
 import type { Catalog } from "../api/resources";
 import { outage, session } from "../api/session";
 import { FLOW, FlowPage } from "../flow/Flow";
+import { SearchPage } from "../logs/SearchPage";
 import { CreatePage } from "../pages/CreatePage";
 import { ListPage } from "../pages/ListPage";
 import { ObjectPage } from "../pages/ObjectPage";
@@ -108,6 +109,7 @@ function Page({ at, catalog }: { at: Route; catalog: Catalog }) {
   if (!at.resource) return <Overview at={at} catalog={catalog} />;
   if (at.resource === FLOW) return <FlowPage at={at} catalog={catalog} />;
   if (at.resource === "create") return <CreatePage at={at} catalog={catalog} />;
+  if (at.resource === "logs") return <SearchPage at={at} />;
   if (!resource) return <Problem error={new Error(`The server has no resource "${at.resource}".`)} />;
   return at.name ? <ObjectPage at={at} resource={resource} /> : <ListPage at={at} resource={resource} />;
 }

@@ -1,5 +1,6 @@
 // Links to the common kinds, then to custom resources and all the others by API group. Only those that the user may list.
 
+import { useAccess } from "../api/access";
 import { type Catalog, type Resource, titleOf } from "../api/resources";
 import { FLOW } from "../flow/Flow";
 import { listLink } from "../route";
@@ -15,6 +16,7 @@ interface Props {
 
 export function Sidebar({ catalog, current, namespace, home, onFollow }: Props) {
   const scopeOf = useScope(home);
+  const mayReadLogs = useAccess(namespace || home)("get", "", "pods/log");
   const listable = (it: Resource | undefined) => !!it && scopeOf(it) !== undefined;
   const link = (it: Resource | undefined) =>
     it && (
@@ -50,6 +52,11 @@ export function Sidebar({ catalog, current, namespace, home, onFollow }: Props) 
       <a href={listLink(FLOW, namespace)} aria-current={current === FLOW ? "page" : undefined}>
         Follow a request
       </a>
+      {mayReadLogs && (
+        <a href={listLink("logs", namespace || home)} aria-current={current === "logs" ? "page" : undefined}>
+          Logs
+        </a>
+      )}
       {sections.map(({ title, kinds }) => (
         <div key={title}>
           <p>{title}</p>
