@@ -96,7 +96,8 @@ def network(lab: Lab, host: str) -> Measures:
 def disk(lab: Lab, host: str) -> Measures:
     """The host's directories and its /run."""
     # The Raft log's journals take hours to reach their fixed size. The socket of an exec stays until a later exec removes it.
-    bounded = ("-name", "journal-[01]", "-or", "-name", "tenant-*", "-mmin", "-10")
+    # Kept logs grow until they reach their size limit.
+    bounded = ("-name", "journal-[01]", "-or", "-path", "*/kept-logs/*", "-or", "-name", "tenant-*", "-mmin", "-10")
     roots = (lab.dir / "hosts" / host, f"/proc/{lab.daemon(host)}/root/run")
     kib = run("find", *roots, "-xdev", "-ignore_readdir_race", *bounded, "-or", "-printf", "%k\n").split()
     return {"files": len(kib), "disk MiB": sum(map(int, kib)) / 1024}
