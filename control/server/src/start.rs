@@ -280,7 +280,7 @@ fn make_api(
             ..config.admission
         },
         authentication: config.authentication.clone(),
-        ui: crate::ui::new(config, store.clone(), &gathering),
+        ui: crate::ui::new(config, store.clone(), gathering),
         leader: Leader {
             who: leader(store.clone()),
             address: {
