@@ -54,7 +54,7 @@ eventually 60 grep -q ticket= "$dir/browser.link"
 LINK=$(< "$dir/browser.link")
 KEY_LINK=$(< "$dir/printed")
 export LINK KEY_LINK SERVER ISSUER CARAVEL
-"$ui/test" sign-in logs describe edit pages
+"$ui/test" sign-in logs pages
 
 status() { curl -sS --noproxy '*' --path-as-is --output /dev/null --write-out '%{http_code}' "${LINK%%/ui/*}$1" "${@:2}"; }
 is "$(status /api/v1/secrets --header "Authorization: Bearer $(sed 's/.*key=//' "$dir/printed")")" 200

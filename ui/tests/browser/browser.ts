@@ -10,6 +10,8 @@ const PATIENCE_MS = Number(process.env.PATIENCE_MS ?? 120_000);
 
 export const MARKUP = "<img src=x onerror=alert(1)>";
 
+export type Steps = Record<string, (page: Page) => Promise<void>>;
+
 export const env = (name: string) => process.env[name] ?? assert.fail(`${name} is not set`);
 export const run = (program: string, args: string[], input = "") =>
   execFileSync(program, args, { input, encoding: "utf8" }).trim();
@@ -27,7 +29,7 @@ export async function until(what: string, holds: () => boolean | Promise<boolean
  * `origins` may be requested. With SCREENSHOTS set to a directory, each step leaves a picture there. With UNEMBEDDED set, the
  * script and styles come from ui/dist, so that the program need not be rebuilt.
  */
-export async function browse(origins: string[], steps: Record<string, (page: Page) => Promise<void>>) {
+export async function browse(origins: string[], steps: Steps) {
   const executablePath = process.env.CHROMIUM ?? run("sh", ["-c", "command -v chromium"]);
   const browser = await chromium.launch({
     executablePath,

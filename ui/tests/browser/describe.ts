@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import type { Page } from "playwright-core";
-import { browse, env, kubectl, MARKUP, open, press, region, sees, until } from "./browser";
+import { env, kubectl, MARKUP, open, press, region, sees, type Steps, until } from "./browser";
 
 const row = (where: Pick<Page, "getByRole">, name: RegExp) => where.getByRole("row", { name }).first();
 const title = (page: Page, name: string) => page.getByRole("heading", { level: 1, name, exact: true }).waitFor();
@@ -21,10 +21,8 @@ async function isText(page: Page) {
 const overflow = (page: Page, selector: string) =>
   page.locator(selector).evaluateAll((all) => Math.max(...all.map((it) => it.scrollWidth - it.clientWidth)));
 
-await browse([new URL(env("KEY_LINK")).origin], {
+export const reading: Steps = {
   "an object is found by its name": async (page) => {
-    await page.goto(env("KEY_LINK"));
-    await page.getByRole("link", { name: "Pods", exact: true }).waitFor();
     await page.keyboard.press("Control+k");
     await page.getByRole("combobox", { name: "Name or kind" }).fill("til");
     await page.getByRole("option", { name: "till Ingress in market" }).waitFor();
@@ -125,10 +123,8 @@ await browse([new URL(env("KEY_LINK")).origin], {
     await until("nothing scrolls sideways", async () => (await overflow(page, "html, main, main .table")) === 0);
     await page.setViewportSize({ width: 1360, height: 860 });
   },
-});
-
-await browse([env("SERVER")], {
   "a user is offered only what they may do": async (page) => {
+    const admin = page.url();
     await page.goto(`${env("SERVER")}/ui/#/configmaps/market/settings`);
     await page.getByLabel("Bearer token").fill(kubectl("-n market create token clerk"));
     await press(page, "Sign in with the token");
@@ -145,5 +141,6 @@ await browse([env("SERVER")], {
     await page.getByRole("link", { name: "settings" }).click();
     await press(page, "Show values");
     assert.equal(await page.getByRole("button", { name: /^(Edit|Remove|Add key|Delete)$/ }).count(), 0);
+    await page.goto(admin);
   },
-});
+};

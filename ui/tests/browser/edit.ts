@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import type { Page } from "playwright-core";
-import { browse, confirm, env, kubectl, MARKUP, open, press, region, sees, until } from "./browser";
+import { confirm, kubectl, MARKUP, open, press, region, sees, type Steps, until } from "./browser";
 
 const BINARY = "AP/+gA0KAQ==";
 const base64 = (text: string) => Buffer.from(text).toString("base64");
@@ -22,6 +22,7 @@ async function hides(page: Page, ...values: string[]) {
 
 /** Replaces the line that has this text, keeping its indent. */
 async function retype(page: Page, old: string, text: string) {
+  await page.getByRole("button", { name: "Preview changes" }).waitFor();
   await editor(page).locator(".cm-line", { hasText: old }).first().click();
   for (const name of ["End", "Shift+Home"]) await page.keyboard.press(name);
   await page.keyboard.insertText(text);
@@ -39,10 +40,8 @@ async function paste(page: Page, text: string) {
   await page.keyboard.insertText(text);
 }
 
-await browse([new URL(env("KEY_LINK")).origin], {
+export const writing: Steps = {
   "a Secret's values are hidden until asked for": async (page) => {
-    await page.goto(env("KEY_LINK"));
-    await page.getByRole("link", { name: "Secrets" }).waitFor();
     await open(page, "#/secrets/market/database/yaml");
     await sees(editor(page), "password: (hidden)");
     await hides(page, "hunter2");
@@ -75,6 +74,7 @@ await browse([new URL(env("KEY_LINK")).origin], {
   },
   "plain text in a Secret's data is caught, and the diff hides values": async (page) => {
     await page.getByRole("link", { name: "YAML" }).click();
+    await editor(page).waitFor();
     await press(page, "Edit");
     await retype(page, "password: (hidden)", "password: Winter27");
     await press(page, "Preview changes");
@@ -90,7 +90,7 @@ await browse([new URL(env("KEY_LINK")).origin], {
   },
   "a ConfigMap's text stays text, with its line endings": async (page) => {
     await open(page, "#/configmaps/market/settings");
-    await press(page, "Show values");
+    await press(region(page, "Data"), "Show values");
     await sees(key(page, "banner.html"), `␛[31m${MARKUP}\ufffd`);
     await press(key(page, "windows.ini"), "Edit");
     await save(page, () => page.getByLabel("Value").fill("[main]\nport=2\n"));
@@ -105,6 +105,7 @@ await browse([new URL(env("KEY_LINK")).origin], {
   },
   "YAML is edited with the schema's help and a dry run": async (page) => {
     await open(page, "#/deployments.apps/market/stuck/yaml");
+    await editor(page).waitFor();
     await press(page, "Edit");
     await retype(page, "revisionHistoryLimit: 10", "revisionHistoryLimt: 7");
     await sees(editor(page).locator(".cm-lintRange-error"), "revisionHistoryLimt");
@@ -172,5 +173,6 @@ await browse([new URL(env("KEY_LINK")).origin], {
     await open(page, "#/deployments.apps/default/busy");
     await press(page, "Scale");
     await sees(page.getByRole("dialog"), "The autoscaler busy keeps busy between 1 and 2 replicas");
+    await press(page, "Cancel");
   },
-});
+};

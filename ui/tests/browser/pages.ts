@@ -1,16 +1,18 @@
-// Tables, workloads and nodes, as the administrator through `caravel ui`. LINK is the link that it gave to the browser; the objects are in objects.yaml.
+// Every page, as the administrator through `caravel ui`. LINK is the link that it gave to the browser; the objects are in objects.yaml.
 
 import assert from "node:assert/strict";
 import { browse, confirm, env, kubectl, MARKUP, open, press, region, run, sees, until } from "./browser";
+import { reading } from "./describe";
+import { writing } from "./edit";
 
 const lab = (verb: string) => run(env("CARAVEL"), ["lab", verb, "--dir", env("LAB"), "server-1"]);
 const web = (path: string) => kubectl(`get deployment web -o jsonpath={${path}}`);
 
-await browse([new URL(env("LINK")).origin], {
+await browse([new URL(env("LINK")).origin, env("SERVER")], {
   "the overview shows the quorum, nodes and findings": async (page) => {
     await page.goto(env("LINK"));
     await sees(region(page, "Servers"), "leader");
-    await sees(region(page, "Doctor"), /backup/);
+    await sees(region(page, "Doctor"), /snapshot/);
     await region(page, "Nodes")
       .getByRole("row", { name: /node-2 Ready .*B of / })
       .waitFor();
@@ -42,6 +44,8 @@ await browse([new URL(env("LINK")).origin], {
     await page.getByRole("searchbox").fill("c-259");
     await until("one row is left", async () => (await page.locator("tbody tr").count()) === 1);
   },
+  ...reading,
+  ...writing,
   "a pending pod says why, for each node": async (page) => {
     await open(page, "#/pods/default/greedy");
     await region(page, "Why is this pod pending?")
