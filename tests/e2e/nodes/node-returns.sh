@@ -8,7 +8,7 @@ export LAB=$work/lab NS=default
 trap 'lab down > /dev/null 2>&1; rm -rf "$work"' EXIT
 lab up --isolated --servers 1 --nodes 2 --images "$IMAGES/pause.tar" --server-config 'node-failure-profile: fast'
 eval "$(lab env)"
-shows 'was made without `node-failure-profile: default`' lab up --isolated --servers 1 --nodes 2 --server-config 'node-failure-profile: default'
+shows 'was created without `node-failure-profile: default`' lab up --isolated --servers 1 --nodes 2 --server-config 'node-failure-profile: default'
 
 k create deployment web --image=pause:3.9
 k rollout status deployment web --timeout=90s
