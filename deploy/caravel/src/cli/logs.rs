@@ -12,7 +12,7 @@ use super::{AdminArgs, duration};
 pub struct LogsArgs {
     /// A pod's name, or a workload such as deployment/web, job/migrate or cronjob/backup. It need not exist any more. Default: all
     /// pods of the namespace.
-    #[arg(value_name = "POD|KIND/NAME", value_parser = target)]
+    #[arg(value_name = "TARGET", value_parser = target)]
     pub target: Option<Target>,
     /// Namespace to search. Default: that of the kubeconfig's context.
     #[arg(long, short, value_parser = namespace)]
