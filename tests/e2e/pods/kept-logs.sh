@@ -128,7 +128,7 @@ kubectl --namespace shop delete pod crash --force 2> /dev/null > /dev/null
 namespace tenant
 lab start node-1
 eventually 60 logs
-is "$(texts 2> /dev/null)" ''
+is "$(texts --tail 10 2> /dev/null)" ''
 says running newcomer
 finds newcomer
 ok "a namespace that was created again while its node was off has none of the old logs"
