@@ -39,7 +39,7 @@ export function useRequestIf<T>(
   path: string,
   seconds: number,
   query: Query = {},
-): Polled<T | undefined> {
+): Polled<T> {
   const load = async (signal: AbortSignal) => (isAllowed ? request<T>(path, { query, signal }) : undefined);
-  return usePolled(JSON.stringify([!!isAllowed, path, query]), seconds, load);
+  return usePolled(JSON.stringify([!!isAllowed, path, query]), seconds, load) as Polled<T>;
 }
