@@ -109,7 +109,7 @@ pub enum Command {
     /// Manage the servers of the cluster (Raft members).
     #[command(subcommand)]
     Member(MemberCommand),
-    /// List certificates, and manage the keys for encryption at rest.
+    /// List certificates, and rotate the CA, the service account token key or the encryption key.
     #[command(subcommand)]
     Certificate(CertificateCommand),
     /// Open the web UI in a browser, signed in with a kubeconfig.
@@ -366,7 +366,7 @@ pub struct ServerArgs {
     /// Label selector for the nodes that serve Ingresses and get their TLS keys, such as node-role.kubernetes.io/ingress. Default: all nodes. Use the same value on all servers.
     #[arg(long, env = "CARAVEL_INGRESS_NODE_SELECTOR", value_name = "SELECTOR", value_parser = caravel_api::Selector::parse)]
     pub ingress_node_selector: Option<caravel_api::Selector>,
-    /// Directory of manifests that this server applies and keeps applied. Default: manifests in --server-data-dir.
+    /// Directory of manifests that this server applies at startup and whenever a file changes. Default: manifests in --server-data-dir.
     #[arg(long, env = "CARAVEL_MANIFESTS_DIR", value_name = "DIR")]
     pub manifests_dir: Option<PathBuf>,
     #[command(flatten)]

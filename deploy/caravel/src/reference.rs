@@ -4,12 +4,27 @@
 #![cfg(test)]
 
 use crate::cli::Cli;
-use clap::{Arg, ArgAction, Command, CommandFactory as _};
+use clap::{Arg, Command, CommandFactory as _};
+use std::any::TypeId;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/cli.md");
 const MARKER: &str = "<!-- Generated from here on: see deploy/caravel/src/reference.rs. -->\n";
 const REGENERATE: &str =
     "REFERENCE=$PWD/docs/reference/cli.md cargo test -p caravel --bins reference";
+/// A flag of this many top-level commands is described once, under "Shared flags".
+const SHARED_BY: usize = 5;
+const INTEGERS: [TypeId; 7] = [
+    TypeId::of::<u8>(),
+    TypeId::of::<u16>(),
+    TypeId::of::<u32>(),
+    TypeId::of::<u64>(),
+    TypeId::of::<usize>(),
+    TypeId::of::<i32>(),
+    TypeId::of::<i64>(),
+];
 
 /// `command` and every visible command below it, each with its full name.
 fn commands<'a>(name: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
@@ -30,7 +45,7 @@ fn code(text: &str) -> String {
     if text.is_empty() {
         String::new()
     } else {
-        format!("`{text}`")
+        format!("`{}`", text.replace('|', "\\|"))
     }
 }
 
@@ -40,85 +55,221 @@ fn usage(arg: &Arg) -> String {
     let Some(long) = arg.get_long() else {
         return value;
     };
-    let text = arg
+    let short = arg
         .get_short()
         .map_or(String::new(), |it| format!("-{it}, "));
-    if !arg.get_action().takes_values() {
-        format!("{text}--{long}")
-    } else if value.eq_ignore_ascii_case(arg.get_id().as_str()) {
-        // clap's own placeholder only repeats the flag's name.
-        format!("{text}--{long} VALUE")
+    // The Type column says as much as a placeholder of one word.
+    if value.contains(['=', '<', ':']) {
+        format!("{short}--{long} {value}")
     } else {
-        format!("{text}--{long} {value}")
+        format!("{short}--{long}")
     }
 }
 
-fn row(arg: &Arg) -> String {
-    let mut help = vec![sentence(arg.get_help())];
+fn value_type(arg: &Arg) -> String {
+    if !arg.get_action().takes_values() {
+        return "switch".to_owned();
+    }
+    let parsed = arg.get_value_parser().type_id();
+    let is = |types: &[TypeId]| types.iter().any(|it| parsed == *it);
+    let placeholder = arg.get_value_names().unwrap_or_default().join(" ");
     let choices = arg.get_possible_values();
-    if arg.get_action().takes_values() && !choices.is_empty() {
-        let names: Vec<String> = choices.iter().map(|it| code(it.get_name())).collect();
-        help.push(format!("One of {}.", names.join(", ")));
+    let choices = Vec::from_iter(choices.iter().map(|it| code(it.get_name())));
+    let item = match placeholder.as_str() {
+        _ if !choices.is_empty() => &choices.join(", "),
+        "DURATION" | "TIME" | "SECONDS" => "duration",
+        "SIZE" | "QUANTITY" => "quantity",
+        "URL" => "URL",
+        "RATIO" => "number",
+        _ if is(&[TypeId::of::<Duration>()]) => "duration",
+        _ if is(&[TypeId::of::<PathBuf>()]) => "path",
+        _ if is(&[TypeId::of::<IpAddr>()]) => "IP",
+        _ if is(&INTEGERS) => "number",
+        _ => "string",
+    };
+    if arg.get_value_delimiter().is_some() {
+        format!("list: {item}")
+    } else {
+        item.to_owned()
     }
-    if matches!(arg.get_action(), ArgAction::Append) && arg.get_value_delimiter().is_some() {
-        help.push("A list.".to_owned());
-    }
+}
+
+/// A daemon's flag names its variable only if that breaks the rule which the page states.
+fn row(arg: &Arg, is_daemon: bool) -> String {
+    let usual = format!("CARAVEL_{}", arg.get_long().unwrap_or_default());
+    let usual = usual.replace('-', "_").to_uppercase();
+    let variable = match arg.get_env().map(|name| name.to_string_lossy()) {
+        Some(name) if !is_daemon || name != usual => format!(" Variable: `{name}`."),
+        _ => String::new(),
+    };
     let defaults = arg.get_default_values().iter();
     let defaults: Vec<_> = defaults.map(|it| it.to_string_lossy()).collect();
     format!(
-        "| {} | {} | {} | {} |",
+        "| {} | {} | {} | {}{variable} |",
         code(&usage(arg)),
-        help.join(" "),
+        value_type(arg),
         code(&defaults.join(",")),
-        code(&arg.get_env().unwrap_or_default().to_string_lossy()),
+        sentence(arg.get_help()),
     )
 }
 
-/// One command. Flags that it shares with most of a daemon's are a link to that daemon.
-fn section(name: &str, command: &Command, cli: &Command) -> String {
-    let mut parts = vec![format!("## {name}"), sentence(command.get_about())];
-    let mut rows: Vec<String> = command.get_arguments().map(row).collect();
-    let daemons = ["server", "node"].map(|it| cli.find_subcommand(it).expect("a daemon"));
-    for daemon in daemons {
-        let (shared, other): (Vec<&Arg>, Vec<&Arg>) = daemon
-            .get_arguments()
-            .partition(|it| rows.contains(&row(it)));
-        if std::ptr::eq(daemon, command) || shared.len() <= other.len() {
-            continue;
+/// The commands that can be run, at or below `command`, without `command`'s own name.
+fn leaves(command: &Command) -> Vec<(String, &Command)> {
+    let all = commands("", command).into_iter();
+    all.filter(|(_, it)| !it.has_subcommands())
+        .map(|(name, it)| (name.trim().to_owned(), it))
+        .collect()
+}
+
+fn rows(command: &Command) -> Vec<String> {
+    command.get_arguments().map(|arg| row(arg, false)).collect()
+}
+
+/// Each distinct line, in order of appearance, with the commands that have it.
+fn grouped(lines: impl Iterator<Item = (String, String)>) -> Vec<(String, Vec<String>)> {
+    let mut groups: Vec<(String, Vec<String>)> = Vec::new();
+    for (command, line) in lines {
+        match groups.iter_mut().find(|(known, _)| *known == line) {
+            Some((_, users)) => users.push(command),
+            None => groups.push((line, vec![command])),
         }
-        rows.retain(|line| shared.iter().all(|it| row(it) != *line));
-        let other: Vec<String> = other.into_iter().map(|it| code(&usage(it))).collect();
-        let except = if other.is_empty() { "" } else { ", except " };
-        parts.push(format!(
-            "Takes the flags of [caravel {0}](#caravel-{0}){except}{1}.",
-            daemon.get_name(),
-            other.join(", ")
-        ));
     }
-    if !rows.is_empty() {
-        parts.push(format!(
-            "| Argument | Description | Default | Environment variable |\n|---|---|---|---|\n{}",
-            rows.join("\n")
+    groups
+}
+
+fn codes(names: &[String]) -> String {
+    Vec::from_iter(names.iter().map(|name| code(name))).join(", ")
+}
+
+fn table(rows: impl Iterator<Item = String>, has_commands: bool) -> String {
+    let (title, rule) = if has_commands {
+        (" Commands |", "---|")
+    } else {
+        ("", "")
+    };
+    let rows = Vec::from_iter(rows).join("\n");
+    format!("| Argument | Type | Default | Description |{title}\n|---|---|---|---|{rule}\n{rows}")
+}
+
+/// Removes the flags of `daemon` from `own`, if it has several, and says which they are.
+fn inherit(own: &mut Vec<String>, daemon: &Command) -> Option<String> {
+    let (shared, other): (Vec<&Arg>, Vec<&Arg>) = daemon
+        .get_arguments()
+        .partition(|arg| own.contains(&row(arg, false)));
+    if shared.len() < 2 {
+        return None;
+    }
+    own.retain(|line| shared.iter().all(|arg| row(arg, false) != *line));
+    let names = |args: &[&Arg]| Vec::from_iter(args.iter().map(|arg| usage(arg)));
+    let (shared, other) = (names(&shared), names(&other));
+    let link = format!("[caravel {0}](#caravel-{0})", daemon.get_name());
+    let is_s3 = |name: &String| name.starts_with("--s3-");
+    Some(if other.is_empty() {
+        format!("the flags of {link}")
+    } else if other.len() < shared.len() {
+        format!("the flags of {link}, except {}", codes(&other))
+    } else if shared.iter().all(is_s3) && !other.iter().any(is_s3) {
+        format!("the `--s3-*` flags of {link}")
+    } else {
+        format!("these flags of {link}: {}", codes(&shared))
+    })
+}
+
+/// A top-level command, with one table for the arguments of all its subcommands. Rows in `shared` are left out.
+fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> String {
+    let heading = format!("## caravel {}", command.get_name());
+    let mut parts = vec![heading, sentence(command.get_about())];
+    if daemons.iter().any(|daemon| std::ptr::eq(*daemon, command)) {
+        parts.push(table(
+            command.get_arguments().map(|arg| row(arg, true)),
+            false,
         ));
+        return parts.join("\n\n");
+    }
+    let leaves = leaves(command);
+    let is_group = command.has_subcommands();
+    let (mut index, mut links, mut lines) = (Vec::new(), Vec::new(), Vec::new());
+    for (name, leaf) in &leaves {
+        let words = std::iter::once(name.clone()).chain(leaf.get_positionals().map(usage));
+        let synopsis = Vec::from_iter(words).join(" ");
+        index.push(format!(
+            "| {} | {} |",
+            code(&synopsis),
+            sentence(leaf.get_about())
+        ));
+        let mut own = rows(leaf);
+        own.retain(|line| !shared.contains(&line));
+        for daemon in daemons {
+            links.extend(inherit(&mut own, daemon).map(|link| (name.clone(), link)));
+        }
+        lines.extend(own.into_iter().map(|line| (name.clone(), line)));
+    }
+    if is_group {
+        let index = index.join("\n");
+        parts.push(format!("| Command | Description |\n|---|---|\n{index}"));
+    }
+    for (link, users) in grouped(links.into_iter()) {
+        parts.push(match users.len() {
+            _ if !is_group => format!("Takes {link}."),
+            1 => format!("{} takes {link}.", codes(&users)),
+            _ => format!("{} take {link}.", codes(&users)),
+        });
+    }
+    if !lines.is_empty() {
+        let lines = grouped(lines.into_iter()).into_iter();
+        let lines = lines.map(|(line, users)| match users.len() {
+            _ if !is_group => line,
+            count if count == leaves.len() => format!("{line} all |"),
+            _ => format!("{line} {} |", codes(&users)),
+        });
+        parts.push(table(lines, is_group));
     }
     parts.join("\n\n")
 }
 
+/// The flags that several top-level commands have, each with those commands.
+fn shared_flags(top: &[&Command]) -> Vec<(String, Vec<String>)> {
+    let mut uses = Vec::new();
+    for command in top {
+        let (name, leaves) = (command.get_name(), leaves(command));
+        let lines = leaves
+            .iter()
+            .flat_map(|(leaf, it)| rows(it).into_iter().map(|line| (leaf.clone(), line)));
+        for (line, users) in grouped(lines) {
+            let users = if users.len() == leaves.len() {
+                name.to_owned()
+            } else {
+                format!("{name} {}", users.join("/"))
+            };
+            uses.push((users, line));
+        }
+    }
+    let mut flags = grouped(uses.into_iter());
+    flags.retain(|(_, users)| users.len() >= SHARED_BY);
+    flags
+}
+
 fn generated() -> String {
     let cli = Cli::command();
-    let all = commands("caravel", &cli);
-    let index = all.iter().filter(|(name, _)| name.split(' ').count() == 2);
-    let index: Vec<String> = index
-        .map(|(name, command)| {
-            let (anchor, about) = (name.replace(' ', "-"), sentence(command.get_about()));
-            format!("| [{name}](#{anchor}) | {about} |")
-        })
-        .collect();
-    let sections = all.iter().map(|(name, it)| section(name, it, &cli));
+    let top = Vec::from_iter(cli.get_subcommands().filter(|it| !it.is_hide_set()));
+    let daemons = ["server", "node"].map(|it| cli.find_subcommand(it).expect("a daemon"));
+    let index = top
+        .iter()
+        .map(|it| format!("[{0}](#caravel-{0})", it.get_name()));
+    let shared = shared_flags(&top);
+    let global = cli
+        .get_arguments()
+        .map(|arg| format!("{} all |", row(arg, true)));
+    let common = shared
+        .iter()
+        .map(|(line, users)| format!("{line} {} |", codes(users)));
+    let shared_rows = Vec::from_iter(shared.iter().map(|(line, _)| line));
+    let sections = top.iter().map(|it| section(it, daemons, &shared_rows));
     format!(
-        "\n## Commands\n\n| Command | Description |\n|---|---|\n{}\n\n{}\n",
-        index.join("\n"),
-        sections.collect::<Vec<_>>().join("\n\n")
+        "\n## Commands\n\n{}\n\n## Shared flags\n\n{}\n\n{}\n",
+        Vec::from_iter(index).join(", "),
+        table(global.chain(common), true),
+        Vec::from_iter(sections).join("\n\n")
     )
 }
 

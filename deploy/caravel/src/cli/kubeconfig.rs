@@ -10,13 +10,13 @@ pub struct KubeconfigArgs {
     /// API server URL to put in the printed kubeconfig. Default: unchanged.
     #[arg(long)]
     pub server: Option<String>,
-    /// Print a kubeconfig for this user, with a new client certificate. It cannot be revoked, except by removing its RBAC bindings.
+    /// Print a kubeconfig for this user, with a new client certificate. Only a CA rotation revokes it; to withdraw access sooner, remove the user's RBAC bindings.
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     pub user: Option<String>,
     /// Group of the user. May be repeated.
     #[arg(long, requires = "user", value_parser = NonEmptyStringValueParser::new())]
     pub group: Vec<String>,
-    /// Lifetime of the user's certificate, from 10m to 8760h.
+    /// Lifetime of the user's certificate, from 10m to 365d.
     #[arg(long, requires = "user", value_name = "DURATION", default_value = "8h", value_parser = lifetime)]
     pub ttl: i32,
 }

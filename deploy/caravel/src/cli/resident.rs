@@ -11,7 +11,7 @@ pub struct DnsPortArgs {
     /// Port on which the node's DNS server listens, on the cluster DNS address. Pods still use port 53.
     #[arg(long, env = "CARAVEL_DNS_PORT", default_value_t = 6453, value_parser = clap::value_parser!(u16).range(1..))]
     pub dns_port: u16,
-    /// Port on which it serves its metrics, on the same address. Scrapers still use port 9153.
+    /// Port of the DNS server's metrics, on the cluster DNS address. Scrapers still use port 9153.
     #[arg(long, env = "CARAVEL_DNS_METRICS_PORT", default_value_t = 6454, value_parser = clap::value_parser!(u16).range(1..))]
     pub dns_metrics_port: u16,
 }

@@ -109,7 +109,7 @@ impl S3Args {
 #[derive(clap::Args, Debug)]
 #[command(next_help_heading = "S3")]
 pub struct Location {
-    /// Use the S3 bucket that these flags or the configuration file name.
+    /// Use the S3 bucket that the --s3-* flags or the configuration file name.
     #[arg(long)]
     s3: bool,
     #[command(flatten)]
