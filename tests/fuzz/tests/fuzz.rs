@@ -317,6 +317,25 @@ fn cron_schedules() {
     );
 }
 
+/// Each line is a parameter.
+#[test]
+fn log_searches() {
+    let seeds = [
+        "regex=^(GET|PUT) /\\w{2,9}[^a-f]+$\nignoreCase=true\nworkload=deployments.apps/web\nsinceSeconds=60",
+        "text=a.b\nlabelSelector=app in (a,b),!c\nsinceTime=2026-01-01T00:00:00Z\nuntilTime=2027-01-01T00:00:00+01:00\ntailLines=9",
+    ];
+    let target = text(|input| {
+        let get = |name: &str| {
+            let mut pairs = input.lines().filter_map(|line| line.split_once('='));
+            pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
+        };
+        if let Ok(query) = caravel_log_search::Query::parse("-", &get, Default::default()) {
+            _ = query.pattern.compile().unwrap().matches(input.as_bytes());
+        }
+    });
+    fuzz("log_search", JSON, &seeds, target);
+}
+
 #[test]
 fn cel_rules() {
     let seeds = [
