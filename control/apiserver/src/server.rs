@@ -50,7 +50,7 @@ pub struct ApiServer {
     pub(crate) decoding: DecodingBudgets,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) streams: Streams,
-    pub(crate) log_searches: crate::proxy::log_search::Searches,
+    pub(crate) log_searches: crate::connection::log_searches::Searches,
     pub(crate) advertise: String,
     pub(crate) audit: Option<audit::Log>,
     pub(crate) computed: Groups,

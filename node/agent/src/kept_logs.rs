@@ -1,16 +1,16 @@
 //! Keeps the archive of logs within its limits, and in step with the cluster's namespaces (ADR 68).
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt as _;
 use caravel_log_search::{Owner, wire};
-use caravel_logs::{Archive, PodRecord};
+use caravel_logs::{Archive, PodRecord, Retention};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::NodeConfig;
 use crate::sources::api::Api;
 use crate::spawn::blocking;
 
@@ -28,10 +28,10 @@ pub(crate) struct KeptLogs {
 
 impl KeptLogs {
     /// Blocks.
-    pub fn open(config: &NodeConfig) -> Arc<Self> {
-        let root = config.data_dir.join(caravel_logs::DIRECTORY);
+    pub fn open(data_dir: &Path, pod_logs: &Path, retention: Retention) -> Arc<Self> {
+        let root = data_dir.join(caravel_logs::DIRECTORY);
         Arc::new(Self {
-            archive: Archive::open(root, config.pod_logs.clone(), config.log_retention),
+            archive: Archive::open(root, pod_logs.to_owned(), retention),
             unbound: Notify::new(),
         })
     }

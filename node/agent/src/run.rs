@@ -16,6 +16,7 @@ use crate::NodeConfig;
 use crate::OfflineMode;
 use crate::Pods;
 use crate::context::NodeContext;
+use crate::kept_logs::KeptLogs;
 use crate::machine::Machine;
 use crate::machine::health::{self, Health, Part};
 use crate::machine::lease;
@@ -147,7 +148,9 @@ pub async fn run_with(
             OfflineMode::Active(pods) => pods.clone(),
             OfflineMode::Disabled | OfflineMode::Standby(_) => Pods::default(),
         },
-        kept_logs: caravel_threads::blocking(|| crate::kept_logs::KeptLogs::open(&config)),
+        kept_logs: caravel_threads::blocking(|| {
+            KeptLogs::open(&config.data_dir, &config.pod_logs, config.log_retention)
+        }),
         network,
         network_facts: Default::default(),
         cni: caravel_cni::Attachments::open(

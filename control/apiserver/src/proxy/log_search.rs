@@ -13,7 +13,6 @@ use caravel_auth::Attributes;
 use caravel_log_search::wire::{self, Summary};
 use caravel_log_search::{ALL_PODS, FailedNode, Newest, Query, Results, Truncated};
 use caravel_store::Snapshot;
-use caravel_threads::shares::{Permit, Pool};
 use futures::StreamExt as _;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt as _;
@@ -22,47 +21,22 @@ use k8s_openapi::api::core::v1::{Namespace, Node};
 use parking_lot::Mutex;
 
 use crate::connection::body::{self, Body};
+use crate::connection::log_searches::busy;
 use crate::encoding::respond;
 use crate::filters::authorization;
 use crate::proxy::kubelet;
 use crate::request::context::RequestContext;
-use crate::request::holder::Holder;
 use crate::request::{freshness, offload};
 use crate::server::ApiServer;
 
-const MAX_SEARCHES: usize = 16;
-const MAX_SEARCHES_PER_HOLDER: usize = 4;
 const NODES_AT_ONCE: usize = 64;
 /// A node searches for 10 seconds at most.
 const NODE_DEADLINE: Duration = Duration::from_secs(25);
 const DEADLINE: Duration = Duration::from_secs(45);
 const MAX_JOBS: usize = 1000;
 
-/// The searches that this server is running.
-pub(crate) struct Searches(Pool<Holder>);
-
 /// A node's address, or why it is not asked.
 type Target = Result<caravel_tunnel::Node, String>;
-
-impl Default for Searches {
-    fn default() -> Self {
-        Self(Pool::new(MAX_SEARCHES))
-    }
-}
-
-impl Searches {
-    fn admit(&self, holder: Holder) -> Result<Permit<Holder>, ApiError> {
-        let permit = self.0.take(holder.clone(), 1).map_err(|_| busy())?;
-        if self.0.held_by(&holder) > MAX_SEARCHES_PER_HOLDER {
-            return Err(busy());
-        }
-        Ok(permit)
-    }
-}
-
-fn busy() -> ApiError {
-    ApiError::too_many_requests("too many log searches are running; try again later", 2)
-}
 
 pub(crate) fn is_requested(context: &RequestContext) -> bool {
     context.query.text("report") == Some("search")
@@ -203,23 +177,4 @@ async fn ask(
     let response = response.map_err(|error| node_response::shortened(&error.to_string()))?;
     let response = response.map(|body| body.map_err(Into::into).boxed_unsync());
     node_response::read(response, &node.name, &request.query, newest).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_holder_runs_only_a_few_log_searches_at_once() {
-        let searches = Searches::default();
-        let admit = |name: &str| searches.admit(Holder::Namespace(name.into())).ok();
-        let mut held = Vec::new();
-        for tenant in ["a", "b", "c", "d"] {
-            let permits = Vec::from_iter(std::iter::from_fn(|| admit(tenant)));
-            assert_eq!(permits.len(), MAX_SEARCHES_PER_HOLDER);
-            held.extend(permits);
-        }
-        assert!(admit("another").is_some());
-        assert_eq!(held.iter().filter(|it| it.is_revoked()).count(), 1);
-    }
 }

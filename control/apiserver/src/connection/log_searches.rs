@@ -1,0 +1,49 @@
+//! The pool of log searches that this server is running, with a share for each holder.
+
+use crate::request::holder::Holder;
+use caravel_api::ApiError;
+use caravel_threads::shares::{Permit, Pool};
+
+const MAX_SEARCHES: usize = 16;
+const MAX_SEARCHES_PER_HOLDER: usize = 4;
+
+pub(crate) struct Searches(Pool<Holder>);
+
+impl Default for Searches {
+    fn default() -> Self {
+        Self(Pool::new(MAX_SEARCHES))
+    }
+}
+
+impl Searches {
+    pub(crate) fn admit(&self, holder: Holder) -> Result<Permit<Holder>, ApiError> {
+        let permit = self.0.take(holder.clone(), 1).map_err(|_| busy())?;
+        if self.0.held_by(&holder) > MAX_SEARCHES_PER_HOLDER {
+            return Err(busy());
+        }
+        Ok(permit)
+    }
+}
+
+pub(crate) fn busy() -> ApiError {
+    ApiError::too_many_requests("too many log searches are running; try again later", 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_holder_runs_only_a_few_log_searches_at_once() {
+        let searches = Searches::default();
+        let admit = |name: &str| searches.admit(Holder::Namespace(name.into())).ok();
+        let mut held = Vec::new();
+        for tenant in ["a", "b", "c", "d"] {
+            let permits = Vec::from_iter(std::iter::from_fn(|| admit(tenant)));
+            assert_eq!(permits.len(), MAX_SEARCHES_PER_HOLDER);
+            held.extend(permits);
+        }
+        assert!(admit("another").is_some());
+        assert_eq!(held.iter().filter(|it| it.is_revoked()).count(), 1);
+    }
+}
