@@ -1,5 +1,9 @@
 //! The price of compiling a tenant's regular expression: parsing by its text, beforehand, and the automaton by its size.
 
+use std::convert::Infallible;
+
+use regex_syntax::ast::{self, ClassSetBinaryOp, ClassSetItem, Visitor};
+
 use crate::budget::{Budget, Failure, UNIT};
 use crate::pattern;
 
@@ -52,12 +56,55 @@ pub fn folded_classes(text: &str, also_wide: &[&str]) -> usize {
     let escapes = [
         r"\p", r"\P", r"\D", r"\S", r"\W", r"\x", r"\u", r"\U", "[:^",
     ];
-    literal_ranges.count() + count(text, &escapes) + count(text, also_wide)
+    let wide = literal_ranges.count() + count(text, &escapes) + count(text, also_wide);
+    if wide == 0 {
+        return 0;
+    }
+    let tree = ast::parse::Parser::new().parse(text);
+    wide + tree.map_or(0, |tree| {
+        let Ok(folds) = ast::visit(&tree, Refolds(0));
+        folds
+    })
+}
+
+/// A class is folded again in each class around it, and in each set operation.
+struct Refolds(usize);
+
+impl Visitor for Refolds {
+    type Output = usize;
+    type Err = Infallible;
+
+    fn finish(self) -> Result<usize, Infallible> {
+        Ok(self.0)
+    }
+
+    fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
+        self.0 += usize::from(matches!(item, ClassSetItem::Bracketed(_)));
+        Ok(())
+    }
+
+    fn visit_class_set_binary_op_pre(&mut self, _: &ClassSetBinaryOp) -> Result<(), Infallible> {
+        self.0 += 1;
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nested_classes_are_folded_at_each_level() {
+        for (text, folds) in [
+            (r"(?i)[a\S][b][c]", 1),
+            (r"(?i)[a[a[a\S]]]", 3),
+            (r"(?i)[]a[]a[]a\S]]]", 3),
+            (r"(?i)[a[a[a]]]", 0),
+            (r"[a[a[a\S]]]", 0),
+        ] {
+            assert_eq!(folded_classes(text, &[]), folds, "{text}");
+        }
+    }
 
     #[test]
     fn case_folding_is_charged_before_it_is_done() {
