@@ -11,6 +11,7 @@ use caravel_api::{ApiError, ObjectName};
 use caravel_apiserver::ui::{Report, Ui};
 use caravel_controllers::autoscaling::Timelines;
 use caravel_store::Store;
+use caravel_threads::fair::FairSemaphore;
 use futures::FutureExt as _;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
@@ -35,8 +36,8 @@ struct Reports {
     doctor: Cached,
     /// An explanation reads all pods and nodes: one at a time.
     explaining: Arc<Mutex<()>>,
-    /// Likewise for the certificates of all TLS Secrets.
-    parsing: Arc<Mutex<()>>,
+    /// Queries of rates delay those of the autoscalers, so only two run at a time. Namespaces take turns.
+    querying: FairSemaphore<String>,
 }
 
 pub(crate) fn new(config: &ServerConfig, store: Store, gathering: &Gathering) -> Ui {
@@ -48,7 +49,7 @@ pub(crate) fn new(config: &ServerConfig, store: Store, gathering: &Gathering) ->
         servers: Cached::default(),
         doctor: Cached::default(),
         explaining: Arc::default(),
-        parsing: Arc::default(),
+        querying: FairSemaphore::new(2),
     });
     Ui {
         files: config.ui.files,
@@ -101,12 +102,8 @@ impl Reports {
     }
 
     async fn certificates(&self, namespace: Option<String>) -> Result<Value, ApiError> {
-        let turn = self.parsing.clone().lock_owned().await;
         let snapshot = self.store.snapshot();
-        let report = spawn::blocking(move || {
-            let _turn = turn;
-            certificates::report(&snapshot, namespace.as_deref())
-        });
+        let report = spawn::blocking(move || certificates::report(&snapshot, namespace.as_deref()));
         let certificates = report.await.map_err(ApiError::internal)?;
         Ok(serde_json::json!({ "certificates": certificates }))
     }
@@ -117,6 +114,7 @@ impl Reports {
         if found.map_err(ApiError::internal)?.is_none() {
             return Err(ApiError::not_found_in("", "namespaces", namespace));
         }
+        let _turn = self.querying.acquire(&name.name).await;
         let rates = traffic::report(&self.adapter, namespace).await?;
         Ok(serde_json::json!({ "rates": rates }))
     }

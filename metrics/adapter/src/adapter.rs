@@ -158,7 +158,9 @@ impl Adapter {
         loop {
             let heard = nodes.heard.notified();
             let now = self.at(Instant::now());
-            let serial = nodes.gathered.write().want(namespace, &wants, now)?;
+            // An evaluation on another thread may hold the lock for long.
+            let serial =
+                caravel_threads::blocking(|| nodes.gathered.write().want(namespace, &wants, now))?;
             {
                 let gathered = nodes.gathered.read();
                 if gathered.has(serial) {

@@ -1,20 +1,19 @@
 //! When the certificates of TLS Secrets expire. The report has names and times, and nothing else of a Secret.
 
-use caravel_store::{Index, Snapshot};
+use caravel_store::{Entry, Snapshot, View};
+use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
-const MAX_READ: usize = 20_000;
 const MAX_REPORTED: usize = 500;
+/// In a report on all namespaces, so that one tenant's expired certificates do not hide the others'.
+const MAX_OF_A_NAMESPACE: usize = 50;
 /// The leaf certificate comes first, and has a few KiB.
 const MAX_PEM_BYTES: usize = 32 << 10;
 
-static TLS: Index<Secret> = Index::new(|secret| {
-    Vec::from_iter((secret.type_.as_deref() == Some("kubernetes.io/tls")).then(String::new))
-});
-
 /// Times are seconds since 1970.
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Certificate {
     namespace: String,
@@ -23,27 +22,81 @@ pub(super) struct Certificate {
     not_after: i64,
 }
 
-/// Those that expire first, of one namespace or all. A Secret without a readable certificate is left out.
-pub(super) fn report(snapshot: &Snapshot, namespace: Option<&str>) -> Vec<Certificate> {
-    let entries = snapshot.lookup(&TLS, namespace, "").take(MAX_READ);
-    let mut certificates = Vec::from_iter(entries.filter_map(|entry| {
-        let secret = entry.decode::<Secret>().ok()?;
-        let (not_before, not_after) = validity(&secret.data.as_ref()?.get("tls.crt")?.0)?;
-        Some(Certificate {
-            namespace: entry.meta.namespace.clone(),
-            name: entry.meta.name.clone(),
-            not_before,
-            not_after,
-        })
-    }));
-    certificates.sort_by_key(|certificate| certificate.not_after);
-    certificates.truncate(MAX_REPORTED);
-    certificates
+/// By namespace and name. A Secret is parsed once for each revision, and is left out if it has no readable certificate.
+#[derive(Clone, Default)]
+struct Certificates(imbl::OrdMap<(String, String), Certificate>);
+
+impl View for Certificates {
+    type Kind = Secret;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        if let Some((not_before, not_after)) = validity(&entry.json) {
+            self.insert(Certificate {
+                namespace: entry.meta.namespace.clone(),
+                name: entry.meta.name.clone(),
+                not_before,
+                not_after,
+            });
+        }
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.0
+            .remove(&(entry.meta.namespace.clone(), entry.meta.name.clone()));
+    }
 }
 
-fn validity(chain: &[u8]) -> Option<(i64, i64)> {
-    let chain = chain.get(..MAX_PEM_BYTES).unwrap_or(chain);
-    let blocks = x509_parser::pem::Pem::iter_from_buffer(chain);
+impl Certificates {
+    fn insert(&mut self, certificate: Certificate) {
+        self.0.insert(
+            (certificate.namespace.clone(), certificate.name.clone()),
+            certificate,
+        );
+    }
+
+    fn first_to_expire(&self, namespace: Option<&str>) -> Vec<Certificate> {
+        let start = (namespace.unwrap_or_default().to_owned(), String::new());
+        let from_start = self.0.range(start..).map(|(_, certificate)| certificate);
+        let mut all =
+            Vec::from_iter(from_start.take_while(|certificate| {
+                namespace.is_none_or(|name| certificate.namespace == name)
+            }));
+        let share = namespace.map_or(MAX_OF_A_NAMESPACE, |_| MAX_REPORTED);
+        let mut reported = Vec::new();
+        for of_one in all.chunk_by_mut(|a, b| a.namespace == b.namespace) {
+            of_one.sort_by_key(|certificate| certificate.not_after);
+            reported.extend(of_one.iter().take(share).copied());
+        }
+        reported.sort_by_key(|certificate| certificate.not_after);
+        reported.into_iter().take(MAX_REPORTED).cloned().collect()
+    }
+}
+
+/// Those that expire first, of one namespace or all.
+pub(super) fn report(snapshot: &Snapshot, namespace: Option<&str>) -> Vec<Certificate> {
+    snapshot.view::<Certificates>().first_to_expire(namespace)
+}
+
+/// Reads only two fields, and so keeps Secrets out of the cache of decoded objects.
+fn validity(secret: &[u8]) -> Option<(i64, i64)> {
+    #[derive(Deserialize)]
+    struct Fields {
+        r#type: String,
+        data: Data,
+    }
+    #[derive(Deserialize)]
+    struct Data {
+        #[serde(rename = "tls.crt")]
+        chain: ByteString,
+    }
+    let fields = serde_json::from_slice::<Fields>(secret).ok();
+    let chain = fields
+        .filter(|fields| fields.r#type == "kubernetes.io/tls")?
+        .data
+        .chain
+        .0;
+    let blocks =
+        x509_parser::pem::Pem::iter_from_buffer(chain.get(..MAX_PEM_BYTES).unwrap_or(&chain));
     let leaf = (blocks.map_while(Result::ok)).find(|block| block.label == "CERTIFICATE")?;
     let certificate = leaf.parse_x509().ok()?;
     let validity = certificate.validity();
@@ -51,4 +104,40 @@ fn validity(chain: &[u8]) -> Option<(i64, i64)> {
         validity.not_before.timestamp(),
         validity.not_after.timestamp(),
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_namespace_cannot_hide_the_certificates_of_others() {
+        let mut all = Certificates::default();
+        for (namespace, count, first) in
+            [("loud", 1000, 0), ("quiet", 2, 5000), ("quieter", 1, 4000)]
+        {
+            for index in 0..count {
+                all.insert(Certificate {
+                    namespace: namespace.to_owned(),
+                    name: index.to_string(),
+                    not_before: 0,
+                    not_after: first + index,
+                });
+            }
+        }
+        let expiries = |namespace| {
+            Vec::from_iter(
+                all.first_to_expire(namespace)
+                    .iter()
+                    .map(|one| one.not_after),
+            )
+        };
+        assert_eq!(
+            expiries(None),
+            Vec::from_iter((0..50).chain([4000, 5000, 5001]))
+        );
+        assert_eq!(expiries(Some("loud")), Vec::from_iter(0..500));
+        assert_eq!(expiries(Some("quiet")), [5000, 5001]);
+        assert!(expiries(Some("absent")).is_empty());
+    }
 }

@@ -30,6 +30,11 @@ pub(super) async fn report(adapter: &Adapter, namespace: &str) -> Result<Vec<Rat
         Err(error @ (QueryError::TooMany(_) | QueryError::TooLarge)) => {
             return Err(ApiError::too_many_requests(error.to_string(), 60));
         }
+        // Its text is for the operator of that Prometheus, and not for tenants.
+        Err(QueryError::Prometheus(error)) => {
+            tracing::debug!(%error, "the query of request rates failed");
+            return Err(ApiError::unavailable("the query to Prometheus failed"));
+        }
         Err(error) => return Err(ApiError::unavailable(error.to_string())),
     };
     let samples = samples.into_iter().filter(|sample| sample.value > 0.0);
