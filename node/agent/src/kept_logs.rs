@@ -64,6 +64,7 @@ impl KeptLogs {
                 for name in caravel_threads::blocking(|| self.archive.namespaces(only_unbound)) {
                     if let Err(error) = self.reconcile(api, &name).await {
                         tracing::debug!(%error, namespace = name, "namespace of kept logs not read");
+                        recheck_at = recheck_at.min(sweep_at);
                         break;
                     }
                 }

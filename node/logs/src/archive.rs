@@ -8,6 +8,7 @@ mod namespaces;
 mod tests;
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_log_search::wire::Namespace;
@@ -37,7 +38,7 @@ pub struct Archive {
 
 /// A pod that a search may read.
 pub(crate) struct Source {
-    pub record: PodRecord,
+    pub record: Arc<PodRecord>,
     pub is_live: bool,
     pub live_directory: PathBuf,
     pub kept_directory: PathBuf,

@@ -72,7 +72,9 @@ pub(crate) fn live(directory: &Path) -> Vec<LiveFile> {
         })
     };
     let mut files = Vec::new();
-    for container in entries(directory) {
+    for container in
+        entries(directory).filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+    {
         files.extend(entries(&container.path()).filter_map(|entry| file(&container, entry)));
     }
     files.retain(|file| file.metadata.len() > 0);

@@ -6,7 +6,9 @@ use caravel_log_search::Owner;
 use caravel_log_search::wire::Namespace;
 use serde::{Deserialize, Serialize};
 
-const MAX_LABEL_BYTES: usize = 4096;
+/// A node holds up to 10,000 records in memory.
+const MAX_LABELS: usize = 32;
+const MAX_LABEL_BYTES: usize = 2048;
 /// The quotes and separators of one label.
 const LABEL_OVERHEAD: usize = 6;
 
@@ -32,7 +34,7 @@ impl PodRecord {
         let mut sorted: Vec<_> = labels.iter().collect();
         sorted.sort_by_key(size);
         let mut total = 0;
-        let fitting = sorted.into_iter().take_while(|label| {
+        let fitting = sorted.into_iter().take(MAX_LABELS).take_while(|label| {
             total += size(label);
             total <= MAX_LABEL_BYTES
         });
@@ -96,5 +98,7 @@ mod tests {
         let kept = PodRecord::bounded_labels(&labels);
         assert!(kept.contains_key("app"));
         assert!(serde_json::to_vec(&kept).unwrap().len() <= MAX_LABEL_BYTES + 1);
+        let tiny = BTreeMap::from_iter((0..5000).map(|n| (n.to_string(), String::new())));
+        assert_eq!(PodRecord::bounded_labels(&tiny).len(), MAX_LABELS);
     }
 }

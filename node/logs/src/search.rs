@@ -84,7 +84,14 @@ impl Search {
             let source = &self.sources[index];
             let name = cursor.name.clone();
             self.scanned_bytes += cursor.read_block(&mut |line, since| {
-                if self.matcher.matches(line.content)
+                // A costly pattern must not use up the time on lines that an earlier search has covered.
+                let is_too_new = name.written > self.until
+                    && line
+                        .timestamp
+                        .parse()
+                        .is_ok_and(|time: Timestamp| time > self.until);
+                if !is_too_new
+                    && self.matcher.matches(line.content)
                     && let Ok(time) = line.timestamp.parse()
                     && (since..=self.until).contains(&time)
                     && self.newest.wants(time)

@@ -16,6 +16,7 @@ trap 'leave_own_lab $?; rm -rf "$dir"' EXIT
 logs() { "$CARAVEL" logs --namespace "$NS" "$@"; }
 texts() { logs "$@" | cut -d' ' -f3- | paste -sd,; }
 finds() { eventually 120 gives "$1" texts "${@:2}"; } # TEXTS OPTIONS...: on a starved node, a search can run out of time
+is_empty() { local found; found=$(logs --output json "$@") && [[ $found == *'"lines":[]'* ]]; } # OPTIONS...
 is_sorted() { logs | cut -d' ' -f1 | sort --check; }
 status() { "$@" > /dev/null 2>&1 && echo 0 || echo $?; }
 on_node() { lab exec node-1 -- sh -c "$1"; }
@@ -68,8 +69,8 @@ k scale deployment web --replicas 0 > /dev/null
 eventually 60 has_left web-
 finds started,started deploy/web --grep started --since 1h
 finds "started,$order" --selector app=web --node node-2
-finds '' deployment/we
-finds '' --until 1h
+eventually 120 is_empty deployment/we
+eventually 120 is_empty --until 1h
 eventually 60 is_sorted
 ok "a workload's scaled-away pods are searched on all nodes, by time, and escape codes stay text"
 
@@ -95,9 +96,8 @@ shows 'too complex' logs --regex '((a?){100}){100}'
 eventually 60 logs --tail 1
 note() { { logs > /dev/null; } 2>&1; }
 eventually 120 shows 'limit of 4 MiB of results; for older lines, add --until' note
-costly=$(logs --regex '1[01]{1500}[^01]' 2>&1 || echo "exit $?")
-has "$costly" "cut short at a node's time limit"
-has "$costly" 'exit 3'
+is_cut_short() { [[ $(logs --regex '1[01]{1500}[^01]' 2>&1 || echo "exit $?") == *"cut short at a node's time limit"*'exit 3' ]]; }
+eventually 120 is_cut_short
 ok "a search is bounded, and says so"
 
 k delete pod noisy > /dev/null
@@ -127,8 +127,9 @@ kubectl delete namespace tenant --timeout=120s > /dev/null
 kubectl --namespace shop delete pod crash --force 2> /dev/null > /dev/null
 namespace tenant
 lab start node-1
-eventually 60 logs
-is "$(texts --tail 10 2> /dev/null)" ''
+first_answer() { logs --output json > "$dir/answer"; }
+eventually 60 first_answer
+has "$(< "$dir/answer")" '"lines":[]'
 says running newcomer
 finds newcomer
 ok "a namespace that was created again while its node was off has none of the old logs"

@@ -174,7 +174,11 @@ async fn ask(
         .body(body::full(json))
         .map_err(|_| "the node's address is not valid")?;
     let response = kubelet::send(&api.dialer, &node, post).await;
-    let response = response.map_err(|error| node_response::shortened(&error.to_string()))?;
+    let response = response.map_err(|error| {
+        // It names the node's address, which a tenant need not know.
+        tracing::debug!(%error, node = node.name, "a log search did not reach a node");
+        "the node cannot be reached"
+    })?;
     let response = response.map(|body| body.map_err(Into::into).boxed_unsync());
     node_response::read(response, &node.name, &request.query, newest).await
 }

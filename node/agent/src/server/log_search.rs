@@ -12,6 +12,7 @@ use caravel_threads::shares::Pool;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Body, text};
@@ -23,12 +24,15 @@ const MAX_SEARCHES: usize = 16;
 const MAX_SCANNED_BYTES: u64 = 2 << 30;
 const MAX_TIME: Duration = Duration::from_secs(10);
 const SLICE: Duration = Duration::from_millis(50);
+const LONGEST_SLICE: Duration = Duration::from_secs(1);
 
 pub(crate) struct LogSearch {
     logs: Arc<KeptLogs>,
     /// Both by namespace.
     searches: Pool<String>,
     thread: FairSemaphore<String>,
+    /// How much longer than its slice the last turn took, since a slice cannot end within a line. The next turn gets as much more.
+    overrun: Arc<Mutex<Duration>>,
 }
 
 impl LogSearch {
@@ -37,6 +41,7 @@ impl LogSearch {
             logs,
             searches: Pool::new(MAX_SEARCHES),
             thread: FairSemaphore::new(1),
+            overrun: Arc::default(),
         }
     }
 
@@ -64,30 +69,34 @@ impl LogSearch {
     async fn search(&self, request: wire::Request, deadline: Instant) -> Result<Vec<u8>, String> {
         let namespace = request.namespace.name.clone();
         let logs = self.logs.clone();
-        let list = move || Search::new(&logs.archive, &request, MAX_SCANNED_BYTES);
+        let list = move |_| Search::new(&logs.archive, &request, MAX_SCANNED_BYTES);
         let mut search = self.in_turn(&namespace, list).await?;
         let mut has_more = true;
         while has_more && Instant::now() < deadline {
-            let slice = move || {
-                let end = std::time::Instant::now() + SLICE;
+            let slice = move |end| {
                 let has_more = search.advance(&mut || std::time::Instant::now() >= end);
                 (search, has_more)
             };
             (search, has_more) = self.in_turn(&namespace, slice).await;
         }
-        (self.in_turn(&namespace, move || encode(search)).await).map_err(|error| error.to_string())
+        (self.in_turn(&namespace, move |_| encode(search)).await).map_err(|error| error.to_string())
     }
 
+    /// `work` is told when its slice ends.
     async fn in_turn<T: Send + 'static>(
         &self,
         namespace: &String,
-        work: impl FnOnce() -> T + Send + 'static,
+        work: impl FnOnce(std::time::Instant) -> T + Send + 'static,
     ) -> T {
         let permit = self.thread.acquire(namespace).await;
+        let overrun = self.overrun.clone();
         // The work holds the permit, since it goes on if this future is dropped.
         blocking(move || {
             let _permit = permit;
-            work()
+            let end = std::time::Instant::now() + LONGEST_SLICE.min(SLICE + *overrun.lock());
+            let result = work(end);
+            *overrun.lock() = end.elapsed();
+            result
         })
         .await
     }

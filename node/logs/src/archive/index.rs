@@ -5,6 +5,7 @@ use std::fs::{self, DirBuilder};
 use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use jiff::Timestamp;
 
@@ -15,7 +16,8 @@ use crate::record::PodRecord;
 const RECORD: &str = "pod.json";
 
 pub(super) struct Pod {
-    pub record: PodRecord,
+    /// Shared with the searches that are running.
+    pub record: Arc<PodRecord>,
     /// It is on this node, and may still leave logs.
     pub is_live: bool,
     is_saved: bool,
@@ -34,7 +36,7 @@ pub(super) struct Index {
 impl Pod {
     fn new(record: PodRecord, is_saved: bool) -> Self {
         Self {
-            record,
+            record: Arc::new(record),
             is_live: false,
             is_saved,
             files: BTreeMap::new(),
@@ -95,9 +97,9 @@ impl Index {
         let pod = (self.pods.entry(uid.clone())).or_insert_with(|| Pod::new(record.clone(), false));
         record.namespace_uid.clone_from(&pod.record.namespace_uid);
         // A newer revision alone is not worth a write.
-        pod.record.revision = record.revision;
-        pod.is_saved &= pod.record == record;
-        pod.record = record;
+        Arc::make_mut(&mut pod.record).revision = record.revision;
+        pod.is_saved &= *pod.record == record;
+        pod.record = Arc::new(record);
         pod.is_live = true;
         let is_unbound = pod.record.namespace_uid.is_none();
         self.save(&uid);
@@ -113,7 +115,7 @@ impl Index {
 
     pub fn bind(&mut self, uid: &str, namespace_uid: &str) {
         if let Some(pod) = self.pods.get_mut(uid) {
-            pod.record.namespace_uid = Some(namespace_uid.to_owned());
+            Arc::make_mut(&mut pod.record).namespace_uid = Some(namespace_uid.to_owned());
             pod.is_saved = false;
             self.save(uid);
         }
@@ -127,7 +129,7 @@ impl Index {
         let created = (DirBuilder::new().recursive(true).mode(0o700)).create(&directory);
         let saved = created.and_then(|()| {
             files::replace(&directory.join(RECORD), |file| {
-                file.write_all(&serde_json::to_vec(&pod.record)?)
+                file.write_all(&serde_json::to_vec(&*pod.record)?)
             })
         });
         match saved {

@@ -55,7 +55,7 @@ impl Archive {
             if record.is_of(namespace, pod.is_live) {
                 joining.push((record.uid.clone(), &namespace.uid));
             } else if bound.is_none() {
-                undecided.push(record.clone());
+                undecided.push(PodRecord::clone(record));
             }
         }
         if !foreign.is_empty() {

@@ -11,13 +11,8 @@ use crate::connection::body::Body;
 /// A line of 16 KiB, all of it escaped.
 const MAX_RECORD: usize = 128 << 10;
 const MAX_NAME: usize = 253;
-const MAX_REASON_CHARS: usize = 300;
 const INVALID: &str = "the node sent an invalid response";
 const TOO_LARGE: &str = "the node sent more than a search may return";
-
-pub(super) fn shortened(reason: &str) -> String {
-    reason.chars().take(MAX_REASON_CHARS).collect()
-}
 
 /// Adds the lines to `newest` as they arrive, so that waiting for many nodes takes little memory.
 pub(super) async fn read(
