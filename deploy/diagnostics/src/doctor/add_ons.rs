@@ -7,7 +7,7 @@ use caravel_client::{Api, Kubeconfig, connect};
 use caravel_net::node::POD_NETWORK;
 use k8s_openapi::api::core::v1::{Container, HostPathVolumeSource, Node, Pod};
 use kube::api::ListParams;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -48,6 +48,11 @@ const NEED_MORE: [(&str, &str); 3] = [
 ];
 /// Parts of the image names of plugins that add to a network.
 const CHAINED: [&str; 5] = ["multus", "istio", "linkerd", "kuma", "whereabouts"];
+/// Parts of the image names of plugins that can only be the whole network.
+const NETWORKS: [&str; 5] = ["flannel", "calico", "antrea", "kube-router", "kube-ovn"];
+
+/// Each node's `pod-network`, by its name.
+type Modes = BTreeMap<String, String>;
 
 /// By code and subject, since a workload is named once for all its pods.
 type Findings = BTreeMap<(&'static str, String), Finding>;
@@ -64,13 +69,12 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Findings) -> anyhow::Result
     let nodes = Api::<Node>::all(client.clone())
         .list(&ListParams::default())
         .await?;
-    let nodes = nodes.items.into_iter().filter(ignores_plugins);
-    let without_cni = BTreeSet::from_iter(nodes.filter_map(|node| node.metadata.name));
+    let modes = Modes::from_iter(nodes.items.into_iter().filter_map(pod_network));
     let pods = Api::<Pod>::all(client);
     let mut page = Some(ListParams::default().limit(PAGE));
     while let Some(params) = page {
         let list = pods.list(&params).await?;
-        for finding in list.items.iter().flat_map(|pod| of_pod(pod, &without_cni)) {
+        for finding in list.items.iter().flat_map(|pod| of_pod(pod, &modes)) {
             let key = (finding.code, finding.subject.clone());
             found.entry(key).or_insert(finding);
         }
@@ -80,12 +84,19 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Findings) -> anyhow::Result
     Ok(())
 }
 
-fn ignores_plugins(node: &Node) -> bool {
-    let annotations = node.metadata.annotations.as_ref();
-    !annotations.is_some_and(|all| all.contains_key(POD_NETWORK))
+fn pod_network(node: Node) -> Option<(String, String)> {
+    let mode = node
+        .metadata
+        .annotations
+        .unwrap_or_default()
+        .remove(POD_NETWORK);
+    Some((
+        node.metadata.name?,
+        mode.unwrap_or_else(|| "builtin".to_owned()),
+    ))
 }
 
-fn of_pod(pod: &Pod, without_cni: &BTreeSet<String>) -> Vec<Finding> {
+fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
     let phase = pod
         .status
         .as_ref()
@@ -134,18 +145,38 @@ fn of_pod(pod: &Pod, without_cni: &BTreeSet<String>) -> Vec<Finding> {
     }
     let configures_cni =
         (paths.iter()).any(|source| Path::new(&source.path).ends_with("cni/net.d"));
-    let node = spec
-        .node_name
-        .as_ref()
-        .filter(|node| without_cni.contains(*node));
-    if let Some(node) = node.filter(|_| configures_cni && kind == "DaemonSet") {
-        let remedy = if CHAINED.into_iter().any(has_image) {
-            "set `pod-network: chained` on the nodes (docs/operate/add-ons.md)"
-        } else {
-            "set `pod-network: cni` on the nodes if it is to be their network, or `chained` if it adds to the built-in one (docs/operate/add-ons.md)"
-        };
-        let message = format!("installs a CNI plugin, but node {node} calls none");
-        found.push(notice("addon-cni-unused", message, remedy.to_owned()));
+    let node = (spec.node_name.as_ref()).filter(|_| configures_cni && kind == "DaemonSet");
+    match node.and_then(|node| Some((node, modes.get(node)?.as_str()))) {
+        Some((node, "builtin" | "chained")) if NETWORKS.into_iter().any(has_image) => {
+            let message = format!("installs a pod network, but node {node} uses the built-in one");
+            let remedy =
+                "set `pod-network: cni` on the nodes, or uninstall it (docs/operate/add-ons.md)";
+            found.push(notice("addon-cni-unused", message, remedy.to_owned()));
+        }
+        Some((node, "builtin")) => {
+            let remedy = if CHAINED.into_iter().any(has_image) {
+                "set `pod-network: chained` on the nodes (docs/operate/add-ons.md)"
+            } else {
+                "set `pod-network: cni` on the nodes if it is to be their network, or `chained` if it adds to the built-in one (docs/operate/add-ons.md)"
+            };
+            let message = format!("installs a CNI plugin, but node {node} calls none");
+            found.push(notice("addon-cni-unused", message, remedy.to_owned()));
+        }
+        // The node is Ready as soon as the configuration is written, which an init container often does.
+        Some((node, _)) if is_crashing(pod) => {
+            let message = format!(
+                "installs a CNI plugin and keeps crashing on node {node}, where new pods may get no network"
+            );
+            let own = pod.metadata.name.as_deref().unwrap_or_default();
+            let remedy = format!(
+                "see `kubectl logs -n {namespace} {own}`. A common cause is an address range other than `cluster-cidr`"
+            );
+            found.push(Finding {
+                severity: Severity::Problem,
+                ..notice("addon-cni-crashing", message, remedy)
+            });
+        }
+        _ => {}
     }
     if spec.containers.iter().any(searches_for_kubelet) {
         let message = "searches for a kubelet process, which Caravel does not have";
@@ -157,6 +188,19 @@ fn of_pod(pod: &Pod, without_cni: &BTreeSet<String>) -> Vec<Finding> {
         ));
     }
     found
+}
+
+fn is_crashing(pod: &Pod) -> bool {
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
+    statuses.flatten().flatten().any(|container| {
+        let state = container.state.clone().unwrap_or_default();
+        let reason = state.waiting.and_then(|waiting| waiting.reason);
+        let has_failed = state.terminated.is_some_and(|end| end.exit_code != 0);
+        reason.as_deref() == Some("CrashLoopBackOff") || has_failed && container.restart_count > 0
+    })
 }
 
 /// Unless it is told the kubelet's directory, Longhorn reads it from the arguments of a `kubelet` or `k3s` process.
@@ -210,17 +254,15 @@ mod tests {
             let command = Vec::from_iter(command.split(' '));
             let container = json!({"name": "a", "command": command, "env": [{"name": variable}]});
             let pod = serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
-            assert_eq!(
-                of_pod(&pod, &BTreeSet::new()).len(),
-                findings,
-                "{command:?}"
-            );
+            assert_eq!(of_pod(&pod, &Modes::new()).len(), findings, "{command:?}");
         }
     }
 
     #[test]
     fn add_ons_are_recognized_by_their_host_paths() {
-        let without_cni = BTreeSet::from(["builtin".to_owned()]);
+        let modes = Modes::from(
+            ["builtin", "chained", "cni"].map(|mode| (mode.to_owned(), mode.to_owned())),
+        );
         for (paths, image, node, phase, remedy) in [
             (
                 "/run/containerd/containerd.sock",
@@ -280,6 +322,21 @@ mod tests {
                 Some("`pod-network: chained`"),
             ),
             ("/etc/cni/net.d", "calico/node", "cni", "Running", None),
+            ("/etc/cni/net.d", "multus", "chained", "Running", None),
+            (
+                "/etc/cni/net.d",
+                "flannel",
+                "chained",
+                "Running",
+                Some("uninstall"),
+            ),
+            (
+                "/etc/cni/net.d",
+                "flannel",
+                "cni",
+                "CrashLoopBackOff",
+                Some("kubectl logs -n a b-x"),
+            ),
         ] {
             let volumes = paths.split(' ').map(|path| {
                 let (path, kind) = path.split_once(':').unwrap_or((path, ""));
@@ -289,9 +346,9 @@ mod tests {
             let pod = json!({
                 "metadata": {"namespace": "a", "name": "b-x", "ownerReferences": [owner]},
                 "spec": {"nodeName": node, "volumes": Vec::from_iter(volumes), "containers": [{"name": "a", "image": image}]},
-                "status": {"phase": phase},
+                "status": {"phase": phase, "containerStatuses": [{"name": "a", "state": {"waiting": {"reason": phase}}}]},
             });
-            let found = of_pod(&serde_json::from_value(pod).unwrap(), &without_cni);
+            let found = of_pod(&serde_json::from_value(pod).unwrap(), &modes);
             assert_eq!(found.len(), usize::from(remedy.is_some()), "{paths}");
             for (finding, remedy) in found.iter().zip(remedy) {
                 assert_eq!(finding.subject, "DaemonSet a/b");

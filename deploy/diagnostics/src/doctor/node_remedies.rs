@@ -28,6 +28,10 @@ pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
             "run the commands in this message on the node, which notices that by itself; see \"Firewalls\" in the manual",
         ),
         (
+            "cni plugin not initialized",
+            "install a network plugin, or read the logs of its pods; see \"CNI plugins\" in the manual",
+        ),
+        (
             "keeps exiting",
             "remove the cause that the message names, on the node; after a change of /etc/caravel/config.yaml run `systemctl restart caravel-node` (caravel for `caravel up`)",
         ),
@@ -84,6 +88,7 @@ mod tests {
                 "`caravel dns` keeps exiting: listen on 10.43.0.10:6453",
                 "config.yaml",
             ),
+            ("False", "cni plugin not initialized", "install a network"),
             ("False", "something new", "journalctl"),
         ] {
             assert!(

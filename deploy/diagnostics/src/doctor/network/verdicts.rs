@@ -167,8 +167,8 @@ fn verdict(
             (fits, mtu) => ("network-mtu", format!("pods have the MTU {mtu}, but only {fits} bytes get through"), format!("set `mtu: {fits}` on all nodes, or raise the MTU of the links between them")),
         },
         ("dns", _) => ("network-dns", "cluster DNS (port 53) does not respond".into(), "allow UDP and TCP port 53 from the pods' range to the cluster DNS address in the machine's firewall, and see the node's log".into()),
-        ("service", _) => ("network-service", "a Service's cluster IP does not respond".into(), "see `nft list table ip caravel` and the node's log".into()),
-        ("nodeport", _) => ("network-port", format!("the node port TCP {} is blocked", detail.rsplit(':').next()?), "allow the range of --service-node-port-range to the nodes".into()),
+        ("service", _) => ("network-service", "a Service's cluster IP does not respond".into(), "see `nft list table ip caravel` and the node's log; with `disable-kube-proxy`, check your kube-proxy or CNI plugin instead".into()),
+        ("nodeport", _) => ("network-port", format!("the node port TCP {} is blocked", detail.rsplit(':').next()?), "allow the range of --service-node-port-range to the nodes; with `disable-kube-proxy`, check your kube-proxy or CNI plugin first".into()),
         _ => return None,
     };
     Some((code, what, remedy))
