@@ -29,6 +29,32 @@ pub fn describe(image: &Image, pinned: &BTreeSet<String>) -> cri::Image {
     }
 }
 
+/// A name without a tag or a digest selects all images of its repository.
+pub fn matching<'a>(images: &'a [Image], filter: &str) -> Result<Vec<&'a Image>, Status> {
+    let has_version = filter
+        .rsplit('/')
+        .next()
+        .is_some_and(|last| last.contains([':', '@']));
+    let repository = |name: &str| {
+        Reference::parse(name)
+            .ok()
+            .map(|reference| reference.name())
+    };
+    let wanted = repository(filter).filter(|_| !has_version);
+    let is_of_repository = |image: &&Image| {
+        wanted.is_some()
+            && image
+                .references
+                .iter()
+                .any(|name| repository(name) == wanted)
+    };
+    let of_repository = Vec::from_iter(images.iter().filter(is_of_repository));
+    if of_repository.is_empty() {
+        return find(images, filter).map(Vec::from_iter);
+    }
+    Ok(of_repository)
+}
+
 /// By a name, or else by a prefix of its ID.
 pub fn find<'a>(images: &'a [Image], name: &str) -> Result<Option<&'a Image>, Status> {
     if let Ok(reference) = Reference::parse(name) {

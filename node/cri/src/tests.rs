@@ -212,6 +212,26 @@ fn an_image_is_found_by_name_before_its_id() {
         let found = found.map(|found| found.map(|image| image.id.as_str()));
         assert_eq!(found, expected, "{name}");
     }
+
+    let tags = ["1", "2"].map(|tag| {
+        image(
+            &format!("beef{tag}"),
+            format!("docker.io/library/web:{tag}"),
+        )
+    });
+    for (filter, count) in [
+        ("web", 2),
+        ("docker.io/library/web", 2),
+        ("web:2", 1),
+        ("beef1", 1),
+        ("we", 0),
+    ] {
+        assert_eq!(
+            image::matching(&tags, filter).unwrap().len(),
+            count,
+            "{filter}"
+        );
+    }
 }
 
 #[test]

@@ -62,10 +62,10 @@ impl ImageService for Images {
     ) -> Reply<cri::ListImagesResponse> {
         let _turn = READERS.acquire().await;
         let filter = request.into_inner().filter.unwrap_or_default();
-        let found = if (filter.image.as_ref()).is_some_and(|spec| !spec.image.is_empty()) {
-            Vec::from_iter(self.find(filter)?)
-        } else {
-            self.context.images.list().map_err(failed)?
+        let all = self.context.images.list().map_err(failed)?;
+        let found = match filter.image.unwrap_or_default().image.as_str() {
+            "" => Vec::from_iter(&all),
+            name => image::matching(&all, name)?,
         };
         let pinned = self.context.images.pinned();
         let images = found.iter().map(|found| image::describe(found, &pinned));
