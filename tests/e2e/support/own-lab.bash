@@ -11,7 +11,7 @@ own_lab() { # OPTIONS OF `caravel lab up`
 }
 leave_own_lab() { # EXIT-STATUS
   # Without a kubeconfig, as when the lab did not start, kubectl would try localhost.
-  if (($1)) && [[ ${KUBECONFIG:-} == "$LAB"/* ]]; then
+  if (($1)) && [[ ${KUBECONFIG:-} == "$LAB"/* && -s $KUBECONFIG ]]; then
     timeout 20 kubectl get nodes,pods --output wide --request-timeout=10s || true
     timeout 20 kubectl get events --field-selector type=Warning --request-timeout=10s | tail -n 20 || true
   fi
