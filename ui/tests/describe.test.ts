@@ -4,7 +4,7 @@ import type { Pod } from "kubernetes-types/core/v1";
 import type { Resource } from "../src/api/resources";
 import { demandOf } from "../src/describe/cluster";
 import { describe, ROUTES } from "../src/describe/kinds";
-import { labelOf, referencesOf } from "../src/describe/model";
+import { isFolded, labelOf, referencesOf, tree } from "../src/describe/model";
 import { refersTo } from "../src/describe/referrers";
 import { matchingNames, wordsOf } from "../src/shell/matches";
 import { readinessOf } from "../src/widgets/fields";
@@ -76,6 +76,17 @@ test("an object of an unexpected shape gets the generic description", () => {
   let spec: object = {};
   for (let depth = 0; depth < 50_000; depth++) spec = { spec };
   assert.match(JSON.stringify(describe("things.example.com", { spec })), /see the YAML tab/);
+});
+
+test("what is folded as a field, and as an item of a list", () => {
+  const times = (length: number, item: unknown) => Array<unknown>(length).fill(item);
+  for (const [value, expected] of [
+    [times(3, times(3, 1)), [false, false]],
+    [times(80, 1), [false, true]],
+    [times(80, times(80, times(80, 1))), [true, true]],
+    [{ a: times(80, 1) }, [true, true]],
+  ] as const)
+    assert.deepEqual([isFolded(tree(value)), isFolded(tree(value), true)], expected);
 });
 
 test("rows that are not ready are marked", () => {

@@ -11,7 +11,8 @@ import {
   restore,
   toBase64,
 } from "../src/data/values";
-import { parseManifests } from "../src/yaml/documents";
+import { parseManifests, rewrite } from "../src/yaml/documents";
+import { newDraft, withText } from "../src/yaml/draft";
 import { toYaml } from "../src/yaml/manifest";
 import { fieldsIn, typingAt } from "../src/yaml/outline";
 import { KindSchema, type Schemas } from "../src/yaml/schema";
@@ -65,7 +66,7 @@ test("a text is split into objects, or refused with its line", () => {
   const bodies = parseManifests(`# only a comment\n---\n${object}text: |\n  ---\n--- # next\n${list}\n---\n`).map(
     (it) => it.body,
   );
-  assert.deepEqual(bodies, [`\n${object}text: |\n  ---\n`, '{"apiVersion":"v1","kind":"B","mode":420}']);
+  assert.deepEqual(bodies, [`\n${object}text: |\n  ---\n`, "apiVersion: v1\nkind: B\nmetadata: {}\nmode: 0644\n"]);
   const doubling = Array.from({ length: 40 }, (_, at) => `k${at + 1}: &k${at + 1} [*k${at}, *k${at}]`).join("\n");
   for (const [text, error] of [
     ["\n".repeat(1_000_000), /no object/],
@@ -76,6 +77,35 @@ test("a text is split into objects, or refused with its line", () => {
     [`${object}---\n`.repeat(201), /more than 200/],
   ] as const)
     assert.throws(() => parseManifests(text), error);
+});
+
+test("a scalar keeps its meaning in a List and in an edit", () => {
+  const unquoted = ["yes", "Off", "0022", "0X1F", "1_000", "1.10", "-1e3", "9007199254740993", "null", "1.2.3"];
+  const strings = ["yes", "0022", "0X1F", "0O17", "1_e3", "12:30", "null"];
+  for (const [typed, sent] of [
+    ...unquoted.map((it) => [it, it]),
+    ...strings.map((it) => [`"${it}"`, `'${it}'`]),
+    ["12:30", "'12:30'"],
+    ["!!str 1", "'1'"],
+  ]) {
+    const text = `{apiVersion: v1, kind: A, on: [${typed}]}`;
+    const [item, alone] = parseManifests(`{apiVersion: v1, kind: List, items: [${text}]}\n---\n${text}`);
+    const expected = `apiVersion: v1\nkind: A\nmetadata: {}\non:\n  - ${sent}\n`;
+    assert.deepEqual([item?.body, alone && rewrite(alone, (it) => it)], [expected, expected]);
+  }
+});
+
+test("a file or an example replaces only an untouched example", () => {
+  for (const [sources, expected] of [
+    [["example", "file"], "1"],
+    [["example", "example"], "1"],
+    [["file", "file"], "0\n---\n1"],
+    [["file", "example"], "0\n---\n1"],
+  ] as const) {
+    let draft = newDraft("n");
+    for (const [at, from] of sources.entries()) draft = withText(draft, String(at), from);
+    assert.equal(draft.text, expected);
+  }
 });
 
 test("the field that is being typed", () => {

@@ -210,3 +210,43 @@ test("a route's rates are not those of another kind's with its name", () => {
   const all = rates.map(([kind, code, perSecond]) => ({ labels: { service: "web", [kind]: "web", code }, perSecond }));
   assert.deepEqual(trafficOf(all, "web", INGRESS), { total: 8, clientErrors: 0, serverErrors: 2 });
 });
+
+test("a backend of which only the address is known", () => {
+  const egress = (...to: object[]) => policy("p", { policyTypes: ["Egress"], egress: to.map((it) => ({ to: [it] })) });
+  const cases: [NetworkPolicy, string][] = [
+    [egress(), "blocked blocked"],
+    [egress({ ipBlock: { cidr: "10.0.0.0/24" } }), "allowed allowed"],
+    [egress({ ipBlock: { cidr: "10.9.0.0/24" } }), "blocked blocked"],
+    [egress({ podSelector: {} }), "depends depends"],
+    [policy("p", { podSelector: { matchLabels: { app: "web" } } }), "open depends"],
+  ];
+  for (const [it, expected] of cases) {
+    const states = [undefined, "unlisted"].map((pod) => {
+      const resolved = { endpoints: [{ address: "10.0.0.1", port: 80, pod, isReady: true }] };
+      return hopsOf({ namespace: "n", resolved, rows: [], samples: [], policies: [it], client: CLIENT })[0]?.verdict
+        ?.state;
+    });
+    assert.equal(states.join(" "), expected, JSON.stringify(it.spec));
+  }
+});
+
+test("ports are not scanned for each rule", () => {
+  const numbers = Array.from({ length: 1000 }, (_, at) => at + 1);
+  let reads = 0;
+  const ports = numbers.map((port) => ({
+    port,
+    get name() {
+      reads++;
+      return `p${port}`;
+    },
+  }));
+  const [service, slices] = [{ metadata, spec: { ports } }, [slice([true], { ports })]];
+  const paths = numbers.map((it) => path(`/${it}`, { name: `p${it}` }));
+  const lanes = lanesOf(
+    [routeOf("Ingress", { metadata, spec: { rules: [{ http: { paths } }] } })],
+    [service],
+    () => true,
+  );
+  assert.equal(lanes.filter((it) => !resolve(it.backend, service, slices).problem).length, numbers.length);
+  assert.ok(reads < 10 * numbers.length, `${reads} reads`);
+});

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Batch } from "../src/actions/bulk";
 import type { Live } from "../src/api/live";
 import { pathOf, PODS, type Resource, titleOf } from "../src/api/resources";
 import { progressOf } from "../src/rollout";
@@ -56,7 +57,7 @@ test("the progress of a rollout", () => {
 test("rows are filtered and sorted", () => {
   const row = (name: string, restarts: number) => ({
     object: { metadata: { name, labels: { app: name } } },
-    cells: [name, restarts],
+    cells: [name, restarts, "app=db"],
   });
   const columns = [
     { name: "Name", type: "string", format: "name" },
@@ -67,9 +68,34 @@ test("rows are filtered and sorted", () => {
     ["", undefined, "db web-9 web-10"],
     ["WEB 10", { name: "Restarts", direction: "ascending" }, "web-10 web-9"],
     ["app=db", undefined, "db"],
+    ["app=d", undefined, ""],
+    ["app=DB", undefined, ""],
   ];
   for (const [filter, sort, expected] of cases) {
     const names = select(live.rows, fieldsOf(live, false, false), filter, sort).map((it) => it.cells[0]);
     assert.equal(names.join(" "), expected);
+  }
+});
+
+test("a retry skips what has succeeded with the same settings", async () => {
+  const batch = new Batch(["a", "b", "c"].map((name) => ({ metadata: { name } })));
+  for (const [settings, refused, expected] of [
+    ["1", "bc", "abc: 2 of 3 failed.\nb: no\nc: no"],
+    ["1", "c", "bc: 1 of 3 failed.\nc: no"],
+    ["2", "c", "abc: 1 of 3 failed.\nc: no"],
+    ["2", "", "c: "],
+  ] as const) {
+    let tried = "";
+    const error = await batch
+      .run(
+        ({ metadata: { name = "" } = {} }) => {
+          tried += name;
+          return refused.includes(name) ? Promise.reject(new Error("no")) : Promise.resolve();
+        },
+        settings,
+        new AbortController().signal,
+      )
+      .catch((it: Error) => it.message);
+    assert.equal(`${tried}: ${error ?? ""}`, expected);
   }
 });

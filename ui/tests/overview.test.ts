@@ -7,7 +7,7 @@ import { causeOf } from "../src/overview/cause";
 import { clusterFindings, frontendFindings, secretFindings } from "../src/overview/certificates";
 import { type Finding, ranked } from "../src/overview/finding";
 import { claimFindings, nodeFindings, routeFindings } from "../src/overview/infrastructure";
-import { podFindings, type PodRow, troubleOf } from "../src/overview/pods";
+import { PodClock, podFindings, type PodRow, troubleOf } from "../src/overview/pods";
 import { workloadFindings, type Workloads } from "../src/overview/workloads";
 
 const NOW = Date.parse("2026-06-01T00:00:00Z");
@@ -17,7 +17,7 @@ const owned = (apiVersion: string, kind: string, name: string) => ({
   ownerReferences: [{ apiVersion, kind, name, uid: name, controller: true }],
 });
 const OF_WEB = { ...owned("apps/v1", "ReplicaSet", "web-abc"), labels: { "pod-template-hash": "abc" } };
-const NONE: Workloads = { Deployment: [], StatefulSet: [], DaemonSet: [], Job: [] };
+const NONE: Workloads = { Deployment: [], StatefulSet: [], DaemonSet: [], Job: [], CronJob: [] };
 const lines = (findings: Finding[]) =>
   findings.map((it) => [it.tone, it.about.kind, it.about.name, it.reason, it.extent].join(" ").trim());
 const event = (uid: string, type: string, reason: string, age: number, message = ""): Event => ({
@@ -74,10 +74,15 @@ test("which pods are in trouble", () => {
 test("a workload has one row, with its pods", () => {
   const web = (status: object, replicas = 2) => ({ metadata: meta("web"), spec: { replicas }, status });
   const stalled = { readyReplicas: 2, conditions: [{ reason: "ProgressDeadlineExceeded" }] };
+  const downFor = (seconds: number) =>
+    web({ conditions: [{ type: "Available", status: "False", lastTransitionTime: ago(seconds) }] });
   const crashing = pod("Running", "0/1|Error|1|a", OF_WEB);
   const cases: [object, PodRow[], string[]][] = [
     [web({ readyReplicas: 2 }), [pod("Failed", "0/1|Evicted|0|a", OF_WEB)], []],
     [web({}, 0), [], []],
+    [downFor(5), [], []],
+    [downFor(90), [], ["bad Deployment web Unavailable 0 of 2 ready"]],
+    [downFor(90), [pod("Running", "1/1|Terminating|0|a", { ...OF_WEB, deletionTimestamp: ago(-30) })], []],
     [web({}), [], ["bad Deployment web Unavailable 0 of 2 ready"]],
     [web({}), [pod("Pending", "0/1|ContainerCreating|0|a", { ...OF_WEB, creationTimestamp: ago(1) })], []],
     [web({}), Array<PodRow>(10_000).fill(crashing), ["bad Deployment web Error 0 of 2 ready, 10,000 pods affected"]],
@@ -106,6 +111,37 @@ test("a CronJob is broken until a Job succeeds", () => {
       status: { conditions: [{ type, status: "True" }] },
     }));
     assert.deepEqual(lines(workloadFindings({ ...NONE, Job: jobs.reverse() }, podFindings([], NOW), NOW)), expected);
+  }
+});
+
+test("a CronJob recovers although it keeps no successful Job", () => {
+  const job: Job = {
+    metadata: { ...meta("j"), ...owned("batch/v1", "CronJob", "nightly") },
+    status: { conditions: [{ type: "Failed", status: "True", lastTransitionTime: ago(100) }] },
+  };
+  for (const [lastSuccessfulTime, expected] of [
+    [undefined, 1],
+    [ago(200), 1],
+    [ago(50), 0],
+  ] as const) {
+    const workloads = { ...NONE, Job: [job], CronJob: [{ metadata: meta("nightly"), status: { lastSuccessfulTime } }] };
+    assert.equal(workloadFindings(workloads, podFindings([], NOW), NOW).length, expected);
+  }
+});
+
+test("a pod's grace period counts from its change", () => {
+  const clock = new PodClock("Running");
+  for (const [seconds, cells, expected] of [
+    [0, "0/2|Running|0|a", "NotReady"],
+    [10, "2/2|Running|0|a", undefined],
+    [500, "1/2|Running|0|a", "starting"],
+    [600, "0/2|Running|0|a", "starting"],
+    [630, "0/2|Running|0|a", "NotReady"],
+  ] as const) {
+    const now = NOW + 1000 * seconds;
+    const [row] = clock.stamp({ rows: [pod("Running", cells)], isComplete: true }, now);
+    const trouble = row && troubleOf(row, now);
+    assert.equal(typeof trouble === "object" ? trouble.reason : trouble, expected, `${seconds}`);
   }
 });
 

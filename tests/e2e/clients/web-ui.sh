@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The web UI in Chromium: through `caravel ui` as the administrator, and at the API's port with a token and with OIDC.
-# seconds: 150
+# seconds: 180
 # tags: own-lab heavy
 # Chromium aborts its requests whenever an interface changes, as when another lab starts, so it gets a network of its own.
 if [[ -z ${IN_NAMESPACE:-} ]]; then

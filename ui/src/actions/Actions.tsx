@@ -4,12 +4,12 @@ import type { CronJob } from "kubernetes-types/batch/v1";
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { useAccess } from "../api/access";
-import { asApiError, MERGE_PATCH, request } from "../api/client";
-import { keyOf } from "../api/live";
+import { MERGE_PATCH, request } from "../api/client";
 import { type KubeObject, pathOf, pathTo, type Resource, titleOf } from "../api/resources";
 import { printable } from "../format";
 import { objectLink } from "../route";
 import { ROLLS_OUT } from "../workload";
+import { Batch, labelOf, LISTED } from "./bulk";
 import { Confirm } from "./Confirm";
 import { drain } from "./drain";
 import { Replicas } from "./Replicas";
@@ -21,8 +21,6 @@ const LOSSES: Record<string, string> = {
   persistentvolumes: "Its data may be deleted too, unless its reclaim policy is Retain.",
   "customresourcedefinitions.apiextensions.k8s.io": "Every object of this kind is deleted too, in all namespaces.",
 };
-const LISTED = 100;
-const AT_ONCE = 4;
 
 type Act = (object: KubeObject, form: FormData) => Promise<unknown>;
 
@@ -33,20 +31,6 @@ interface Props {
   /** The namespace of them all, if there is one. */
   namespace: string;
   onDone?: (verb: string) => void;
-}
-
-/** One that is refused does not stop the others. */
-async function actOnAll(objects: KubeObject[], act: (object: KubeObject) => Promise<unknown>, signal: AbortSignal) {
-  const [queue, refusals] = [[...objects], [] as string[]];
-  const work = async () => {
-    for (let object; !signal.aborted && (object = queue.shift());) {
-      const prefix = objects.length > 1 ? `${keyOf(object).replace(/^\//, "")}: ` : "";
-      await act(object).catch((error: unknown) => refusals.push(prefix + asApiError(error).message));
-    }
-  };
-  await Promise.all(Array.from({ length: AT_ONCE }, work));
-  const summary = objects.length > 1 ? [`${refusals.length} of ${objects.length} failed.`] : [];
-  if (refusals.length > 0) throw new Error([...summary, ...refusals.slice(0, LISTED)].join("\n"));
 }
 
 /** As `kubectl create job --from`. */
@@ -67,13 +51,17 @@ export function Actions({ resource, objects, namespace, onDone }: Props) {
   const only = objects.length === 1 ? objects[0] : undefined;
   const access = useAccess(namespace);
   const may = (verb: string, subresource = "") => access(verb, group, plural + subresource, only?.metadata?.name);
-  const subject = only ? printable(only.metadata?.name ?? "") : `${objects.length} ${titleOf(resource)}`;
+  // The selection follows the cluster, but a dialog keeps the objects that it opened with.
+  const [batch, setBatch] = useState(new Batch([]));
+  const targets = batch.objects;
+  const target = targets.length === 1 ? targets[0] : undefined;
+  const subject = target ? printable(target.metadata?.name ?? "") : `${targets.length} ${titleOf(resource)}`;
   const spec = only?.spec as { paused?: boolean; unschedulable?: boolean; suspend?: boolean } | undefined;
   const patch = (object: KubeObject, changes: unknown, subresource = "") =>
     request(pathTo(resource, object) + subresource, {
       method: "PATCH",
       contentType: MERGE_PATCH,
-      body: { spec: changes },
+      body: { metadata: { uid: object.metadata?.uid }, spec: changes },
     });
 
   const action = (verb: string, act: Act, body: ComponentChildren, danger = false) => (
@@ -81,18 +69,19 @@ export function Actions({ resource, objects, namespace, onDone }: Props) {
       key={verb}
       danger={danger}
       verb={verb}
-      title={`${verb} ${danger && only ? `${resource.kind} ` : ""}${subject}`}
+      title={`${verb} ${danger && target ? `${resource.kind} ` : ""}${subject}`}
+      onOpen={() => setBatch(new Batch(objects))}
       action={async (form, signal) => {
-        await actOnAll(objects, (object) => act(object, form), signal);
+        await batch.run((object) => act(object, form), JSON.stringify([...form]), signal);
         if (!signal.aborted) onDone?.(verb);
       }}
     >
-      {!only && (
+      {!target && (
         <ul class="progress" aria-label="Selected">
-          {objects.slice(0, LISTED).map((it) => (
-            <li key={keyOf(it)}>{printable(keyOf(it).replace(/^\//, ""))}</li>
+          {targets.slice(0, LISTED).map((it) => (
+            <li key={labelOf(it)}>{printable(labelOf(it))}</li>
           ))}
-          {objects.length > LISTED && <li>and {objects.length - LISTED} more</li>}
+          {targets.length > LISTED && <li>and {targets.length - LISTED} more</li>}
         </ul>
       )}
       {body}
@@ -110,8 +99,10 @@ export function Actions({ resource, objects, namespace, onDone }: Props) {
       template: { metadata: { annotations: { "kubectl.kubernetes.io/restartedAt": new Date().toISOString() } } },
     });
   const run: Act = async (it) => {
-    const job = await runNow(it.spec ? (it as CronJob) : await request<CronJob>(pathTo(resource, it)));
-    if (only) location.hash = objectLink("jobs.batch", job);
+    const current = await request<CronJob>(pathTo(resource, it));
+    if (current.metadata?.uid !== it.metadata?.uid) throw new Error("It was deleted and created again meanwhile.");
+    const job = await runNow(current);
+    if (target) location.hash = objectLink("jobs.batch", job);
   };
   const remove: Act = (it) =>
     request(pathTo(resource, it), {
@@ -123,7 +114,7 @@ export function Actions({ resource, objects, namespace, onDone }: Props) {
     <div class="actions">
       {resource.subresources.includes("scale") &&
         may("patch", "/scale") &&
-        action("Scale", scale, <Replicas resource={resource} objects={objects} namespace={namespace} />)}
+        action("Scale", scale, <Replicas resource={resource} objects={targets} namespace={namespace} />)}
       {ROLLS_OUT.has(id) &&
         !spec?.paused &&
         may("patch") &&
@@ -150,7 +141,7 @@ export function Actions({ resource, objects, namespace, onDone }: Props) {
           ["Uncordon", "New pods can be scheduled there again."],
         )}
       {id === "nodes" && only && may("patch") && access("create", "", "pods/eviction") && (
-        <Drain node={only.metadata?.name ?? ""} />
+        <Drain key={only.metadata?.uid} node={only.metadata?.name ?? ""} />
       )}
       {resource.verbs.includes("delete") &&
         may("delete") &&

@@ -54,6 +54,7 @@ export async function create(manifest: Manifest, earlier: Outcome[], settings: S
       )
     )
       return outcome("Not checked", "Its namespace does not exist yet.");
+    // It is not aborted, since a retry must know whether the object exists.
     const created = await request<KubeObject>(
       pathOf({ ...resource, version: apiVersion.split("/").pop() ?? "" }, namespace),
       {
@@ -62,7 +63,6 @@ export async function create(manifest: Manifest, earlier: Outcome[], settings: S
         body,
         query: { dryRun: isDryRun ? "All" : undefined, fieldValidation: "Strict" },
         onWarning: (it) => messages.push(it),
-        signal,
       },
     );
     return { manifest, state: isDryRun ? "Valid" : "Created", object: created, messages };

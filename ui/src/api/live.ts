@@ -35,12 +35,16 @@ export interface Source {
   fieldSelector?: string;
   /** With the server's columns. "full" also has the whole objects. */
   table?: "metadata" | "full";
+  /** A list of several pages ends after the first, and is not watched. */
+  onePage?: boolean;
 }
 
 export interface Live<T = KubeObject> {
   rows: Row<T>[];
   columns: Column[];
   loading: boolean;
+  /** `onePage` has left out objects. */
+  isPartial?: boolean;
   error?: ApiError;
 }
 
@@ -76,6 +80,7 @@ class Follower {
     while (!this.signal.aborted) {
       try {
         await this.list();
+        if (this.state.isPartial) return;
         let watched = false;
         while (!this.signal.aborted && (await this.watch())) {
           watched = true;
@@ -104,7 +109,7 @@ class Follower {
   }
 
   private async list(): Promise<void> {
-    const { name, table } = this.source;
+    const { name, table, onePage } = this.source;
     const rows = new Map<string, Row>();
     // A relist replaces the old rows only when it is complete.
     if (this.rows.size === 0) this.rows = rows;
@@ -113,10 +118,16 @@ class Follower {
       const query = { ...this.query, limit: name ? undefined : String(next ? PAGE : FIRST_PAGE), continue: next };
       const page = await request<Page>(this.target, { query, accept: table && TABLE, signal: this.signal });
       for (const row of rowsOf(page, !name)) rows.set(keyOf(row.object), row);
-      next = page.metadata?.continue;
+      const isPartial = onePage && !!page.metadata?.continue;
+      next = isPartial ? undefined : page.metadata?.continue;
       this.version = name ? "" : (page.metadata?.resourceVersion ?? "");
       if (!next) this.rows = rows;
-      this.publish({ columns: page.columnDefinitions ?? this.state.columns, loading: !!next, error: undefined });
+      this.publish({
+        columns: page.columnDefinitions ?? this.state.columns,
+        loading: !!next,
+        isPartial,
+        error: undefined,
+      });
       if (next && rows.size >= MAX_ROWS) throw TOO_MANY;
     } while (next);
   }

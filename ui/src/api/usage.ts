@@ -16,13 +16,23 @@ interface Metrics extends KubeObject {
   containers?: { usage: Usage }[];
 }
 
+interface Options {
+  labelSelector?: string;
+  /** False until the table has its first rows, so that the metrics of all pods do not compete with them. */
+  isDue?: boolean;
+}
+
 /** None for other resources, or if the user may not read the metrics. */
-export function useUsageColumns(resource: string | undefined, namespace?: string, labelSelector?: string): Extra[] {
+export function useUsageColumns(
+  resource: string | undefined,
+  namespace: string | undefined,
+  { labelSelector, isDue = true }: Options,
+): Extra[] {
   const of = metricsOf({ ...PODS, plural: resource ?? "" });
   const isWanted = useAccess(namespace)("list", of.group, of.plural) && (resource === "pods" || resource === "nodes");
   const path = pathOf(of, namespace);
-  const { data, error } = usePolled(`${isWanted} ${path} ${labelSelector}`, 15, async (signal) => {
-    if (!isWanted) return undefined;
+  const { data, error } = usePolled(`${isWanted && isDue} ${path} ${labelSelector}`, 15, async (signal) => {
+    if (!isWanted || !isDue) return undefined;
     const { items } = await request<{ items: Metrics[] | null }>(path, { query: { labelSelector }, signal });
     const total = ({ usage, containers = usage ? [{ usage }] : [] }: Metrics, name: keyof Usage) =>
       containers.reduce((sum, it) => sum + quantity(it.usage[name]), 0);

@@ -8,11 +8,11 @@ import { Badge } from "../widgets/Badge";
 import { ObjectLink } from "../widgets/ObjectLink";
 import { Plain } from "../widgets/Plain";
 import { Section } from "../widgets/Section";
-import { type Block, type Fact, fieldCount, isEmpty, type Value } from "./model";
+import { type Block, type Fact, fieldCount, isEmpty, isFolded, type Value } from "./model";
 
 const STEP = 100;
 const MAX_TEXT = 600;
-const MAX_UNFOLDED = 40;
+const BLOCKS_STEP = 20;
 
 /** The namespace of references that name none. */
 export const OwnNamespace = createContext<string | undefined>(undefined);
@@ -47,7 +47,7 @@ function Lines({ values }: { values: Value[] }) {
     <div class="lines">
       {shown.map((value, index) => (
         <div key={index}>
-          <Shown value={value} />
+          <Folded isListItem value={value} />
         </div>
       ))}
       {more}
@@ -93,13 +93,12 @@ export function Shown({ value }: { value: Value }) {
 }
 
 /** A large tree is drawn only when it is asked for. */
-function Folded({ value }: { value: Value }) {
+function Folded({ value, isListItem }: { value: Value; isListItem?: boolean }) {
   const [isOpen, setOpen] = useState(false);
-  const fields = fieldCount(value);
-  if (isOpen || fields <= MAX_UNFOLDED) return <Shown value={value} />;
+  if (isOpen || !isFolded(value, isListItem)) return <Shown value={value} />;
   return (
     <button class="quiet" onClick={() => setOpen(true)}>
-      Show {count(fields, "field")}
+      Show {count(fieldCount(value), "field")}
     </button>
   );
 }
@@ -137,7 +136,7 @@ export function Described({ block: { title, note, facts, columns = [], rows = []
               {used.map((index) => (
                 <td key={index} data-label={columns[index]}>
                   <div>
-                    <Shown value={row[index]} />
+                    <Folded value={row[index]} />
                   </div>
                 </td>
               ))}
@@ -152,12 +151,14 @@ export function Described({ block: { title, note, facts, columns = [], rows = []
 
 /** Blocks of facts stand side by side where there is room; tables take the whole width. */
 export function Blocks({ blocks }: { blocks: Block[] }) {
+  const [shown, more] = useFirst(blocks, BLOCKS_STEP);
   if (blocks.length === 0) return null;
   return (
     <div class="blocks">
-      {blocks.map((block, index) => (
+      {shown.map((block, index) => (
         <Described key={index} block={block} />
       ))}
+      {more}
     </div>
   );
 }

@@ -41,6 +41,7 @@ export interface Block {
 
 const ACRONYM = /\b(api|ca|cidr|cpu|csi|dns|fs|grpc|http|id|ip|nfs|os|tcp|tls|ttl|uid|url)\b/gi;
 const MAX_DEPTH = 12;
+const MAX_UNFOLDED = 40;
 const TIMESTAMP = /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z$/;
 /** Fields whose keys are the user's own, and are not reworded. */
 const USER_KEYS = /^(labels|annotations|matchLabels|nodeSelector|parameters|volumeAttributes|data|requests|limits)$/;
@@ -104,11 +105,18 @@ export function without<T extends object>(fields: T | undefined, ...keys: (keyof
   return Object.fromEntries(Object.entries(fields ?? {}).filter(([key]) => !keys.includes(key as keyof T)));
 }
 
-/** How many labelled fields a value holds, at any depth. */
+/** How many fields and list items a value holds, at any depth. */
 export function fieldCount(value: Value): number {
   if (typeof value !== "object" || value === null) return 0;
-  if (Array.isArray(value)) return value.reduce<number>((sum, item) => sum + fieldCount(item), 0);
-  return "facts" in value ? value.facts.length + fieldCount(value.facts) : 0;
+  if (Array.isArray(value)) return value.reduce<number>((sum, item) => sum + Math.max(1, fieldCount(item)), 0);
+  if ("words" in value) return value.words.reduce<number>((sum, word) => sum + fieldCount(word), 0);
+  return "facts" in value ? value.facts.reduce((sum, [, item]) => sum + 1 + fieldCount(item), 0) : 0;
+}
+
+/** Whether it is drawn only on request. A field's flat list is not, since it comes in pages. */
+export function isFolded(value: Value, isListItem = false): boolean {
+  const fields = fieldCount(value);
+  return fields > MAX_UNFOLDED && (isListItem || !Array.isArray(value) || fields > value.length);
 }
 
 function linksIn(value: Value): Reference[] {

@@ -120,12 +120,8 @@ export function podSpec(spec: core.PodSpec | undefined, pod?: core.Pod): Block[]
   const { containers, initContainers = [], ephemeralContainers = [], volumes = [], tolerations, ...rest } = spec;
   const { containerStatuses = [], initContainerStatuses = [], ephemeralContainerStatuses = [] } = pod?.status ?? {};
   const statuses = [...containerStatuses, ...initContainerStatuses, ...ephemeralContainerStatuses];
-  const described = (role: string) => (it: core.Container) =>
-    container(
-      role,
-      it,
-      statuses.find(({ name }) => name === it.name),
-    );
+  const byName = new Map(statuses.map((it) => [it.name, it]));
+  const described = (role: string) => (it: core.Container) => container(role, it, byName.get(it.name));
   const settings: Fact[] = [
     ["Service account", link("ServiceAccount", spec.serviceAccountName)],
     ["Image pull secrets", spec.imagePullSecrets?.map((it) => link("Secret", it.name))],

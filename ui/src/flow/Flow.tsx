@@ -23,6 +23,7 @@ import { useRoutes } from "./useRoutes";
 export const FLOW = "follow";
 const TITLE = "Follow a request";
 /** Each lane has two watches. */
+const collator = new Intl.Collator("en", { numeric: true });
 const FIRST_LANES = 8;
 const MOST_LANES = 24;
 
@@ -125,7 +126,7 @@ function Picture({ catalog, lanes, home }: { catalog: Catalog; lanes: Lane[]; ho
   const [limit, setLimit] = useState(FIRST_LANES);
   const [from, setFrom] = useState("");
   const client = useClient(catalog, from, home);
-  const sorted = lanes.toSorted((a, b) => a.key.localeCompare(b.key, "en", { numeric: true })).slice(0, limit);
+  const sorted = lanes.toSorted((a, b) => collator.compare(a.key, b.key)).slice(0, limit);
   const hidden = lanes.length - limit;
   const onSubmit = (event: SubmitEvent) => {
     event.preventDefault();

@@ -40,6 +40,12 @@ export function Policies({ hops, from, isBroken }: { hops: Hop[]; from?: "pod" |
   const [text, tone] = LOOKS[state];
   return (
     <div class={`arrow ${isBroken || state === "blocked" ? "bad cut" : ""}`}>
+      {from === "pod" && verdicts.length === 0 && !isBroken && (
+        <div class="box policy">
+          <p class="kind">NetworkPolicy</p>
+          <p class="muted">Not checked.</p>
+        </div>
+      )}
       {worst[0] && text && (
         <div class={`box policy ${tone}`}>
           <p class="kind">{text} NetworkPolicy</p>

@@ -2,6 +2,7 @@
 
 import type { Service, ServicePort } from "kubernetes-types/core/v1";
 import type { EndpointSlice } from "kubernetes-types/discovery/v1";
+import { memoized } from "../memo";
 import type { Backend } from "./routes";
 
 export const SERVICE_LABEL = "kubernetes.io/service-name";
@@ -24,19 +25,45 @@ export interface Resolved {
   note?: string;
 }
 
+// A Service can have 20,000 ports and an Ingress 10,000 paths, so nothing is scanned for each rule.
+const portsOf = memoized(({ spec }: Service) => {
+  const ports = new Map<Backend["port"], ServicePort>();
+  for (const port of spec?.ports ?? []) {
+    if (port.name) ports.set(port.name, port);
+    if (!ports.has(port.port) || (port.protocol ?? "TCP") === "TCP") ports.set(port.port, port);
+  }
+  return ports;
+});
+const targetsOf = memoized(({ ports }: EndpointSlice) => new Map(ports?.map((it) => [it.name ?? "", it.port])));
+const selectorOf = memoized(({ spec }: Service) =>
+  Object.entries(spec?.selector ?? {})
+    .map((it) => it.join("="))
+    .join(", "),
+);
+
+/** By its name or its number. Of two with one number, the TCP port. */
+export const portOf = (service: Service | undefined, port: Backend["port"]): ServicePort | undefined =>
+  service && portsOf(service).get(port);
+
+/** The slice with the one endpoint that decides whether a Service has a problem. */
+export const abridged = memoized((slice: EndpointSlice): EndpointSlice => {
+  const all = slice.endpoints ?? [];
+  const ready = all.find((it) => it.conditions?.ready !== false);
+  return { ...slice, endpoints: ready ? [ready] : all.slice(0, 1) };
+});
+
 /** `slices` are the Service's. */
 export function resolve(backend: Backend, service: Service | undefined, slices: EndpointSlice[]): Resolved {
   const name = `Service ${backend.service}`;
   if (!service)
     return { endpoints: [], problem: { at: "service", reason: "ServiceNotFound", message: `${name} does not exist.` } };
-  const { ports = [], type, externalName, selector = {} } = service.spec ?? {};
+  const { ports = [], type, externalName } = service.spec ?? {};
   if (type === "ExternalName")
     return {
       endpoints: [],
       note: `None: it is an alias of ${externalName}. An Ingress needs its class to allow that.`,
     };
-  const named = ports.filter((it) => it.port === backend.port || (!!it.name && it.name === backend.port));
-  const port = named.find((it) => (it.protocol ?? "TCP") === "TCP") ?? named[0];
+  const port = portOf(service, backend.port);
   if (!port && (backend.port !== undefined || ports.length > 0)) {
     const offered = ports.slice(0, 8).map((it) => (it.name ? `${it.port} (${it.name})` : it.port));
     const message = `${name} has no port ${backend.port ?? "in this rule"}. It has ${offered.join(", ") || "none"}.`;
@@ -46,7 +73,7 @@ export function resolve(backend: Backend, service: Service | undefined, slices: 
   if (endpoints.some((it) => it.isReady && (it.port || !port))) return { port, endpoints };
   if (slices.some((it) => it.metadata?.annotations?.[SCALE_TO_ZERO] === "asleep"))
     return { port, endpoints, note: "Scaled to zero. A request through the proxy starts a pod." };
-  const labels = Object.entries(selector).map((it) => it.join("="));
+  const labels = selectorOf(service);
   const failed = (reason: string, message: string): Resolved => ({
     port,
     endpoints,
@@ -56,7 +83,7 @@ export function resolve(backend: Backend, service: Service | undefined, slices: 
     return failed(
       "NoEndpoints",
       labels.length > 0
-        ? `${name} selects no running pod with ${labels.join(", ")}.`
+        ? `${name} selects no running pod with ${labels}.`
         : `${name} has no selector and no endpoints.`,
     );
   if (port && endpoints.every((it) => !it.port))
@@ -68,7 +95,7 @@ function endpointsOf(slices: EndpointSlice[], port: ServicePort | undefined): En
   // With two IP families, or while it moves between slices, a pod is listed twice.
   const endpoints = new Map<string, Endpoint>();
   for (const slice of slices.toSorted((a, b) => a.addressType.localeCompare(b.addressType))) {
-    const target = slice.ports?.find((it) => (it.name ?? "") === (port?.name ?? ""))?.port;
+    const target = targetsOf(slice).get(port?.name ?? "");
     for (const {
       addresses: [address = ""],
       conditions,

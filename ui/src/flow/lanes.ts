@@ -3,7 +3,7 @@
 import type { Pod, Service } from "kubernetes-types/core/v1";
 import type { NetworkPolicy } from "kubernetes-types/networking/v1";
 import type { Row } from "../api/live";
-import type { Endpoint, Resolved } from "./backend";
+import { type Endpoint, portOf, type Resolved } from "./backend";
 import { type Peer, SEVERITY, type Verdict, verdictOf } from "./policy";
 import type { Backend, Route, Rule } from "./routes";
 
@@ -20,10 +20,10 @@ export function lanesOf(
   keep: (rule: Rule, route: Route) => boolean,
   bare: Service[] = [],
 ): Lane[] {
-  const ports = new Map(services.map((it) => [`${it.metadata?.namespace}/${it.metadata?.name}`, it.spec?.ports]));
+  const byName = new Map(services.map((it) => [`${it.metadata?.namespace}/${it.metadata?.name}`, it]));
   const lanes = new Map<string, Lane>();
   const laneOf = ({ namespace, service, port: named }: Backend): Lane => {
-    const port = ports.get(`${namespace}/${service}`)?.find((it) => !!it.name && it.name === named)?.port ?? named;
+    const port = portOf(byName.get(`${namespace}/${service}`), named)?.port ?? named;
     const key = `${namespace}/${service}:${port}`;
     const lane = lanes.get(key) ?? { key, backend: { namespace, service, port }, entries: [] };
     lanes.set(key, lane);
@@ -98,15 +98,17 @@ export function hopsOf({ namespace, namespaceLabels, resolved, rows, samples, po
     pods.delete(endpoint.pod);
     const status = typeof row?.cells[2] === "string" ? row.cells[2] : "Running";
     const hop = { ...endpoint, status: status !== "Running" ? status : endpoint.isReady ? "Ready" : "NotReady" };
-    if (!row || !policies) return hop;
-    const [labels, sample] = [row.object.metadata?.labels ?? {}, specs.get(siblings(row.object))];
+    if (!policies || !(row || needsAddress)) return hop;
+    const [labels, owner] = [row?.object.metadata?.labels ?? {}, row && siblings(row.object)];
+    const sample = row && specs.get(owner);
     // Replicas share a verdict, unless the client's egress rules can tell their addresses apart.
-    const key = JSON.stringify([labels, siblings(row.object), endpoint.port, needsAddress && endpoint.address]);
+    const key = JSON.stringify([labels, owner, endpoint.port, needsAddress && endpoint.address]);
     const known = {
       namespace,
       namespaceLabels,
       labels,
       name: endpoint.pod,
+      isUnknown: !row,
       protocol: resolved.port?.protocol ?? "TCP",
     };
     const spec = { containerPorts: sample && portsOf(sample), isHostNetwork: sample?.spec?.hostNetwork };

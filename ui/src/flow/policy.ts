@@ -16,6 +16,8 @@ export interface Peer {
   address?: string;
   node?: string;
   isHostNetwork?: boolean;
+  /** Only its address is known. Without a name, it may be outside the cluster. */
+  isUnknown?: boolean;
 }
 
 export interface Target extends Peer {
@@ -73,7 +75,7 @@ function matchesPeer(
     if (address) return contains(cidr, address) && !except.some((it) => contains(it, address));
     return cidr === "0.0.0.0/0" && except.length === 0 ? true : undefined;
   }
-  if (!peer) return undefined;
+  if (!peer || peer.isUnknown) return undefined;
   if (peer.isHostNetwork) return false;
   const labels = peer.namespaceLabels ?? { [NAME_LABEL]: peer.namespace };
   const isInNamespace = namespaceSelector
@@ -99,13 +101,15 @@ function judge(
   other: Peer | undefined,
   target: Target,
 ): Verdict {
+  if (pod.isUnknown && !pod.name) return OPEN;
   const isolating = policies.filter(
     ({ metadata, spec }) =>
       metadata?.namespace === pod.namespace &&
       spec?.policyTypes?.some((it) => it.toLowerCase() === direction) &&
-      selects(spec.podSelector, pod.labels),
+      selects(spec.podSelector, pod.labels, !pod.isUnknown) !== false,
   );
   if (isolating.length === 0 || pod.isHostNetwork) return OPEN;
+  if (pod.isUnknown) return { state: "depends", direction, policies: isolating };
   const allows = isolating.map(({ metadata, spec }) => {
     const rules =
       direction === "ingress"

@@ -2,7 +2,7 @@
 
 import type { Event, Node, PersistentVolumeClaim, Service } from "kubernetes-types/core/v1";
 import type { EndpointSlice } from "kubernetes-types/discovery/v1";
-import { resolve, SERVICE_LABEL } from "../flow/backend";
+import { abridged, resolve, SERVICE_LABEL } from "../flow/backend";
 import { type Route, ROUTE_KINDS } from "../flow/routes";
 import { age, count } from "../format";
 import { lastSeen } from "../widgets/fields";
@@ -69,7 +69,7 @@ export function routeFindings(
 ): Finding[] {
   const byName = new Map(services.map((it) => [`${it.metadata?.namespace}/${it.metadata?.name}`, it]));
   const ofService = new Map<string, EndpointSlice[]>();
-  for (const slice of slices) {
+  for (const slice of slices.map(abridged)) {
     const key = `${slice.metadata?.namespace}/${slice.metadata?.labels?.[SERVICE_LABEL]}`;
     if (!ofService.get(key)?.push(slice)) ofService.set(key, [slice]);
   }

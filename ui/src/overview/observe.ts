@@ -1,12 +1,11 @@
 // Follows what the findings are made of. Pods come as table rows, which are a fraction of their size.
 
-import type { Job } from "kubernetes-types/batch/v1";
+import type { CronJob, Job } from "kubernetes-types/batch/v1";
 import type { Event, Node, PersistentVolumeClaim, Service } from "kubernetes-types/core/v1";
 import type { EndpointSlice } from "kubernetes-types/discovery/v1";
 import { useEffect, useMemo, useState } from "preact/hooks";
 import { review } from "../api/access";
 import type { ApiError } from "../api/client";
-import type { Row } from "../api/live";
 import { type Readable, useReadable, useRequestIf } from "../api/readable";
 import { type Catalog, type KubeObject, pathOf, PODS } from "../api/resources";
 import { useRoutes } from "../flow/useRoutes";
@@ -19,7 +18,7 @@ import {
 } from "./certificates";
 import { type Finding, ranked } from "./finding";
 import { claimFindings, nodeFindings, routeFindings } from "./infrastructure";
-import { podFindings, type PodRow } from "./pods";
+import { PodClock, podFindings, type PodRow } from "./pods";
 import { workloadFindings } from "./workloads";
 
 /** Grace periods end without any event. */
@@ -36,14 +35,9 @@ export interface Observed {
   nodes: Readable<Node>;
 }
 
-const podRows = new WeakMap<Row, PodRow>();
-
-function stamped(rows: Row[], phase: PodRow["phase"]): PodRow[] {
-  return rows.map((row) => {
-    const known = podRows.get(row) ?? { ...row, phase, received: Date.now() };
-    podRows.set(row, known);
-    return known;
-  });
+function useStamped(pods: Readable<KubeObject>, phase: PodRow["phase"]): PodRow[] {
+  const [clock] = useState(() => new PodClock(phase));
+  return useMemo(() => clock.stamp(pods), [clock, pods]);
 }
 
 function useNow(): number {
@@ -64,13 +58,13 @@ function useWorkloadFindings(catalog: Catalog, namespace: string, now: number) {
   const StatefulSets = useReadable(catalog.get("statefulsets.apps"), namespace);
   const DaemonSets = useReadable(catalog.get("daemonsets.apps"), namespace);
   const Jobs = useReadable<Job>(catalog.get("jobs.batch"), namespace);
+  const CronJobs = useReadable<CronJob>(catalog.get("cronjobs.batch"), namespace);
+  const runningRows = useStamped(running, "Running");
+  const pendingRows = useStamped(pending, "Pending");
+  const failedRows = useStamped(failed, "Failed");
   const pods = useMemo(
-    () =>
-      podFindings(
-        [...stamped(running.rows, "Running"), ...stamped(pending.rows, "Pending"), ...stamped(failed.rows, "Failed")],
-        now,
-      ),
-    [pending, running, failed, now],
+    () => podFindings([...runningRows, ...pendingRows, ...failedRows], now),
+    [runningRows, pendingRows, failedRows, now],
   );
   const isLoading = pending.loading || running.loading;
   const findings = useMemo(() => {
@@ -78,12 +72,19 @@ function useWorkloadFindings(catalog: Catalog, namespace: string, now: number) {
       Deployment: Deployments.objects,
       StatefulSet: StatefulSets.objects,
       DaemonSet: DaemonSets.objects,
-      Job: Jobs.objects,
+      Job: CronJobs.loading ? [] : Jobs.objects,
+      CronJob: CronJobs.objects,
     };
     // Its pods may yet explain it.
     return workloadFindings(all, pods, now).filter((it) => !isLoading || it.reason !== "Unavailable");
-  }, [Deployments, StatefulSets, DaemonSets, Jobs, pods, isLoading, now]);
-  return { findings, pending, running, failed, lists: { Pods: running, Deployments, StatefulSets, DaemonSets, Jobs } };
+  }, [Deployments, StatefulSets, DaemonSets, Jobs, CronJobs, pods, isLoading, now]);
+  return {
+    findings,
+    pending,
+    running,
+    failed,
+    lists: { Pods: running, Deployments, StatefulSets, DaemonSets, Jobs, CronJobs },
+  };
 }
 
 function useNetworkFindings(catalog: Catalog, namespace: string, now: number) {

@@ -28,6 +28,33 @@ export interface PodRow extends Row {
   phase: "Pending" | "Running" | "Failed";
   /** The cells' ages count from here. */
   received: number;
+  /** When it was seen to enter its phase or node, or to change its readiness. A table row has no conditions to tell. */
+  changed?: number;
+}
+
+function stageOf({ cells: [, ready, status, , , , node] }: Row): string {
+  const [up, wanted] = String(ready).split("/");
+  return [up === wanted, status === "SchedulingGated", node].join();
+}
+
+/** Adds the times to the successive states of a live list of the pods in one phase. */
+export class PodClock {
+  private known = new Map<string | undefined, PodRow>();
+  private wasComplete = false;
+
+  constructor(private readonly phase: PodRow["phase"]) {}
+
+  stamp({ rows, isComplete }: { rows: Row[]; isComplete: boolean }, now = Date.now()): PodRow[] {
+    const stamped = rows.map((row): PodRow => {
+      const before = this.known.get(row.object.metadata?.uid);
+      if (before?.cells === row.cells) return before;
+      const hasChanged = before ? stageOf(before) !== stageOf(row) : this.wasComplete;
+      return { ...row, phase: this.phase, received: now, changed: hasChanged ? now : before?.changed };
+    });
+    this.known = new Map(stamped.map((it) => [it.object.metadata?.uid, it]));
+    this.wasComplete = isComplete;
+    return stamped;
+  }
 }
 
 /** The built-in controller of an object. For a Deployment's pod, that Deployment. */
@@ -45,7 +72,7 @@ type Trouble = Pick<Finding, "tone" | "reason">;
 
 /** `starting`: not ready, and too young to tell. */
 export function troubleOf(
-  { object: { metadata }, cells, phase, received }: PodRow,
+  { object: { metadata }, cells, phase, received, changed }: PodRow,
   now: number,
 ): Trouble | "starting" | undefined {
   const [, ready = "", status = "", restarts = "", , , node] = cells.map(String);
@@ -57,7 +84,7 @@ export function troubleOf(
     return { tone: "bad", reason: status };
   // Whoever set the gate holds it back on purpose.
   if (status === "SchedulingGated") return "starting";
-  const age = since(metadata?.creationTimestamp, now);
+  const age = changed === undefined ? since(metadata?.creationTimestamp, now) : now - changed;
   if (node === "<none>") return age > UNSCHEDULED_MS ? { tone: "bad", reason: "Pending" } : "starting";
   const ago = [...restarts.matchAll(/(\d+)([smhdy])/g)].reduce(
     (sum, [, number, unit = ""]) => sum + Number(number) * (UNITS[unit] ?? 0),
@@ -73,7 +100,7 @@ export function troubleOf(
 export interface PodFindings {
   /** By the key of the workload, or of the pod if it has none. */
   findings: Map<string, Finding>;
-  /** The workloads that have a pod which is still starting. */
+  /** The workloads that have a pod which is still starting, or is stopping before it is replaced. */
   starting: Set<string>;
   /** For each Job, its newest failed pod. */
   failed: Map<string, Finding["pod"]>;
@@ -89,7 +116,7 @@ export function podFindings(rows: PodRow[], now: number): PodFindings {
   });
   const failures: PodRow[] = [];
   for (const row of rows) {
-    const trouble = troubleOf(row, now);
+    const trouble = troubleOf(row, now) ?? (row.object.metadata?.deletionTimestamp ? "starting" : undefined);
     if (!trouble) continue;
     const about = ownerOf(row.object) ?? referenceTo("pods", "Pod", row.object);
     const key = keyOf(about);

@@ -1,7 +1,7 @@
 // Stuck rollouts, workloads without pods, and failed Jobs, each merged with the finding about its pods. Pure.
 
 import type { DaemonSet, Deployment } from "kubernetes-types/apps/v1";
-import type { Job } from "kubernetes-types/batch/v1";
+import type { CronJob, Job } from "kubernetes-types/batch/v1";
 import type { KubeObject } from "../api/resources";
 import { count } from "../format";
 import { type Finding, GRACE_MS, keyOf, type Reference, referenceTo, since } from "./finding";
@@ -12,6 +12,7 @@ export interface Workloads {
   StatefulSet: KubeObject[];
   DaemonSet: KubeObject[];
   Job: Job[];
+  CronJob: CronJob[];
 }
 
 function ofRollout(about: Reference, object: KubeObject, pods: PodFindings, now: number): Finding | undefined {
@@ -47,8 +48,9 @@ function ofRollout(about: Reference, object: KubeObject, pods: PodFindings, now:
       cause: stalled.message ?? "",
       fix: { label: "See the revisions", to: about },
     };
-  if (!isDown || pods.starting.has(keyOf(about)) || !isObserved || since(metadata?.creationTimestamp, now) < GRACE_MS)
-    return undefined;
+  const unavailable = status?.conditions?.find((it) => it.type === "Available" && it.status === "False");
+  const downFor = since(unavailable?.lastTransitionTime ?? metadata?.creationTimestamp, now);
+  if (!isDown || pods.starting.has(keyOf(about)) || !isObserved || downFor < GRACE_MS) return undefined;
   const cause = spec?.paused ? "It is paused, and has no ready pod." : "It has no ready pod.";
   return { ...base, reason: "Unavailable", cause, fix: { label: "See the events", to: about } };
 }
@@ -57,13 +59,19 @@ const ending = (job: Job, type: string) =>
   job.status?.conditions?.find((it) => it.type === type && it.status === "True");
 
 /** A CronJob is broken only if no later Job has succeeded. */
-function ofJobs(jobs: Job[], pods: PodFindings): Finding[] {
+function ofJobs({ Job: jobs, CronJob: cronJobs }: Workloads, pods: PodFindings): Finding[] {
+  // Its history limit may have removed the Job that succeeded.
+  const succeeded = new Map(
+    cronJobs.map((it) => [keyOf(referenceTo("cronjobs.batch", "CronJob", it)), it.status?.lastSuccessfulTime]),
+  );
   const runs = new Map<string, { about: Reference; job: Job; failures: number }>();
   const created = (job: Job) => job.metadata?.creationTimestamp ?? "";
   for (const job of jobs.toSorted((a, b) => created(a).localeCompare(created(b)))) {
     const about = ownerOf(job) ?? referenceTo("jobs.batch", "Job", job);
+    const failed = ending(job, "Failed");
+    const hasRecovered = (succeeded.get(keyOf(about)) ?? "") > (failed?.lastTransitionTime ?? created(job));
     if (ending(job, "Complete")) runs.delete(keyOf(about));
-    else if (ending(job, "Failed"))
+    else if (failed && !hasRecovered)
       runs.set(keyOf(about), { about, job, failures: (runs.get(keyOf(about))?.failures ?? 0) + 1 });
   }
   return [...runs.values()].map(({ about, job, failures }) => {
@@ -89,6 +97,6 @@ export function workloadFindings(workloads: Workloads, pods: PodFindings, now: n
       if (finding) findings.set(keyOf(about), finding);
     }
   }
-  for (const finding of ofJobs(workloads.Job, pods)) findings.set(keyOf(finding.about), finding);
+  for (const finding of ofJobs(workloads, pods)) findings.set(keyOf(finding.about), finding);
   return [...findings.values()];
 }

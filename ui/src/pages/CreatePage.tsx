@@ -1,6 +1,6 @@
 // Creates objects from YAML: typed, pasted, from files or from an example.
 
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { create, type Outcome } from "../actions/create";
 import { useAccess } from "../api/access";
 import { credentials } from "../api/credentials";
@@ -17,17 +17,18 @@ import { Problem } from "../widgets/Problem";
 import { useTask } from "../widgets/task";
 import { CodeEditor } from "../yaml/CodeEditor";
 import { MAX_BYTES, parseManifests } from "../yaml/documents";
+import { type Draft, isUnsaved, newDraft, withText } from "../yaml/draft";
 import { exampleOf, EXAMPLES } from "../yaml/examples";
 import { PlainText } from "../yaml/PlainText";
 
 const TONES = { Created: "good", Valid: "good", "Not checked": "warn", Refused: "bad" } as const;
 
-/** It outlasts a visit to another page. `settled` is a text whose loss costs nothing: an example, or what was created. */
-const draft = new Store({ text: "", settled: "" });
-const isUnsaved = () => draft.value.text.trim() !== draft.value.settled.trim();
-const settle = (text: string) => draft.set({ text, settled: text });
-addEventListener("beforeunload", (event) => isUnsaved() && event.preventDefault());
-session.subscribe(() => session.value.state === "out" && !credentials.value && settle(""));
+/** It outlasts a visit to another page. */
+const draft = new Store(newDraft("default"));
+const update = (change: Partial<Draft>) => draft.set({ ...draft.value, ...change });
+const discard = () => draft.set(newDraft("default"));
+addEventListener("beforeunload", (event) => isUnsaved(draft.value) && event.preventDefault());
+session.subscribe(() => session.value.state === "out" && !credentials.value && discard());
 
 function rowOf({ state, object: { apiVersion, kind, metadata }, messages }: Outcome): Value[] {
   const [name, namespace] = [cellText(metadata?.name ?? metadata?.generateName), cellText(metadata?.namespace)];
@@ -37,30 +38,24 @@ function rowOf({ state, object: { apiVersion, kind, metadata }, messages }: Outc
 
 /** The route's filter names the resource whose example is shown first. */
 export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
-  const { text } = useStore(draft);
-  const [namespace, setNamespace] = useState(at.namespace || "default");
-  const [outcomes, setOutcomes] = useState<Outcome[]>([]);
-  const [sent, setSent] = useState("");
+  const { text, namespace, sent, outcomes } = useStore(draft);
   const [suspects, setSuspects] = useState<string[]>([]);
   const [isBinary, setBinary] = useState(false);
   const task = useTask();
   const may = useAccess(namespace);
   const files = useRef<HTMLInputElement>(null);
   const abort = useRef(new AbortController());
-  const first = useRef(catalog.get(at.filter));
-  useEffect(() => {
+  const example = catalog.get(at.filter);
+  const first = useRef(newDraft(at.namespace || "default", example && exampleOf(example)));
+  useLayoutEffect(() => {
     const leaving = abort.current;
-    if (!isUnsaved()) settle(first.current ? exampleOf(first.current) : "");
+    if (!isUnsaved(draft.value)) draft.set(first.current);
     return () => {
       leaving.abort();
-      if (!isUnsaved()) settle("");
+      if (!isUnsaved(draft.value)) discard();
     };
   }, []);
 
-  const add = (more: string) => {
-    if (isUnsaved()) draft.set({ ...draft.value, text: `${draft.value.text.trimEnd()}\n---\n${more}` });
-    else settle(more);
-  };
   const open = async (chosen: File[]) => {
     if (chosen.reduce((sum, it) => sum + it.size, 0) > MAX_BYTES) throw new Error("A file may have at most 3 MiB.");
     const decode = async (file: File) => {
@@ -70,7 +65,8 @@ export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
         throw new Error(`${file.name} is not UTF-8 text.`);
       }
     };
-    add((await Promise.all(chosen.map(decode))).join("\n---\n"));
+    const texts = await Promise.all(chosen.map(decode));
+    if (texts.length > 0) draft.set(withText(draft.value, texts.join("\n---\n"), "file"));
   };
   const submit = async (isDryRun: boolean) => {
     const manifests = parseManifests(text);
@@ -80,20 +76,25 @@ export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
     setBinary(isAccepted);
     if (plain.length > 0 && !isAccepted) return;
     // After a partial failure, the corrected text is sent again without what already exists.
-    const isRetry = outcomes.some((it) => it.state !== "Created");
-    const done = isRetry ? outcomes.filter((it) => it.state === "Created") : [];
+    const done = draft.value.created;
     const results: Outcome[] = [];
-    setSent(text);
+    update({ sent: text });
     const { signal } = abort.current;
     for (const manifest of manifests) {
       const isSame = ({ manifest: { body }, object: { metadata } }: Outcome) =>
         body.trim() === manifest.body.trim() &&
         (!metadata?.namespace || metadata.namespace === (manifest.object.metadata?.namespace || namespace));
-      results.push(done.find(isSame) ?? (await create(manifest, results, { catalog, namespace, isDryRun, signal })));
+      const known = done.find(isSame);
+      const outcome = known ?? (await create(manifest, results, { catalog, namespace, isDryRun, signal }));
+      // The draft was discarded meanwhile.
+      if (draft.value.sent !== text) return;
+      if (!known && outcome.state === "Created") update({ created: [...draft.value.created, outcome] });
+      if (signal.aborted && outcome.state !== "Created") return;
+      results.push(outcome);
+      update({ outcomes: [...results] });
       if (signal.aborted) return;
-      setOutcomes([...results]);
     }
-    if (results.every((it) => it.state === "Created")) draft.set({ ...draft.value, settled: text });
+    if (results.every((it) => it.state === "Created")) update({ settled: text, created: [] });
   };
   const examples = Object.keys(EXAMPLES)
     .flatMap((id) => catalog.get(id) ?? [])
@@ -103,13 +104,13 @@ export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
     <div class="page fill">
       <header class="title">
         <h1>Create from YAML</h1>
-        <Namespaces required value={namespace} onChange={setNamespace} />
+        <Namespaces required value={namespace} onChange={(chosen) => update({ namespace: chosen })} />
         <select
           aria-label="Example"
           value=""
           onChange={({ currentTarget }) => {
             const resource = catalog.get(currentTarget.value);
-            if (resource) add(exampleOf(resource));
+            if (resource) draft.set(withText(draft.value, exampleOf(resource), "example"));
             currentTarget.value = "";
           }}
         >
@@ -134,7 +135,7 @@ export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
           }}
         />
       </header>
-      <CodeEditor text={text} onChange={(typed) => draft.set({ ...draft.value, text: typed })} />
+      <CodeEditor text={text} onChange={(typed) => update({ text: typed })} />
       <Problem error={task.error} />
       <PlainText keys={suspects} accepted={isBinary} onAccept={setBinary} />
       {outcomes.length > 0 && !task.error && (

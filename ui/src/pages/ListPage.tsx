@@ -14,7 +14,7 @@ export function ListPage({ at, resource }: { at: Route; resource: Resource }) {
   const { id, group, plural, verbs } = resource;
   const namespace = resource.namespaced ? at.namespace : "";
   const live = useLive({ path: pathOf(resource, namespace), table: plural === "events" ? "full" : "metadata" });
-  const usage = useUsageColumns(id, namespace);
+  const usage = useUsageColumns(id, namespace, { isDue: live.rows.length > 0 });
   const access = useAccess(namespace);
   const may = (verb: string) => verbs.includes(verb) && plural !== "events" && access(verb, group, plural);
   const [wide, setWide] = useState(false);

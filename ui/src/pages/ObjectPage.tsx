@@ -1,6 +1,7 @@
 // One object: its actions, and its tabs.
 
 import type { Pod } from "kubernetes-types/core/v1";
+import { Fragment } from "preact";
 import { Actions } from "../actions/Actions";
 import { useAccess } from "../api/access";
 import { useLive } from "../api/live";
@@ -21,6 +22,8 @@ export function ObjectPage({ at, resource }: { at: Route; resource: Resource }) 
   const live = useLive({ path: pathOf(resource, namespace), name: at.name, table: "full" });
   const row = live.rows[0];
   const object: KubeObject | undefined = row?.object;
+  // A dialog, a draft or a shell must not pass to an object that is created again under this name.
+  const uid = object?.metadata?.uid;
   const isPod = resource.id === "pods";
   const pods = object && podsOf(resource, object);
   const may = useAccess(namespace);
@@ -45,14 +48,14 @@ export function ObjectPage({ at, resource }: { at: Route; resource: Resource }) 
             {printable(at.name)} {object?.metadata?.deletionTimestamp && <Badge text="Terminating" />}
           </h1>
         </div>
-        {object && <Actions resource={resource} objects={[object]} namespace={namespace} onDone={leave} />}
+        {object && <Actions key={uid} resource={resource} objects={[object]} namespace={namespace} onDone={leave} />}
       </header>
       <Problem error={live.error?.isTemporary && object ? undefined : live.error} />
       {!object && !live.error && (
         <p class="empty">{live.loading ? "Loading…" : `This ${resource.kind} was deleted.`}</p>
       )}
       {row && object && (
-        <>
+        <Fragment key={uid}>
           <nav class="tabs" aria-label="Views">
             {tabs.map((it) => (
               <a
@@ -72,7 +75,7 @@ export function ObjectPage({ at, resource }: { at: Route; resource: Resource }) 
           {tab === "YAML" && <Editor resource={resource} object={object} />}
           {tab === "Logs" && <Logs source={pods ?? { path: pathOf(resource, namespace), name: at.name }} />}
           {tab === "Terminal" && <Terminal pod={object as Pod} />}
-        </>
+        </Fragment>
       )}
     </div>
   );

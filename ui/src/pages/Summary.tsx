@@ -37,7 +37,7 @@ export function Summary({ resource, row, columns }: Props) {
   const namespace = object.metadata?.namespace;
   const may = useAccess(namespace);
   const selected = may("list", "", "pods") ? podsOf(resource, object) : undefined;
-  const usage = useUsageColumns(selected && "pods", namespace, selected?.labelSelector);
+  const usage = useUsageColumns(selected && "pods", namespace, { labelSelector: selected?.labelSelector });
   const isPhone = useStore(isNarrow);
   const blocks = describe(id, object);
   // The state of a workload, a node or a pod's containers comes before the events, and the spec after them.

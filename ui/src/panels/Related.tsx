@@ -2,7 +2,7 @@
 
 import type { EndpointSlice } from "kubernetes-types/discovery/v1";
 import type { NetworkPolicy } from "kubernetes-types/networking/v1";
-import { useContext } from "preact/hooks";
+import { useContext, useState } from "preact/hooks";
 import { useAccess } from "../api/access";
 import { type Live, type Source, useLive } from "../api/live";
 import { type KubeObject, pathOf, type Resource, titleOf } from "../api/resources";
@@ -51,7 +51,8 @@ function Referrers({ id, resource, object }: Props & { id: string }) {
   const { namespace, name } = object.metadata ?? {};
   const fieldSelector =
     id === "pods" && resource.id === "serviceaccounts" ? `spec.serviceAccountName=${name}` : undefined;
-  const live = useListed(id, namespace, { table: "full", fieldSelector });
+  const [isWhole, setWhole] = useState(id !== "pods");
+  const live = useListed(id, namespace, { table: "full", fieldSelector, onePage: !isWhole });
   const kind = useContext(Kinds).get(id);
   const rows = live?.rows.filter((it) => refersTo(id, it.object, resource, object)) ?? [];
   if (!live || !kind || (rows.length === 0 && id !== "pods")) return null;
@@ -60,7 +61,13 @@ function Referrers({ id, resource, object }: Props & { id: string }) {
       {rows.length > 0 ? (
         <Table resource={id} live={{ ...live, rows }} namespaces={kind.namespaced && !namespace} />
       ) : (
-        <p class="empty">{live.loading ? "Loading…" : "No pod uses it."}</p>
+        !live.isPartial && <p class="empty">{live.loading ? "Loading…" : "No pod uses it."}</p>
+      )}
+      {live.isPartial && (
+        <div class="toolbar spaced">
+          <span class="muted">The search stopped after {count(live.rows.length, "pod")}.</span>
+          <button onClick={() => setWhole(true)}>Search all pods</button>
+        </div>
       )}
     </Section>
   );

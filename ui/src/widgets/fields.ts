@@ -112,13 +112,13 @@ export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boo
   });
 }
 
-/** Each word of the filter must be in a cell or the namespace, or be a label as `key=value`. */
+/** A word `key=value` must be exactly a label. Any other word must be in a cell or the namespace, in any case. */
 export function select(rows: Row[], fields: Field[], filter: string, sort?: Sort): Row[] {
-  const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
+  const words = filter.split(/\s+/).filter(Boolean);
   const matches = (row: Row) => {
     const text = [namespaceOf(row), nameOf(row), ...row.cells.map(cellText)].join(" ").toLowerCase();
-    const labels = () => Object.entries(row.object.metadata?.labels ?? {}).map((it) => it.join("=").toLowerCase());
-    return words.every((word) => text.includes(word) || (word.includes("=") && labels().includes(word)));
+    const labels = () => Object.entries(row.object.metadata?.labels ?? {}).map((it) => it.join("="));
+    return words.every((word) => (word.includes("=") ? labels().includes(word) : text.includes(word.toLowerCase())));
   };
   const field = fields.find((it) => (sort ? it.name === sort.name : it.name === LAST_SEEN && it.role === "age"));
   const sign = (sort?.direction === "descending" ? -1 : 1) * (field?.role === "age" ? -1 : 1);

@@ -13,7 +13,7 @@ import { Problem } from "../widgets/Problem";
 import { useTask } from "../widgets/task";
 import { Changes } from "./Changes";
 import { CodeEditor } from "./CodeEditor";
-import { parseManifests } from "./documents";
+import { type Manifest, parseManifests, rewrite } from "./documents";
 import { difference, editablePart, hasUnsafeInteger, toYaml, withResourceVersion } from "./manifest";
 import { PlainText } from "./PlainText";
 
@@ -22,6 +22,8 @@ interface Draft {
   /** The text that the edit began with. */
   start: string;
   text: string;
+  /** It began while the values were shown. */
+  isRevealed: boolean;
   preview?: { before: KubeObject; after: KubeObject; warnings: string[] };
 }
 
@@ -33,10 +35,10 @@ addEventListener("beforeunload", (event) => {
 session.subscribe(() => session.value.state === "out" && !credentials.value && drafts.clear());
 
 /** The draft of a Secret or ConfigMap, with the values that it left hidden. */
-function withValues({ text, original }: Draft): KubeObject {
+function withValues({ text, original }: Draft): Manifest {
   const [manifest, ...more] = parseManifests(text);
   if (!manifest || more.length > 0) throw new Error("The text must be one object.");
-  return restore(manifest.object, original);
+  return { object: restore(manifest.object, original), body: rewrite(manifest, (it) => restore(it, original)) };
 }
 
 export function Editor({ resource, object }: { resource: Resource; object: KubeObject }) {
@@ -47,6 +49,7 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
     else drafts.delete(uid);
     showDraft(it);
   };
+  const [isResumed, setResumed] = useState(drafts.has(uid));
   const task = useTask();
   const [shown, setShown] = useShown(object);
   const [suspects, setSuspects] = useState<string[]>([]);
@@ -58,7 +61,7 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
   const submit = async (edited: Draft, isDryRun: boolean) => {
     const { original } = edited;
     const restored = hasValues(original) ? withValues(edited) : undefined;
-    const plain = restored ? plainTextKeys(restored, original) : [];
+    const plain = restored ? plainTextKeys(restored.object, original) : [];
     const isAccepted = isBinary && plain.every((key) => suspects.includes(key));
     setSuspects(plain);
     setBinary(isAccepted);
@@ -68,7 +71,7 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
     if (editable(before) !== editable(original)) {
       throw new Error("Someone else changed this object meanwhile. Copy your changes, cancel, and edit it again.");
     }
-    const text = restored ? toYaml(restored) : edited.text;
+    const text = restored?.body ?? edited.text;
     // A change of the status alone is not a conflict.
     const body = withResourceVersion(text, original.metadata?.resourceVersion, before.metadata?.resourceVersion);
     const query = { dryRun: isDryRun ? "All" : undefined, fieldValidation: "Strict" };
@@ -92,11 +95,14 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
       throw new Error("This object has an integer that a browser would round. Use kubectl edit.");
     const start = toYaml(visible(object));
     setSuspects([]);
-    setDraft({ original: object, start, text: start });
+    setResumed(false);
+    setDraft({ original: object, start, text: start, isRevealed: shown });
   };
 
   const preview = draft?.preview;
-  const isTyping = draft && !preview;
+  // A draft from an earlier visit may hold values that were typed then.
+  const isCovered = draft && !preview && hasValues(object) && !shown && (draft.isRevealed || isResumed);
+  const isTyping = draft && !preview && !isCovered;
   return (
     <>
       <div class="toolbar">
@@ -124,6 +130,8 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
         <Changes
           lines={difference(editable(visible(preview.before)), editable(visible(preview.after, preview.before)))}
         />
+      ) : isCovered ? (
+        <p class="empty">You have an unsaved edit. Show the values to continue it.</p>
       ) : (
         <CodeEditor
           text={draft?.text ?? toYaml(visible(object))}

@@ -1,35 +1,48 @@
 // The objects in a text of manifests. Pure.
 
-import { CORE_SCHEMA, intYaml11Tag, load, mergeTag, YAMLException } from "js-yaml";
+import { load, YAMLException } from "js-yaml";
 import type { KubeObject } from "../api/resources";
-import { hasUnsafeInteger } from "./manifest";
+import { toYaml } from "./manifest";
 import { documentsOf, isBlank } from "./outline";
+import { textSchema } from "./scalars";
 
 /** The API's limit for one request. */
 export const MAX_BYTES = 3 << 20;
 const MAX_OBJECTS = 200;
 const MAX_VALUES = 500_000;
-/** As in kubectl, `0644` is octal. */
-const SCHEMA = CORE_SCHEMA.withTags(intYaml11Tag, mergeTag);
+const MAX_EXPANDED_BYTES = 2 * MAX_BYTES;
+/** While a text is rewritten, this prefix tells its unquoted numbers and booleans from strings. */
+const MARK = `unquoted${crypto.getRandomValues(new Uint32Array(4)).join("x")}x`;
+const [SCHEMA, MARKING_SCHEMA] = [textSchema(), textSchema(MARK)];
 
 export interface Manifest {
+  /** Its numbers and booleans are strings. */
   object: KubeObject;
-  /** As typed if possible, so that the server reads it as it would read kubectl's file. */
+  /** With its scalars as typed, so that the server reads it as it would read kubectl's file. */
   body: string;
 }
 
 /** Aliases can make a short text into a huge or endless value. */
 function checkSize(value: unknown): void {
   const pending = [value];
-  for (let seen = 0; pending.length > 0;) {
+  for (let seen = 0, bytes = 0; pending.length > 0;) {
     const next = pending.pop();
     if (typeof next !== "object" || !next) continue;
     for (const child of Object.values(next)) {
-      if (++seen > MAX_VALUES) throw new Error("The manifest is too large with its aliases expanded.");
+      bytes += typeof child === "string" ? child.length : 0;
+      if (++seen > MAX_VALUES || bytes > MAX_EXPANDED_BYTES)
+        throw new Error("The manifest is too large with its aliases expanded.");
       pending.push(child);
     }
   }
 }
+
+const loadMarked = (body: string) => load(body, { schema: MARKING_SCHEMA }) as KubeObject & { items: KubeObject[] };
+const dumpMarked = (object: KubeObject) => toYaml(object).replaceAll(MARK, "");
+
+/** The body of a changed manifest. The scalars that `change` keeps mean what they did. */
+export const rewrite = ({ body }: Manifest, change: (object: KubeObject) => KubeObject): string =>
+  dumpMarked(change(loadMarked(body)));
 
 export function parseManifests(text: string): Manifest[] {
   if (text.length > MAX_BYTES) throw new Error("The text is larger than 3 MiB. Use kubectl.");
@@ -50,8 +63,8 @@ export function parseManifests(text: string): Manifest[] {
     }
     checkSize(object);
     if (!object.kind?.endsWith("List") || !Array.isArray(object.items)) return [{ object, body }];
-    if (hasUnsafeInteger(object)) throw fail(0, "the list has an integer that a browser would round");
-    return object.items.map((item) => ({ object: checked(item), body: JSON.stringify(item) }));
+    const { items } = loadMarked(body);
+    return object.items.map((item, at) => ({ object: checked(item), body: dumpMarked(items[at] ?? {}) }));
   });
   if (manifests.length === 0) throw new Error("There is no object in the text.");
   if (manifests.length > MAX_OBJECTS) throw new Error(`There are more than ${MAX_OBJECTS} objects. Use kubectl.`);

@@ -3,13 +3,14 @@
 import { structuredPatch } from "diff";
 import { dump } from "js-yaml";
 import type { KubeObject } from "../api/resources";
+import { QUOTING_SCHEMA } from "./scalars";
 
 const DIFF_TIMEOUT_MS = 3000;
 
 export function toYaml({ apiVersion, kind, metadata, ...rest }: KubeObject): string {
   return dump(
     { apiVersion, kind, metadata: { ...metadata, managedFields: undefined }, ...rest },
-    { lineWidth: -1, noRefs: true, skipInvalid: true },
+    { schema: QUOTING_SCHEMA, lineWidth: -1, noRefs: true, skipInvalid: true },
   );
 }
 

@@ -88,6 +88,19 @@ export const writing: Steps = {
     assert.equal(data("secret/database")["key.der"], BINARY);
     assert.match(get("secret/database", ".metadata.annotations"), /hunter2/);
   },
+  "a Secret's draft is hidden again after a visit to another page": async (page) => {
+    await press(page, "Show values");
+    await sees(editor(page), base64("Spring28"));
+    await press(page, "Edit");
+    await page.getByRole("link", { name: "Summary" }).click();
+    await key(page, "password").waitFor();
+    await page.getByRole("link", { name: "YAML" }).click();
+    await sees(page, "You have an unsaved edit");
+    await hides(page, "Spring28");
+    await press(page, "Show values");
+    await sees(editor(page), base64("Spring28"));
+    await press(page, "Cancel");
+  },
   "a ConfigMap's text stays text, with its line endings": async (page) => {
     await open(page, "#/configmaps/market/settings");
     await press(region(page, "Data"), "Show values");
@@ -102,6 +115,39 @@ export const writing: Steps = {
     await press(page.getByRole("dialog"), "Save");
     await sees(page.getByRole("dialog"), "Someone else changed this key");
     await press(page, "Cancel");
+  },
+  "an unquoted value means what it means to the server": async (page) => {
+    await open(page, "#/configmaps/market/settings/yaml");
+    await sees(editor(page), "mode: theirs");
+    await press(page, "Edit");
+    await retype(page, "mode: theirs", "mode: 0022");
+    await press(page, "Preview changes");
+    await press(page, "Apply");
+    await until("it is stored", () => data("configmap/settings").mode === "0022");
+  },
+  "the pods that use an object are searched beyond the first page on request": async (page) => {
+    const pods = (url: URL) => url.pathname === "/api/v1/namespaces/market/pods";
+    await page.route(pods, (it) =>
+      it.continue({
+        url: it
+          .request()
+          .url()
+          .replace(/limit=250\b/, "limit=1"),
+      }),
+    );
+    await open(page, "#/secrets/market/database");
+    await sees(region(page, "Used by Pods"), "The search stopped after 1 pod.");
+    await press(page, "Search all pods");
+    await region(page, "Used by Pods").getByRole("link", { name: "till" }).waitFor();
+    await page.unroute(pods);
+  },
+  "a dialog does not pass to an object that is created again": async (page) => {
+    await open(page, "#/configmaps/market/settings");
+    await key(page, "mode").waitFor();
+    await press(page, "Delete");
+    await page.getByRole("dialog").waitFor();
+    kubectl("-n market replace --force -f -", kubectl("-n market get configmap settings -o json"));
+    await page.getByRole("dialog").waitFor({ state: "detached" });
   },
   "YAML is edited with the schema's help and a dry run": async (page) => {
     await open(page, "#/deployments.apps/market/stuck/yaml");
@@ -146,6 +192,10 @@ export const writing: Steps = {
     await page.locator("main [aria-disabled=true]").first().waitFor({ state: "detached" });
     await press(page, "Create");
     await result(/old-1 market Created/);
+    await result(/old-2.* Refused/);
+    await open(page, "#/configmaps?ns=default");
+    await page.getByRole("heading", { name: /^ConfigMaps/ }).waitFor();
+    await page.getByRole("link", { name: "Create", exact: true }).click();
     await result(/old-2.* Refused/);
     await paste(page, manifests("data"));
     await press(page, "Create");

@@ -123,7 +123,7 @@ await browse([admin.origin, colleague.origin], {
     page.on("response", (it) => it.status() === 403 && !it.url().includes("/namespaces?") && refused.push(it.url()));
     await page.goto(colleague.href);
     await sees(page, "Choose a namespace in which you have rights");
-    await page.getByLabel("Namespace").fill("shop");
+    await page.getByRole("textbox", { name: "Namespace" }).fill("shop");
     await page.keyboard.press("Enter");
     await row(page, "Secret expiring").waitFor();
     await open(page, "#/");
@@ -148,6 +148,7 @@ await browse([admin.origin, colleague.origin], {
     });
   },
   "the policy that blocks the proxy is named": async (page) => {
+    await until("another node's proxy gets through", () => get(otherNode) === "200");
     policy("only-crash", [{ from: [{ podSelector: { matchLabels: { app: "crash" } } }] }]);
     await open(page, "#/follow?ns=shop&q=http://shop.test/index.html");
     await sees(lane(page, "store:80"), "Blocked by NetworkPolicy");
