@@ -10,6 +10,7 @@ use std::time::Duration;
 /// Objects in memory at once. Each may be over a megabyte.
 const PAGE: usize = 100;
 const WITHIN: Duration = Duration::from_secs(60);
+const TRIES: u32 = 3;
 
 /// The API version and the plural of each resource.
 #[derive(Debug, Default)]
@@ -33,9 +34,24 @@ pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
+/// A server may close a connection as a request is sent on it. One of hundreds of reads must not stop an upgrade for that.
+async fn read(client: &kube::Client, path: &str) -> kube::Result<String> {
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        let request = http::Request::get(path).body(Vec::new());
+        match client
+            .request_text(request.map_err(kube::Error::HttpError)?)
+            .await
+        {
+            Err(kube::Error::Service(_) | kube::Error::HyperError(_)) if tries < TRIES => {}
+            result => return result,
+        }
+    }
+}
+
 async fn get(client: &kube::Client, path: &str) -> anyhow::Result<Value> {
-    let request = http::Request::get(path).body(Vec::new())?;
-    let body = match tokio::time::timeout(WITHIN, client.request_text(request)).await {
+    let body = match tokio::time::timeout(WITHIN, read(client, path)).await {
         Ok(Err(kube::Error::Api(status))) => Err(anyhow::anyhow!("{}", status.message)),
         Ok(body) => body.map_err(anyhow::Error::from),
         Err(_) => Err(anyhow::anyhow!("no response in {} s", WITHIN.as_secs())),
@@ -202,6 +218,24 @@ impl Extensions {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[tokio::test]
+    async fn a_read_is_repeated_if_its_connection_closes() {
+        for (mut failures, succeeds) in [(1, true), (TRIES, false)] {
+            let server = tower::service_fn(move |_| {
+                let result = match failures {
+                    0 => Ok(http::Response::new(kube::client::Body::from(
+                        b"{}".to_vec(),
+                    ))),
+                    _ => Err(std::io::Error::from(std::io::ErrorKind::UnexpectedEof)),
+                };
+                failures = failures.saturating_sub(1);
+                std::future::ready(result)
+            });
+            let client = kube::Client::new(server, "default");
+            assert_eq!(get(&client, "/api").await.is_ok(), succeeds);
+        }
+    }
 
     #[test]
     fn a_resource_stays_if_the_program_or_an_extension_serves_it() {
