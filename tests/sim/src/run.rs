@@ -406,7 +406,13 @@ where
     while Instant::now() < deadline {
         if let Some((_, store)) = world.leader() {
             match timeout(Duration::from_secs(6), ask(store.members())).await {
-                Ok(Ok(()) | Err(MemberError::Unknown(_))) => return true,
+                Ok(Ok(())) => return true,
+                // A deposed leader behind a partition does not know the newest members. A server confirms it by a write to the roster.
+                Ok(Err(MemberError::Unknown(_))) => {
+                    if store.fresh_snapshot().await.is_ok() {
+                        return true;
+                    }
+                }
                 Ok(Err(MemberError::Last(_) | MemberError::Majority { .. })) => return false,
                 Ok(Err(_)) | Err(_) => {}
             }
