@@ -83,7 +83,7 @@ spec:
           httpd -h /www; until rm /v/crash 2> /dev/null; do sleep 0.2; done
         envFrom: [{configMapRef: {name: settings}}, {secretRef: {name: absent, optional: true}}]
         env: [{name: PIN, valueFrom: {secretKeyRef: {name: only-env, key: pin}}}]
-        readinessProbe: {exec: {command: [test, '!', -e, /v/unready]}, periodSeconds: 1, failureThreshold: 1}
+        readinessProbe: {exec: {command: [test, '!', -e, /v/unready]}, periodSeconds: 1, timeoutSeconds: 30, failureThreshold: 1}
         volumeMounts: [{name: v, mountPath: /v}, {name: www, mountPath: /www}, {name: data, mountPath: /data},
           {name: settings, mountPath: /settings}, {name: login, mountPath: /login}, {name: self, mountPath: /self}]
       volumes:
