@@ -24,7 +24,7 @@ pub trait Mounter: Send {
     fn bind(&mut self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()>;
     /// A file system of another kind, with options in the kernel's words.
     fn file_system(&mut self, what: &FileSystem, target: &Path) -> io::Result<()>;
-    /// Everything mounted at or below `top`, deepest first.
+    /// Everything mounted at or below `top`, deepest first. The paths begin with `top`, also if a symlink leads there.
     fn below(&mut self, top: &Path) -> io::Result<Vec<PathBuf>>;
     /// Takes the topmost mount off `target`.
     fn unmount(&mut self, target: &Path) -> io::Result<()>;
@@ -68,6 +68,16 @@ pub struct FileSystem {
     pub flags: MsFlags,
     /// What only this kind understands.
     pub options: String,
+}
+
+/// The mount table has no symlinks, but the node's directories may be links to another disk. The last component is not looked up:
+/// it may be the mount point of a file system that does not respond.
+fn as_in_mount_table(path: &Path) -> PathBuf {
+    let resolved = path.ancestors().skip(1).find_map(|above| {
+        let rest = path.strip_prefix(above).ok()?;
+        Some(above.canonicalize().ok()?.join(rest))
+    });
+    resolved.unwrap_or_else(|| path.to_owned())
 }
 
 /// The calling process' mount namespace.
@@ -130,10 +140,11 @@ impl Mounter for KernelMounter {
     }
 
     fn below(&mut self, top: &Path) -> io::Result<Vec<PathBuf>> {
-        let table = caravel_tree::mounts::table()?;
+        let (table, real) = (caravel_tree::mounts::table()?, as_in_mount_table(top));
         let mut found: Vec<PathBuf> = caravel_tree::mounts::mount_points(&table)
-            .map(|(path, _)| path)
-            .filter(|path| path.starts_with(top))
+            .filter_map(|(path, _)| {
+                Some(top.iter().chain(path.strip_prefix(&real).ok()?).collect())
+            })
             .collect();
         found.sort();
         found.reverse();
@@ -234,10 +245,18 @@ mod tests {
     use super::*;
 
     fn suite(mut mounter: impl Mounter) {
-        let top = tempfile::tempdir().unwrap();
-        let (a, b) = (top.path().join("a b"), top.path().join("c"));
-        std::fs::create_dir(&a).unwrap();
-        std::fs::create_dir(&b).unwrap();
+        let disk = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(disk.path().join("real/pod")).unwrap();
+        std::os::unix::fs::symlink("real", disk.path().join("link")).unwrap();
+        for top in ["real/pod", "link/pod"] {
+            mount_and_unmount(&mut mounter, &disk.path().join(top));
+        }
+    }
+
+    fn mount_and_unmount(mounter: &mut impl Mounter, top: &Path) {
+        let (a, b) = (top.join("a b"), top.join("c"));
+        std::fs::create_dir_all(&a).unwrap();
+        std::fs::create_dir_all(&b).unwrap();
         for _ in 0..2 {
             mounter.tmpfs(&a, Some(1 << 20)).unwrap();
         }
@@ -245,14 +264,14 @@ mod tests {
         for _ in 0..2 {
             mounter.bind(source.as_fd(), &b).unwrap();
         }
-        assert!(mounter.tmpfs(&top.path().join("none"), None).is_err());
-        assert_eq!(mounter.below(top.path()).unwrap(), [b.clone(), a.clone()]);
+        assert!(mounter.tmpfs(&top.join("none"), None).is_err());
+        assert_eq!(mounter.below(top).unwrap(), [b.clone(), a.clone()]);
         mounter.unmount_external(&b).unwrap();
         assert!(!mounter.is_mounted(&b).unwrap());
         for path in [&b, &a, &a] {
             mounter.unmount(path).unwrap();
         }
-        assert!(mounter.below(top.path()).unwrap().is_empty());
+        assert!(mounter.below(top).unwrap().is_empty());
     }
 
     #[test]
