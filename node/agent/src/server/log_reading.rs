@@ -99,7 +99,7 @@ fn choose(
     }
     let refuse = |why: String| Err((StatusCode::BAD_REQUEST, format!("{why}\n")));
     let logs = view.containers.get(container);
-    if previous {
+    if previous && !status(view, container).is_some_and(newest_run_is_last_state) {
         return match logs.and_then(|logs| logs.previous_log.clone()) {
             Some(path) => Ok(path),
             None => refuse(format!(
@@ -125,6 +125,12 @@ fn choose(
     refuse(format!(
         "container {container:?} in pod {pod:?} is waiting to start: {why}"
     ))
+}
+
+/// `previous` means the run in `lastState`. While a container waits to restart, that is its newest run.
+fn newest_run_is_last_state(status: &ContainerStatus) -> bool {
+    let last = (status.last_state.as_ref()).and_then(|state| state.terminated.as_ref());
+    status.container_id.is_some() && last.is_some_and(|it| it.container_id == status.container_id)
 }
 
 fn status<'a>(view: &'a PodView, container: &str) -> Option<&'a ContainerStatus> {
@@ -205,6 +211,34 @@ mod tests {
             "stream=x",
         ] {
             assert!(parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn previous_is_the_run_in_last_state() {
+        for (state, last, expected) in
+            [("running", "c://1", "1.log"), ("waiting", "c://2", "2.log")]
+        {
+            let pod = serde_json::json!({
+                "spec": {"containers": [{"name": "a"}]},
+                "status": {"containerStatuses": [{"name": "a", "image": "", "imageID": "", "ready": false, "restartCount": 2,
+                    "containerID": "c://2", "state": {state: {}}, "lastState": {"terminated": {"exitCode": 1, "containerID": last}}}]}
+            });
+            let logs = crate::ContainerView {
+                log: Some("2.log".into()),
+                previous_log: Some("1.log".into()),
+                ..crate::ContainerView::default()
+            };
+            let view = PodView {
+                pod: Arc::new(serde_json::from_value(pod).unwrap()),
+                containers: [("a".to_owned(), logs)].into(),
+                ..PodView::default()
+            };
+            assert_eq!(
+                choose(&view, "p", "a", true),
+                Ok(expected.into()),
+                "{state}"
+            );
         }
     }
 
