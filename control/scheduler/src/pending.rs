@@ -21,6 +21,9 @@ pub struct Report {
     pub pod: String,
     /// About the pod as a whole.
     pub notes: Vec<String>,
+    /// A volume claim or a resource claim keeps the pod from every node.
+    #[serde(skip)]
+    pub has_unusable_claim: bool,
     pub nodes: Vec<NodeReport>,
 }
 
@@ -42,6 +45,7 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
     let mut report = Report {
         pod: name_of(pod).to_string(),
         notes: Vec::new(),
+        has_unusable_claim: false,
         nodes: Vec::new(),
     };
     let profile = config.profile(pod).cloned().unwrap_or_default();
@@ -66,6 +70,7 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
     if let Some(why) = &view.volumes.refusal
         && profile.filters_by("VolumeBinding")
     {
+        report.has_unusable_claim = true;
         report.notes.push(format!(
             "no node can take it until its claims are usable: {why}; see kubectl describe pvc"
         ));
@@ -82,6 +87,7 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
         );
     }
     if let Some(why) = &view.devices.refusal {
+        report.has_unusable_claim = true;
         report.notes.push(format!(
             "no node can take it until its resource claims are usable: {why}; see kubectl describe pod"
         ));

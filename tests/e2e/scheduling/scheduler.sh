@@ -97,6 +97,8 @@ pod picky 'cpu: 3' 'nodeSelector: {disk: ssd}'
 has "$(explain picky)" 'the pod requires disk=ssd'
 has "$(explain picky --output json)" 'cpu: 3 requested, 2 of 2 free'
 has "$(explain gated)" 'on node b'
+pod claimless '' 'volumes: [{name: v, persistentVolumeClaim: {claimName: missing}}]'
+has "$(explain claimless)" 'nothing else keeps it from this node'
 has "$(explain nobody || true)" 'pod "nobody" not found'
 ok 'explain-pending'
 

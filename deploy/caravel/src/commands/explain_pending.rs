@@ -104,7 +104,9 @@ fn text(report: &Report) -> String {
     lines.extend(report.notes.iter().map(|note| format!("  {note}")));
     for node in &report.nodes {
         lines.push(format!("node {}", node.name));
-        if node.refusals.is_empty() {
+        if node.refusals.is_empty() && report.has_unusable_claim {
+            lines.push("  nothing else keeps it from this node".to_owned());
+        } else if node.refusals.is_empty() {
             lines.push("  no filter refuses it".to_owned());
         }
         for refusal in &node.refusals {
