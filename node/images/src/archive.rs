@@ -32,6 +32,8 @@ const MAX_FILES: usize = 100_000;
 pub enum ImportError {
     #[error("import {path}: {source}")]
     Read { path: PathBuf, source: io::Error },
+    #[error("import {path}: the file is truncated, or is not a tar archive")]
+    Truncated { path: PathBuf },
     #[error("import {path}: {source}")]
     Layout { path: PathBuf, source: LayoutError },
     #[error("import {path}: {source}")]
@@ -62,6 +64,9 @@ impl ImageStore {
         let found = blocking(move || {
             let files = match read(&blobs, &archive) {
                 Ok(files) => files,
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    return Err(ImportError::Truncated { path: archive });
+                }
                 Err(source) => {
                     return Err(ImportError::Read {
                         path: archive,

@@ -211,6 +211,12 @@ async fn what_lies_is_refused() {
             "--image-max-layer-size",
         ),
         ("empty.tar", tar_of(&[("x", b"")]), "neither"),
+        ("short.tar", b"junk".to_vec(), "truncated"),
+        (
+            "cut.tar",
+            tar_of(&[("x", &[1; 2048])])[..1024].to_vec(),
+            "truncated",
+        ),
         (
             "garbage.tar",
             b"not a tar at all, but long enough to be looked at as if it were one".repeat(20),

@@ -26,6 +26,8 @@ use crate::unpack::Names;
 
 const ABSENT: &str =
     "none shares the image; a node shares only what it got with embedded-registry on";
+const ONLY_SOURCES: &str =
+    "; only nodes with the label node-restriction.kubernetes.io/image-source are asked for a tag";
 
 /// `stated`: the digest that a registry has resolved the tag to.
 pub(super) async fn pull(
@@ -130,7 +132,12 @@ impl Swarm<'_> {
             requests.push(self.offer(&peer.name, &request));
         }
         let offers = Vec::from_iter(join_all(requests).await.into_iter().flatten());
-        let id = agreed_id(&offers).map_err(|problem| self.failure(&problem))?;
+        let id = agreed_id(&offers).map_err(|mut problem| {
+            if problem == ABSENT && self.candidates.iter().any(|peer| !peer.may_resolve_tags) {
+                problem.push_str(ONLY_SOURCES);
+            }
+            self.failure(&problem)
+        })?;
         let mut tried = BTreeSet::new();
         for (peer, offer) in offers {
             let manifest = offer.manifest.filter(|_| offer.id == id);
