@@ -188,9 +188,10 @@ pub fn resume(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     running(layout, host).map_or(Ok(()), |process| process.send(Signal::SIGCONT))
 }
 
-/// The last lines of a log, for an error message.
-pub fn tail(log: &Path) -> String {
+/// Prints the end of a log, and returns the words that point to it. An error message itself is one line.
+pub fn show_tail(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(15)..].join("\n")
+    eprintln!("{}", lines[lines.len().saturating_sub(15)..].join("\n"));
+    format!("the lines above are the end of {}", log.display())
 }

@@ -312,17 +312,17 @@ async fn server_ready(
     loop {
         if daemon::running(layout, server).is_none() {
             anyhow::bail!(
-                "{} has exited:\n{}",
+                "{} has exited; {}",
                 server.name,
-                daemon::tail(&layout.log(&server.name))
+                daemon::show_tail(&layout.log(&server.name))
             );
         }
         anyhow::ensure!(
             Instant::now() < end,
-            "{} is not ready after {} s: {why}\n{}",
+            "{} is not ready after {} s: {why}; {}",
             server.name,
             SERVER_PATIENCE.as_secs(),
-            daemon::tail(&layout.log(&server.name))
+            daemon::show_tail(&layout.log(&server.name))
         );
         if let Ok(text) = fs::read_to_string(&own) {
             let kubeconfig = Kubeconfig::parse(&text)?;
@@ -409,17 +409,17 @@ async fn nodes_ready(
         for host in &waiting {
             anyhow::ensure!(
                 daemon::running(layout, host).is_some(),
-                "{} has exited:\n{}",
+                "{} has exited; {}",
                 host.name,
-                daemon::tail(&layout.log(&host.name))
+                daemon::show_tail(&layout.log(&host.name))
             );
         }
         anyhow::ensure!(
             Instant::now() < end,
-            "{} is not Ready after {} s\n{}",
+            "{} is not Ready after {} s; {}",
             first.name,
             NODE_PATIENCE.as_secs(),
-            daemon::tail(&layout.log(&first.name))
+            daemon::show_tail(&layout.log(&first.name))
         );
         progress.tick();
         tokio::time::sleep(Duration::from_millis(100)).await;
