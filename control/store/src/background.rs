@@ -246,7 +246,11 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
             };
             let is = silent < within;
             if contact.send_if_modified(|was| std::mem::replace(was, is) != is) {
-                tracing::warn!(contact = is, ?silent, "a leader with a majority");
+                if is {
+                    tracing::info!("in contact with a leader that has quorum");
+                } else if metrics.borrow_watched().state != ServerState::Shutdown {
+                    tracing::warn!(?silent, "no contact with a leader that has quorum");
+                }
             }
         }
     });

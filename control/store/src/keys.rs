@@ -215,7 +215,7 @@ pub fn take_over(
         } else if key_bytes(&path)? != *key {
             return Err(KeyError::Bad(
                 path,
-                "this is another cluster's key. Move it away before joining",
+                "this is another cluster's key. Move it away first",
             ));
         }
     }

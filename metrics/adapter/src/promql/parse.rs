@@ -146,7 +146,7 @@ impl<'a> Reader<'a> {
                 .chain(aggregates.iter().map(|(name, _)| *name))
                 .collect();
             BadQuery(format!(
-                "{name} is not worked out here, only {}",
+                "{name} is not supported, only {}",
                 known.join(", ")
             ))
         })?;
@@ -209,7 +209,7 @@ impl<'a> Reader<'a> {
 
     fn plain(&mut self) -> Result<(), BadQuery> {
         if self.sees("offset") || self.sees("@") {
-            return Err(BadQuery("offset and @ are not worked out here".into()));
+            return Err(BadQuery("offset and @ are not supported".into()));
         }
         Ok(())
     }
@@ -442,9 +442,9 @@ mod tests {
             ),
             (
                 "histogram_quantile(0.9, a)",
-                "! histogram_quantile is not worked out here, only rate, irate, increase, avg_over_time, max_over_time, min_over_time, sum_over_time, sum, avg, max, min, count",
+                "! histogram_quantile is not supported, only rate, irate, increase, avg_over_time, max_over_time, min_over_time, sum_over_time, sum, avg, max, min, count",
             ),
-            ("a offset 5m", "! offset and @ are not worked out here"),
+            ("a offset 5m", "! offset and @ are not supported"),
             (
                 "a[5m]",
                 "! expected no range outside rate, increase and the like at \"[5m]\"",

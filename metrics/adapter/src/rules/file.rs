@@ -203,7 +203,7 @@ impl FromText for OwnQuery {
         let AnyQuery(template) = AnyQuery::from_text(text)?;
         // With its gaps filled as for some metric.
         let query = Query::parse(&template.fill("series", &[], "label")?).map_err(|error| {
-            format!("{error} (with --prometheus-url a Prometheus works out any query)")
+            format!("{error} (with --prometheus-url, Prometheus evaluates any query)")
         })?;
         Ok(Self(template, query.range_ms()))
     }

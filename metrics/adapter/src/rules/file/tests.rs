@@ -123,7 +123,7 @@ fn what_is_wrong_is_told_with_its_line() {
         (rule("- seriesQuery: up\n"), "missing field `metricsQuery`"),
         (
             rule("- seriesQuery: up\n  metricsQuery: topk(1, <<.Series>>)\n"),
-            "rules[1].metricsQuery: topk is not worked out here",
+            "rules[1].metricsQuery: topk is not supported",
         ),
         (
             rule("- seriesQuery: '{}'\n"),
