@@ -77,6 +77,17 @@ test("rows are filtered and sorted", () => {
   }
 });
 
+test("the events of one second are in the order of their writes, the newest first", () => {
+  const lastTimestamp = "2026-01-02T15:04:05Z";
+  const rows = Object.entries({ a: "9", b: "11", c: "10" }).map(([name, resourceVersion]) => ({
+    object: { kind: "Event", metadata: { name, resourceVersion }, lastTimestamp },
+    cells: [],
+  }));
+  const fields = fieldsOf({ columns: [{ name: "Last Seen", type: "string" }], rows, loading: false }, false, false);
+  const names = select(rows, fields, "").map((it) => it.object.metadata?.name);
+  assert.deepEqual(names, ["b", "c", "a"]);
+});
+
 test("a retry skips what has succeeded with the same settings", async () => {
   const batch = new Batch(["a", "b", "c"].map((name) => ({ metadata: { name } })));
   for (const [settings, refused, expected] of [

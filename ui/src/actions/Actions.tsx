@@ -69,7 +69,9 @@ export function Actions({ resource, objects, namespace, onDone }: Props) {
       key={verb}
       danger={danger}
       verb={verb}
-      title={`${verb} ${danger && target ? `${resource.kind} ` : ""}${subject}`}
+      title={
+        verb === "Run now" ? `Run ${subject} now` : `${verb} ${danger && target ? `${resource.kind} ` : ""}${subject}`
+      }
       onOpen={() => setBatch(new Batch(objects))}
       action={async (form, signal) => {
         await batch.run((object) => act(object, form), JSON.stringify([...form]), signal);

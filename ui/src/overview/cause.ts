@@ -32,7 +32,7 @@ export function causeOf(pod: Pod, warnings: Event[], owner: Reference): { cause:
       .find((it) => it.type === "PodScheduled")
       ?.message?.replace(/\s*(no new claims to deallocate, )?preemption: .*/s, "");
     return {
-      cause: said ?? `The scheduler ${pod.spec?.schedulerName} has not looked at it.`,
+      cause: said ?? `It is waiting for the scheduler "${pod.spec?.schedulerName}".`,
       fix: { label: "See why", to },
     };
   }

@@ -9,6 +9,7 @@ import { type KubeObject, pathOf, type Resource, titleOf } from "../api/resource
 import { OwnNamespace } from "../describe/Blocks";
 import { printable } from "../format";
 import { Logs } from "../logs/Logs";
+import { targetOf } from "../logs/search";
 import { listLink, objectLink, type Route } from "../route";
 import { Terminal } from "../terminal/Terminal";
 import { Badge } from "../widgets/Badge";
@@ -31,6 +32,9 @@ export function ObjectPage({ at, resource }: { at: Route; resource: Resource }) 
     may(verb, "", `pods/${subresource}`, isPod ? at.name : undefined);
   const hasLogs = (isPod || (pods && resource.id !== "nodes")) && mayOnPods("get", "log");
   const hasTerminal = isPod && mayOnPods("get", "exec") && mayOnPods("create", "exec");
+  const target = targetOf(resource.id, at.name);
+  const keptLogs = target && mayOnPods("get", "log") && listLink("logs", namespace, target);
+  const isGone = !object && (live.error ? live.error.status === 404 : !live.loading);
   const leave = (verb: string) => {
     if (verb === "Delete") location.hash = listLink(resource.id, namespace);
   };
@@ -54,6 +58,11 @@ export function ObjectPage({ at, resource }: { at: Route; resource: Resource }) 
       {!object && !live.error && (
         <p class="empty">{live.loading ? "Loading…" : `This ${resource.kind} was deleted.`}</p>
       )}
+      {isGone && keptLogs && (
+        <p>
+          <a href={keptLogs}>Search its kept logs</a>
+        </p>
+      )}
       {row && object && (
         <Fragment key={uid}>
           <nav class="tabs" aria-label="Views">
@@ -66,6 +75,7 @@ export function ObjectPage({ at, resource }: { at: Route; resource: Resource }) 
                 {it}
               </a>
             ))}
+            {resource.id === "cronjobs.batch" && keptLogs && <a href={keptLogs}>Logs</a>}
           </nav>
           {tab === "Summary" && (
             <OwnNamespace.Provider value={namespace}>

@@ -26,7 +26,7 @@ export function Overview({ at, catalog }: { at: Route; catalog: Catalog }) {
       </header>
       {namespace !== undefined && !isAllowed && (
         <p class="card">
-          You may not list pods in {namespace ? "this namespace" : "all namespaces"}. Choose a namespace in which you
+          You may not list pods in {namespace ? "this namespace" : "all namespaces"}. Enter a namespace in which you
           have rights.
         </p>
       )}

@@ -8,7 +8,7 @@ import { linkTo } from "../describe/model";
 import { printable } from "../format";
 import { Age } from "../widgets/Age";
 import { Badge } from "../widgets/Badge";
-import { lastSeen } from "../widgets/fields";
+import { byWrite, lastSeen } from "../widgets/fields";
 import { Plain } from "../widgets/Plain";
 import { Problem } from "../widgets/Problem";
 import { Section } from "../widgets/Section";
@@ -34,7 +34,7 @@ export function Events({
   const events = live.rows
     .map((it) => it.object)
     .filter((it) => !isWide || uids.has(it.involvedObject.uid))
-    .sort((a, b) => lastSeen(b).localeCompare(lastSeen(a)));
+    .sort((a, b) => lastSeen(b).localeCompare(lastSeen(a)) || byWrite(b, a));
   return (
     <Section title="Events" note={events.length > SHOWN && `the newest ${SHOWN} of ${events.length}`}>
       <Problem error={live.error} />

@@ -44,7 +44,7 @@ function Cell({ resource, field, row }: { resource: string; field: Field; row: R
   if (field.role === "age") return <Age since={text} />;
   if (field.role === "status") return <Badge text={text} tone={field.tone?.(row) ?? toneOf(text)} />;
   if (field.role === "link") return <a href={objectLink(resource, row.object)}>{text}</a>;
-  return text === "<none>" ? <span class="muted">–</span> : <>{text}</>;
+  return text === "<none>" || text === "<unset>" ? <span class="muted">–</span> : <>{text}</>;
 }
 
 export function Table({

@@ -48,6 +48,10 @@ export const lastSeen = (it: Event & { deprecatedLastTimestamp?: string }): stri
   it.metadata.creationTimestamp ??
   "";
 
+/** Orders the events of one second, since their times have no fractions. */
+export const byWrite = (a: Row["object"], b: Row["object"]): number =>
+  Number(a.metadata?.resourceVersion) - Number(b.metadata?.resourceVersion);
+
 /** The object of an event of either API group. */
 export function subjectOf({ object }: Row): Reference | undefined {
   const { involvedObject, regarding = involvedObject } = object as Partial<Event> & {
@@ -80,8 +84,10 @@ export function essentials(fields: Field[]): Field[] {
 export function fieldsOf({ columns, rows }: Live, namespaces: boolean, wide: boolean, extras: Extra[] = []): Field[] {
   const fields: Omit<Field, "width">[] = [];
   for (const [index, { name, description, format, priority }] of columns.entries()) {
-    if (priority && (!wide || rows.every((row) => row.cells[index] === "<none>"))) continue;
     const cell = (row: Row) => row.cells[index];
+    if (priority && (!wide || rows.every((row) => cell(row) === "<none>"))) continue;
+    // Few claims and volumes have one, and its long header would push the age out of view.
+    if (name === "VolumeAttributesClass" && rows.every((row) => cell(row) === "<unset>")) continue;
     if (format === "name") fields.push({ name, description, role: "link", value: nameOf });
     else if (name === "Age") fields.push({ name, description, role: "age", value: created });
     else if (name === LAST_SEEN && rows[0]?.object.kind === "Event")
@@ -129,6 +135,7 @@ export function select(rows: Row[], fields: Field[], filter: string, sort?: Sort
     .sort(
       (a, b) =>
         sign * (a.order - b.order || compare(a.key, b.key)) ||
+        (field?.name === LAST_SEEN ? sign * byWrite(a.row.object, b.row.object) : 0) ||
         compare(namespaceOf(a.row), namespaceOf(b.row)) ||
         compare(nameOf(a.row), nameOf(b.row)),
     )

@@ -122,7 +122,7 @@ await browse([admin.origin, colleague.origin], {
     const refused: string[] = [];
     page.on("response", (it) => it.status() === 403 && !it.url().includes("/namespaces?") && refused.push(it.url()));
     await page.goto(colleague.href);
-    await sees(page, "Choose a namespace in which you have rights");
+    await sees(page, "Enter a namespace in which you have rights");
     await page.getByRole("textbox", { name: "Namespace" }).fill("shop");
     await page.keyboard.press("Enter");
     await row(page, "Secret expiring").waitFor();
