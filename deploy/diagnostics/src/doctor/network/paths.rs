@@ -56,6 +56,7 @@ impl Observed {
         let site = |name| self.nodes.get(name).map(Site::of).unwrap_or_default();
         let mut paths = Family::BOTH
             .into_iter()
+            .filter(|family| family.find(site(to).addresses).is_some())
             .filter_map(|it| site(from).path_to(&site(to), it));
         match paths.next() {
             Some(node::Path::Direct(_)) => "routed, not encrypted",
@@ -99,4 +100,31 @@ pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
         )
     };
     groups.into_iter().map(notice).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_is_that_of_a_family_which_the_nodes_have() {
+        for (segment, addresses, expected) in [
+            ("192.0.2.0/24", ["192.0.2.1", "192.0.2.2"], "routed"),
+            ("192.0.2.0/25", ["192.0.2.1", "192.0.2.200"], "VXLAN"),
+            ("fd00::/64", ["fd00::1", "fd00::2"], "routed"),
+            ("fd00::/64", ["fd00::1", "fd01::2"], "VXLAN"),
+        ] {
+            let mut observed = Observed::default();
+            for address in addresses {
+                let node = serde_json::json!({
+                    "metadata": {"annotations": {node::SEGMENTS: segment}},
+                    "status": {"addresses": [{"type": "InternalIP", "address": address}]}
+                });
+                let node = serde_json::from_value(node).unwrap();
+                observed.nodes.insert(address.to_owned(), node);
+            }
+            let path = observed.path(addresses[0], addresses[1]);
+            assert_eq!(path, format!("{expected}, not encrypted"), "{addresses:?}");
+        }
+    }
 }
