@@ -59,6 +59,13 @@ await browse([new URL(env("KEY_LINK")).origin], {
     assert.ok((await log(page).innerText()).endsWith(` (deleted) payment failed ${MARKUP}`));
     assert.equal(await log(page).locator("mark").innerText(), "payment");
   },
+  "the page of a deleted pod links to its log": async (page) => {
+    const pod = /shop-\S+/.exec(await log(page).innerText())?.[0] ?? "";
+    await open(page, `#/pods/logs/${pod}`);
+    await page.getByRole("link", { name: "Search its kept logs" }).click();
+    await sees(log(page), "payment failed");
+    assert.equal(await page.getByLabel("Pods").inputValue(), pod);
+  },
   "a search says what it left out, and continues": async (page) => {
     await page.getByLabel("Regular expression").check();
     await search(page, "(");

@@ -97,7 +97,7 @@ await browse([new URL(env("LINK")).origin, env("SERVER")], {
     await page.getByLabel("Theme").selectOption("Dark");
     assert.equal(await page.locator("html").getAttribute("data-theme"), "dark");
   },
-  "a node has graphs and is drained": async (page) => {
+  "a node has graphs and is drained and uncordoned": async (page) => {
     await open(page, "#/nodes/-/node-2");
     await sees(region(page, "Usage").getByRole("figure", { name: "Memory" }), /iB$/);
     await press(page, "Drain");
@@ -111,6 +111,8 @@ await browse([new URL(env("LINK")).origin, env("SERVER")], {
     await dialog.waitFor({ state: "detached" });
     assert.equal(kubectl("get pods -A --field-selector spec.nodeName=node-2 -o name"), "");
     await sees(region(page, "Details"), "SchedulingDisabled");
+    await confirm(page, "Uncordon");
+    assert.equal(kubectl("get node node-2 -o jsonpath={.spec.unschedulable}"), "");
   },
   "it reconnects when its server dies": async (page) => {
     await open(page, "#/configmaps?ns=default");
