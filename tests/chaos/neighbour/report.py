@@ -20,17 +20,17 @@ def load_table(episodes: list[Result], loads: list[str]) -> str:
 
 
 def ratio_table(alone: list[Sample], beside: list[Sample], episodes: list[Result]) -> str:
-    """Times are medians. A failed operation counts with the time that it took."""
-    rows = [["the other tenant", "alone, ms", "beside, ms", "ratio (aim: 2)", "slowest, ms", "failed", "ratio beside the worst load"]]
+    """Times are medians, and a ratio below 1 is a slowdown. A failed operation counts with the time that it took."""
+    rows = [["the other tenant", "alone, ms", "beside, ms", "ratio (aim: 0.5)", "slowest, ms", "failed", "ratio beside the worst load"]]
     for operation in sorted({it.operation for it in alone} & {it.operation for it in beside}):
         base = median(it.seconds for it in alone if it.operation == operation)
         own = [it for it in beside if it.operation == operation]
         by_load: dict[str, list[float]] = {}
         for episode in episodes:
             by_load.setdefault(episode.load, []).extend(it.seconds for it in own if episode.overlaps(it))
-        ratios = [(median(times) / base, load) for load, times in by_load.items() if len(times) >= MIN_SAMPLES]
+        ratios = [(base / median(times), load) for load, times in by_load.items() if len(times) >= MIN_SAMPLES]
         middle, slowest = median(it.seconds for it in own), max(it.seconds for it in own)
-        figures = [f"{figure:.1f}" for figure in (base * 1000, middle * 1000, middle / base, slowest * 1000)]
+        figures = [f"{base * 1000:.1f}", f"{middle * 1000:.1f}", f"{base / middle:.2f}", f"{slowest * 1000:.1f}"]
         failed = f"{sum(bool(it.failure) for it in own)} of {len(own)}"
-        rows.append([operation, *figures, failed, "{:.1f} {}".format(*max(ratios)) if ratios else "-"])
+        rows.append([operation, *figures, failed, "{:.2f} {}".format(*min(ratios)) if ratios else "-"])
     return table(rows)

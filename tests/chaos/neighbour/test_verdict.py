@@ -83,4 +83,4 @@ class Verdicts(unittest.TestCase):
     def test_the_worst_load_is_not_hidden_by_the_median(self) -> None:
         beside = [Sample("logs", began, 3 if 10 <= began <= 20 else 1) for began in (0, 1, 2, 3, 10, 11, 12)]
         row = ratio_table([Sample("logs", 0, 1)], beside, [episode()]).splitlines()[1]
-        self.assertEqual(" ".join(row.split()), "logs 1000.0 1000.0 1.0 3000.0 0 of 7 3.0 lists")
+        self.assertEqual(" ".join(row.split()), "logs 1000.0 1000.0 1.00 3000.0 0 of 7 0.33 lists")
