@@ -37,7 +37,7 @@ deps:
 	@deploy/setup/install-packages build lab
 
 build: deps
-	@echo "==> building caravel (about 16 minutes on two cores the first time)"
+	@echo "==> building caravel (about 22 minutes on two cores the first time)"
 	cargo build --release --locked -p caravel
 	@$(call no_sabotage,$(CARAVEL))
 	@ls -lh $(CARAVEL)
