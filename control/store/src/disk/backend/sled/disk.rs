@@ -1,7 +1,8 @@
 //! Opens a sled database, and makes its files durable.
 //!
-//! sled's `flush` writes to `db` without syncing it, so each flush is followed by `fdatasync`. sled
-//! does not sync `conf` either, which is written once and is needed to read everything else.
+//! `barrier` makes each write to `db` durable. A flush is still followed by `fdatasync` on a descriptor of our own: the kernel reports
+//! a failed write once per descriptor, and sled's background thread only logs it. sled does not sync `conf`, which is written once and
+//! is needed to read everything else.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -16,8 +17,7 @@ use super::pieces::damaged;
 use super::tree::Tree;
 use super::{caught, failed, panic_text};
 
-/// The most bytes given to sled between two syncs. It makes some three of each, and may write over what it copied
-/// elsewhere as soon as another of its segments of 512 KiB is full: by then the copy must be durable.
+/// The most bytes given to sled between two syncs, so that a commit never waits for a long one.
 const SYNC_EVERY: usize = 64 << 10;
 
 pub struct Disk {
