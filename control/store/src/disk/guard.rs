@@ -10,7 +10,7 @@
 //! survives a killed process, and is synced within [`SYNC_EVERY`]. A power failure may leave it
 //! that far behind, which weakens the check but never makes it wrong.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -44,14 +44,16 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Makes the file for a new disk.
+    /// Makes the file for a new disk. It gets its name once it is complete; the caller syncs the directory.
     pub fn create(path: &Path, identity: Identity) -> io::Result<Self> {
+        let partial = path.with_extension("new");
         let file = OpenOptions::new()
             .read(true)
             .write(true)
-            .create_new(true)
+            .create(true)
+            .truncate(true)
             .mode(0o600)
-            .open(path)?;
+            .open(&partial)?;
         let now = GuardRecord {
             identity,
             vote: None,
@@ -70,6 +72,7 @@ impl Guard {
             guard.write()?;
             guard.file.sync_all()?;
         }
+        fs::rename(partial, path)?;
         guard.slot = 0;
         guard.dirty = false;
         Ok(guard)

@@ -312,6 +312,10 @@ impl Writer {
                 done.push(Done::Reply(reply));
                 *flush = Some(Flush::All);
                 self.write_log()?;
+                // A flush syncs the vote before the log. With a vote but without its first entry, a founder could never lead.
+                if self.flushed == 0 && self.log_end > 0 {
+                    self.flush()?;
+                }
                 self.put_meta(names::VOTE, &record::vote(&vote))?;
                 self.vote = Some(vote);
             }

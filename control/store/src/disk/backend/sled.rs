@@ -35,6 +35,7 @@ mod barrier;
 mod defragment;
 mod disk;
 mod journal;
+mod leftovers;
 mod log;
 mod pieces;
 mod policy;

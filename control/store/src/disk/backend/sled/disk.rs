@@ -15,7 +15,7 @@ use sled::{Config, Db};
 
 use super::pieces::damaged;
 use super::tree::Tree;
-use super::{caught, failed, panic_text};
+use super::{caught, failed, leftovers, panic_text};
 
 /// The most bytes given to sled between two syncs, so that a commit never waits for a long one.
 const SYNC_EVERY: usize = 64 << 10;
@@ -39,6 +39,7 @@ fn path_of(directory: &File) -> Option<PathBuf> {
 impl Disk {
     /// All that was found in `dir` is durable when this returns.
     pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
+        leftovers::remove(dir)?;
         let directory = File::open(dir)?;
         let path = path_of(&directory).unwrap_or_else(|| dir.to_owned());
         let open = || {
