@@ -16,12 +16,14 @@ const LONG: u64 = 3;
 const PAUSE: Duration = Duration::from_millis(20);
 const NAMES: u64 = 2000;
 
-pub async fn run(dir: PathBuf, keys: PathBuf, reclaim: bool) -> anyhow::Result<()> {
+pub async fn run(dir: PathBuf, keys: PathBuf, reclaim: bool, eager: bool) -> anyhow::Result<()> {
     let mut config = StoreConfig::single(dir, keys);
-    if reclaim {
-        let limits = &mut config.limits;
+    let limits = &mut config.limits;
+    if reclaim || eager {
         limits.log_bytes = 16 << 10;
         limits.behind.after = Duration::from_millis(5);
+    }
+    if reclaim {
         limits.reclaim = Reclaim {
             every: Duration::from_millis(40),
             min_waste: 16 << 10,

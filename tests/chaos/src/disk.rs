@@ -172,6 +172,14 @@ impl Disk {
         true
     }
 
+    /// In sectors.
+    pub fn unsynced(&self, number: u64) -> usize {
+        match self.nodes.get(&number) {
+            Some(Node::File(file)) => file.older.len(),
+            _ => 0,
+        }
+    }
+
     pub fn sync(&mut self, number: u64) {
         if self.lies {
             return;

@@ -44,6 +44,9 @@ enum Cli {
         /// Keep it small, and defragment it all the time.
         #[arg(long)]
         reclaim: bool,
+        /// Write objects behind the log at once, so that the database is always busy.
+        #[arg(long)]
+        eager: bool,
     },
 }
 
@@ -94,8 +97,13 @@ async fn main() -> anyhow::Result<ExitCode> {
             tokio::task::block_in_place(|| disk::fuse::serve(&dir))?;
             Ok(ExitCode::SUCCESS)
         }
-        Cli::Store { dir, keys, reclaim } => {
-            alone::run(dir, keys, reclaim).await?;
+        Cli::Store {
+            dir,
+            keys,
+            reclaim,
+            eager,
+        } => {
+            alone::run(dir, keys, reclaim, eager).await?;
             Ok(ExitCode::SUCCESS)
         }
         Cli::Run(args) => all(&args).await,

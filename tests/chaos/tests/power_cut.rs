@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::path::Path;
+use std::iter;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::mpsc::{self, Receiver};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_caravel-chaos");
 /// How long the store writes before each cut. It writes objects behind the log, after five seconds.
 const LIVES: [u64; 5] = [100, 5_500, 700, 6_500, 7_500];
+const PATIENCE: Duration = Duration::from_secs(120);
 
 /// By name, the newest number.
 type Objects = BTreeMap<String, u64>;
@@ -39,13 +42,15 @@ impl Disk {
         line.trim_end().to_owned()
     }
 
+    fn ask(&mut self, order: &str) -> String {
+        writeln!(self.1.as_mut().unwrap(), "{order}").unwrap();
+        self.answer()
+    }
+
     fn cut(&mut self) -> String {
         let seed: u32 = rand::random();
-        writeln!(self.1.as_mut().unwrap(), "cut {seed}").unwrap();
-        format!(
-            "seed {seed}, sectors unsynced, lost, names: {}",
-            self.answer()
-        )
+        let taken = self.ask(&format!("cut {seed}"));
+        format!("seed {seed}, sectors unsynced, lost, names: {taken}")
     }
 }
 
@@ -59,12 +64,13 @@ impl Drop for Disk {
 /// A store that writes until it is killed.
 struct Life {
     child: Child,
+    /// What it found, once it is open.
+    found: Receiver<Objects>,
     wrote: Option<JoinHandle<Objects>>,
 }
 
 impl Life {
-    /// With what it found.
-    fn begin(dir: &Path, keys: &Path, flags: &[&str]) -> (Self, Objects) {
+    fn begin(dir: &Path, keys: &Path, flags: &[&str]) -> Self {
         let mut child = Command::new(PROGRAM)
             .arg("store")
             .args([dir, keys])
@@ -72,20 +78,26 @@ impl Life {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let found = objects(
-            lines
-                .by_ref()
-                .map_while(Result::ok)
-                .take_while(|line| line != "open"),
-        );
-        let wrote = thread::spawn(move || objects(lines.map_while(Result::ok)));
-        let wrote = Some(wrote);
-        (Life { child, wrote }, found)
+        let output = BufReader::new(child.stdout.take().unwrap());
+        let (opened, found) = mpsc::channel();
+        let wrote = Some(thread::spawn(move || {
+            let mut lines = output.lines().map_while(Result::ok).peekable();
+            let has = objects(iter::from_fn(|| lines.next_if(|line| line != "open")));
+            if lines.next().is_some() {
+                let _ = opened.send(has);
+            }
+            objects(lines)
+        }));
+        Life {
+            child,
+            found,
+            wrote,
+        }
     }
 
-    fn end(mut self) -> Objects {
+    fn end(&mut self) -> Objects {
         self.child.kill().unwrap();
+        self.child.wait().unwrap();
         self.wrote.take().unwrap().join().unwrap()
     }
 }
@@ -140,10 +152,11 @@ impl Machine {
         })
     }
 
-    /// Opens and checks the store, and cuts the power `life` milliseconds after `file` has appeared in it.
-    fn run(&mut self, file: &str, life: u64, flags: &[&str]) {
-        let data = self.dir.path().join("new/store");
-        let (store, found) = Life::begin(&data, self.keys.path(), flags);
+    fn data(&self) -> PathBuf {
+        self.dir.path().join("new/store")
+    }
+
+    fn check(&self, found: &Objects) {
         for (name, number) in &self.acknowledged {
             let (has, cut) = (found.get(name), &self.last_cut);
             assert!(
@@ -151,14 +164,55 @@ impl Machine {
                 "{name}: wrote {number}, has {has:?}; {cut}"
             );
         }
-        let deadline = Instant::now() + Duration::from_secs(120);
-        while !data.join(file).exists() {
+    }
+
+    fn open(&self, flags: &[&str]) -> Life {
+        let store = Life::begin(&self.data(), self.keys.path(), flags);
+        let found = store.found.recv();
+        self.check(&found.unwrap_or_else(|_| panic!("it does not open; {}", self.last_cut)));
+        store
+    }
+
+    fn cut(&mut self, mut store: Life) {
+        let wrote = store.end();
+        if let Ok(found) = store.found.try_recv() {
+            self.check(&found);
+        }
+        self.acknowledged.extend(wrote);
+        self.last_cut = self.disk.cut();
+    }
+
+    /// Opens and checks the store, and cuts the power `life` milliseconds after `file` has appeared in it.
+    fn run(&mut self, file: &str, life: u64, flags: &[&str]) {
+        let store = self.open(flags);
+        let deadline = Instant::now() + PATIENCE;
+        while !self.data().join(file).exists() {
             assert!(Instant::now() < deadline, "no {file}; {}", self.last_cut);
             thread::sleep(Duration::from_micros(500));
         }
         thread::sleep(Duration::from_millis(life));
-        self.acknowledged.extend(store.end());
-        self.last_cut = self.disk.cut();
+        self.cut(store);
+    }
+
+    /// Starts the store, and cuts the power at the nth change to the disk that syncs at least `sectors`. True if it was open by then.
+    fn run_for(&mut self, changes: u64, sectors: usize, flags: &[&str]) -> bool {
+        self.disk.ask(&format!("limit {changes} {sectors}"));
+        let mut store = Life::begin(&self.data(), self.keys.path(), flags);
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let has_ended = store.child.try_wait().unwrap().is_some();
+            if self.disk.ask("left") == "0" {
+                break;
+            }
+            assert!(!has_ended, "it does not run; {}", self.last_cut);
+            assert!(Instant::now() < deadline, "it hangs; {}", self.last_cut);
+            thread::sleep(Duration::from_millis(1));
+        }
+        let found = store.found.try_recv();
+        found.iter().for_each(|found| self.check(found));
+        self.cut(store);
+        self.last_cut += &format!(", after {changes} changes");
+        found.is_ok()
     }
 }
 
@@ -193,4 +247,46 @@ fn the_power_may_go_while_disk_space_is_returned() {
         machine.run(file, rand::random_range(0..*spread), &["--reclaim"]);
     }
     assert!(!machine.acknowledged.is_empty());
+}
+
+#[test]
+fn the_power_may_go_while_long_objects_are_written() {
+    let Some(mut machine) = Machine::new() else {
+        return;
+    };
+    // Just before a sync of a whole segment of sled's or more.
+    for _ in 0..cuts(8) {
+        machine.run_for(rand::random_range(1..16), 1000, &["--eager"]);
+    }
+    machine.open(&[]);
+    assert!(!machine.acknowledged.is_empty());
+}
+
+#[test]
+fn the_power_may_go_at_each_step_of_the_first_start() {
+    // What is lost at a step is random, so each is tried more than once.
+    for changes in (1..).flat_map(|step| iter::repeat_n(step, cuts(2))) {
+        let Some(mut machine) = Machine::new() else {
+            return;
+        };
+        let was_open = machine.run_for(changes, 0, &["--reclaim"]);
+        machine.open(&[]);
+        if was_open {
+            break;
+        }
+    }
+}
+
+#[test]
+fn the_power_may_go_at_each_step_of_a_restart() {
+    let Some(mut machine) = Machine::new() else {
+        return;
+    };
+    for changes in (1..).flat_map(|step| iter::repeat_n(step, cuts(1))) {
+        machine.run("guard", 20, &["--reclaim"]);
+        if machine.run_for(changes, 0, &["--reclaim"]) {
+            break;
+        }
+    }
+    machine.open(&[]);
 }

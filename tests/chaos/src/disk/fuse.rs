@@ -2,7 +2,9 @@
 //!
 //! Nothing is cached by the kernel, so that what a power cut changed is seen. `slow MS`, `lie`, `fail`, `cut SEED`, `lose`
 //! and `end` are answered with a line each, in order. Whoever waits for a slow sync cannot be killed before it is answered: `fail`
-//! answers those, without having done it, and is over with the power cut that follows.
+//! answers those, without having done it, and is over with the power cut that follows. After `limit N SECTORS` the Nth
+//! change (a write, a sync or a name) and all later ones fail, until the power cut; `left` answers how many remain. With SECTORS above
+//! 0, only syncs of that many sectors count.
 
 use super::{Disk, File, Node, ROOT};
 use anyhow::Context as _;
@@ -11,7 +13,7 @@ use fuser::{
     OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
     ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{BufRead as _, Write as _};
@@ -33,7 +35,20 @@ struct Shown {
     slow: Arc<AtomicU64>,
     /// A sync that takes time fails at once.
     fails: Arc<AtomicBool>,
+    limit: Arc<Mutex<Limit>>,
 }
+
+#[derive(Clone, Copy)]
+struct Limit {
+    left: u64,
+    /// A change counts if it syncs at least so many.
+    sectors: usize,
+}
+
+const NO_LIMIT: Limit = Limit {
+    left: u64::MAX,
+    sectors: 0,
+};
 
 /// Mounts a copy of what lies in `dir` over it, until standard input ends or says so; then what it holds is left in `dir`.
 pub fn serve(dir: &Path) -> anyhow::Result<()> {
@@ -41,10 +56,12 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
     let disk = Arc::new(Mutex::new(disk));
     let slow = Arc::new(AtomicU64::new(0));
     let fails = Arc::new(AtomicBool::new(false));
+    let limit = Arc::new(Mutex::new(NO_LIMIT));
     let shown = Shown {
         disk: disk.clone(),
         slow: slow.clone(),
         fails: fails.clone(),
+        limit: limit.clone(),
     };
     let mut config = fuser::Config::default();
     config.mount_options = vec![
@@ -74,7 +91,14 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
                 fails.store(true, Ordering::Relaxed);
                 writeln!(answers, "fails")?;
             }
+            ["limit", left, sectors] => {
+                let (left, sectors) = (left.parse()?, sectors.parse()?);
+                *limit.lock() = Limit { left, sectors };
+                writeln!(answers, "limited")?;
+            }
+            ["left"] => writeln!(answers, "{}", limit.lock().left)?,
             ["cut", _] | ["lose"] => {
+                *limit.lock() = NO_LIMIT;
                 fails.store(false, Ordering::Relaxed);
                 let taken = match words.get(1) {
                     Some(seed) => disk.lock().cut(seed.parse()?),
@@ -153,6 +177,15 @@ fn attributes(number: u64, node: &Node) -> FileAttr {
 }
 
 impl Shown {
+    /// The disk, for one change, which may be the sync of a node. `None` once the limit is reached.
+    fn change(&self, synced: Option<u64>) -> Option<MutexGuard<'_, Disk>> {
+        let (disk, mut limit) = (self.disk.lock(), self.limit.lock());
+        if synced.map_or(0, |number| disk.unsynced(number)) >= limit.sectors {
+            limit.left = limit.left.saturating_sub(1);
+        }
+        (limit.left > 0).then_some(disk)
+    }
+
     fn entry(&self, number: u64, reply: ReplyEntry) {
         match self.disk.lock().node(number) {
             Some(node) => reply.entry(&NOW, &attributes(number, node), Generation(0)),
@@ -161,7 +194,10 @@ impl Shown {
     }
 
     fn remove(&self, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (name, mut disk) = (name.to_string_lossy(), self.disk.lock());
+        let Some(mut disk) = self.change(None) else {
+            return reply.error(Errno::EIO);
+        };
+        let name = name.to_string_lossy();
         if disk.child(parent.0, &name).is_none() {
             return reply.error(Errno::ENOENT);
         }
@@ -177,7 +213,10 @@ impl Shown {
             }
             std::thread::sleep(left.min(GLANCE));
         }
-        self.disk.lock().sync(number);
+        let Some(mut disk) = self.change(Some(number)) else {
+            return reply.error(Errno::EIO);
+        };
+        disk.sync(number);
         reply.ok();
     }
 }
@@ -216,7 +255,9 @@ impl Filesystem for Shown {
         _flags: Option<fuser::BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let mut disk = self.disk.lock();
+        let Some(mut disk) = self.change(None) else {
+            return reply.error(Errno::EIO);
+        };
         if let Some(size) = size {
             disk.resize(ino.0, size as usize);
         }
@@ -227,11 +268,15 @@ impl Filesystem for Shown {
     }
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, _: u32, _: u32, reply: ReplyEntry) {
-        let made = self.disk.lock().make(
+        let Some(mut disk) = self.change(None) else {
+            return reply.error(Errno::EIO);
+        };
+        let made = disk.make(
             parent.0,
             &name.to_string_lossy(),
             Node::Dir(BTreeMap::new()),
         );
+        drop(disk);
         self.entry(made, reply);
     }
 
@@ -253,7 +298,9 @@ impl Filesystem for Shown {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let mut disk = self.disk.lock();
+        let Some(mut disk) = self.change(None) else {
+            return reply.error(Errno::EIO);
+        };
         let (old, new) = (name.to_string_lossy(), newname.to_string_lossy());
         let Some(number) = disk.child(parent.0, &old) else {
             return reply.error(Errno::ENOENT);
@@ -270,8 +317,11 @@ impl Filesystem for Shown {
     }
 
     fn link(&self, _: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let name = name.to_string_lossy();
-        self.disk.lock().name(parent.0, &name, Some(ino.0));
+        let Some(mut disk) = self.change(None) else {
+            return reply.error(Errno::EIO);
+        };
+        disk.name(parent.0, &name.to_string_lossy(), Some(ino.0));
+        drop(disk);
         self.entry(ino.0, reply);
     }
 
@@ -289,7 +339,9 @@ impl Filesystem for Shown {
         _flags: i32,
         reply: ReplyCreate,
     ) {
-        let mut disk = self.disk.lock();
+        let Some(mut disk) = self.change(None) else {
+            return reply.error(Errno::EIO);
+        };
         let made = disk.make(
             parent.0,
             &name.to_string_lossy(),
@@ -340,7 +392,10 @@ impl Filesystem for Shown {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        if self.disk.lock().write(ino.0, offset as usize, data) {
+        let Some(mut disk) = self.change(None) else {
+            return reply.error(Errno::EIO);
+        };
+        if disk.write(ino.0, offset as usize, data) {
             reply.written(data.len() as u32);
         } else {
             reply.error(Errno::EBADF);
