@@ -90,6 +90,9 @@ impl KeyRing {
             let key = random();
             write_key(dir, 1, &key)?;
             keys.insert(1, key);
+        } else if create {
+            // Whoever made the key may have been killed before its name was durable.
+            drop(sync_dir(dir));
         }
         let current = current(dir, &keys)?;
         let keys = keys.into_iter().map(|(id, key)| (id, Held::new(key)));

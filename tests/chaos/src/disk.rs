@@ -2,7 +2,7 @@
 //!
 //! Pure: `fuse.rs` shows it to the kernel. A write is seen by readers at once. When the power goes, each 512-byte sector that was
 //! written since the last `fsync` of its file is as any of the writes left it, or as it was before all of them, each sector by
-//! its own; lengths likewise; names that no `fsync` covered are undone from some point on, newest first. As POSIX allows: of
+//! its own; a file that grew has any length between; names that no `fsync` covered are undone from some point on, newest first. As POSIX allows: of
 //! what was not synced nothing is promised. `fsync` of a file makes the name under which it was made durable too, as ext4 does.
 
 pub mod fuse;
@@ -249,7 +249,11 @@ impl File {
             self.durable.min(self.bytes.len()),
             self.durable.max(self.bytes.len()),
         );
-        let length = short + some(long - short);
+        let length = match self.bytes.len() < self.durable {
+            // A truncation is atomic.
+            true => [long, short][some(1)],
+            false => short + some(long - short),
+        };
         self.bytes.resize(long, 0);
         for (sector, older) in std::mem::take(&mut self.older) {
             taken.loose += 1;

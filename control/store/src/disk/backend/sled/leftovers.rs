@@ -6,34 +6,47 @@ use std::path::Path;
 
 use super::log::JOURNALS;
 
-/// Does nothing while another process has the database: its files are still being written.
+/// A snapshot ends with its length (8 bytes) and its CRC-32.
+const TRAILER: usize = 12;
+
+/// What is kept is durable afterwards. Does nothing while another process has the database: its files are still being written.
 pub fn remove(dir: &Path) -> io::Result<()> {
-    let db = File::open(dir.join("db")).ok();
-    if db.as_ref().is_some_and(|db| db.try_lock().is_err()) {
+    let Ok(db) = File::open(dir.join("db")) else {
+        return remove_files(dir);
+    };
+    if db.try_lock().is_err() {
         return Ok(());
     }
-    let removed = remove_files(dir);
+    // sled's next snapshot may refer to what a killed process left unsynced.
+    let removed = db.sync_all().and_then(|()| remove_files(dir));
     // Closing would not do it: a child process that is being started shares the lock.
-    db.map_or(Ok(()), |db| db.unlock())?;
+    db.unlock()?;
     removed
 }
 
 fn remove_files(dir: &Path) -> io::Result<()> {
-    // The journals are made after `conf` is synced.
+    // The journals are made after `conf` is synced. It has only constants, and sled writes it again.
     let is_new = !dir.join(JOURNALS[0]).try_exists()?;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if is_leftover(&entry.file_name().to_string_lossy(), is_new) {
-            fs::remove_file(entry.path())?;
+        let (name, path) = (entry.file_name(), entry.path());
+        let name = name.to_string_lossy();
+        if name == "conf" && is_new {
+            fs::remove_file(path)?;
+        } else if name.starts_with("snap.") && name.ends_with(".generating") {
+            // A complete one must stay: its rename may have been undone after sled erased the segments that it replaces.
+            match is_complete(&fs::read(&path)?) {
+                true => File::open(path)?.sync_all()?,
+                false => fs::remove_file(path)?,
+            }
         }
     }
-    Ok(())
+    File::open(dir)?.sync_all()
 }
 
-/// sled makes both again: `conf` has only constants, and a snapshot is an index of `db`. It renames a complete snapshot, but also reads
-/// one that was not renamed.
-fn is_leftover(name: &str, is_new: bool) -> bool {
-    (name == "conf" && is_new) || (name.starts_with("snap.") && name.ends_with(".generating"))
+fn is_complete(snapshot: &[u8]) -> bool {
+    let length = snapshot.len().saturating_sub(TRAILER);
+    length > 0 && snapshot.ends_with(&crc32fast::hash(&snapshot[..length]).to_le_bytes())
 }
 
 #[cfg(test)]
@@ -50,9 +63,29 @@ mod tests {
         backend.put_meta("name", b"record").unwrap();
         backend.flush().unwrap();
         drop(backend);
-        fs::write(dir.path().join(SNAPSHOT), "half").unwrap();
+        fs::write(dir.path().join(SNAPSHOT), [0; 100]).unwrap();
         let mut backend = SledBackend::open(dir.path(), 1 << 20).unwrap();
         assert_eq!(backend.meta().unwrap()["name"], b"record");
+    }
+
+    #[test]
+    fn a_complete_snapshot_stays_under_its_temporary_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || SledBackend::open(dir.path(), 1 << 20).unwrap();
+        let mut backend = open();
+        backend.put_meta("name", b"record").unwrap();
+        backend.flush().unwrap();
+        drop(backend);
+        drop(open());
+        let mut paths = fs::read_dir(dir.path())
+            .unwrap()
+            .map(|it| it.unwrap().path());
+        let snapshot = paths.find(|it| it.file_stem().unwrap() == "snap").unwrap();
+        let unrenamed = snapshot.with_added_extension("generating");
+        fs::rename(snapshot, &unrenamed).unwrap();
+        remove(dir.path()).unwrap();
+        assert!(unrenamed.exists());
+        assert_eq!(open().meta().unwrap()["name"], b"record");
     }
 
     #[test]
