@@ -1,7 +1,8 @@
 //! Replaces a stopped server's datastore with that of a new cluster, atomically (ADR 50).
 //!
 //! The new store is written to `db.part`. Renaming that to `db.committed` commits the replacement. The remaining steps can be repeated, and
-//! whoever locks the directory next completes them. The old store is never deleted.
+//! whoever locks the directory next completes them. The old store is never deleted. An empty `db` on another disk cannot be renamed:
+//! there the same happens inside it, and the new store's files are moved up.
 
 use crate::config::ServerConfig;
 use crate::enrollment::{self, Enrollment};
@@ -9,6 +10,7 @@ use crate::rotation;
 use anyhow::{Context as _, Result, bail, ensure};
 use caravel_store::StoreConfig;
 use caravel_store::backup::{self, Backup};
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::PathBuf;
@@ -16,6 +18,8 @@ use std::path::PathBuf;
 const CURRENT: &str = "db";
 const PARTIAL: &str = "db.part";
 const COMMITTED: &str = "db.committed";
+const PARTIAL_INSIDE: &str = "db/restore.part";
+const COMMITTED_INSIDE: &str = "db/restore.committed";
 
 /// A lock on the data directory. A server holds it until its store is open.
 pub(crate) struct Datastore<'a> {
@@ -42,10 +46,16 @@ impl<'a> Datastore<'a> {
             }
         }
         let locked = Self { config, directory };
-        let partial = locked.path(PARTIAL);
-        if partial.exists() {
-            fs::remove_dir_all(&partial)
-                .with_context(|| format!("remove {}", partial.display()))?;
+        for partial in [PARTIAL, PARTIAL_INSIDE].map(|name| locked.path(name)) {
+            if partial.exists() {
+                fs::remove_dir_all(&partial)
+                    .with_context(|| format!("remove {}", partial.display()))?;
+            }
+        }
+        if locked.path(COMMITTED_INSIDE).exists() {
+            tracing::warn!("completing an interrupted restore");
+            locked.ensure_stopped()?;
+            locked.complete_inside()?;
         }
         if locked.path(COMMITTED).exists() {
             tracing::warn!("completing an interrupted restore or reset");
@@ -81,8 +91,9 @@ impl<'a> Datastore<'a> {
         let is_mount = db.symlink_metadata().is_ok_and(|it| it.dev() != device);
         // The administrator has prepared another disk for the store.
         if (is_mount || db.is_symlink()) && !caravel_store::is_begun(&db) {
-            self.write(CURRENT, backup, progress)?;
-            return self.enroll(CURRENT).map(|()| None);
+            self.write(PARTIAL_INSIDE, backup, progress)?;
+            self.rename(PARTIAL_INSIDE, COMMITTED_INSIDE)?;
+            return self.complete_inside().map(|()| None);
         }
         ensure!(
             !is_mount,
@@ -109,6 +120,35 @@ impl<'a> Datastore<'a> {
         let old = self.move_aside()?;
         self.rename(COMMITTED, CURRENT)?;
         Ok(old)
+    }
+
+    fn complete_inside(&self) -> Result<()> {
+        let committed = self.path(COMMITTED_INSIDE);
+        let names = fs::read_dir(&committed)
+            .and_then(|entries| entries.map(|it| Ok(it?.file_name())).collect());
+        let names: Vec<OsString> =
+            names.with_context(|| format!("list {}", committed.display()))?;
+        let taken = names
+            .iter()
+            .map(|name| self.path(CURRENT).join(name))
+            .find(|it| it.exists());
+        if let Some(taken) = taken {
+            bail!(
+                "an interrupted restore would replace {}: remove either that store or {}",
+                taken.display(),
+                committed.display()
+            );
+        }
+        for name in names.iter().map(|name| name.display()) {
+            self.rename(
+                &format!("{COMMITTED_INSIDE}/{name}"),
+                &format!("{CURRENT}/{name}"),
+            )?;
+        }
+        self.enroll(CURRENT)?;
+        fs::remove_dir(&committed)
+            .and_then(|()| File::open(self.path(CURRENT))?.sync_all())
+            .with_context(|| format!("remove {}", committed.display()))
     }
 
     fn enroll(&self, name: &str) -> Result<()> {
@@ -143,7 +183,7 @@ impl<'a> Datastore<'a> {
 
     fn rename(&self, from: &str, to: &str) -> Result<()> {
         fs::rename(self.path(from), self.path(to))
-            .and_then(|()| self.directory.sync_all())
+            .and_then(|()| File::open(self.path(to).with_file_name("."))?.sync_all())
             .with_context(|| format!("rename {} to {to}", self.path(from).display()))
     }
 
@@ -210,6 +250,57 @@ mod tests {
             assert_eq!(store.generation() > 0, is_committed);
             let stores = fs::read_dir(&config.data_dir).unwrap().count();
             assert_eq!(stores, 1 + usize::from(is_committed), "step {done}");
+            store.shutdown().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
+        let steps: [Step; 4] = [
+            |it| {
+                it.write(
+                    PARTIAL_INSIDE,
+                    Survivor::read(&it.store("source"))?.backup,
+                    &mut |_| (),
+                )
+            },
+            |it| it.rename(PARTIAL_INSIDE, COMMITTED_INSIDE),
+            |it| it.rename("db/restore.committed/guard", "db/guard"),
+            |it| it.rename("db/restore.committed/sled", "db/sled"),
+        ];
+        for done in 1..=steps.len() {
+            let (dir, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            let config = ServerConfig {
+                data_dir: dir.path().join("data"),
+                etc_dir: dir.path().join("etc"),
+                ..ServerConfig::default()
+            };
+            let locked = Datastore::lock(&config).unwrap();
+            std::os::unix::fs::symlink(disk.path(), locked.path(CURRENT)).unwrap();
+            let source = Store::open(locked.store("source")).await.unwrap();
+            let key = Key::from("/registry/core/secrets/kept");
+            let object = Encoded::new(r#"{"metadata":{"name":"kept"}}"#).unwrap();
+            source
+                .commit(Txn::create(key.clone(), object))
+                .await
+                .unwrap();
+            source.shutdown().await;
+            for step in &steps[..done] {
+                step(&locked).unwrap();
+            }
+            drop(locked);
+
+            let locked = Datastore::lock(&config).unwrap();
+            assert_eq!(caravel_store::is_begun(disk.path()), done > 1);
+            if done == 1 {
+                let backup = Survivor::read(&locked.store("source")).unwrap().backup;
+                assert_eq!(locked.replace(backup, &mut |_| ()).unwrap(), None);
+            }
+            let store = Store::open(locked.current()).await.unwrap();
+            let enrolled = Enrollment::load(&config.etc_dir).unwrap().unwrap();
+            assert!(store.snapshot().entry(&key).is_some(), "step {done}");
+            assert_eq!(enrolled.cluster().unwrap(), store.identity().cluster);
+            assert_eq!(fs::read_dir(disk.path()).unwrap().count(), 2, "step {done}");
             store.shutdown().await;
         }
     }
