@@ -1,6 +1,6 @@
 //! The on-disk backend: sled 0.34 in one directory, with the fdatasync that sled's flush omits.
 //!
-//! `barrier` and `disk` sync sled's file, and `pieces` keeps all data in that one file. New log records are
+//! `barrier.c` and `disk` sync sled's file, and `pieces` keeps all data in that one file. New log records are
 //! written to journals beside it (`log`), which takes a third of the time. sled panics on some
 //! corruption when it opens; the panic is caught and reported as corruption. `reclaim` returns unused space.
 
@@ -31,7 +31,8 @@ use spawn::Disposal;
 pub(crate) use spawn::remove_unused;
 use tree::Tree;
 
-mod barrier;
+#[cfg(test)]
+mod barrier_tests;
 mod defragment;
 mod disk;
 mod journal;

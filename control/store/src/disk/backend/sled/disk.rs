@@ -1,6 +1,6 @@
 //! Opens a sled database, and makes its files durable.
 //!
-//! `barrier` makes each write to `db` durable. A flush is still followed by `fdatasync` on a descriptor of our own: the kernel reports
+//! `barrier.c` makes each write to `db` durable. A flush is still followed by `fdatasync` on a descriptor of our own: the kernel reports
 //! a failed write once per descriptor, and sled's background thread only logs it. sled does not sync `conf`, which is written once and
 //! is needed to read everything else.
 
