@@ -12,7 +12,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::disk::Disk;
-use super::log::JOURNALS;
+use super::journal::JOURNALS;
 use super::spawn::{Disposal, remove_unused};
 use super::tree::Tree;
 use super::{SledBackend, caught, runway};

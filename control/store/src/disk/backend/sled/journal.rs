@@ -11,6 +11,8 @@ use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _};
 
+/// The files, in the database's directory.
+pub const JOURNALS: [&str; 2] = ["journal-0", "journal-1"];
 /// It grows by so much, filled with zeros: a write into what is there changes neither its length nor its blocks.
 const GROW: usize = 256 << 10;
 /// Before each record: its index (8 bytes), its length (4), the checksum of the record before it (4), and its own of all this

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use super::log::JOURNALS;
+use super::journal::JOURNALS;
 
 /// A snapshot ends with its length (8 bytes) and its CRC-32.
 const TRAILER: usize = 12;

@@ -13,7 +13,7 @@ use std::io;
 use std::path::Path;
 
 use super::disk::Disk;
-use super::journal::{Extent, Journal};
+use super::journal::{Extent, JOURNALS, Journal};
 use super::pieces::{Joiner, damaged, first, pieces};
 use super::tree::Tree;
 use super::{failed, remove_some};
@@ -22,8 +22,6 @@ mod shrink;
 
 type Record = (u64, Vec<u8>);
 
-/// The files, in the database's directory.
-pub const JOURNALS: [&str; 2] = ["journal-0", "journal-1"];
 /// Bytes given to sled for each that is written to the second half of a journal: then the other one is free when this is full.
 const PACE: usize = 3;
 
