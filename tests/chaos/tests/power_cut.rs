@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_caravel-chaos");
 /// How long the store writes before each cut. It writes objects behind the log, after five seconds.
 const LIVES: [u64; 5] = [100, 5_500, 700, 6_500, 7_500];
+/// A start makes some 50 changes to the disk.
+const MOST_STEPS: u64 = 200;
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// By name, the newest number.
@@ -262,31 +264,41 @@ fn the_power_may_go_while_long_objects_are_written() {
     assert!(!machine.acknowledged.is_empty());
 }
 
+/// Each step of a start, so many times: what is lost at a step is random.
+fn steps(times: usize) -> impl Iterator<Item = u64> {
+    (1..=MOST_STEPS).flat_map(move |step| iter::repeat_n(step, times))
+}
+
 #[test]
 fn the_power_may_go_at_each_step_of_the_first_start() {
-    // What is lost at a step is random, so each is tried more than once.
-    for changes in (1..).flat_map(|step| iter::repeat_n(step, cuts(2))) {
+    for changes in steps(cuts(2)) {
         let Some(mut machine) = Machine::new() else {
             return;
         };
         let was_open = machine.run_for(changes, 0, &["--reclaim"]);
         machine.open(&[]);
         if was_open {
-            break;
+            return;
         }
     }
+    panic!("a start takes more than {MOST_STEPS} steps");
 }
 
 #[test]
 fn the_power_may_go_at_each_step_of_a_restart() {
-    let Some(mut machine) = Machine::new() else {
-        return;
-    };
-    for changes in (1..).flat_map(|step| iter::repeat_n(step, cuts(1))) {
-        machine.run("guard", 20, &["--reclaim"]);
-        if machine.run_for(changes, 0, &["--reclaim"]) {
-            break;
+    for changes in steps(cuts(1)) {
+        let Some(mut machine) = Machine::new() else {
+            return;
+        };
+        // The first life leaves a log, and the second a snapshot of it and more log.
+        for _ in 0..2 {
+            machine.run("guard", 20, &["--reclaim"]);
+        }
+        let was_open = machine.run_for(changes, 0, &["--reclaim"]);
+        machine.open(&[]);
+        if was_open {
+            return;
         }
     }
-    machine.open(&[]);
+    panic!("a start takes more than {MOST_STEPS} steps");
 }
