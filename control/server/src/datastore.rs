@@ -1,8 +1,8 @@
 //! Replaces a stopped server's datastore with that of a new cluster, atomically (ADR 50).
 //!
 //! The new store is written to `db.part`. Renaming that to `db.committed` commits the replacement. The remaining steps can be repeated, and
-//! whoever locks the directory next completes them. The old store is never deleted. An empty `db` on another disk cannot be renamed:
-//! there the same happens inside it, and the new store's files are moved up.
+//! whoever locks the directory next completes them. The old store is never deleted. If `db` is an empty mount point or symlink, the new
+//! store is written to `db/restore.part` instead, committed as `db/restore.committed`, and its files are then moved into `db`.
 
 use crate::config::ServerConfig;
 use crate::enrollment::{self, Enrollment};

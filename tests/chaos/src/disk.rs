@@ -2,8 +2,9 @@
 //!
 //! Pure: `fuse.rs` shows it to the kernel. A write is seen by readers at once. When the power goes, each 512-byte sector that was
 //! written since the last `fsync` of its file is as any of the writes left it, or as it was before all of them, each sector by
-//! its own; a file that grew has any length between; names that no `fsync` covered are undone from some point on, newest first. As POSIX allows: of
-//! what was not synced nothing is promised. `fsync` of a file makes the name under which it was made durable too, as ext4 does.
+//! its own. A file that grew keeps any part of the growth, and a truncation is atomic. Names that no `fsync` covered are undone from some
+//! point on, newest first. As POSIX allows: of what was not synced nothing is promised.
+//! `fsync` of a file makes the name under which it was made durable too, as ext4 does.
 
 pub mod fuse;
 

@@ -12,7 +12,7 @@ unsafe extern "C" {
 #[test]
 fn the_replacement_is_called() {
     let file = tempfile::tempfile().unwrap();
-    // The kernel's rejects these flags.
+    // The real system call rejects these flags.
     assert_eq!(sync_file_range(file.as_raw_fd(), 0, 0, c_uint::MAX), 0);
     assert_eq!(sync_file_range(-1, 0, 0, 0), -1);
 }

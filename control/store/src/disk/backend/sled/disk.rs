@@ -17,7 +17,7 @@ use super::pieces::damaged;
 use super::tree::Tree;
 use super::{caught, failed, leftovers, panic_text};
 
-/// The most bytes given to sled between two syncs, so that a commit never waits for a long one.
+/// sled is flushed once it was given this many bytes, which keeps each flush short. One large object can exceed it.
 const SYNC_EVERY: usize = 64 << 10;
 
 pub struct Disk {
