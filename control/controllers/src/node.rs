@@ -6,6 +6,7 @@ pub mod pod_gc;
 mod pod_status;
 pub mod taint_eviction;
 pub mod terminated_pods;
+mod unready_pods;
 mod zone_rate_limit;
 
 use std::sync::Arc;
@@ -15,6 +16,9 @@ use caravel_store::Entry;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cluster::Cluster;
+
+/// The service account of the node health controller.
+const IDENTITY: &str = "node-controller";
 
 pub(crate) fn pods_on<'a>(
     cluster: &'a Cluster,

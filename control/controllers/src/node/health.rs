@@ -10,14 +10,14 @@ use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
 use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 
-use crate::cluster::{Cluster, decoded};
+use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-use crate::node::pod_status::PodStatus;
 use crate::node::zone_rate_limit::{Pods, Zones};
+use crate::node::{IDENTITY, unready_pods};
 
 pub const CONTROLLER: Controller = Controller {
     name: "node-health",
@@ -27,7 +27,6 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-const IDENTITY: &str = "node-controller";
 pub const LEASES: &str = "kube-node-lease";
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -101,10 +100,12 @@ fn reconcile(
         }
     }
     // A node that is heard of again tells of its pods itself, also before it has told of its conditions.
-    let ready = condition(&node, "Ready").map(|ready| ready.status.as_str());
-    if ready == Some("False") || ready == Some("Unknown") && dead_at < context.now {
-        unready_pods(cluster, &key.name, context.now, &mut plan);
-    }
+    let grace_seconds = match condition(&node, "Ready").map(|ready| ready.status.as_str()) {
+        Some("False") => context.settings.node_period_seconds,
+        Some("Unknown") if dead_at < context.now => context.settings.node_grace_seconds,
+        _ => return Ok(plan),
+    };
+    unready_pods::reconcile(cluster, &key.name, grace_seconds, context, &mut plan);
     Ok(plan)
 }
 
@@ -283,33 +284,19 @@ fn tainted(node: &Node, executes: bool, now: Timestamp) -> Option<Node> {
     Some(node)
 }
 
-/// The pods of a node that is silent or NotReady leave their Services.
-fn unready_pods(cluster: &Cluster, node: &str, now: Timestamp, plan: &mut Plan) {
-    let ready = super::pods_on(cluster, node).filter(|pod| PodStatus::of(pod).is_ready());
-    for pod in decoded::<Pod, _>(ready) {
-        let mut pod = (*pod).clone();
-        for condition in pod
-            .status
-            .iter_mut()
-            .flat_map(|status| status.conditions.iter_mut().flatten())
-            .filter(|condition| condition.type_ == "Ready")
-        {
-            condition.status = "False".to_owned();
-            condition.last_transition_time = Some(time::time(now));
-        }
-        plan.push(Action::Emit(EventRecord::warning(
-            reference(&pod),
-            IDENTITY,
-            "NodeNotReady",
-            "Node is not ready",
-        )));
-        plan.push(Action::update_status(&pod));
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use crate::testing::plan_after;
+    use std::time::Duration;
+
+    use crate::engine::outcomes::Outcomes;
+    use crate::settings::Settings;
+    use crate::testing::{cluster, decide_deferred, plan_after};
+
+    fn pod(ready: &str) -> String {
+        format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p}}, spec: {{nodeName: n, containers: []}}, status: {{conditions: [{{type: Ready, status: '{ready}'}}]}}}}"
+        )
+    }
 
     fn node(ready: &str, taints: &str) -> String {
         format!(
@@ -325,7 +312,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_is_dead_fifty_seconds_after_its_lease_was_seen_to_change() {
-        let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: a, uid: p}, spec: {nodeName: n, containers: []}, status: {conditions: [{type: Ready, status: 'True'}]}}".to_owned();
+        let pod = pod("True");
         let other = node("True", "").replace("name: n, uid: n", "name: o, uid: o");
         let unreachable = "{key: node.kubernetes.io/unreachable, effect: NoSchedule}, {key: node.kubernetes.io/unreachable, effect: NoExecute}";
         let not_ready = unreachable.replace("unreachable", "not-ready");
@@ -347,7 +334,7 @@ mod tests {
                 51,
                 vec![node("Unknown", ""), lease("2026-01-02"), pod.clone()],
                 // MemoryPressure and others are not known yet.
-                "status node n\nevent Warning NodeNotReady: Node is not ready\nstatus pod a/p\n",
+                "status node n\nstatus pod a/p\nevent Warning NodeNotReady: Node is not ready\nagain at 2026-01-01T00:01:01Z\n",
             ),
             (
                 "heard of again",
@@ -359,7 +346,7 @@ mod tests {
                 "not ready, by its own word",
                 10,
                 vec![node("False", ""), lease("2025-12-31"), other.clone(), pod],
-                "update node n\nevent Normal NodeNotReady: Node n status is now: NodeNotReady\nevent Warning NodeNotReady: Node is not ready\nstatus pod a/p\nagain at 2026-01-01T00:01:05Z\n",
+                "update node n\nevent Normal NodeNotReady: Node n status is now: NodeNotReady\nstatus pod a/p\nevent Warning NodeNotReady: Node is not ready\nagain at 2026-01-01T00:01:01Z\n",
             ),
             (
                 "tainted for that",
@@ -405,6 +392,43 @@ mod tests {
                 expected,
                 "{story}"
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_is_reported_before_its_node_does_not_flap() {
+        // Seconds since the previous reconcile and since the node's heartbeat, the node's and the pod's Ready, and whether the pod is marked.
+        #[rustfmt::skip]
+        let story = [
+            ("the node falls silent", 0, 51, "Unknown", "True", true),
+            ("the update conflicted", 1, 52, "Unknown", "True", true),
+            ("all are marked", 1, 53, "Unknown", "False", false),
+            ("the node reports the pod", 100, 153, "Unknown", "True", false),
+            ("no heartbeat yet", 49, 202, "Unknown", "True", false),
+            ("no heartbeat in the grace period", 1, 203, "Unknown", "True", true),
+            ("marked again", 1, 204, "Unknown", "False", false),
+            ("reported again", 5, 209, "Unknown", "True", false),
+            ("a heartbeat", 1, 0, "Unknown", "True", false),
+            ("the node reports a fault", 1, 0, "False", "True", true),
+            ("all are marked for that", 1, 1, "False", "False", false),
+            ("the pod is reported first", 5, 6, "False", "True", false),
+            ("the node stays NotReady", 5, 1, "False", "True", true),
+        ];
+        let mut last = Outcomes::default();
+        for (step, seconds, silent, node_ready, pod_ready, expected) in story {
+            let (store, _) = cluster(&[node(node_ready, ""), pod(pod_ready)]).await;
+            for waited in last.waited.values_mut() {
+                *waited += Duration::from_secs(seconds);
+            }
+            let (snapshot, settings) = (store.snapshot(), Settings::default());
+            let plan =
+                decide_deferred(silent, &last, &super::CONTROLLER, &snapshot, "n", &settings);
+            let is_marked = plan.to_string().contains("status pod a/p\nevent Warning");
+            assert_eq!(is_marked, expected, "{step}: {plan}");
+            last.waited.retain(|what, _| plan.waits.contains(what));
+            for what in plan.waits {
+                last.waited.entry(what).or_default();
+            }
         }
     }
 }

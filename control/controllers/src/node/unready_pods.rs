@@ -1,0 +1,67 @@
+//! Marks the pods of a silent or NotReady node as not ready, which takes them out of their Services.
+//!
+//! Upstream's `MarkPodsNotReady` runs once, when the node's condition changes. This runs at every reconcile, so it has to remember that
+//! it is done: a node that recovers may report a pod before its Lease or its own status, and marking that pod again would make it flap.
+
+use std::time::Duration;
+
+use caravel_api::time;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::cluster::{Cluster, decoded};
+use crate::engine::action::{Action, Plan, reference};
+use crate::engine::controller::ReconcileContext;
+use crate::engine::events::EventRecord;
+use crate::node::IDENTITY;
+use crate::node::pod_status::PodStatus;
+
+/// Waited for once none of the node's pods is ready.
+const RECOVERY: &str = "recovery";
+/// Waited for once one of them is ready again.
+const HEARTBEAT: &str = "heartbeat";
+
+/// A pod that is reported ready after all were marked is left alone for `grace_seconds`.
+pub(super) fn reconcile(
+    cluster: &Cluster,
+    node: &str,
+    grace_seconds: i64,
+    context: &ReconcileContext<'_>,
+    plan: &mut Plan,
+) {
+    let waited = &context.last.waited;
+    let grace = Duration::from_secs(grace_seconds.unsigned_abs());
+    if !super::pods_on(cluster, node).any(|pod| PodStatus::of(pod).is_ready()) {
+        plan.waits.insert(RECOVERY.to_owned());
+    } else if waited.contains_key(RECOVERY) && waited.get(HEARTBEAT).is_none_or(|it| *it < grace) {
+        plan.waits.extend([RECOVERY, HEARTBEAT].map(str::to_owned));
+    } else {
+        mark(cluster, node, context.now, plan);
+        // To see that all are marked: changes of pods do not wake this controller.
+        plan.again(time::after(context.now, 1));
+    }
+}
+
+fn mark(cluster: &Cluster, node: &str, now: Timestamp, plan: &mut Plan) {
+    let ready = super::pods_on(cluster, node).filter(|pod| PodStatus::of(pod).is_ready());
+    for pod in decoded::<Pod, _>(ready) {
+        let mut pod = (*pod).clone();
+        for condition in pod
+            .status
+            .iter_mut()
+            .flat_map(|status| status.conditions.iter_mut().flatten())
+            .filter(|condition| condition.type_ == "Ready")
+        {
+            condition.status = "False".to_owned();
+            condition.last_transition_time = Some(time::time(now));
+        }
+        // The event comes second, so that an update that conflicts and is repeated is reported once.
+        plan.push(Action::update_status(&pod));
+        plan.push(Action::Emit(EventRecord::warning(
+            reference(&pod),
+            IDENTITY,
+            "NodeNotReady",
+            "Node is not ready",
+        )));
+    }
+}
