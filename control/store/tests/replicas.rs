@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use caravel_api::{Encoded, Key, KeyRange, Revision};
 use caravel_store::{
-    BackendKind, Batch, Change, CommitError, Expect, Gone, Limits, Links, Proposal, Refusal, Store,
-    StoreConfig, Timing, Txn, WatchItem,
+    BackendKind, Batch, Change, CommitError, Expect, Gone, Limits, Links, MemberError, Proposal,
+    Refusal, Store, StoreConfig, Timing, Txn, WatchItem,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -163,6 +163,42 @@ async fn any_replica_takes_writes_and_current_reads() {
         .commit_under(epoch, put("c", Expect::Absent))
         .await
         .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_waits_for_a_slow_voter_before_it_refuses_a_change() {
+    for (removes, answers) in [(true, true), (true, false), (false, true), (false, false)] {
+        let cluster = Cluster::new(in_memory).await;
+        let old = cluster.leader(None).await;
+        let (new, slow) = (old % 3 + 1, (old + 1) % 3 + 1);
+        let written = cluster.commit(old, put("a", Expect::Any)).await;
+        cluster.all_reach(written).await;
+        cluster.links.isolate(slow);
+        let deadline = Instant::now() + Duration::from_secs(20);
+        let members = |id: u64| cluster.stores[&id].members();
+        members(old).transfer(Some(new), deadline).await.unwrap();
+        assert_eq!(cluster.leader(Some(old)).await, new);
+
+        let change = async {
+            if removes {
+                members(new).remove(old).await
+            } else {
+                members(new).transfer(Some(slow), deadline).await.map(drop)
+            }
+        };
+        let heal = async {
+            sleep(Duration::from_millis(100)).await;
+            if answers {
+                cluster.links.heal();
+            }
+        };
+        let (result, ()) = tokio::join!(change, heal);
+        match result {
+            Ok(()) if answers => {}
+            Err(MemberError::Majority { .. } | MemberError::Silent(_)) if !answers => {}
+            other => panic!("removes: {removes}, answers: {answers}: {other:?}"),
+        }
+    }
 }
 
 /// Their clocks would wait for two minutes.

@@ -227,13 +227,39 @@ impl Members {
             .ok_or(MemberError::Unknown(id))?;
         let gone = BTreeSet::from([id]);
         let gone = if member.voter {
-            keeps_majority(&members, id)?;
+            let deadline = Instant::now() + SILENT;
+            self.check(deadline, |members| keeps_majority(members, id))
+                .await?;
             ChangeMembers::RemoveVoters(gone)
         } else {
             ChangeMembers::RemoveNodes(gone)
         };
         self.changed(self.raft.change_membership(gone, false).await)
             .await
+    }
+
+    /// Runs a check that needs living voters. A new leader has not heard from all of them yet, so it waits for their first answers
+    /// before it refuses.
+    async fn check<T>(
+        &self,
+        deadline: Instant,
+        check: impl Fn(&[Replica]) -> Result<T, MemberError>,
+    ) -> Result<T, MemberError> {
+        use MemberError::{Majority, Nobody, Silent};
+        let deadline = deadline.min(Instant::now() + SILENT);
+        let mut metrics = self.raft.metrics();
+        loop {
+            let members = self.list();
+            let result = check(&members);
+            let is_early = matches!(result, Err(Majority { .. } | Nobody | Silent(_)))
+                && members.iter().any(|it| it.voter && it.silent.is_none());
+            if is_early && !self.raft.is_leader() {
+                return Err(MemberError::NotLeader(self.leader()));
+            }
+            if !is_early || !matches!(timeout_at(deadline, metrics.changed()).await, Ok(Ok(()))) {
+                return result;
+            }
+        }
     }
 
     /// Hands the leadership to `to`, or to the living voter that has most of the log, and waits until it leads.
@@ -245,23 +271,9 @@ impl Members {
             return Err(MemberError::NotLeader(self.leader()));
         }
         let me = *self.raft.node_id();
-        let members = self.list();
-        let to = match to {
-            Some(id) => match members
-                .iter()
-                .find(|member| member.id == id && member.voter)
-            {
-                Some(member) if id == me || living(member) => id,
-                Some(_) => return Err(MemberError::Silent(id)),
-                None => return Err(MemberError::Unknown(id)),
-            },
-            None => members
-                .iter()
-                .filter(|member| member.id != me && member.voter && living(member))
-                .max_by_key(|member| member.matched)
-                .map(|member| member.id)
-                .ok_or(MemberError::Nobody)?,
-        };
+        let to = self
+            .check(deadline, |members| successor(members, me, to))
+            .await?;
         if to == me {
             return Ok(me);
         }
@@ -289,6 +301,23 @@ impl Members {
 
 fn living(member: &Replica) -> bool {
     member.silent.is_some_and(|silent| silent < SILENT)
+}
+
+/// The voter `to`, which must be living. Without one, the living voter that has most of the log.
+fn successor(members: &[Replica], me: u64, to: Option<u64>) -> Result<u64, MemberError> {
+    let mut voters = members.iter().filter(|member| member.voter);
+    match to {
+        Some(id) => match voters.find(|member| member.id == id) {
+            Some(member) if id == me || living(member) => Ok(id),
+            Some(_) => Err(MemberError::Silent(id)),
+            None => Err(MemberError::Unknown(id)),
+        },
+        None => voters
+            .filter(|member| member.id != me && living(member))
+            .max_by_key(|member| member.matched)
+            .map(|member| member.id)
+            .ok_or(MemberError::Nobody),
+    }
 }
 
 /// Would a majority of the voters without `id` answer?
