@@ -83,9 +83,9 @@ balancer() { # NAME NODE-PORT
   k create -f - <<< "{\"apiVersion\": \"v1\", \"kind\": \"Service\", \"metadata\": {\"name\": \"$1\"}, \"spec\": {\"type\": \"LoadBalancer\",
     \"allocateLoadBalancerNodePorts\": false, \"ports\": [{\"name\": \"a\", \"port\": 80, \"nodePort\": $2}, {\"name\": \"b\", \"port\": 81}]}}"
 }
-balancer named 31946
-is "$(k get service named -o jsonpath='{..nodePort}')" 31946
-shows 'already allocated' balancer second 31946
+balancer named 30046
+is "$(k get service named -o jsonpath='{..nodePort}')" 30046
+shows 'already allocated' balancer second 30046
 shows 'not in the valid range' balancer low 10250
 shows 'IPv6 is not configured' k create service clusterip six --tcp=80 --clusterip=fd00::5
 ok "named node ports are reserved; IPv6 is refused"

@@ -5,6 +5,7 @@
 
 mod cluster_ips;
 mod families;
+mod node_port_order;
 
 use crate::admission::{Admission, Operation};
 use crate::write::service_range::ip_key;
@@ -12,7 +13,6 @@ use caravel_api::{ApiError, Encoded, FieldError, FieldErrors, Key, Kind, Path};
 use caravel_registry::Object;
 use caravel_store::{Change, Expect};
 use k8s_openapi::api::core::v1::{Service, ServicePort};
-use rand::Rng;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -263,10 +263,7 @@ fn allocate_ports(
 }
 
 fn free_port(write: &Admission<'_>, taken: &[u16]) -> Option<u16> {
-    let range = &write.api.node_ports;
-    let start = rand::rng().random_range(range.clone());
-    (start..=*range.end())
-        .chain(*range.start()..start)
+    node_port_order::candidates(&write.api.node_ports, &mut rand::rng())
         .find(|port| !taken.contains(port) && write.snapshot.entry(&port_key(*port)).is_none())
 }
 
