@@ -65,8 +65,10 @@ async fn keep(context: &NodeContext) {
         let needs = needs(context);
         let found =
             blocking(move || firewall::allow(&needs).map_err(|error| error.to_string())).await;
-        // These are the node's own changes, and whatever else the probe is about to see.
-        events.drain();
+        // Not only the node's own changes: a native nftables table is not in the listing.
+        if events.drain() {
+            probed_at = None;
+        }
         if listing.as_ref() != Some(&found) {
             if let Err(error) = &found {
                 tracing::warn!(%error, "the node cannot add its rules to iptables");
