@@ -4,6 +4,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 python=
 for candidate in python3 /usr/bin/python3; do "$candidate" -c 'import kubernetes' 2> /dev/null && python=$candidate && break; done
 [[ $python ]] || skip "python's kubernetes client is not installed"
+# Its creation must not be the first event of the watch.
+eventually 60 k get configmap kube-root-ca.crt
 "$python" - "$NS" <<'END'
 import sys
 from kubernetes import client, config, watch

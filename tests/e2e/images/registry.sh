@@ -70,7 +70,7 @@ k run by-digest --image="$gateway:$port/team/tool@$digest" --command -- sleep 60
 k wait --for=condition=Ready pod/by-tag pod/by-digest --timeout=60s
 eventually 30 bash -c "[[ \$(kubectl -n $NS get pod unreachable) =~ ErrImagePull|ImagePullBackOff ]]"
 has "$(k get pod by-digest -o jsonpath='{.status.containerStatuses[0].imageID}')" "$digest"
-has "$(k get events --field-selector involvedObject.name=by-tag,reason=Pulled -o jsonpath='{.items[*].message}')" 'Successfully pulled image'
+watch_shows 30 'Successfully pulled image' k get events --field-selector involvedObject.name=by-tag,reason=Pulled
 ok 'pulled by tag and by digest; the unreachable one held nobody up'
 
 private() { # POD POLICY MORE-OF-THE-SPEC

@@ -59,6 +59,12 @@ shows 'curl: (35)' get --resolve "b.test:443:$second" https://b.test/
 is "$(kubectl get gateway foreign --output 'jsonpath={.status}')" ''
 ok "each Gateway has its own address and routes, and another class is left alone"
 
+# A pod's requests go to the proxies of all nodes, by its own node's rules.
+port=$(kubectl get service second-caravel --output 'jsonpath={.spec.ports[?(@.port==80)].nodePort}')
+for node in $(kubectl get nodes --output 'jsonpath={.items[*].status.addresses[?(@.type=="InternalIP")].address}'); do
+  eventually 60 gives two get "http://$node:$port/"
+done
+eventually 60 gives two kubectl exec one -- timeout 5 wget -qO- http://second-caravel/
 for target in "$second" second-caravel; do
   is "$(kubectl exec one -- sh -c "for _ in \$(seq 20); do timeout 5 wget -qO- http://$target/; done" | grep -c two)" 20 "from a pod to $target"
 done

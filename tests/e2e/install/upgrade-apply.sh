@@ -59,8 +59,9 @@ fails 'no server or node is named "node-3"' "$faulty" --skip node-3
 kubectl create clusterrole operator --verb='*' --resource=nodes,nodes/proxy > /dev/null
 kubectl create clusterrole paths --verb=get,post --non-resource-url='*' > /dev/null
 for role in operator paths; do kubectl create clusterrolebinding $role --clusterrole $role --user olga > /dev/null; done
-shows 'cannot * resource "*"' kubectl --as olga get --raw /caravel/upgrade/nodes/node-1/status
-shows 'only `caravel upgrade apply` may use this path' kubectl --as olga get --raw /api/v1/nodes/node-1/proxy/upgrade/node-1/status
+# A follower may not have the bindings yet.
+eventually 30 shows 'cannot * resource "*"' kubectl --as olga get --raw /caravel/upgrade/nodes/node-1/status
+eventually 30 shows 'only `caravel upgrade apply` may use this path' kubectl --as olga get --raw /api/v1/nodes/node-1/proxy/upgrade/node-1/status
 echo 'from-the-future: true' >> "$LAB/hosts/node-1/etc/config.yaml"
 fails 'unknown key "from-the-future"' "$faulty"
 has "$(< "$work/failed")" 'no machine was restarted: node node-1'

@@ -15,18 +15,18 @@ service outside LoadBalancer 80 'loadBalancerIP: 192.0.2.1'
 watch_gives 30 "$net.200" addresses web
 eventually 30 fetch "$net.200" 22
 eventually 30 shows "$net.1" fetch "$net.240" 80 /cgi-bin/client
-is "$(owners "$net.240")" node-2
+is "$(owner_of "$net.240")" node-2
 fails fetch "$net.200" 10250
 event InvalidAddress '192.0.2.1 is neither in the load balancer pool'
 ok "each Service gets an address of the pool, or the one that it requests"
 
-first=$(owners "$net.200")
+first=$(owner_of "$net.200")
 lab kill "$first"
 eventually 20 one_owner "$net.200" "$first"
 eventually 20 fetch "$net.200" 22
 lab start "$first"
 eventually 30 on "$first" "ss -0 | grep -q 'eth0'"
-second=$(owners "$net.200")
+second=$(owner_of "$net.200")
 isolate "$second"
 eventually 40 gives "$first" owners "$net.200"
 lab heal
@@ -37,13 +37,13 @@ has "$("${admin[@]}" config view)" "server: https://$net.10:6443"
 has "$("$CARAVEL" member add 2>&1)" "--join https://$net.10:6443 --token"
 has "$("$CARAVEL" member add 2>&1)" "--api-address=$net.10 --load-balancer-pool=$net.200-$net.249"
 eventually 20 one_owner "$net.10"
-holder=$(owners "$net.10")
+holder=$(owner_of "$net.10")
 lab kill "$holder"
 eventually 20 one_owner "$net.10" "$holder"
 eventually 20 "${admin[@]}" create configmap after-a-kill
 lab start "$holder"
 eventually 30 kubectl --server "https://$(host_ip "$holder"):6443" get nodes
-holder=$(owners "$net.10")
+holder=$(owner_of "$net.10")
 isolate "$holder"
 eventually 20 one_owner "$net.10" "$holder"
 fails on "$holder" "ip address | grep -F $net.10/"

@@ -41,6 +41,7 @@ event PortInUse 'a Service of type LoadBalancer has port TCP/80'
 eventually 30 on node-1 'ss -ltn | grep :80'
 kubectl patch service http -p '{"spec": {"type": "ClusterIP"}}'
 eventually 30 shows '404 page not found' fetch "$one" 80
+eventually 30 gives '' field service/http '{.metadata.finalizers}'
 is "$(addresses http)$(field service/http '{.metadata.finalizers}')" ''
 service https LoadBalancer 443
 event PortInUse 'is used by the built-in Ingress controller'

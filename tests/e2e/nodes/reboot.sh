@@ -59,6 +59,7 @@ lab start node-1
 eventually 30 bash -c "! find '$LAB/hosts/node-1' -name kept-logs -prune -o -name '*$uid*' -print | grep ."
 eventually 60 shows 'run 1' "$CARAVEL" logs low
 kubectl wait --for=condition=Ready pod/{always,critical,deaf} --timeout=90s > /dev/null
+eventually 30 gives 2 runs critical
 is "$(runs low) $(runs critical) $(main critical lastState.terminated.exitCode)" '1 2 0'
 ok "a shutdown stops pods by priority, with their hooks; those without a controller return"
 

@@ -49,6 +49,7 @@ server {
 }
 END
 k create secret generic hook --from-file="$work/"{tls.key,tls.crt,hook.conf} > /dev/null
+eventually 600 shows nginx:1.23 lab exec node-1 -- "$CARAVEL" image list
 image=nginx:1.23 pod hook 'volumeMounts: [{name: conf, mountPath: /etc/nginx/conf.d}]' 'nodeName: node-1, volumes: [{name: conf, secret: {secretName: hook}}]'
 for n in 1 2; do pod "on-$n" 'command: [sh, -c, "hostname; exec httpd -f -p 8080 -h /etc"]' "nodeName: node-$n"; done
 k label pod hook app=hook > /dev/null && k expose pod hook --port=443 > /dev/null

@@ -15,25 +15,31 @@ manifest() { # NAME WORD
 }
 container() { k get pod "$1-node-1" -o jsonpath='{.status.containerStatuses[?(@.ready==true)].containerID}' | grep .; }
 restart() { lab kill node-1 && lab start node-1; }
+# By a rename: the node could read the file while it is empty.
+save() { cat > "$etc/static-pods/.new" && mv "$etc/static-pods/.new" "$etc/static-pods/filed.yaml"; }
+mirror() { k get pod filed-node-1 -o jsonpath='{.metadata.uid}'; }
 
 manifest served hello > "$work/pod.yaml"
 # shellcheck disable=SC2016 # for the shell on that host
 lab exec node-1 -- sh -c 'echo $$ > "$0/pid"; exec /usr/bin/python3 -m http.server -b 127.0.0.1 -d "$0" 18048' "$work" > /dev/null 2>&1 &
 eventually 30 test -d "$etc/static-pods"
-manifest filed first > "$etc/static-pods/filed.yaml"
+manifest filed first | save
 eventually 60 shows first k logs filed-node-1
-manifest filed second > "$etc/static-pods/filed.yaml"
+manifest filed second | save
 eventually 60 shows second k logs filed-node-1
 eventually 60 container filed
 eventually 90 container served
 ok "a file and a URL are run, and a changed manifest is a new pod"
 
 before="$(container filed) $(container served)"
-echo 'kind: [' > "$etc/static-pods/filed.yaml"
+echo 'kind: [' | save
 watch_shows 30 'filed.yaml: ' kubectl get events --field-selector reason=InvalidStaticPod
-manifest filed second > "$etc/static-pods/filed.yaml"
+manifest filed second | save
+deleted=$(mirror)
 k delete pod filed-node-1 --wait=false
 restart
+is_replaced() { local uid && uid=$(mirror) && [[ $uid != "$deleted" ]]; }
+eventually 60 is_replaced
 eventually 60 k exec filed-node-1 -- true
 eventually 60 container filed
 is "$(container filed) $(container served)" "$before"

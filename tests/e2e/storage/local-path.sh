@@ -23,7 +23,7 @@ prefers_1='affinity: {nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecu
 ready large only small
 is "$(node_of large) $(node_of only)" 'node-2 node-1'
 has "$(on node-2 'ls /run/disk/volumes')" _default_large
-kubectl exec small -- dd if=/dev/zero of=/data/file bs=1M count=3 2> /dev/null
+kubectl exec small -- fallocate -l 3145728 /data/file
 { claim second strict 100Mi && user second; } | create
 watch_shows 20 '2 node(s) did not have enough free storage' events_of second
 grow large 200Mi

@@ -14,7 +14,14 @@ addresses() { field "service/$1" '{.status.loadBalancer.ingress[*].ip}'; }
 event() { watch_shows 30 "$2" kubectl get events -A --field-selector "reason=$1"; }
 # The names of the hosts that answer ARP for an address of the first segment.
 owners() { python3 "$OWNERS" "$LAB/lab.json" "$@"; }
-one_owner() { [[ $(owners "$1") =~ ^[a-z]+-[0-9]+$ && $(owners "$1") != "${2:-}" ]]; } # ADDRESS [BUT-NOT]
+one_owner() { # ADDRESS [BUT-NOT]: prints it
+  local found
+  found=$(owners "$1") && [[ $found =~ ^[a-z]+-[0-9]+$ && $found != "${2:-}" ]] && echo "$found"
+}
+owner_of() { # ADDRESS: asks several times, since a busy owner can answer too late
+  for _ in {1..20}; do one_owner "$1" && return; done
+  die "$1 has no single owner"
+}
 
 # A pod on each node N, named on-N. Its page `/` is its name, `/cgi-bin/client` the client's address, and `/large` has 1 MB.
 web_pods() { # N...
