@@ -100,7 +100,7 @@ kubectl wait --for=condition=Ready node/node-2 --timeout=60s > /dev/null
 ok "an external IP, a new address, and two nodes with the same one"
 
 # Strict routers drop the packets of forgotten connections, and send no reset.
-for n in 1 2; do on "router-$n" 'echo 0 > /proc/sys/net/netfilter/nf_conntrack_tcp_loose; nft insert rule inet nat forward ct state invalid drop; nft insert rule inet nat input ct state invalid drop; conntrack -F 2> /dev/null'; done
+for n in 1 2; do on "router-$n" 'echo 0 > /proc/sys/net/netfilter/nf_conntrack_tcp_loose; nft insert rule inet nat forward ct state invalid drop; nft insert rule inet nat input ct state invalid drop; conntrack -F'; done
 logs_from_each "${servers[@]}"
 lab kill server-1
 logs_from_each "${servers[@]:1}"
