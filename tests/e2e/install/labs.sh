@@ -14,8 +14,7 @@ for way in down crash; do
   "$CARAVEL" lab up --isolated --dir "$other" --servers 1 --nodes 1 --images "$IMAGES"
   config=$(eval "$("$CARAVEL" lab env --dir "$other")"; echo "$KUBECONFIG")
   kubectl --kubeconfig "$config" run early --image=nginx:1.23 > /dev/null
-  # The pod waits until all archives are unpacked.
-  kubectl --kubeconfig "$config" wait --for=condition=Ready pod/early --timeout=300s > /dev/null
+  kubectl --kubeconfig "$config" wait --for=condition=Ready pod/early --timeout=60s > /dev/null
   is "$(kubectl --kubeconfig "$config" get events --field-selector reason=Failed -o name)" '' 'pulls that failed while archives were imported'
   id=$(sed -n 's/^ *"id": "\(.*\)",/\1/p' "$other/lab.json")
   [[ $(traces "$id" | wc -l) -gt 5 ]] || die "the test sees no traces of a running lab: $(traces "$id")"

@@ -5,8 +5,7 @@
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 other=$(mktemp -d)/lab
 trap '"$CARAVEL" lab down --dir "$other" > /dev/null 2>&1; rm -rf "$(dirname "$other")"' EXIT
-"$CARAVEL" lab up --isolated --dir "$other" --servers 3 --nodes 1 --images "$IMAGES/busybox.tar" \
-  --server-config 'election-timeout: 1000' --server-config 'heartbeat-interval: 200'
+"$CARAVEL" lab up --isolated --dir "$other" --servers 3 --nodes 1 --images "$IMAGES/busybox.tar"
 eval "$("$CARAVEL" lab env --dir "$other")"
 own() { "$CARAVEL" lab "$1" --dir "$other" "${@:2}"; }
 on() { own exec "$1" -- "${@:2}"; } # HOST COMMAND...

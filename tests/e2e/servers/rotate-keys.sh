@@ -12,8 +12,7 @@ clean() {
 trap clean EXIT
 python=/var/lib/caravel-tests/grpc/bin/python
 [[ -x $python ]] || die "no $python: run deploy/setup/install-packages test"
-"$CARAVEL" lab up --isolated --dir "$other" --servers 3 --nodes 1 --images "$IMAGES/pause.tar" \
-  --server-config 'election-timeout: 1000' --server-config 'heartbeat-interval: 200'
+"$CARAVEL" lab up --isolated --dir "$other" --servers 3 --nodes 1 --images "$IMAGES/pause.tar"
 eval "$("$CARAVEL" lab env --dir "$other")"
 own() { "$CARAVEL" lab "$1" --dir "$other" "${@:2}"; }
 on() { own exec "$1" -- "${@:2}"; } # HOST COMMAND...
