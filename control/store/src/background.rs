@@ -172,8 +172,8 @@ pub(crate) fn start_leadership(
 }
 
 /// Raft's clock stands still while this replica is the whole cluster: nobody waits for a heartbeat of it then, and those
-/// are most of what an idle server costs.
-pub(crate) fn start_resting(owned: &Owned, raft: Raft) {
+/// are most of what an idle server costs. It also stands still while Raft `is_blocked` on the disk.
+pub(crate) fn start_resting(owned: &Owned, raft: Raft, mut is_blocked: watch::Receiver<bool>) {
     let mut metrics = raft.server_metrics();
     owned.spawn(async move {
         loop {
@@ -187,8 +187,15 @@ pub(crate) fn start_resting(owned: &Owned, raft: Raft) {
                         .map(|(id, _)| *id)
                         .eq([server.id])
             };
-            raft.runtime_config().tick(!alone);
-            if metrics.changed().await.is_err() {
+            // Ticks would fill the queue of a core that waits for its disk for minutes. It then blocks on that queue itself (ADR 69).
+            raft.runtime_config()
+                .tick(!alone && !*is_blocked.borrow_and_update());
+            let goes_on = tokio::select! {
+                biased;
+                changed = metrics.changed() => changed.is_ok(),
+                changed = is_blocked.changed() => changed.is_ok(),
+            };
+            if !goes_on {
                 break;
             }
         }

@@ -1,10 +1,12 @@
-//! What consensus is about: the types openraft is used with.
+//! What consensus is about: the types and settings that openraft is used with.
 //!
 //! A log entry carries a batch of proposals, so that many writers share one entry and one flush. Whether a proposal
 //! happened is decided at apply, on every replica alike.
 
+pub(crate) mod link;
 pub(crate) mod log;
 pub(crate) mod machine;
+pub(crate) mod read_index;
 pub(crate) mod rollback;
 #[cfg(test)]
 mod suite;
@@ -12,11 +14,14 @@ pub mod transport;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use caravel_api::{Key, Revision};
 use openraft::alias::{LogIdOf, StoredMembershipOf};
+use openraft::{Config, SnapshotPolicy};
 use serde::{Deserialize, Serialize};
 
+use crate::config::StoreConfig;
 use crate::replication::level::Raise;
 use crate::txn::{Committed, Epoch, Txn};
 
@@ -87,3 +92,25 @@ pub enum Refusal {
 /// What became of each proposal of an entry, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcomes(pub Vec<Result<Committed, Refusal>>);
+
+pub(crate) fn raft_config(config: &StoreConfig) -> Result<Config, openraft::ConfigError> {
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    Config {
+        cluster_name: "caravel".into(),
+        heartbeat_interval: millis(config.timing.heartbeat),
+        election_timeout_min: millis(config.timing.election_min),
+        election_timeout_max: millis(config.timing.election_max),
+        install_snapshot_timeout: millis(config.timing.snapshot),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(config.limits.snapshot_every),
+        max_in_snapshot_log_to_keep: config.limits.log_entries,
+        purge_batch_size: 512,
+        enable_pre_vote: Some(true),
+        // A leader sends entries before its own disk has them. Killed and back under the same reign it would give their
+        // numbers to other entries, which no follower could tell apart.
+        enable_leader_restore: Some(false),
+        // A follower whose disk was rolled back gets its entries again. `RollbackGuard` restricts its vote until then.
+        allow_log_reversion: Some(true),
+        ..Config::default()
+    }
+    .validate()
+}

@@ -10,3 +10,4 @@ pub(crate) mod required_level;
 pub(crate) mod splice;
 pub(crate) mod survey;
 pub(crate) mod transfer;
+pub(crate) mod transfer_expiry;

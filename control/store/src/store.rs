@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use caravel_api::{KeyRange, Revision};
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{Config, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -27,11 +27,13 @@ use crate::disk::open::{OpenError, Recovered, open};
 use crate::disk::record::Identity;
 use crate::disk::repair::Received;
 use crate::latency::Durations;
-use crate::raft::Proposal;
+use crate::raft::link::{Addresses, Factory};
 use crate::raft::log::LogStore;
 use crate::raft::machine::{Machine, Raft, SharedState};
+use crate::raft::read_index::Confirmations;
 use crate::raft::rollback::RollbackGuard;
-use crate::raft::transport::{Addresses, Factory, NoPeers, Transport};
+use crate::raft::transport::{NoPeers, Transport};
+use crate::raft::{Proposal, raft_config};
 use crate::replication::level::Halt;
 use crate::replication::members::{Members, founders};
 use crate::replication::peer::LastHeard;
@@ -80,6 +82,7 @@ struct Inner {
     encryptor: Arc<Encryptor>,
     transport: Arc<dyn Transport>,
     rounds: read::Rounds,
+    confirmations: Arc<Confirmations>,
     leadership: watch::Sender<Option<Epoch>>,
     heard: Arc<LastHeard>,
     contact: watch::Sender<bool>,
@@ -194,10 +197,17 @@ impl Store {
         let addresses = Addresses::default();
         let survey_lifetime = config.timing.election_max * survey::ELECTIONS;
         let guard = Arc::new(RollbackGuard::new(survey_lifetime));
+        let confirmations = Arc::new(Confirmations::default());
+        let network = Factory {
+            transport: transport.clone(),
+            addresses: addresses.clone(),
+            guard: guard.clone(),
+            confirmations: confirmations.clone(),
+        };
         let raft = Raft::new(
             identity.node,
             Arc::new(settings),
-            Factory(transport.clone(), addresses.clone(), guard.clone()),
+            network,
             log.clone(),
             machine,
         )
@@ -222,7 +232,7 @@ impl Store {
         };
         background::start_contact(&tasks, raft.clone(), seen, config.timing.contact);
         background::start_leadership(&tasks, &raft, &served, leadership.clone());
-        background::start_resting(&tasks, raft.clone());
+        background::start_resting(&tasks, raft.clone(), log.is_blocked.subscribe());
         background::start_view_maintenance(&tasks, &served);
         background::start_housekeeping(
             &tasks,
@@ -257,6 +267,7 @@ impl Store {
             encryptor,
             transport,
             rounds: read::Rounds::default(),
+            confirmations,
             leadership,
             heard,
             contact,
@@ -500,6 +511,7 @@ impl Store {
             inner.alarm.clone(),
             inner.halt.clone(),
             inner.guard.clone(),
+            inner.confirmations.clone(),
         )
     }
 
@@ -556,28 +568,6 @@ impl Store {
             tracing::warn!("the store's disk thread did not end in time");
         }
     }
-}
-
-fn raft_config(config: &StoreConfig) -> Result<Config, openraft::ConfigError> {
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Config {
-        cluster_name: "caravel".into(),
-        heartbeat_interval: millis(config.timing.heartbeat),
-        election_timeout_min: millis(config.timing.election_min),
-        election_timeout_max: millis(config.timing.election_max),
-        install_snapshot_timeout: millis(config.timing.snapshot),
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(config.limits.snapshot_every),
-        max_in_snapshot_log_to_keep: config.limits.log_entries,
-        purge_batch_size: 512,
-        enable_pre_vote: Some(true),
-        // A leader sends entries before its own disk has them. Killed and back under the same reign it would give their
-        // numbers to other entries, which no follower could tell apart.
-        enable_leader_restore: Some(false),
-        // A follower whose disk was rolled back gets its entries again. `RollbackGuard` restricts its vote until then.
-        allow_log_reversion: Some(true),
-        ..Config::default()
-    }
-    .validate()
 }
 
 #[cfg(test)]

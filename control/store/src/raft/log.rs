@@ -12,7 +12,7 @@ use std::sync::Arc;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::{Command, LogEntry, LogId, TypeConfig, Vote};
 use crate::disk::io::{IoHandle, Job};
@@ -112,10 +112,18 @@ fn cost(entry: &LogEntry) -> usize {
     }
 }
 
+/// Whether the entries have the indexes from `first` on, without a gap.
+pub(crate) fn is_consecutive(entries: &[LogEntry], first: u64) -> bool {
+    let mut indexes = entries.iter().zip(first..=u64::MAX);
+    indexes.all(|(entry, index)| entry.log_id.index == index)
+}
+
 /// openraft's log storage and its readers.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     pub tail: Arc<Mutex<Tail>>,
+    /// True while openraft's core waits for the disk, and so handles no events.
+    pub is_blocked: watch::Sender<bool>,
     io: IoHandle,
     /// What is above it never gets into this log.
     supports: Level,
@@ -125,9 +133,18 @@ impl LogStore {
     pub fn new(tail: Tail, io: IoHandle, supports: Level) -> Self {
         LogStore {
             tail: Arc::new(Mutex::new(tail)),
+            is_blocked: watch::Sender::new(false),
             io,
             supports,
         }
+    }
+
+    /// A write that openraft's core waits for.
+    async fn write(&self, done: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+        self.is_blocked.send_replace(true);
+        let result = done.await;
+        self.is_blocked.send_replace(false);
+        result
     }
 
     async fn read(&self, from: u64, to: u64) -> io::Result<Vec<LogEntry>> {
@@ -224,7 +241,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
             }
             until
         };
-        self.read(start, end).await
+        // The first ones may be purged by now. openraft would send the rest as if they began at `start`; none is a heartbeat.
+        let entries = self.read(start, end).await?;
+        Ok(match is_consecutive(&entries, start) {
+            true => entries,
+            false => Vec::new(),
+        })
     }
 }
 
@@ -249,7 +271,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.tail.lock().vote = Some(vote);
             return self.io.send(Job::Vote(vote, oneshot::channel().0));
         }
-        self.io.ask(|reply| Job::Vote(vote, reply)).await?;
+        self.write(self.io.ask(|reply| Job::Vote(vote, reply)))
+            .await?;
         self.tail.lock().vote = Some(vote);
         Ok(())
     }
@@ -296,11 +319,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             tail.truncate(from);
             tail.last = tail.last.min(last_log_id);
         }
-        self.io.ask(|reply| Job::Truncate { from, reply }).await
+        self.write(self.io.ask(|reply| Job::Truncate { from, reply }))
+            .await
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
         self.tail.lock().purge(up_to);
-        self.io.ask(|reply| Job::Purge { up_to, reply }).await
+        self.write(self.io.ask(|reply| Job::Purge { up_to, reply }))
+            .await
     }
 }

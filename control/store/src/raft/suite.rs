@@ -91,3 +91,20 @@ async fn openraft_is_content_with_the_fake() {
 async fn openraft_is_content_with_the_disk() {
     Suite::test_all(OnSled).await.unwrap();
 }
+
+#[tokio::test]
+async fn replication_reads_nothing_where_the_first_entries_are_purged() {
+    use openraft::RaftLogReader as _;
+    use openraft::entry::RaftEntry;
+    use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
+
+    let id = |index| super::LogId::new(super::Vote::new(1, 1).leader_id, index);
+    let ((), mut log, _) = InMemory.build().await.unwrap();
+    let entries = (0..10).map(|index| RaftEntry::new_blank(id(index)));
+    log.blocking_append(entries).await.unwrap();
+    log.purge(id(4)).await.unwrap();
+    for (start, count) in [(0, 0), (4, 0), (5, 5), (7, 3)] {
+        let entries = log.limited_get_log_entries(start, 10).await.unwrap();
+        assert_eq!(entries.len(), count, "from {start}");
+    }
+}

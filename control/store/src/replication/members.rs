@@ -19,6 +19,7 @@ use crate::raft::transport::Target;
 use crate::raft::{LogId, TypeConfig};
 use crate::replication::level::Level;
 use crate::replication::propose::target;
+use crate::replication::transfer_expiry;
 
 /// Log entries that a learner may lack when it becomes a voter: it gets them within a heartbeat or two.
 const NEARLY: u64 = 256;
@@ -278,6 +279,12 @@ impl Members {
             return Ok(me);
         }
         let mut metrics = self.raft.metrics();
+        let leading = metrics.borrow_watched().vote;
+        if leading.leader_id.node_id != me {
+            return Err(MemberError::NotLeader(self.leader()));
+        }
+        // Outlives a caller that gives up.
+        tokio::spawn(transfer_expiry::expire(self.raft.clone(), leading));
         self.raft
             .trigger()
             .transfer_leader(to)

@@ -4,6 +4,7 @@
 //! partition them, for tests and simulations.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +18,14 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
     StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, ReadPolicy};
+use openraft::{AnyError, LogIdOptionExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::disk::disk_space::Alarm;
+use crate::raft::log::is_consecutive;
 use crate::raft::machine::Raft;
+use crate::raft::read_index::Confirmations;
 use crate::raft::rollback::RollbackGuard;
 use crate::raft::transport::{ForwardError, Target, Transport};
 use crate::raft::{Batch, Command, LogId, Outcomes, TypeConfig};
@@ -43,6 +46,7 @@ pub struct Peer {
     alarm: Option<Alarm>,
     halt: Halt,
     guard: Arc<RollbackGuard>,
+    confirmations: Arc<Confirmations>,
 }
 
 /// When a leader was last heard, by any of its messages.
@@ -67,6 +71,7 @@ impl Peer {
         alarm: Option<Alarm>,
         halt: Halt,
         guard: Arc<RollbackGuard>,
+        confirmations: Arc<Confirmations>,
     ) -> Self {
         Peer {
             raft,
@@ -74,6 +79,7 @@ impl Peer {
             alarm,
             halt,
             guard,
+            confirmations,
         }
     }
 
@@ -92,25 +98,35 @@ impl Peer {
 
     pub async fn append(
         &self,
-        request: AppendEntriesRequest<TypeConfig>,
+        mut request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, Fatal> {
         self.guard.record_committed(request.leader_commit);
         self.guard.opened().await;
+        let (previous, is_whole) = (request.prev_log_id, has_no_gap(&request));
+        if !is_whole {
+            request.entries.clear();
+        }
         let answer = self.raft.append_entries(request).await;
         // A leader of the past is told of a newer one; it is not what this replica follows.
         if !matches!(answer, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) {
             self.heard.now();
         }
-        answer.map_err(RaftError::unwrap_fatal)
+        match answer.map_err(RaftError::unwrap_fatal)? {
+            AppendEntriesResponse::Success if !is_whole => {
+                Ok(AppendEntriesResponse::PartialSuccess(previous))
+            }
+            answer => Ok(answer),
+        }
     }
 
-    /// Many appends in order; an answer to each, in that order. Ends with the appends, or at the first refusal.
+    /// Many appends in order; an answer to each, in that order. Ends with the appends, at the first refusal, or before a gap.
     pub fn appends(
         &self,
         requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
     ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, Fatal>> + Send + 'static {
         let heard = self.heard.clone();
         let guard = self.guard.clone();
+        let requests = requests.take_while(|request| ready(has_no_gap(request)));
         let requests = requests.then(move |request| {
             let guard = guard.clone();
             async move {
@@ -255,13 +271,18 @@ impl Peer {
 
     /// How far a replica must have applied for a read begun now to be current.
     pub async fn read_index(&self) -> Result<Option<LogId>, ForwardError> {
-        let (read, _) = self
-            .raft
-            .get_read_log_id(ReadPolicy::ReadIndex)
-            .await
-            .map_err(|_| ForwardError::Nothing)?;
-        Ok(Some(*read.log_id()))
+        let index = self.confirmations.read_index(&self.raft).await;
+        index.map(Some).map_err(|_| ForwardError::Nothing)
     }
+}
+
+/// A leader of 0.3.0 or earlier may skip entries that it has purged meanwhile, and openraft does not check (ADR 69).
+fn has_no_gap(request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    let is_whole = is_consecutive(&request.entries, request.prev_log_id.next_index());
+    if !is_whole {
+        tracing::warn!("the leader sent log entries with a gap; they are not appended");
+    }
+    is_whole
 }
 
 /// Replicas of one process and the ways between them.

@@ -1,5 +1,8 @@
 //! Three replicas in one process: forwarding, barriers, fail-over, and catching up by log and by snapshot.
 
+mod late_answers;
+mod recovery;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +10,7 @@ use std::time::Duration;
 use caravel_api::{Encoded, Key, KeyRange, Revision};
 use caravel_store::{
     BackendKind, Batch, Change, CommitError, Expect, Gone, Limits, Links, MemberError, Proposal,
-    Refusal, Store, StoreConfig, Timing, Txn, WatchItem,
+    Refusal, Store, StoreConfig, Timing, Transport, Txn, WatchItem,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -31,6 +34,13 @@ fn put(name: &str, expect: Expect) -> Txn {
 
 impl Cluster {
     async fn new(config: impl Fn(u64) -> StoreConfig) -> Self {
+        Cluster::over(config, |_, transport| transport).await
+    }
+
+    async fn over(
+        config: impl Fn(u64) -> StoreConfig,
+        wrap: impl Fn(u64, Arc<dyn Transport>) -> Arc<dyn Transport>,
+    ) -> Self {
         let links = Links::default();
         let mut stores = BTreeMap::new();
         for id in 1..=3 {
@@ -40,7 +50,7 @@ impl Cluster {
                     bootstrap: false,
                     ..config(id)
                 },
-                links.transport(id),
+                wrap(id, links.transport(id)),
             )
             .await
             .unwrap();

@@ -1,0 +1,101 @@
+//! States that openraft does not leave by itself, and messages that it does not check (ADR 69).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use caravel_store::simulation::Disk;
+use caravel_store::{Expect, LogId, NoPeers, Store, StoreConfig, TypeConfig, Vote};
+use futures::{StreamExt as _, stream};
+use openraft::entry::RaftEntry;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{Cluster, in_memory, put};
+
+fn joining() -> StoreConfig {
+    StoreConfig {
+        node_id: 2,
+        bootstrap: false,
+        ..in_memory(2)
+    }
+}
+
+fn id(index: u64) -> LogId {
+    LogId::new(Vote::new(1, 1).leader_id, index)
+}
+
+fn append(previous: Option<u64>, entries: &[u64]) -> AppendEntriesRequest<TypeConfig> {
+    let blank = |index: &u64| RaftEntry::new_blank(id(*index));
+    AppendEntriesRequest {
+        vote: Vote::new_committed(1, 1),
+        prev_log_id: previous.map(id),
+        entries: entries.iter().map(blank).collect(),
+        leader_commit: None,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_takes_no_entries_with_a_gap() {
+    let store = Store::open(joining()).await.unwrap();
+    let peer = store.peer();
+    for (previous, entries) in [(None, &[1, 2][..]), (None, &[0, 2])] {
+        let answer = peer.append(append(previous, entries)).await.unwrap();
+        assert_eq!(answer, AppendEntriesResponse::PartialSuccess(None));
+    }
+    let requests = [append(None, &[0, 1]), append(Some(1), &[5, 6])];
+    let answers: Vec<_> = peer.appends(stream::iter(requests)).collect().await;
+    assert_eq!(answers, [Ok(Ok(Some(id(1))))]);
+    assert_eq!(store.place().last, Some(id(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_goes_on_when_its_disk_returns_after_an_hour() {
+    const STALL: Duration = Duration::from_secs(3600);
+    let is_stalled = Arc::new(AtomicBool::new(false));
+    let stalls = is_stalled.clone();
+    let latency = Arc::new(move || match stalls.swap(false, Ordering::Relaxed) {
+        true => STALL,
+        false => Duration::from_millis(1),
+    });
+    let store = Store::open_simulated(joining(), Arc::new(NoPeers), &Disk::new(), latency)
+        .await
+        .unwrap();
+    sleep(Duration::from_secs(10)).await;
+    is_stalled.store(true, Ordering::Relaxed);
+    let (peer, begun) = (store.peer(), Instant::now());
+    let answer = timeout(STALL * 2, peer.append(append(None, &[0]))).await;
+    assert_eq!(answer, Ok(Ok(AppendEntriesResponse::Success)));
+    assert!(begun.elapsed() >= STALL, "the disk did not stall");
+}
+
+/// The successor has lost its log and cannot be elected, and the third voter is down.
+#[tokio::test(start_paused = true)]
+async fn a_leadership_transfer_that_nobody_can_take_expires() {
+    let mut cluster = Cluster::new(in_memory).await;
+    let links = cluster.links.clone();
+    let leader = cluster.leader(None).await;
+    let (successor, down) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let written = cluster.commit(leader, put("a", Expect::Any)).await;
+    cluster.all_reach(written).await;
+    sleep(Duration::from_secs(1)).await;
+    for id in [successor, down] {
+        links.leave(id);
+        cluster.stores.remove(&id).unwrap().shutdown().await;
+    }
+    let deadline = Instant::now() + Duration::from_millis(100);
+    let members = cluster.stores[&leader].members();
+    assert!(members.transfer(Some(successor), deadline).await.is_err());
+
+    let config = StoreConfig {
+        node_id: successor,
+        ..joining()
+    };
+    let store = Store::open_with(config, links.transport(successor))
+        .await
+        .unwrap();
+    links.join(successor, store.peer());
+    cluster.stores.insert(successor, store);
+    let written = cluster.commit(leader, put("b", Expect::Any)).await;
+    cluster.all_reach(written).await;
+}
