@@ -32,6 +32,10 @@ pub enum Fault {
         leader: bool,
         lasts: Duration,
     },
+    /// The leader's messages wait and then arrive, as in the socket buffers of a process that is paused.
+    Stall {
+        lasts: Duration,
+    },
     /// One direction between two.
     OneWay {
         from_leader: bool,
@@ -75,12 +79,12 @@ pub fn plan(random: &mut StdRng, seconds: u64) -> Vec<(Duration, Fault)> {
     let mut plan = Vec::new();
     let mut at = Duration::from_millis(1_500);
     // Each run has each of these once, in some order; what comes besides is up to chance.
-    let mut must = vec![8, 9, 10, 11, 2, 3, 4];
+    let mut must = vec![8, 9, 10, 11, 2, 3, 4, 12];
     while at < Duration::from_secs(seconds) {
         let which = if !must.is_empty() && random.random_bool(0.4) {
             must.remove(random.random_range(0..must.len()))
         } else {
-            random.random_range(0..13)
+            random.random_range(0..14)
         };
         plan.push((at, fault(random, which)));
         at += Duration::from_millis(random.random_range(600..2_900));
@@ -124,7 +128,10 @@ fn fault(random: &mut StdRng, which: u32) -> Fault {
         9 => Fault::Replace,
         10 => Fault::Transfer,
         11 => Fault::Resize,
-        12 if random.random_bool(0.5) => Fault::SlowDisk {
+        12 => Fault::Stall {
+            lasts: time(1_500, 3_000),
+        },
+        13 if random.random_bool(0.5) => Fault::SlowDisk {
             times: random.random_range(10..100),
             lasts,
         },
@@ -152,6 +159,7 @@ mod tests {
             assert!(has(|fault| matches!(fault, Fault::Replace | Fault::Resize)));
             assert!(has(|fault| matches!(fault, Fault::Lag { .. })));
             assert!(has(|fault| matches!(fault, Fault::Transfer)));
+            assert!(has(|fault| matches!(fault, Fault::Stall { .. })));
             assert!(has(|fault| matches!(fault, Fault::CrashAll { .. })));
         }
     }

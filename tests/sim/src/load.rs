@@ -101,6 +101,21 @@ impl Client {
         self.history
     }
 
+    /// One write through `node`.
+    pub async fn write_on(mut self, node: u64) {
+        if let Some((store, life)) = self.world.store(node) {
+            self.put(&store, node, life).await;
+        }
+    }
+
+    /// One consistent read on `node`, which the model checks.
+    pub async fn read_on(mut self, node: u64) {
+        if let Some((store, life)) = self.world.store(node) {
+            let name = self.shared();
+            self.read(&store, node, life, &name).await;
+        }
+    }
+
     fn shared(&mut self) -> String {
         format!("shared-{}", self.random.random_range(0..SHARED))
     }

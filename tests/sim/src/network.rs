@@ -37,6 +37,10 @@ use crate::world::World;
 const FORWARD: Duration = Duration::from_secs(3);
 /// How long it takes to learn that nobody is there.
 const REFUSED: Duration = Duration::from_millis(20);
+/// A silent stream to a dead peer breaks after this, as gRPC's does when a ping is not answered.
+const KEEPALIVE: Duration = Duration::from_secs(2);
+/// Between two tries of a stalled message.
+const STALL_POLL: Duration = Duration::from_millis(20);
 /// Requests of a stream under way.
 const PIPELINE: usize = 16;
 
@@ -63,6 +67,9 @@ impl Weather {
 pub struct Network {
     pub weather: Weather,
     pub streams: bool,
+    /// Replicas whose incoming messages wait, and those whose outgoing messages do.
+    pub stalled_to: BTreeSet<u64>,
+    pub stalled_from: BTreeSet<u64>,
     rng: StdRng,
     peers: BTreeMap<u64, Peer>,
     cut: BTreeSet<(u64, u64)>,
@@ -78,6 +85,8 @@ impl Network {
         Network {
             weather: Weather::FAIR,
             streams,
+            stalled_to: BTreeSet::new(),
+            stalled_from: BTreeSet::new(),
             rng,
             peers: BTreeMap::new(),
             cut: BTreeSet::new(),
@@ -104,6 +113,10 @@ impl Network {
         !self.cut.contains(&(from, to))
     }
 
+    fn is_stalled(&self, from: u64, to: u64) -> bool {
+        self.stalled_from.contains(&from) || self.stalled_to.contains(&to)
+    }
+
     fn delay(&mut self) -> Duration {
         let micros = self.rng.random_range(100..2_000);
         let late = self.rng.random_range(0..1000) < self.weather.delayed;
@@ -124,6 +137,14 @@ impl Network {
         let doubled = self.rng.random_range(0..1000) < self.weather.doubled;
         let second = doubled.then(|| delay + self.delay() + self.delay() * 20);
         Fate::After(delay, second)
+    }
+}
+
+/// The time that one message takes: `delay`, and any stall.
+async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
+    sleep(delay).await;
+    while world.network().is_stalled(from, to) {
+        sleep(STALL_POLL).await;
     }
 }
 
@@ -195,7 +216,7 @@ impl Way {
         for (delay, reply) in deliveries {
             let (world, bytes, answer) = (world.clone(), bytes.clone(), answer.clone());
             tokio::spawn(async move {
-                sleep(delay).await;
+                travel(&world, from, to, delay).await;
                 if !world.network().open(from, to) {
                     return world.count(|totals| totals.lost += 1);
                 }
@@ -222,7 +243,7 @@ impl Way {
                     Fate::After(delay, _) => delay,
                 };
                 let answer = answer.map(|answer| wire::encode(&answer));
-                sleep(delay).await;
+                travel(&world, to, from, delay).await;
                 if world.network().open(to, from) {
                     drop(reply.map(|reply| reply.send(answer)));
                 }
@@ -241,11 +262,12 @@ impl Way {
     async fn carry(world: &World, from: u64, to: u64, patience: Duration) -> bool {
         let fate = world.network().fate();
         world.count(|totals| totals.messages += 1);
-        match fate {
+        let delay = match fate {
             // What is lost is sent again, and holds up what follows.
-            Fate::Lost => sleep(Duration::from_millis(200)).await,
-            Fate::After(delay, _) => sleep(delay).await,
-        }
+            Fate::Lost => Duration::from_millis(200),
+            Fate::After(delay, _) => delay,
+        };
+        travel(world, from, to, delay).await;
         if world.network().open(from, to) {
             return true;
         }
@@ -344,13 +366,20 @@ impl Transport for Way {
         });
         tokio::spawn(async move {
             let mut answers = std::pin::pin!(peer.appends(ReceiverStream::new(arrived)));
-            while let Some(answer) = answers.next().await {
-                world.step();
+            loop {
+                let next = timeout(KEEPALIVE, answers.next()).await;
                 let broken = RPCError::from(Unanswered::from(Silence::Unknown));
                 if !world.lives(id, there) {
                     let _ = answering.send(Err(broken)).await;
                     return;
                 }
+                let answer = match next {
+                    Ok(Some(answer)) => answer,
+                    Ok(None) => break,
+                    Err(_) if answering.is_closed() => return,
+                    Err(_) => continue,
+                };
+                world.step();
                 let Ok(answer) = answer else {
                     let _ = answering.send(Err(broken)).await;
                     return;

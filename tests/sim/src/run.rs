@@ -1,6 +1,7 @@
 //! One seed, from the first start to the last check.
 
 mod recovery;
+mod stall;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -216,6 +217,13 @@ fn happen(
             if let Some(id) = choose(leader, random) {
                 apart(world, &[id], &world.all());
                 effects.spawn(heal(here, lasts));
+            }
+        }
+        Fault::Stall { lasts } => {
+            if let Some(id) = leader {
+                // Faults are more than three milliseconds apart, so no number is used twice.
+                let client = world.now().as_millis() as u64;
+                effects.spawn(stall::stall(here, client, id, lasts));
             }
         }
         Fault::Lag { lasts } => {
