@@ -25,6 +25,7 @@ use crate::replication::members::Members;
 use crate::replication::peer::LastHeard;
 use crate::replication::propose::{self, Route, Waiting};
 use crate::replication::survey::Survey;
+use crate::replication::transfer_expiry;
 use crate::snapshot::Snapshot;
 use crate::txn::Epoch;
 
@@ -373,10 +374,17 @@ pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
     });
 }
 
+/// The membership of `raft`, with the task that lets its leadership transfers expire.
+pub(crate) fn start_members(owned: &Owned, raft: Raft) -> Members {
+    let (transfers, begun) = watch::channel(None);
+    owned.spawn(transfer_expiry::run(raft.clone(), begun));
+    Members { raft, transfers }
+}
+
 /// A leader whose disk is full lets another lead, if one can. Now and then only: the other's may be full, too.
-pub(crate) fn start_hand_over(owned: &Owned, raft: Raft, alarm: Alarm) {
+pub(crate) fn start_hand_over(owned: &Owned, members: Members, alarm: Alarm) {
     owned.spawn(async move {
-        let members = Members { raft: raft.clone() };
+        let raft = &members.raft;
         let mut tick = interval(HOUSEKEEPING);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last: Option<Instant> = None;

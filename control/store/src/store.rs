@@ -77,6 +77,7 @@ struct Inner {
     identity: Identity,
     served: Arc<SharedState>,
     raft: Raft,
+    members: Members,
     log: LogStore,
     io: IoHandle,
     encryptor: Arc<Encryptor>,
@@ -241,9 +242,10 @@ impl Store {
             (&log.tail, &encryptor),
             &config.limits,
         );
+        let members = background::start_members(&tasks, raft.clone());
         if let Some(alarm) = &alarm {
             alarm.hear(transport.clone());
-            background::start_hand_over(&tasks, raft.clone(), alarm.clone());
+            background::start_hand_over(&tasks, members.clone(), alarm.clone());
             let reclaim = config.limits.reclaim;
             background::start_reclaim(&tasks, raft.clone(), &served, &log.tail, &io, reclaim);
         }
@@ -262,6 +264,7 @@ impl Store {
             identity,
             served,
             raft,
+            members,
             log,
             io,
             encryptor,
@@ -534,9 +537,7 @@ impl Store {
 
     /// Who belongs to the quorum, and how to change that.
     pub fn members(&self) -> Members {
-        Members {
-            raft: self.inner.raft.clone(),
-        }
+        self.inner.members.clone()
     }
 
     /// Writes and flushes what is left and lets go of the disk. Safe to call twice.

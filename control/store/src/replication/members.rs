@@ -12,14 +12,14 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
 use openraft::{BasicNode, ChangeMembers, RaftMetrics};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::raft::machine::Raft;
 use crate::raft::transport::Target;
-use crate::raft::{LogId, TypeConfig};
+use crate::raft::{LogId, TypeConfig, Vote};
 use crate::replication::level::Level;
 use crate::replication::propose::target;
-use crate::replication::transfer_expiry;
 
 /// Log entries that a learner may lack when it becomes a voter: it gets them within a heartbeat or two.
 const NEARLY: u64 = 256;
@@ -102,6 +102,8 @@ pub enum MemberError {
 #[derive(Clone)]
 pub struct Members {
     pub(crate) raft: Raft,
+    /// The vote under which this replica last began a leadership transfer.
+    pub(crate) transfers: watch::Sender<Option<Vote>>,
 }
 
 impl Members {
@@ -283,8 +285,8 @@ impl Members {
         if leading.leader_id.node_id != me {
             return Err(MemberError::NotLeader(self.leader()));
         }
-        // Outlives a caller that gives up.
-        tokio::spawn(transfer_expiry::expire(self.raft.clone(), leading));
+        // The transfer expires even if the caller gives up.
+        self.transfers.send_replace(Some(leading));
         self.raft
             .trigger()
             .transfer_leader(to)

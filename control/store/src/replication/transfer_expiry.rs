@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::VoteRequest;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::raft::machine::Raft;
@@ -17,8 +18,18 @@ const ELECTIONS: u32 = 2;
 /// No server has this ID, and a vote for it is below every other of its term.
 const NOBODY: u64 = 0;
 
+/// Lets each of `transfers` expire. A transfer that is repeated under one vote keeps its first deadline.
+pub(crate) async fn run(raft: Raft, mut transfers: watch::Receiver<Option<Vote>>) {
+    while transfers.changed().await.is_ok() {
+        let leading = *transfers.borrow_and_update();
+        if let Some(leading) = leading {
+            expire(&raft, leading).await;
+        }
+    }
+}
+
 /// Makes this replica a follower if it still leads with the vote `leading` when the transfer expires.
-pub(crate) async fn expire(raft: Raft, leading: Vote) {
+async fn expire(raft: &Raft, leading: Vote) {
     let within = Duration::from_millis(raft.config().election_timeout_max) * ELECTIONS;
     let mut metrics = raft.server_metrics();
     let deposed = async {
