@@ -11,6 +11,8 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
+pub const CHDIR_FAILED: &str = "cannot change to the working directory";
+
 pub struct Diagnosis {
     path: PathBuf,
 }
@@ -38,8 +40,8 @@ impl Diagnosis {
 }
 
 fn compose(error: &str, lines: &str) -> String {
-    // A wrong command is the user's mistake and known by one sentence alone.
-    if let Some(start) = error.find("exec: \"") {
+    // A wrong command or directory is the user's mistake and known by one sentence alone.
+    if let Some(start) = error.find("exec: \"").or_else(|| error.find(CHDIR_FAILED)) {
         return error[start..].to_owned();
     }
     if let Some(mount) = lines.lines().find_map(failed_mount) {
@@ -49,7 +51,7 @@ fn compose(error: &str, lines: &str) -> String {
         .lines()
         .find_map(|line| line.strip_prefix("failed to chdir e="))
     {
-        return format!("cannot change to the working directory: {errno}");
+        return format!("{CHDIR_FAILED}: {errno}");
     }
     match lines.lines().next() {
         Some(cause) if !error.contains(cause) => format!("{error}: {cause}"),
@@ -79,6 +81,7 @@ pub fn blame_memory(message: String, limit: Option<i64>) -> String {
     const SMALL: i64 = 16 << 20;
     let symptoms = [
         "BrokenChannel",
+        "channel connection broken",
         "Cannot allocate memory",
         "Device or resource busy",
     ];

@@ -139,6 +139,7 @@ fn payload(
     let payload = Payload {
         is_trial: false,
         binary_env: spec.binary_env,
+        working_directory: spec.cwd,
         confinement: Some(confinement),
     };
     Ok((payload, terminal))
@@ -254,7 +255,7 @@ fn start(dir: &Path, process: &Path, payload: Payload, streams: Streams) -> Resu
     oom_score::set_own(own_score);
     let built = built.map_err(|error| diagnosis.explain(&error));
     let _ = std::fs::remove_file(diagnosis.path());
-    built
+    built.map(|(pid, _)| Pid::from_raw(pid.as_raw()))
 }
 
 /// Another read end of the pipe that `write_end` belongs to. It is only polled, never read.

@@ -13,14 +13,15 @@ use libcontainer::workload::{
 };
 use oci_spec::runtime::Spec;
 
-use crate::host::fds;
-use crate::runtime::Size;
+use crate::diagnosis::CHDIR_FAILED;
 use crate::security::confinement::Confinement;
 
 #[derive(Clone)]
 pub struct Payload {
     /// Variables that the OCI specification cannot hold.
     pub binary_env: Vec<(String, Vec<u8>)>,
+    /// The container's. Where the OCI specification has another, only the container's user may enter it.
+    pub working_directory: Option<PathBuf>,
     /// For an exec'd process.
     pub confinement: Option<Confinement>,
     /// See [`crate::trial`].
@@ -38,7 +39,6 @@ impl Executor for Payload {
         let args = arguments(spec).ok_or(ExecutorError::InvalidArg)?;
         let path = find(&args[0], path_variable(spec)).map_err(ExecutorError::Other)?;
         restore_signals();
-        set_size(spec);
         let invalid = |_: NulError| ExecutorError::InvalidArg;
         let program = CString::new(path.as_os_str().as_bytes()).map_err(invalid)?;
         let args = args.iter().map(|arg| CString::new(arg.as_bytes()));
@@ -62,6 +62,11 @@ impl Executor for Payload {
         };
         if let Some(confinement) = &self.confinement {
             confinement.apply(process).map_err(invalid)?;
+        }
+        if let Some(directory) = &self.working_directory
+            && directory != process.cwd()
+        {
+            enter(directory).map_err(|errno| invalid(format!("{CHDIR_FAILED}: {errno:?}")))?;
         }
         if args.iter().any(|arg| arg.contains('\0')) || self.environment(spec).is_err() {
             let why = "an argument or an environment variable contains a NUL byte";
@@ -128,21 +133,13 @@ fn explain(errno: nix::errno::Errno, program: &Path) -> String {
     format!("{}{cause}", errno.desc().to_lowercase())
 }
 
-/// The terminal's size, where it is known beforehand.
-fn set_size(spec: &Spec) {
-    let process = spec
-        .process()
-        .as_ref()
-        .filter(|process| process.terminal() == Some(true));
-    if let Some(size) = process.and_then(|process| process.console_size()) {
-        let side = |length: u64| u16::try_from(length).unwrap_or(u16::MAX);
-        let _ = fds::resize(
-            &0,
-            Size {
-                width: side(size.width()),
-                height: side(size.height()),
-            },
-        );
+fn enter(directory: &Path) -> nix::Result<()> {
+    nix::unistd::chdir(directory)?;
+    // A link to `/proc/self/fd` can lead out of the container, where a directory has no absolute path.
+    if nix::unistd::getcwd()?.is_absolute() {
+        Ok(())
+    } else {
+        Err(nix::errno::Errno::ENOENT)
     }
 }
 

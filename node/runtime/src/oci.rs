@@ -144,7 +144,7 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .capabilities(kept)
         .rlimits(rlimits)
         .build()?;
-    // libcontainer tests for presence, not for the value.
+    // Earlier releases read the bundle after a rollback, and test for presence, not for the value.
     process.set_no_new_privileges(spec.security.no_new_privileges.then_some(true));
     process.set_apparmor_profile(spec.security.apparmor.clone());
     process.set_oom_score_adj(context.oom_score_adj);

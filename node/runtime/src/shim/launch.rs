@@ -209,6 +209,7 @@ fn create(
     let builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())
         .with_executor(Payload {
             binary_env: spec.binary_env.clone(),
+            working_directory: spec.cwd.clone(),
             confinement: None,
             is_trial: spec.is_trial,
         })
@@ -222,7 +223,7 @@ fn create(
         .build();
     // libcontainer sets the container's score on this process, to be inherited.
     oom_score::set_own(before);
-    let container = built
+    let (container, _) = built
         .map_err(|error| blame_memory(diagnosis.explain(&error), spec.resources.memory_limit))?;
     let pid = container
         .pid()
@@ -306,20 +307,25 @@ fn specification(
             Some(PathBuf::from(format!("/proc/{}/ns/pid", target.pid)))
         }
     };
+    let mut root_may_enter = true;
     if let Some(cwd) = &spec.cwd {
         let shm = sandbox
             .shm
             .iter()
             .map(|shm| Mount::bind(shm, "/dev/shm", false));
         let mounts: Vec<Mount> = shm.chain(spec.mounts.iter().cloned()).collect();
-        mount_points::make_working_directory(rootfs, &mounts, cwd).map_err(|error| {
-            format!(
-                "failed to create working directory {}: {error}",
-                cwd.display()
-            )
-        })?;
+        match mount_points::make_working_directory(rootfs, &mounts, cwd) {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => root_may_enter = false,
+            Err(error) => {
+                let path = cwd.display();
+                return Err(format!(
+                    "failed to create working directory {path}: {error}"
+                ));
+            }
+        }
     }
-    oci::build(&Context {
+    let mut oci = oci::build(&Context {
         spec,
         sandbox,
         machine: &machine,
@@ -331,7 +337,15 @@ fn specification(
         oom_score_adj: spec.oom_score_adj.and_then(oom_score::attainable),
         profile,
     })
-    .map_err(|error| error.to_string())
+    .map_err(|error| error.to_string())?;
+    // libcontainer changes the directory as root. `Payload` does it as the container's user.
+    if !root_may_enter
+        && sandbox.spec.runtime.is_none()
+        && let Some(process) = oci.process_mut()
+    {
+        process.set_cwd("/".into());
+    }
+    Ok(oci)
 }
 
 /// The layers' paths are long and many, and mount data is one page: short links stand for them.

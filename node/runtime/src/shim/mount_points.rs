@@ -8,6 +8,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Access, AtFlags};
+
 use crate::host::inside;
 use crate::spec::Mount;
 
@@ -73,10 +75,21 @@ pub fn prepare(rootfs: &Path, wanted: &[Mount]) -> Result<Vec<Mount>, String> {
     Ok(placed)
 }
 
-/// Creates the working directory, which may lie in a volume.
+/// Creates the working directory, which may be in a volume. Permission is denied if root may not enter it, as on NFS with `root_squash`.
 pub fn make_working_directory(rootfs: &Path, mounts: &[Mount], cwd: &Path) -> io::Result<()> {
     let view = View { rootfs, mounts };
-    view.ensure(&view.resolve(cwd)?, true)
+    let cwd = view.resolve(cwd)?;
+    view.ensure(&cwd, true)?;
+    if let Some(Location {
+        mount: Some(_),
+        root,
+        rest,
+    }) = view.locate(&cwd)
+    {
+        let directory = inside::entry(root, &rest.join("."))?;
+        rustix::fs::accessat(directory, c".", Access::EXEC_OK, AtFlags::empty())?;
+    }
+    Ok(())
 }
 
 impl<'a> View<'a> {
