@@ -47,22 +47,50 @@ pub fn available_at(pod: &Pod, min_ready_seconds: i32) -> Option<Timestamp> {
     ready_since(pod).map(|since| time::after(since, i64::from(min_ready_seconds)))
 }
 
-/// The pod with the condition that tells why it is deleted.
+/// The pod with the condition that tells why a controller deletes it.
 pub fn disrupted(pod: &Pod, reason: &str, message: &str, now: Timestamp) -> Pod {
-    let mut pod = pod.clone();
-    let conditions = pod
-        .status
-        .get_or_insert_default()
-        .conditions
-        .get_or_insert_default();
-    conditions.retain(|condition| condition.type_ != "DisruptionTarget");
-    conditions.push(PodCondition {
+    with_disruption(pod, reason, message, pod.metadata.generation, now)
+}
+
+/// The pod with the condition of the Eviction API, which names no generation.
+pub fn evicted(pod: &Pod, now: Timestamp) -> Pod {
+    with_disruption(
+        pod,
+        "EvictionByEvictionAPI",
+        "Eviction API: evicting",
+        None,
+        now,
+    )
+}
+
+fn with_disruption(
+    pod: &Pod,
+    reason: &str,
+    message: &str,
+    observed_generation: Option<i64>,
+    now: Timestamp,
+) -> Pod {
+    let since = condition(pod, "DisruptionTarget")
+        .filter(|known| known.status == "True")
+        .and_then(|known| known.last_transition_time.clone());
+    let target = PodCondition {
         type_: "DisruptionTarget".to_owned(),
         status: "True".to_owned(),
         reason: Some(reason.to_owned()),
         message: Some(message.to_owned()),
-        last_transition_time: Some(time::time(now)),
+        last_transition_time: since.or(Some(time::time(now))),
+        observed_generation,
         ..PodCondition::default()
-    });
+    };
+    let mut pod = pod.clone();
+    let status = pod.status.get_or_insert_default();
+    let conditions = status.conditions.get_or_insert_default();
+    match conditions
+        .iter_mut()
+        .find(|known| known.type_ == target.type_)
+    {
+        Some(known) => *known = target,
+        None => conditions.push(target),
+    }
     pod
 }

@@ -218,15 +218,9 @@ impl Writer<'_> {
             resource.begin_deletion(&mut *new);
         }
         if target.subresource == "eviction"
-            && !entry.meta.is_terminating()
             && let Some(pod) = new.typed_mut()
         {
-            *pod = caravel_pod::status::disrupted(
-                pod,
-                "EvictionByEvictionAPI",
-                "Eviction API: evicting",
-                time::now(),
-            );
+            *pod = caravel_pod::status::evicted(pod, time::now());
         }
         let change = match step {
             Disposition::Remove => Change::Delete {
@@ -317,7 +311,7 @@ fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
             Disposition::Keep
         }
         (Some(_), _) => {
-            if meta.deletion_grace_period_seconds != Some(0) {
+            if meta.deletion_grace_period_seconds.unwrap_or(0) != 0 {
                 meta.deletion_timestamp = Some(time::time(now));
                 meta.deletion_grace_period_seconds = Some(0);
             }

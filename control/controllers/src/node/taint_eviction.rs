@@ -92,7 +92,11 @@ fn reconcile(
     let Some(node) = cluster.get::<Node>(&ObjectName::cluster(node))? else {
         return Ok(Plan::nothing());
     };
-    if pod.metadata.deletion_timestamp.is_some() {
+    // A finished pod is not disrupted: a Job must still count how it ended.
+    let needs_condition = !pods::is_terminal(&pod)
+        && pods::condition(&pod, "DisruptionTarget")
+            .is_none_or(|condition| condition.status != "True");
+    if pod.metadata.deletion_timestamp.is_some() && !needs_condition {
         return Ok(Plan::nothing());
     }
     let tolerations: Vec<&Toleration> = pod
@@ -121,11 +125,7 @@ fn reconcile(
         return Ok(plan);
     }
     plan.waits.insert(EVICTING.to_owned());
-    // A finished pod is not disrupted: a Job must still count how it ended.
-    if !pods::is_terminal(&pod)
-        && pods::condition(&pod, "DisruptionTarget")
-            .is_none_or(|condition| condition.status != "True")
-    {
+    if needs_condition {
         plan.push(Action::update_status(&disrupted(
             &pod,
             "DeletionByTaintManager",

@@ -67,6 +67,7 @@ fn reconcile(
         *target = PodCondition {
             type_: TARGET.to_owned(),
             status: "False".to_owned(),
+            observed_generation: pod.metadata.generation,
             last_transition_time: Some(time::time(context.now)),
             ..PodCondition::default()
         };

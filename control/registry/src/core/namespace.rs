@@ -91,6 +91,7 @@ impl Strategy for Namespace {
     }
 
     fn begin_deletion(&mut self) {
+        self.metadata.deletion_grace_period_seconds = None;
         self.status.get_or_insert_default().phase = Some("Terminating".to_owned());
     }
 

@@ -1,4 +1,4 @@
-//! `matchLabelKeys` and `mismatchLabelKeys` of pod affinity: the values that a new pod's own labels have under these keys become part
+//! `matchLabelKeys` and `mismatchLabelKeys` of pod affinity and spread constraints: the values that a new pod's own labels have under these keys become part
 //! of each term's selector, so that whoever reads it need not know of them.
 //!
 //! Follows `applyMatchLabelKeysAndMismatchLabelKeys` of `pkg/registry/core/pod/strategy.go`.
@@ -6,15 +6,25 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, WeightedPodAffinityTerm};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
 
 const MAX_LABEL_VALUE: usize = 63;
 
 /// Puts them into the selectors of a new pod.
 pub fn apply(pod: &mut Pod) {
     let labels = pod.metadata.labels.clone().unwrap_or_default();
-    let affinity = pod.spec.as_mut().and_then(|spec| spec.affinity.as_mut());
-    let Some(affinity) = affinity else { return };
+    let Some(spec) = &mut pod.spec else { return };
+    for spread in spec.topology_spread_constraints.iter_mut().flatten() {
+        merge(
+            &mut spread.label_selector,
+            &spread.match_label_keys,
+            "In",
+            &labels,
+        );
+    }
+    let Some(affinity) = &mut spec.affinity else {
+        return;
+    };
     if let Some(rules) = &mut affinity.pod_affinity {
         terms(
             &mut rules.required_during_scheduling_ignored_during_execution,
@@ -39,31 +49,35 @@ fn terms(
     let preferred = preferred.iter_mut().flatten();
     let preferred = preferred.map(|weighted| &mut weighted.pod_affinity_term);
     for term in required.iter_mut().flatten().chain(preferred) {
-        // A term without a selector matches no pod, whatever the keys.
-        let Some(selector) = &mut term.label_selector else {
+        let selector = &mut term.label_selector;
+        merge(selector, &term.match_label_keys, "In", labels);
+        merge(selector, &term.mismatch_label_keys, "NotIn", labels);
+    }
+}
+
+fn merge(
+    selector: &mut Option<LabelSelector>,
+    keys: &Option<Vec<String>>,
+    operator: &str,
+    labels: &BTreeMap<String, String>,
+) {
+    // Without a selector no pod matches, whatever the keys.
+    let Some(selector) = selector else { return };
+    // Validation comes later. Until then a repeated key or an overlong value must not multiply the pod.
+    let mut seen = std::collections::BTreeSet::new();
+    for key in keys.iter().flatten().filter(|key| seen.insert(*key)) {
+        let Some(value) = labels
+            .get(key)
+            .filter(|value| value.len() <= MAX_LABEL_VALUE)
+        else {
             continue;
         };
-        for (keys, operator) in [
-            (&term.match_label_keys, "In"),
-            (&term.mismatch_label_keys, "NotIn"),
-        ] {
-            // Validation comes later. Until then a repeated key or an overlong value must not multiply the pod.
-            let mut seen = std::collections::BTreeSet::new();
-            for key in keys.iter().flatten().filter(|key| seen.insert(*key)) {
-                let Some(value) = labels
-                    .get(key)
-                    .filter(|value| value.len() <= MAX_LABEL_VALUE)
-                else {
-                    continue;
-                };
-                let rules = selector.match_expressions.get_or_insert_default();
-                rules.push(LabelSelectorRequirement {
-                    key: key.clone(),
-                    operator: operator.to_owned(),
-                    values: Some(vec![value.clone()]),
-                });
-            }
-        }
+        let rules = selector.match_expressions.get_or_insert_default();
+        rules.push(LabelSelectorRequirement {
+            key: key.clone(),
+            operator: operator.to_owned(),
+            values: Some(vec![value.clone()]),
+        });
     }
 }
 
@@ -80,7 +94,7 @@ mod tests {
         });
         let mut pod: Pod = serde_json::from_value(json!({
             "metadata": {"labels": {"version": "2", "tenant": "t"}},
-            "spec": {"containers": [], "affinity": {
+            "spec": {"containers": [], "topologySpreadConstraints": [term], "affinity": {
                 "podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term, {"topologyKey": "zone", "matchLabelKeys": ["version"]}]},
                 "podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "podAffinityTerm": term}]},
             }},
@@ -92,6 +106,11 @@ mod tests {
             {"key": "version", "operator": "In", "values": ["2"]},
             {"key": "tenant", "operator": "NotIn", "values": ["t"]},
         ]);
+        let spread = &pod["spec"]["topologySpreadConstraints"][0];
+        assert_eq!(
+            spread["labelSelector"]["matchExpressions"],
+            json!([want[0]])
+        );
         let affinity = &pod["spec"]["affinity"];
         let required = &affinity["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
         let preferred =
