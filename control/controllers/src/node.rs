@@ -2,6 +2,9 @@
 
 pub mod cidr;
 pub mod health;
+mod heartbeat;
+#[cfg(test)]
+mod lifecycle_tests;
 pub mod pod_gc;
 mod pod_status;
 pub mod taint_eviction;

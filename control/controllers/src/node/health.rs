@@ -4,10 +4,8 @@
 //! and unreachable come and go with Ready, those that drive pods away as [`disruption`] lets them. It never deletes a pod;
 //! `taint_eviction` does.
 
-use std::sync::Arc;
-
-use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
-use caravel_store::{Entry, Undecodable};
+use caravel_api::{ObjectName, time};
+use caravel_store::Undecodable;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
@@ -17,7 +15,7 @@ use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
 use crate::node::zone_rate_limit::{Pods, Zones};
-use crate::node::{IDENTITY, unready_pods};
+use crate::node::{IDENTITY, heartbeat, unready_pods};
 
 pub const CONTROLLER: Controller = Controller {
     name: "node-health",
@@ -50,6 +48,8 @@ const BY_CONDITION: [(&str, &str, &str); 6] = [
     ),
 ];
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
+/// Among a plan's waits while the zone's rate limit would let a node be tainted.
+const QUEUED: &str = "queued";
 
 fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.meta().namespace == LEASES {
@@ -67,11 +67,8 @@ fn reconcile(
     let Some(node) = cluster.get::<Node>(key)? else {
         return Ok(Plan::nothing());
     };
-    let dead_at = time::after(
-        heard(cluster, &node, context),
-        context.settings.node_grace_seconds,
-    );
     let mut plan = Plan::nothing();
+    let dead_at = heartbeat::deadline(cluster, &node, context, &mut plan);
     if dead_at < context.now {
         if let Some(unknown) = unknown(&node, context.now) {
             plan.push(Action::update_status(&unknown));
@@ -100,6 +97,9 @@ fn reconcile(
         }
         plan.isolate(actions);
     }
+    if plan.actions.is_empty() {
+        plan.isolate(with_beta_labels(&node).as_ref().map(Action::update));
+    }
     // A node that is heard of again tells of its pods itself, also before it has told of its conditions.
     let grace_seconds = match condition(&node, "Ready").map(|ready| ready.status.as_str()) {
         Some("False") => context.settings.node_period_seconds,
@@ -122,8 +122,14 @@ fn given_up(
         return false;
     }
     let period = context.settings.node_period_seconds;
-    let (leave, again) = match cluster.view::<Zones>().pods(node, context.now) {
+    let queued = context.last.waited.get(QUEUED).copied().unwrap_or_default();
+    let verdict = cluster.view::<Zones>().pods(node, queued, context.now);
+    if matches!(verdict, Pods::Queued | Pods::Leave) {
+        plan.waits.insert(QUEUED.to_owned());
+    }
+    let (leave, again) = match verdict {
         Pods::Leave => (true, period),
+        Pods::Queued => (executes(node).is_some(), 1),
         Pods::Wait(seconds) => (executes(node).is_some(), seconds.min(period)),
         Pods::Stay => (false, period),
     };
@@ -165,23 +171,6 @@ pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
         .find(|condition| condition.type_ == kind)
 }
 
-/// When the node was last heard of: when this server saw its Lease change, or its status where it says to be newer. What the
-/// node's clock says makes that no later: it may be wrong.
-fn heard(cluster: &Cluster, node: &Node, context: &ReconcileContext<'_>) -> Timestamp {
-    let name = node.metadata.name();
-    let seen = |entry: Option<Arc<Entry>>| entry.map(|entry| (context.seen)(entry.revision));
-    let renewed = seen(cluster.entry(&Lease::resource_type().key(LEASES, name)));
-    let changed = seen(cluster.entry(&Node::resource_type().key("", name)));
-    let reported = condition(node, "Ready")
-        .and_then(|ready| ready.last_heartbeat_time.as_ref())
-        .map(|time| time.0);
-    let told = match renewed {
-        Some(_) => changed.min(reported),
-        None => changed,
-    };
-    renewed.max(told).unwrap_or(context.now)
-}
-
 /// The node with every condition Unknown; nothing where that is known already.
 fn unknown(node: &Node, now: Timestamp) -> Option<Node> {
     let mut node = node.clone();
@@ -219,6 +208,22 @@ fn unknown(node: &Node, now: Timestamp) -> Option<Node> {
         }
     }
     changed.then_some(node)
+}
+
+/// The node with the deprecated copies of its OS and architecture labels, unless it has them.
+fn with_beta_labels(node: &Node) -> Option<Node> {
+    let labels = node.metadata.labels.as_ref()?;
+    let outdated: Vec<_> = ["kubernetes.io/os", "kubernetes.io/arch"]
+        .into_iter()
+        .filter_map(|key| Some((format!("beta.{key}"), labels.get(key)?.clone())))
+        .filter(|(key, value)| labels.get(key) != Some(value))
+        .collect();
+    if outdated.is_empty() {
+        return None;
+    }
+    let mut node = node.clone();
+    node.metadata.labels.as_mut()?.extend(outdated);
+    Some(node)
 }
 
 fn has_taint(node: &Node, key: &str, effect: &str) -> bool {

@@ -5,6 +5,7 @@
 //! zone one in 100 s if it is large, and none if it is small.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use caravel_api::{ObjectMetaExt, time};
 use caravel_net::node::is_ready;
@@ -13,7 +14,7 @@ use imbl::{OrdMap, OrdSet};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 
-use crate::node::health::executes;
+use crate::node::health::{condition, executes};
 
 /// `--node-eviction-rate` 0.1 and `--secondary-node-eviction-rate` 0.01, as seconds between two nodes.
 const PACE: i64 = 10;
@@ -23,8 +24,15 @@ const MOSTLY: usize = 55;
 /// `--large-cluster-size-threshold`
 const LARGE: usize = 50;
 const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
-const REGION: &str = "topology.kubernetes.io/region";
-const ZONE: &str = "topology.kubernetes.io/zone";
+/// The deprecated label takes precedence.
+const REGION: [&str; 2] = [
+    "failure-domain.beta.kubernetes.io/region",
+    "topology.kubernetes.io/region",
+];
+const ZONE: [&str; 2] = [
+    "failure-domain.beta.kubernetes.io/zone",
+    "topology.kubernetes.io/zone",
+];
 
 /// What becomes of the pods of a node that is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +40,8 @@ pub enum Pods {
     Leave,
     /// Not now: other nodes' go first, or too many nodes of the zone are silent. To be asked again after so many seconds.
     Wait(i64),
+    /// A node may be tainted now, but another is ahead of this one.
+    Queued,
     /// No node of the cluster is ready.
     Stay,
 }
@@ -61,10 +71,10 @@ impl Zone {
 
 /// The region and the zone.
 fn zone(node: &Node) -> (String, String) {
-    let label = |name: &str| {
+    let label = |names: [&str; 2]| {
         let labels = node.metadata.labels.as_ref();
         labels
-            .and_then(|labels| labels.get(name))
+            .and_then(|labels| names.iter().find_map(|name| labels.get(*name)))
             .cloned()
             .unwrap_or_default()
     };
@@ -98,6 +108,8 @@ impl Zones {
             match executes(node) {
                 Some(since) if is_added => drop(zone.tainted.insert((since, name))),
                 Some(since) => drop(zone.tainted.remove(&(since, name))),
+                // It is not tainted before it has a condition, so it must not head the queue.
+                None if condition(node, "Ready").is_none() => {}
                 None if is_added => drop(zone.waiting.insert(name)),
                 None => drop(zone.waiting.remove(&name)),
             }
@@ -107,8 +119,8 @@ impl Zones {
         }
     }
 
-    /// What becomes of the pods of `node`, which is not ready.
-    pub fn pods(&self, node: &Node, now: Timestamp) -> Pods {
+    /// What becomes of the pods of `node`, which is not ready and has been [`Pods::Queued`] for this long.
+    pub fn pods(&self, node: &Node, queued: Duration, now: Timestamp) -> Pods {
         let Some(zone) = self.zones.get(&zone(node)).filter(|_| self.ready > 0) else {
             return Pods::Stay;
         };
@@ -121,11 +133,13 @@ impl Zones {
             .range(..(time::after(now, 1), String::new()))
             .next_back();
         let turn = last.map_or(now, |(last, _)| time::after(*last, pace));
-        let next = zone.waiting.get_min();
+        // The taint of a node ahead may be refused for good, so each of them gets only one interval.
+        let overdue = (queued.as_secs() / pace.unsigned_abs()) as usize;
+        let next = zone.waiting.iter().nth(overdue);
         if turn > now {
             Pods::Wait((turn.as_second() - now.as_second()).max(1))
-        } else if next.is_some() && next != node.metadata.name.as_ref() {
-            Pods::Wait(1)
+        } else if next.is_some_and(|next| next.as_str() < node.metadata.name()) {
+            Pods::Queued
         } else {
             Pods::Leave
         }
@@ -164,7 +178,7 @@ mod tests {
             });
             let ready = if state == "+" { "True" } else { "Unknown" };
             let node = json!({
-                "metadata": {"name": name, "labels": {ZONE: &name[..1]}},
+                "metadata": {"name": name, "labels": {ZONE[1]: &name[..1]}},
                 "spec": {"taints": since},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]},
             });
@@ -180,7 +194,7 @@ mod tests {
         gone.iter().for_each(|node| zones.count(node, true));
         all.for_each(|node| zones.count(node, true));
         gone.iter().for_each(|node| zones.count(node, false));
-        zones.pods(node, now)
+        zones.pods(node, Duration::ZERO, now)
     }
 
     #[test]
@@ -191,7 +205,7 @@ mod tests {
             ("a1- a2- b1-", "a1", Pods::Stay),
             // One zone is gone, another lives.
             ("a1- a2- a3- b1+", "a1", Pods::Leave),
-            ("a1- a2- a3- b1+", "a2", Pods::Wait(1)),
+            ("a1- a2- a3- b1+", "a2", Pods::Queued),
             ("a1!4 a2- a3- b1+", "a2", Pods::Wait(6)),
             ("a1!10 a2- a3- b1+", "a2", Pods::Leave),
             ("a1!-500 a2- b1+", "a2", Pods::Leave),

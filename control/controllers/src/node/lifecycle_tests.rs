@@ -1,0 +1,226 @@
+//! Heartbeats, taints and labels of nodes, and the eviction of their pods.
+
+use std::time::Duration;
+
+use caravel_api::time;
+use serde_json::{Value, json};
+
+use super::{health, taint_eviction};
+use crate::testing::{NOW, cluster, decide, decide_deferred, name, now};
+use crate::{Action, Controller, Outcomes, Plan, ReconcileContext, Settings};
+
+/// Words such as `Ready=False`, `not-ready:NoExecute` and `example.com/label=value`.
+fn node(name: &str, words: &str) -> String {
+    let (mut labels, mut taints, mut conditions) = (json!({}), Vec::new(), Vec::new());
+    for word in words.split_whitespace() {
+        match (word.split_once('='), word.split_once(':')) {
+            (Some((key, value)), _) if key.contains('/') => labels[key] = value.into(),
+            (Some((kind, status)), _) => conditions.push(json!({"type": kind, "status": status})),
+            (_, Some((key, effect))) => taints.push(json!({"key": format!("node.kubernetes.io/{key}"), "effect": effect, "timeAdded": NOW})),
+            _ => assert_eq!(word, "cordoned"),
+        }
+    }
+    json!({
+        "apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels},
+        "spec": {"taints": taints, "unschedulable": words.contains("cordoned")}, "status": {"conditions": conditions},
+    })
+    .to_string()
+}
+
+fn after(seconds: u64, plan: Plan) -> Outcomes {
+    let waited = plan
+        .waits
+        .into_iter()
+        .map(|what| (what, Duration::from_secs(seconds)));
+    Outcomes {
+        waited: waited.collect(),
+        ..Outcomes::default()
+    }
+}
+
+async fn second_plan(seconds: u64, controller: &Controller, key: &str, objects: &[String]) -> Plan {
+    let snapshot = cluster(objects).await.0.snapshot();
+    let settings = Settings::default();
+    let last = after(seconds, decide(controller, &snapshot, key, &settings));
+    decide_deferred(0, &last, controller, &snapshot, key, &settings)
+}
+
+fn written(plan: &Plan) -> &Value {
+    match plan.actions.first() {
+        Some(Action::Update { object, .. } | Action::UpdateStatus { object, .. }) => object,
+        _ => &Value::Null,
+    }
+}
+
+#[tokio::test]
+async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
+    const AHEAD: &str = "2027-01-01T00:00:00Z";
+    const BEHIND: &str = "2025-01-01T00:00:00Z";
+    // The status heartbeat; seconds since it changed, since any write to the Node, and since the Lease changed.
+    #[rustfmt::skip]
+    let cases = [
+        ("new", None, 5, 5, None, None),
+        ("new, with a Lease", None, 5, 5, Some(5), None),
+        ("never reported", None, 61, 61, None, Some("NodeStatusNeverUpdated")),
+        ("only renews its Lease", None, 900, 900, Some(5), None),
+        ("stopped renewing it", None, 900, 900, Some(61), Some("NodeStatusNeverUpdated")),
+        ("an old status", Some(NOW), 900, 900, Some(5), None),
+        ("an expired Lease", Some(NOW), 5, 5, Some(900), None),
+        ("the same with a slow clock", Some(BEHIND), 5, 5, Some(900), None),
+        ("both expired", Some(NOW), 51, 51, Some(51), Some("NodeStatusUnknown")),
+        ("no Lease", Some(NOW), 50, 50, None, None),
+        ("labelled after its death", Some(NOW), 51, 1, None, Some("NodeStatusUnknown")),
+        ("the same with a fast clock", Some(AHEAD), 51, 1, Some(51), Some("NodeStatusUnknown")),
+    ];
+    for (story, stamp, reported, changed, renewed, expected) in cases {
+        let conditions =
+            stamp.map(|at| json!([{"type": "Ready", "status": "True", "lastHeartbeatTime": at}]));
+        let lease = renewed.map(|_| "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: m, namespace: kube-node-lease}}");
+        let (store, executor) = cluster(lease.as_slice()).await;
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m"}, "status": {"conditions": conditions}});
+        let node_revision = executor.put(&node).await.unwrap();
+        let settings = &Settings::default();
+        let context = ReconcileContext {
+            last: &after(
+                reported,
+                decide(&health::CONTROLLER, &store.snapshot(), "m", settings),
+            ),
+            now: now(),
+            settings,
+            since: time::after(now(), -900),
+            seen: &|revision| {
+                let age: i64 = if revision == node_revision {
+                    changed
+                } else {
+                    renewed.unwrap_or(900)
+                };
+                time::after(now(), -age)
+            },
+        };
+        let plan =
+            (health::CONTROLLER.reconcile)(&store.snapshot().into(), &name("m"), &context).unwrap();
+        assert_eq!(
+            written(&plan)["status"]["conditions"][0]["reason"].as_str(),
+            expected,
+            "{story}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn taints_follow_the_conditions_and_the_zone() {
+    const UP: &str = "Ready=True";
+    const DOWN: &str = "Ready=False";
+    const KEEPS_PODS: &str = "not-ready:NoSchedule";
+    const EVICTS: &str = "not-ready:NoSchedule not-ready:NoExecute";
+    const UNREACHABLE: &str = "unreachable:NoSchedule unreachable:NoExecute";
+    // The node, the nodes whose names sort before it, and the seconds since its first reconcile.
+    #[rustfmt::skip]
+    let cases: [(&str, &[&str], u64, &str); _] = [
+        ("Ready=True NetworkUnavailable=True", &[], 0, "network-unavailable:NoSchedule"),
+        ("Ready=True MemoryPressure=True DiskPressure=Unknown", &[], 0, "memory-pressure:NoSchedule"),
+        ("Ready=True cordoned unreachable:NoExecute", &[], 0, "unschedulable:NoSchedule"),
+        ("cordoned", &[UP], 0, "unschedulable:NoSchedule"),
+        (DOWN, &[UP], 0, EVICTS),
+        ("Ready=Unknown", &[UP], 0, UNREACHABLE),
+        // A swap does not wait for the rate limit.
+        ("Ready=False unreachable:NoExecute", &[UP], 0, EVICTS),
+        ("Ready=Unknown not-ready:NoExecute", &[UP, DOWN, DOWN], 0, UNREACHABLE),
+        ("Ready=False not-ready:NoExecute", &[DOWN], 0, KEEPS_PODS),
+        (DOWN, &["Ready=True node.kubernetes.io/exclude-disruption="], 0, KEEPS_PODS),
+        ("Ready=False node.kubernetes.io/exclude-disruption=", &[UP], 0, EVICTS),
+        // Nodes without a condition count as unready, but are not in the queue.
+        (DOWN, &[UP, "", ""], 0, KEEPS_PODS),
+        (DOWN, &[UP, ""], 0, EVICTS),
+        // The taint of the node ahead is refused.
+        (DOWN, &[UP, DOWN], 9, KEEPS_PODS),
+        (DOWN, &[UP, DOWN], 10, EVICTS),
+        (DOWN, &[UP, UP, UP, DOWN, DOWN], 10, KEEPS_PODS),
+        (DOWN, &[UP, UP, UP, DOWN, DOWN], 20, EVICTS),
+        ("Ready=False topology.kubernetes.io/region=r", &[UP, DOWN], 0, EVICTS),
+        ("Ready=False failure-domain.beta.kubernetes.io/zone=z", &[UP, DOWN], 0, EVICTS),
+    ];
+    for (words, others, seconds, expected) in cases {
+        let mut nodes = vec![node("m", words)];
+        nodes.extend(
+            others
+                .iter()
+                .zip('a'..)
+                .map(|(words, name)| node(&name.to_string(), words)),
+        );
+        let plan = second_plan(seconds, &health::CONTROLLER, "m", &nodes).await;
+        let taints = written(&plan)["spec"]["taints"].as_array().unwrap().iter();
+        let taints =
+            Vec::from_iter(taints.map(|taint| format!("{}:{}", taint["key"], taint["effect"])))
+                .join(" ");
+        assert_eq!(
+            taints.replace("node.kubernetes.io/", "").replace('"', ""),
+            expected,
+            "{words} beside {others:?} after {seconds} s"
+        );
+    }
+}
+
+#[tokio::test]
+async fn beta_labels_follow_the_stable_ones() {
+    for (labels, expected) in [
+        ("", None),
+        ("beta.kubernetes.io/arch=amd64", None),
+        ("kubernetes.io/arch=arm64", Some("arm64")),
+        (
+            "kubernetes.io/arch=arm64 beta.kubernetes.io/arch=amd64",
+            Some("arm64"),
+        ),
+        (
+            "kubernetes.io/arch=arm64 beta.kubernetes.io/arch=arm64",
+            None,
+        ),
+    ] {
+        let plan = second_plan(0, &health::CONTROLLER, "m", &[node("m", labels)]).await;
+        assert_eq!(
+            written(&plan)["metadata"]["labels"]["beta.kubernetes.io/arch"].as_str(),
+            expected,
+            "{labels}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_pod_is_evicted_by_the_first_taint_that_it_no_longer_tolerates() {
+    const TERMINATING: &str = "deletionTimestamp: 2026-01-01T00:00:00Z";
+    // The pod's node, its metadata, its seconds for the taints `a` and `b`, and the seconds that have passed.
+    #[rustfmt::skip]
+    let cases: [(&str, &str, &[Option<i64>], u64, bool); _] = [
+        ("null", "", &[], 0, false),
+        ("deleted", "", &[], 0, false),
+        ("m", "", &[], 0, true),
+        ("m", "", &[None], 0, true),
+        ("m", "", &[None, None], 900, false),
+        ("m", "", &[None, Some(0)], 0, true),
+        ("m", "", &[Some(5), None], 4, false),
+        ("m", "", &[Some(5), None], 5, true),
+        ("m", "", &[Some(100), Some(5)], 5, true),
+        ("m", "", &[Some(i64::MAX), None], 900, false),
+        ("m", TERMINATING, &[], 0, true),
+        ("m", TERMINATING, &[Some(5), None], 4, false),
+    ];
+    for (on, metadata, tolerated, seconds, expected) in cases {
+        let toleration = |(seconds, key)| json!({"key": format!("node.kubernetes.io/{key}"), "operator": "Exists", "tolerationSeconds": seconds});
+        let tolerations = Value::from_iter(tolerated.iter().zip('a'..).map(toleration));
+        let pod = format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, generation: 3, {metadata}}}, spec: {{nodeName: {on}, tolerations: {tolerations}}}}}"
+        );
+        let objects = [pod, node("m", "a:NoExecute b:NoExecute c:NoSchedule")];
+        let plan = second_plan(seconds, &taint_eviction::CONTROLLER, "a/p", &objects).await;
+        let condition = &written(&plan)["status"]["conditions"][0];
+        let is_marked =
+            condition["reason"] == "DeletionByTaintManager" && condition["observedGeneration"] == 3;
+        let is_deleted = plan.to_string().contains("delete pod");
+        assert_eq!(
+            [is_marked, is_deleted],
+            [expected; 2],
+            "{} after {seconds} s",
+            objects[0]
+        );
+    }
+}
