@@ -75,6 +75,15 @@ pub(super) fn spend(
     if !is_ready(pod) && (policy == Some("AlwaysAllow") || healthy >= desired && desired > 0) {
         return Ok(());
     }
+    let mut conditions = status.conditions.iter().flatten();
+    if let Some(failure) =
+        conditions.find(|condition| condition.reason == "SyncFailed" && allowed <= 0)
+    {
+        return Err(refusal(format!(
+            "The disruption budget {name} does not allow evicting pods currently because it failed sync: {}",
+            failure.message
+        )));
+    }
     if status.observed_generation < budget.metadata.generation {
         return Err(refusal(format!(
             "The disruption budget {name} is still being processed by the server."

@@ -1,0 +1,90 @@
+//! Counts the pods that a PodDisruptionBudget expects, from the replicas of their controllers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use caravel_api::Meta;
+use caravel_store::Entry;
+use k8s_openapi::api::policy::v1::PodDisruptionBudgetSpec;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde_json::Value;
+
+use crate::cluster::Cluster;
+use crate::query::ownership;
+use crate::workload::scaling::resolve;
+
+/// How many pods there should be, and how many of them must be healthy.
+pub fn expected(
+    cluster: &Cluster,
+    spec: &PodDisruptionBudgetSpec,
+    pods: &[&Arc<Entry>],
+) -> Result<(i32, i32), String> {
+    match (&spec.min_available, &spec.max_unavailable) {
+        (Some(IntOrString::Int(least)), _) => Ok((pods.len() as i32, *least)),
+        (None, None) => Ok((0, 0)),
+        (Some(least), _) => scale(cluster, pods).map(|all| (all, resolve(Some(least), all, true))),
+        (_, most) => {
+            scale(cluster, pods).map(|all| (all, (all - resolve(most.as_ref(), all, true)).max(0)))
+        }
+    }
+}
+
+/// Whether the budget is relative to the replicas of the pods' controllers.
+pub fn needs_controllers(spec: &PodDisruptionBudgetSpec) -> bool {
+    spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
+}
+
+/// The replicas that the pods' controllers want. A Deployment speaks for its ReplicaSets.
+fn scale(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Result<i32, String> {
+    let mut owners = BTreeMap::new();
+    for pod in pods.iter().filter(|pod| pod.meta.controller().is_some()) {
+        let owner = controller(cluster, &pod.meta)
+            .ok_or_else(|| format!("found no controllers for pod {:?}", pod.meta.name))?;
+        let is_controlled_by =
+            |meta: &Meta, kind: &str| meta.controller().is_some_and(|owner| owner.kind == kind);
+        let has_deployment = is_controlled_by(&pod.meta, "ReplicaSet")
+            && is_controlled_by(&owner.meta, "Deployment");
+        let owner = controller(cluster, &owner.meta)
+            .filter(|_| has_deployment)
+            .unwrap_or(owner);
+        owners.insert(owner.key.clone(), owner);
+    }
+    owners.values().try_fold(0, |sum: i32, owner| {
+        Ok(sum.saturating_add(replicas(cluster, owner)?))
+    })
+}
+
+/// The controller, if it is of the group and kind that the reference names.
+fn controller(cluster: &Cluster, dependent: &Meta) -> Option<Arc<Entry>> {
+    let reference = dependent.controller()?;
+    let owner = ownership::controller(cluster, dependent)?;
+    let group = match reference.api_version.split_once('/') {
+        Some(("extensions", _)) => "apps",
+        Some((group, _)) => group,
+        None => "",
+    };
+    let catalog = cluster.catalog();
+    let resource_type = catalog.by_key(&owner.key)?;
+    (*resource_type.group == *group && *resource_type.kind == *reference.kind).then_some(owner)
+}
+
+fn replicas(cluster: &Cluster, owner: &Entry) -> Result<i32, String> {
+    let unreadable = || format!("cannot read the replicas of {}", owner.meta.name);
+    let catalog = cluster.catalog();
+    let resource_type = catalog.by_key(&owner.key).ok_or_else(unreadable)?;
+    if resource_type.subresource("scale").is_none() {
+        let resource = format!("{}.{}", resource_type.plural, resource_type.group);
+        let resource = resource.trim_end_matches('.');
+        return Err(format!(
+            "{resource} does not implement the scale subresource"
+        ));
+    }
+    let value: Value = serde_json::from_slice(&owner.json).map_err(|_| unreadable())?;
+    let wanted = match caravel_registry::replicas(resource_type) {
+        Some(custom) => custom.wanted(&value).ok().flatten(),
+        None => value["spec"]["replicas"].as_i64(),
+    };
+    wanted
+        .and_then(|wanted| wanted.try_into().ok())
+        .ok_or_else(unreadable)
+}
