@@ -30,8 +30,10 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const FINALIZER: &str = "kubernetes";
-/// Objects deleted by one plan.
+/// Objects of each kind that one plan deletes.
 const BATCH: usize = 500;
+/// Upstream's pause before it begins. `kubectl delete -f` relies on it for a manifest that starts with its Namespace.
+const PAUSE_SECONDS: i64 = 5;
 
 static TERMINATING: Index<Namespace> =
     Index::of_meta(|meta| meta.deletion.map(|_| String::new()).into_iter().collect());
@@ -68,8 +70,15 @@ fn reconcile(
         .spec
         .iter()
         .flat_map(|spec| spec.finalizers.iter().flatten());
-    if namespace.metadata.deletion_timestamp.is_none() || !finalizers.clone().any(holds) {
-        return Ok(Plan::nothing());
+    let mut plan = Plan::nothing();
+    let deleted = namespace.metadata.deletion_timestamp.as_ref();
+    let Some(deleted) = deleted.filter(|_| finalizers.clone().any(holds)) else {
+        return Ok(plan);
+    };
+    // The time is rounded down. One from a clock that was far ahead delays nothing.
+    if (context.now.as_second() - deleted.0.as_second()).abs() <= PAUSE_SECONDS {
+        plan.again(time::after(deleted.0, PAUSE_SECONDS + 1));
+        return Ok(plan);
     }
     let catalog = cluster.catalog();
     let mut content: Vec<(&ResourceTypeRef, Vec<&Arc<Entry>>)> = Vec::new();
@@ -91,17 +100,28 @@ fn reconcile(
     let failure = context
         .last
         .refusal(Verb::EmptyExtensions)
-        .filter(|_| extensions.is_some());
-    let mut plan = Plan::nothing();
+        .filter(|_| extensions.is_some())
+        .or(context
+            .last
+            .refusal(Verb::Delete)
+            .filter(|_| !content.is_empty()));
     let conditions = conditions(&namespace, &content, failure, context);
     let known = namespace
         .status
         .as_ref()
         .and_then(|status| status.conditions.as_ref());
-    if (!content.is_empty() || failure.is_some()) && known != Some(&conditions) {
+    let is_held = !finalizers.clone().all(holds)
+        || namespace
+            .metadata
+            .finalizers
+            .iter()
+            .flatten()
+            .next()
+            .is_some();
+    if (!content.is_empty() || failure.is_some() || is_held) && known != Some(&conditions) {
         let mut object = (*namespace).clone();
         object.status.get_or_insert_default().conditions = Some(conditions);
-        plan.push(Action::update_status(&object));
+        plan.isolate([Action::update_status(&object)]);
     }
     if content.is_empty() {
         plan.actions.extend(extensions);
@@ -116,15 +136,10 @@ fn reconcile(
     {
         content.retain(|(resource_type, _)| is_pod(resource_type));
     }
-    let doomed = content.iter().flat_map(|(resource_type, entries)| {
-        entries.iter().map(move |entry| (*resource_type, *entry))
-    });
-    plan.actions.extend(
-        doomed
-            .filter(|(_, entry)| !entry.meta.is_terminating())
-            .take(BATCH)
-            .map(|(resource_type, entry)| delete(resource_type, entry)),
-    );
+    plan.isolate_each(content.iter().flat_map(|(resource_type, entries)| {
+        let living = entries.iter().filter(|entry| !entry.meta.is_terminating());
+        living.take(BATCH).map(|entry| delete(resource_type, entry))
+    }));
     // Already now, since a finalizer here may wait for an object there.
     plan.actions.extend(extensions);
     Ok(plan)
@@ -251,6 +266,8 @@ fn conditions(
             .iter()
             .flat_map(|status| status.conditions.iter().flatten())
     };
+    let is_foreign = |old: &&NamespaceCondition| told.iter().all(|own| own.0 != old.type_);
+    let foreign = Vec::from_iter(old().filter(is_foreign).cloned());
     told.into_iter()
         .map(|(kind, holds, reason, message)| {
             let status = if holds { "True" } else { "False" };
@@ -265,12 +282,15 @@ fn conditions(
                 last_transition_time: Some(since.unwrap_or_else(|| time::time(context.now))),
             }
         })
+        .chain(foreign)
         .collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::plan;
+    use super::*;
+    use crate::testing::{cluster, decide, decide_deferred, plan};
+    use crate::{Attempt, Outcomes, Settings};
 
     const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: n, deletionTimestamp: 2026-01-01T00:00:00Z}, spec: {finalizers: [kubernetes]}, status: {phase: Terminating}}";
     const MAP: &str =
@@ -282,9 +302,43 @@ mod tests {
     const EXTENSION: &str = "{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.e.io, uid: e}, spec: {group: e.io, version: v1, groupPriorityMinimum: 1, versionPriority: 1, service: {name: e, namespace: e}}}";
 
     #[tokio::test]
+    async fn a_refused_deletion_is_reported_beside_foreign_conditions() {
+        let namespace = NAMESPACE.replace(
+            "phase: Terminating",
+            "conditions: [{type: Foreign, status: 'True'}]",
+        );
+        let snapshot = cluster(&[&namespace, MAP]).await.0.snapshot();
+        let settings = &Settings::default();
+        let deletion = Attempt::of(&decide(&CONTROLLER, &snapshot, "a", settings).actions[1]);
+        let last = Outcomes {
+            refused: vec![(deletion, ApiError::bad_request("protected"))],
+            ..Outcomes::default()
+        };
+        let plan = decide_deferred(0, &last, &CONTROLLER, &snapshot, "a", settings);
+        let Action::UpdateStatus { object, .. } = &plan.actions[0] else {
+            panic!("{plan}")
+        };
+        let conditions = &object["status"]["conditions"];
+        assert_eq!(conditions[2]["reason"], "ContentDeletionFailed");
+        assert_eq!(conditions[5]["type"], "Foreign");
+    }
+
+    #[tokio::test]
     async fn a_namespace_is_emptied_before_it_goes() {
         let alive = NAMESPACE.replace(", deletionTimestamp: 2026-01-01T00:00:00Z", "");
+        let recent = NAMESPACE.replace("00:00:00Z", "00:00:55Z");
+        let future = NAMESPACE.replace("2026", "2027");
+        let held = NAMESPACE.replace("[kubernetes]", "[kubernetes, example.com/other]");
         for (objects, expected) in [
+            (
+                vec![recent.as_str(), MAP],
+                "again at 2026-01-01T00:01:01Z\n",
+            ),
+            (vec![future.as_str()], "finalize namespace a\n"),
+            (
+                vec![held.as_str()],
+                "status namespace a\nfinalize namespace a\n",
+            ),
             (vec![NAMESPACE, ELSEWHERE], "finalize namespace a\n"),
             (
                 vec![NAMESPACE, MAP, POD],
