@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use caravel_api::ObjectName;
+use caravel_api::storage::annotation;
 use caravel_net::balancer::families;
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{
@@ -35,6 +36,8 @@ const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const MOST: usize = 1000;
+/// Among a plan's waits from when the Service is first seen until its Endpoints are deleted.
+const SERVICE_DELETION: &str = "service deletion";
 
 /// Endpoints that somebody created before their Service may stay until one has come and gone.
 fn if_managed(changed: &Changed<'_>) -> Vec<ObjectName> {
@@ -44,30 +47,28 @@ fn if_managed(changed: &Changed<'_>) -> Vec<ObjectName> {
         let service = changed.cluster.get::<Service>(&name).ok().flatten();
         service.is_some_and(|service| backends::selector(&service).is_some())
     };
-    let is_managed = manager.is_some_and(|by| by == MANAGER) || has_selector();
+    let is_managed = changed.deleted || manager.is_some_and(|by| by == MANAGER) || has_selector();
     Vec::from_iter(is_managed.then_some(name))
 }
 
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
-    _: &ReconcileContext<'_>,
+    context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let old = cluster.get::<Endpoints>(key)?;
-    let Some(service) = cluster.get::<Service>(key)? else {
-        // With their Service go all but those that older clients elect leaders by.
-        let left = old.filter(|old| {
-            !old.metadata
-                .annotations
-                .as_ref()
-                .is_some_and(|annotations| annotations.contains_key(LEADER))
-        });
-        return Ok(Plan::of(
-            left.iter().map(|old| Action::delete(&**old)).collect(),
-        ));
+    let service = cluster.get::<Service>(key)?;
+    let mut plan = Plan::nothing();
+    let Some(service) = service else {
+        if let Some(old) = old.filter(|old| is_left_over(old, context)) {
+            plan.push(Action::delete(&*old));
+            plan.waits.insert(SERVICE_DELETION.to_owned());
+        }
+        return Ok(plan);
     };
+    plan.waits.insert(SERVICE_DELETION.to_owned());
     let Some(selector) = backends::selector(&service) else {
-        return Ok(Plan::nothing());
+        return Ok(plan);
     };
     let mut found = backends::find(cluster, &service, &selector, families(&service)[0]);
     let mut ports = service.spec.iter().flat_map(|spec| &spec.ports).flatten();
@@ -96,11 +97,20 @@ fn reconcile(
         .annotations
         .filter(|annotations| !annotations.is_empty());
     new.subsets = Some(subsets).filter(|subsets| !subsets.is_empty());
-    Ok(match old {
-        None => Plan::of(vec![Action::create(&new)]),
-        Some(old) if *old != new => Plan::of(vec![Action::update(&new)]),
-        Some(_) => Plan::nothing(),
-    })
+    match old {
+        None => plan.push(Action::create(&new)),
+        Some(old) if *old != new => plan.push(Action::update(&new)),
+        Some(_) => {}
+    }
+    Ok(plan)
+}
+
+/// Whether Endpoints without a Service have lost theirs. A restore creates them first, and older clients use them to elect leaders.
+fn is_left_over(endpoints: &Endpoints, context: &ReconcileContext<'_>) -> bool {
+    let created = endpoints.metadata.creation_timestamp.as_ref();
+    let predates_leader = created.is_none_or(|created| created.0 < context.since);
+    (predates_leader || context.last.waited.contains_key(SERVICE_DELETION))
+        && annotation(&endpoints.metadata, LEADER).is_none()
 }
 
 /// Addresses by the ports they offer, ready ones apart; says whether some had to be left out.
@@ -148,5 +158,49 @@ fn endpoint_port(port: Port) -> EndpointPort {
         name: Some(port.name).filter(|name| !name.is_empty()),
         port: port.port,
         protocol: Some(port.protocol),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{NOW, cluster, decide, decide_deferred};
+    use crate::{Outcomes, Settings};
+
+    #[tokio::test]
+    async fn endpoints_are_deleted_only_after_their_service() {
+        let service = "{apiVersion: v1, kind: Service, metadata: {name: db, namespace: a}}";
+        for (story, created, annotation, had_service, is_deleted) in [
+            ("restored first", NOW, "a", false, false),
+            ("the Service was deleted", NOW, "a", true, true),
+            (
+                "under another leader",
+                "2020-01-01T00:00:00Z",
+                "a",
+                false,
+                true,
+            ),
+            ("a lock", NOW, LEADER, true, false),
+        ] {
+            let endpoints = format!(
+                "{{apiVersion: v1, kind: Endpoints, metadata: {{name: db, namespace: a, creationTimestamp: '{created}', annotations: {{{annotation}: x}}}}}}"
+            );
+            let settings = &Settings::default();
+            let before = cluster(had_service.then_some(service).as_slice())
+                .await
+                .0
+                .snapshot();
+            let mut last = Outcomes::default();
+            for what in decide(&CONTROLLER, &before, "a/db", settings).waits {
+                last.waited.entry(what).or_default();
+            }
+            let after = cluster(&[endpoints]).await.0.snapshot();
+            let plan = decide_deferred(0, &last, &CONTROLLER, &after, "a/db", settings);
+            assert_eq!(
+                plan.to_string().starts_with("delete"),
+                is_deleted,
+                "{story}"
+            );
+        }
     }
 }

@@ -7,7 +7,7 @@ use caravel_net::{Family, SERVICE_NAME_LABEL};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
 use crate::cluster::Cluster;
 use crate::engine::action::Action;
@@ -50,8 +50,7 @@ impl Proxies<'_> {
         ];
         let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned()));
         metadata.labels.get_or_insert_default().extend(labels);
-        metadata.owner_references =
-            Some(vec![controller("v1", "Service", owner.name(), owner.uid())]);
+        set_controller(metadata, "v1", "Service", owner.name(), owner.uid());
         slice.address_type = family.name().to_owned();
         let ports = service.spec.iter().flat_map(|spec| &spec.ports).flatten();
         let ports = ports.map(|port| EndpointPort {
@@ -87,13 +86,24 @@ impl Proxies<'_> {
     }
 }
 
-pub fn controller(api_version: &str, kind: &str, name: &str, uid: &str) -> OwnerReference {
-    OwnerReference {
-        api_version: api_version.to_owned(),
-        kind: kind.to_owned(),
-        name: name.to_owned(),
-        uid: uid.to_owned(),
-        controller: Some(true),
-        block_owner_deletion: None,
+/// Makes an object the controller, and keeps the other owners.
+pub fn set_controller(
+    metadata: &mut ObjectMeta,
+    api_version: &str,
+    kind: &str,
+    name: &str,
+    uid: &str,
+) {
+    let owners = metadata.owner_references.get_or_insert_default();
+    owners.retain(|owner| (owner.controller == Some(true)) == (owner.uid == uid));
+    if owners.iter().all(|owner| owner.uid != uid) {
+        owners.push(OwnerReference {
+            api_version: api_version.to_owned(),
+            kind: kind.to_owned(),
+            name: name.to_owned(),
+            uid: uid.to_owned(),
+            controller: Some(true),
+            block_owner_deletion: None,
+        });
     }
 }

@@ -87,7 +87,9 @@ fn reconcile(
             endpoint.hints = distribution.and_then(|it| hints(&endpoint, it));
             wanted.entry(ports).or_default().push(endpoint);
         }
-        let own = existing.extract_if(.., |slice| slice.address_type == family.name());
+        let own = existing.extract_if(.., |slice| {
+            slice.address_type == family.name() && belongs_to(slice, &service)
+        });
         actions.extend(arrange(
             &service,
             family,
@@ -98,6 +100,13 @@ fn reconcile(
     }
     actions.extend(existing.iter().map(|slice| Action::delete(&**slice)));
     Ok(Plan::of(actions))
+}
+
+/// A slice that was orphaned or restored is replaced: nothing would delete it with the Service. A terminating Service may be orphaning its own.
+fn belongs_to(slice: &EndpointSlice, service: &Service) -> bool {
+    let mut owners = slice.metadata.owner_references.iter().flatten();
+    service.metadata.deletion_timestamp.is_some()
+        || owners.any(|owner| owner.uid == service.metadata.uid())
 }
 
 /// For proxies that follow hints; the nodes' own rules read `trafficDistribution`.
@@ -346,7 +355,7 @@ status: {{phase: Running, podIP: {ip}, conditions: [{{type: Ready, status: '{rea
             format!("
 apiVersion: discovery.k8s.io/v1
 kind: EndpointSlice
-metadata: {{name: {name}, namespace: a, uid: {name}, labels: {{kubernetes.io/service-name: web, endpointslice.kubernetes.io/managed-by: endpointslice-controller.k8s.io, service.kubernetes.io/headless: ''}}}}
+metadata: {{name: {name}, namespace: a, uid: {name}, ownerReferences: [{{apiVersion: v1, kind: Service, name: web, uid: s1}}], labels: {{kubernetes.io/service-name: web, endpointslice.kubernetes.io/managed-by: endpointslice-controller.k8s.io, service.kubernetes.io/headless: ''}}}}
 addressType: IPv4
 ports: {ports}
 endpoints: {endpoints}
@@ -360,6 +369,15 @@ endpoints: {endpoints}
                 "as it should be",
                 vec![SERVICE.to_owned(), first.clone(), slice("x", http, one)],
                 "",
+            ),
+            (
+                "a slice of an earlier Service",
+                vec![
+                    SERVICE.replace("uid: s1", "uid: s2"),
+                    first.clone(),
+                    slice("x", http, one),
+                ],
+                "create endpointslice a/web-*\ndelete endpointslice a/x\n",
             ),
             (
                 "one more pod",
@@ -442,8 +460,10 @@ endpoints: {endpoints}
                 seen: &|_| now(),
             };
             assert_eq!(
-                (controller.reconcile)(&store.snapshot().into(), &name("a/web"), &context).unwrap(),
-                crate::Plan::nothing()
+                (controller.reconcile)(&store.snapshot().into(), &name("a/web"), &context)
+                    .unwrap()
+                    .to_string(),
+                ""
             );
         }
     }

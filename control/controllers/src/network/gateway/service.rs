@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use caravel_api::storage::annotation;
 use caravel_api::{ObjectName, Selector, names};
 use caravel_net::{balancer, node};
 use caravel_store::Undecodable;
@@ -19,7 +20,7 @@ use crate::engine::action::Action;
 use crate::engine::controller::ReconcileContext;
 use crate::engine::outcomes::Verb;
 use crate::network::ingress;
-use crate::network::proxy_endpoints::{MAX_NODES, Proxies, controller};
+use crate::network::proxy_endpoints::{MAX_NODES, Proxies, set_controller};
 use crate::query::summary::{Summaries, Summary};
 
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
@@ -64,11 +65,13 @@ fn owner<'a>(metadata: &'a ObjectMeta, gateway: &str) -> Option<&'a str> {
     let owner = owners.find(|it| it.controller == Some(true))?;
     let is_own =
         owner.kind == "Gateway" && owner.api_version.starts_with(GROUP) && owner.name == gateway;
-    let has_mark = metadata
-        .annotations
-        .iter()
-        .any(|all| all.contains_key(MANAGED));
-    (is_own && has_mark).then_some(&owner.uid)
+    (is_own && annotation(metadata, MANAGED).is_some()).then_some(&owner.uid)
+}
+
+/// A Gateway's Service that has lost its owner, as in a restore from a backup.
+fn is_orphan(metadata: &ObjectMeta) -> bool {
+    let mut owners = metadata.owner_references.iter().flatten();
+    annotation(metadata, MANAGED).is_some() && owners.all(|owner| owner.controller != Some(true))
 }
 
 /// Deletes the Service of a Gateway that is not served. Its EndpointSlices follow it.
@@ -96,8 +99,10 @@ impl<'a> Frontend<'a> {
     ) -> Result<Self, Undecodable> {
         let name = name(&gateway.name());
         let stored = cluster.get::<Service>(&name)?;
-        let is_own =
-            |it: &Arc<Service>| owner(&it.metadata, &gateway.meta.name) == Some(&gateway.meta.uid);
+        let is_own = |it: &Arc<Service>| {
+            owner(&it.metadata, &gateway.meta.name) == Some(&gateway.meta.uid)
+                || (is_orphan(&it.metadata) && !gateway.meta.is_terminating())
+        };
         Ok(Self {
             is_taken: stored.as_ref().is_some_and(|it| !is_own(it)),
             service: stored.filter(is_own),
@@ -226,15 +231,13 @@ impl<'a> Frontend<'a> {
         }
         metadata.namespace = Some(self.name.namespace.clone());
         metadata.name = Some(self.name.name.clone());
-        let owner = || {
-            vec![controller(
-                &format!("{GROUP}/v1"),
-                "Gateway",
-                &meta.name,
-                &meta.uid,
-            )]
-        };
-        metadata.owner_references.get_or_insert_with(owner);
+        set_controller(
+            metadata,
+            &format!("{GROUP}/v1"),
+            "Gateway",
+            &meta.name,
+            &meta.uid,
+        );
         let spec = service.spec.get_or_insert_default();
         spec.type_ = Some("LoadBalancer".to_owned());
         spec.selector = None;

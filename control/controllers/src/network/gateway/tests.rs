@@ -392,3 +392,18 @@ async fn a_host_is_claimed_from_when_it_is_named_whatever_the_age_of_the_object(
     let first = super::claims::first(&world.store.snapshot().into(), "a.test");
     assert_eq!(first.unwrap().1, ["infra", "shop"]);
 }
+
+#[tokio::test]
+async fn a_restored_service_is_adopted_beside_its_other_owner() {
+    let mut world = World::new().await;
+    let id = "Service infra public-caravel";
+    let mut service = world.get(id);
+    service["metadata"]["ownerReferences"] =
+        json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "other", "uid": "other"}]);
+    world.put(id, service).await;
+    let owners = &world.get(id)["metadata"]["ownerReferences"];
+    assert_eq!(
+        [&owners[0]["kind"], &owners[1]["kind"]],
+        ["ConfigMap", "Gateway"]
+    );
+}
