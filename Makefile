@@ -19,7 +19,7 @@ override ARCH := $(subst x86_64,amd64,$(subst aarch64,arm64,$(or $(ARCH),$(HOST_
 FOREIGN := $(filter-out $(HOST_ARCH),$(ARCH))
 no_sabotage = ! grep -q CARAVEL_SABOTAGE $(1) || { echo "$(1) was built with the feature sabotage" >&2; exit 1; }
 
-NEED_ROOT := up down test test-release fresh conformance bench chaos soak vm images lab-ready
+NEED_ROOT := up down test test-release fresh conformance bench chaos soak twin vm images lab-ready
 .PHONY: help build check sim fuzz lint deps package release ui as-root $(NEED_ROOT)
 .NOTPARALLEL:
 
@@ -45,6 +45,7 @@ help:
 	@echo "make bench  speed beside a peer measured in the same run"
 	@echo "make chaos  every fault under load, at length; ARGS='--kills 1000' for more"
 	@echo "make soak   churn with kills and reboots for MINUTES=60; fails if anything leaks. YEARS=10 instead moves the daemons' clocks"
+	@echo "make twin   the same scenarios on Caravel and on Kubernetes, compared; ONLY='job-*', SEEDS=10 of each family from SEED=N, PROGRAM=FILE"
 	@echo "make vm     install, upgrade, systemd, NFS, quotas and AppArmor in a virtual machine; ONLY=nfs for one scenario, ARCH=arm64, PROGRAM=FILE; more in deploy/vm/run"
 	@echo "make build  the release program: $(CARAVEL)"
 	@echo "make package  a static program, its Debian package, RPM and air-gap archive (AIRGAP_IMAGES='a.tar b.tar'), in $(PACKAGE); ARCH=arm64 cross-builds"
@@ -93,9 +94,8 @@ fresh:
 test-release: images build
 	@$(MAKE) test PROGRAM=$(CARAVEL) PARTS='e2e acceptance'
 
-SEEDS ?= 500
 sim: deps
-	cargo run --profile sim --locked -p caravel-sim -- --seeds $(SEEDS) --twice 20 --jobs $(shell nproc)
+	cargo run --profile sim --locked -p caravel-sim -- --seeds $(or $(SEEDS),500) --twice 20 --jobs $(shell nproc)
 	CARAVEL_SEEDS=50 cargo test --locked -p caravel-server workloads_keep
 
 FUZZ_SECONDS ?= 10
@@ -155,6 +155,9 @@ ifdef YEARS
 else
 	@python3 -B tests/soak/soak.py $(MINUTES)
 endif
+
+twin: $(if $(PROGRAM),,build)
+	@set -f; CARAVEL=$(abspath $(or $(PROGRAM),$(CARAVEL))) tests/twin/run --seeds $(or $(SEEDS),10) --first-seed $$(tests/seed) $(ARGS) $(ONLY)
 
 ifeq ($(FOREIGN),)
 vm: images $(if $(PROGRAM),,build)

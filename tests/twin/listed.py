@@ -1,0 +1,81 @@
+"""The differences that docs/reference/differences.md explains. Run as a program, it checks that both have the same names."""
+
+import re
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from . import situations
+from .situations import Situation
+from .view import Difference
+
+MANUAL = Path(__file__).parents[2] / "docs/reference/differences.md"
+
+
+@dataclass(frozen=True)
+class Rule:
+    name: str
+    pattern: str  # For the whole of `Kind/name [state] field: caravel <> kubernetes`.
+    applies: Callable[[Situation, str], bool] = lambda _situation, _name: True
+    effects: str = ""  # For the start of each difference that follows from it.
+
+    def matches(self, difference: Difference, situation: Situation) -> bool:
+        return bool(re.fullmatch(self.pattern, str(difference))) and self.applies(situation, difference.object_name)
+
+
+# Fields on which nothing else depends: the scenario goes on.
+IGNORED = [
+    Rule("pod-ranges", r"Node/.* spec.podCIDRs?: .* <> -"),
+    Rule("topology-labels", r"Pod/.* on \S+ metadata.labels.topology.kubernetes.io/zone: .* <> -"),
+    Rule("suspended-start-time", r"Job/.* status.startTime: - <> \*", situations.is_suspended),
+    Rule("stored-timers", r"(Pod|HorizontalPodAutoscaler)/.*\.caravel.io/(TaintEvictionScheduled.\w+|scaling-history): .* <> -"),
+    Rule("progress-reason", r"Deployment/.*Progressing.reason: (NewReplicaSetCreated <> ReplicaSetUpdated|ReplicaSetUpdated <> NewReplicaSetCreated)"),
+    Rule("progress-reason", r"Deployment/.*Progressing.reason: (NewReplicaSetAvailable|ReplicaSetUpdated| <> ){3}", situations.is_between_recreations),
+    Rule("terminating-revision", r"ControllerRevision/.* exists: - <> yes|StatefulSet/.* status.(current|updated)\w+: .*", situations.has_terminating_set),
+    Rule("refused-ready-pod", r"Job/.* status.ready: 1 <> 0", situations.has_protected_pod),
+    Rule("autoscaler-generation", r"HorizontalPodAutoscaler/.* status\S*observedGeneration: current <> -"),
+    Rule("scaled-to-zero-condition", r"HorizontalPodAutoscaler/.* status.conditions.ScaledToZero.\w+: (False|NotScaledToZero|behind|\*) <> -"),
+    Rule("namespace-conditions", r"Namespace/.*(Content|Finalizers)Remaining.\w+: (True <> False|Some\w+Remain <> \w+)", situations.has_pods),
+    Rule("node-ttl", r"Node/.* metadata.annotations.node.alpha.kubernetes.io/ttl: - <> .*"),
+    Rule("trigger-time", r"Endpoint(s|Slice)/.* metadata.annotations.endpoints.kubernetes.io/last-change-trigger-time: - <> .*"),
+    Rule("quota-unknown-kind", r"ResourceQuota/.* status.used.count/widgets.twin.test: 0 <> -"),
+]
+
+DELETED = r"Pod/\S+ \[deleting.* exists: "
+# Other decisions, after which the clusters cannot be compared: the scenario ends.
+ACCEPTED = [
+    Rule("stuck-stateful-pod", DELETED + "yes <> -", situations.is_stuck_on_old_template, "Pod/.* exists|StatefulSet/.* status"),
+    Rule("claim-retention", r"PersistentVolumeClaim/.* metadata.ownerReferences: .*", situations.follows_policy_early),
+    Rule(
+        "demand-above-target", r"StatefulSet/.* spec.replicas: .*", situations.holds_size_above_target,
+        "Pod/.* exists|(StatefulSet|HorizontalPodAutoscaler)/.* status",
+    ),
+    Rule(
+        "foreground-chain", r".* metadata.ownerReferences: blockOwnerDeletion=True .* <> blockOwnerDeletion=False .*", situations.had_waiting_dependent,
+        r"\S+ \[deleting\S* (exists: yes <> -|metadata.finalizers: foregroundDeletion)",
+    ),
+    Rule("transient-pod", r"Pod/\S+ \[deleting,\w+,Pending\].* exists: .*", situations.is_scaled_during_rollout, ".* status.terminatingReplicas"),
+    Rule("shorter-toleration", DELETED + "yes <> -", situations.has_shorter_toleration, "Pod/.* exists: - <>"),
+    Rule("preemption-budget", DELETED + ".*", situations.budget_covers_part_of_a_node, "Pod/.*(exists|nominatedNodeName)|PodDisruptionBudget/.* status"),
+    Rule("terminating-victim", DELETED + "- <> yes", situations.has_terminating_neighbour, "Pod/.*(exists: yes <>|DisruptionTarget)"),
+]
+
+
+def is_ignored(difference: Difference, situation: Situation) -> bool:
+    return any(rule.matches(difference, situation) for rule in IGNORED)
+
+
+def explain(found: list[Difference], situation: Situation) -> str | None:
+    """The name of the rule that accounts for all of the differences."""
+    for rule in ACCEPTED:
+        others = [difference for difference in found if not rule.matches(difference, situation)]
+        if others != found and all(rule.effects and re.match(rule.effects, str(difference)) for difference in others):
+            return rule.name
+    return None
+
+
+if __name__ == "__main__":
+    documented = set(re.findall(r"^\| `([a-z-]+)` \|", MANUAL.read_text(), re.MULTILINE))
+    if unpaired := documented ^ {rule.name for rule in IGNORED + ACCEPTED}:
+        sys.exit(f"only one of {MANUAL} and {__file__} has: {', '.join(sorted(unpaired))}")

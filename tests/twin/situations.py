@@ -1,0 +1,131 @@
+"""Recognizes the situations in which Caravel differs from Kubernetes on purpose. Each function gets the name of the object that differs."""
+
+from dataclasses import dataclass
+from math import inf
+
+from .cluster import PROTECTED, Json
+from .view import View, image, is_deleting, is_ready
+
+
+@dataclass(frozen=True)
+class Situation:
+    before: View  # The reference before the step, when both sides were alike.
+    subject: View
+    reference: View
+
+    def spared(self, name: str) -> Json | None:
+        """The reference's pod, if only Caravel has deleted it."""
+        ours, theirs = self.subject.get("Pod", name), self.reference.get("Pod", name)
+        return theirs if ours and theirs and is_deleting(ours) and not is_deleting(theirs) else None
+
+
+def is_suspended(situation: Situation, name: str) -> bool:
+    job = situation.subject.get("Job", name)
+    return bool(job and job["spec"]["suspend"])
+
+
+def has_protected_pod(situation: Situation, name: str) -> bool:
+    pods = situation.subject.select("Pod/")
+    return is_suspended(situation, name) and any(PROTECTED in pod["metadata"]["labels"] and is_ready(pod) for pod in pods)
+
+
+def is_between_recreations(situation: Situation, name: str) -> bool:
+    deployment = situation.subject.get("Deployment", name)
+    return bool(deployment and deployment["spec"]["strategy"]["type"] == "Recreate" and deployment["status"].get("terminatingReplicas"))
+
+
+def has_terminating_set(situation: Situation, _name: str) -> bool:
+    return bool(situation.subject.select(r"StatefulSet/\S+ \[deleting"))
+
+
+def has_pods(situation: Situation, _name: str) -> bool:
+    return bool(situation.subject.select("Pod/"))
+
+
+def follows_policy_early(situation: Situation, name: str) -> bool:
+    """Caravel's claim has the owner that the policy asks for, while its pod is missing, or Kubernetes waits for that or an earlier one."""
+    claim, owner = situation.subject.get("PersistentVolumeClaim", name), situation.reference.get("StatefulSet", "web")
+    if not claim or not owner:
+        return False
+    policy, start = owner["spec"]["persistentVolumeClaimRetentionPolicy"], owner["spec"].get("ordinals", {}).get("start", 0)
+    ordinal, ordinals = int(name.rpartition("-")[2]), range(start, start + owner["spec"]["replicas"])
+    own_pod = situation.reference.get("Pod", f"web-{ordinal}")
+    has_pod = bool(own_pod and "ownerReferences" in own_pod["metadata"])
+    is_condemned = has_pod and ordinal not in ordinals
+    expected = ["Pod"] if is_condemned and policy["whenScaled"] == "Delete" else ["StatefulSet"] * (policy["whenDeleted"] == "Delete")
+    earlier = [situation.reference.get("Pod", f"web-{each}") for each in ordinals if is_condemned or each <= ordinal]
+    is_blocked = any(not pod or not is_ready(pod) or is_deleting(pod) or "ownerReferences" not in pod["metadata"] for pod in earlier)
+    is_waiting = not has_pod or (is_blocked and owner["spec"]["podManagementPolicy"] == "OrderedReady")
+    return is_waiting and [reference["kind"] for reference in claim["metadata"].get("ownerReferences", [])] == expected
+
+
+def is_stuck_on_old_template(situation: Situation, name: str) -> bool:
+    pod, owner = situation.spared(name), situation.reference.get("StatefulSet", "web")
+    if not pod or not owner or is_ready(pod) or owner["spec"]["updateStrategy"]["type"] != "RollingUpdate":
+        return False
+    spec = owner["spec"]
+    index = int(name.removeprefix("web-")) - spec.get("ordinals", {}).get("start", 0)
+    return image(pod) != image(spec["template"]) and index >= spec["updateStrategy"].get("rollingUpdate", {}).get("partition", 0)
+
+
+def tolerated_seconds(view: View, name: str) -> float:
+    pod = view.get("Pod", name)
+    node = pod and view.get("Node", pod["spec"].get("nodeName", ""))
+    if not pod or not node:
+        return inf
+    seconds = {toleration["key"]: toleration.get("tolerationSeconds", inf) for toleration in pod["spec"]["tolerations"]}
+    return float(min((seconds.get(taint["key"], 0) for taint in node["spec"].get("taints", []) if taint["effect"] == "NoExecute"), default=inf))
+
+
+def has_shorter_toleration(situation: Situation, name: str) -> bool:
+    return bool(situation.spared(name)) and tolerated_seconds(situation.reference, name) < tolerated_seconds(situation.before, name) < inf
+
+
+def amount(quantity: object) -> float:
+    text = str(quantity)
+    number = text.rstrip("mkKMGi")
+    return float(number) * {"m": 1e-3, "": 1, "k": 1e3, "M": 1e6, "G": 1e9, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30}[text.removeprefix(number)]
+
+
+def holds_size_above_target(situation: Situation, name: str) -> bool:
+    """Kubernetes has scaled in while a metric is above its target, and Caravel has not."""
+    before, ours, theirs = (view.get("StatefulSet", name) for view in (situation.before, situation.subject, situation.reference))
+    autoscaler = situation.subject.get("HorizontalPodAutoscaler", name)
+    if not (before and ours and theirs and autoscaler and theirs["spec"]["replicas"] < ours["spec"]["replicas"] <= before["spec"]["replicas"]):
+        return False
+    return any(
+        amount(status[source]["current"][key]) > amount(target)
+        for spec, status in zip(autoscaler["spec"]["metrics"], autoscaler["status"].get("currentMetrics") or [], strict=False)
+        for source in status.keys() - {"type"}
+        for key, target in spec[source]["target"].items()
+        if key != "type"
+    )
+
+
+def is_scaled_during_rollout(situation: Situation, _name: str) -> bool:
+    before, after = (view.get("Deployment", "web") for view in (situation.before, situation.reference))
+    return bool(before and after and before["spec"]["replicas"] != after["spec"]["replicas"] and len(situation.before.select("ReplicaSet/")) > 1)
+
+
+def had_waiting_dependent(situation: Situation, name: str) -> bool:
+    dependents = (it["metadata"] for it in situation.before.objects if "foregroundDeletion" in it["metadata"].get("finalizers", []))
+    return any(owner["name"] == name for meta in dependents for owner in meta.get("ownerReferences", []))
+
+
+def has_preemptor(view: View) -> bool:
+    return any("nominatedNodeName" in pod["status"] for pod in view.select("Pod/"))
+
+
+def budget_covers_part_of_a_node(situation: Situation, name: str) -> bool:
+    """The budget allows some, but not all, of its pods to go on the node of a victim that only one side chose."""
+    budget, victim = situation.before.get("PodDisruptionBudget", "web"), situation.before.get("Pod", name)
+    if not budget or not victim or not has_preemptor(situation.subject) or not has_preemptor(situation.reference):
+        return False
+    neighbours = [pod for pod in situation.before.select("Pod/") if pod["spec"].get("nodeName") == victim["spec"].get("nodeName")]
+    return bool(0 < budget["status"]["disruptionsAllowed"] < sum(pod["metadata"]["labels"]["app"] == "web" for pod in neighbours))
+
+
+def has_terminating_neighbour(situation: Situation, name: str) -> bool:
+    victim = situation.before.get("Pod", name)
+    nodes = {pod["spec"].get("nodeName") for pod in situation.before.select("Pod/") if is_deleting(pod)}
+    return bool(victim and victim["spec"].get("nodeName") in nodes and has_preemptor(situation.subject))
