@@ -38,6 +38,9 @@ pub struct Changes {
     /// Services and routes whose traffic has risen. The node has new samples of their series.
     #[prost(message, repeated, tag = "3")]
     pub objects: Vec<Object>,
+    /// The addresses of all pods to which the node's proxy has open requests. Repeated while there is any.
+    #[prost(string, repeated, tag = "4")]
+    pub busy: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -105,6 +108,7 @@ impl Changes {
     /// What is dropped here waits for the next scrape.
     pub fn truncate(&mut self) {
         self.in_use.truncate(MAX_ITEMS);
+        self.busy.truncate(MAX_ITEMS);
         self.pods.truncate(MAX_ITEMS);
         self.objects.truncate(MAX_ITEMS);
     }

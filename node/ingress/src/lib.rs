@@ -8,6 +8,7 @@ mod access_log;
 mod backend_tls;
 mod backlog;
 mod body;
+mod busy;
 mod certificates;
 mod changes;
 mod connection;
@@ -79,7 +80,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
     let source = source::follow(config.client.clone(), changes, current, certificates);
     tokio::select! {
         () = traffic::serve(&config.run_dir, read) => {}
-        () = spawn::source(reporter::serve(config.run_dir.clone(), server.loads())) => {}
+        () = spawn::source(reporter::serve(config.run_dir.clone(), server.loads(), server.open_requests())) => {}
         () = spawn::source(Box::pin(feed)) => {}
         () = spawn::source(Box::pin(egress)) => {}
         () = spawn::source(Box::pin(ingresses)) => {}

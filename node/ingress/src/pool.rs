@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::backend_tls::BackendTls;
 use crate::body::{self, Body, BoxError};
+use crate::busy::{OpenRequest, OpenRequests};
 use crate::shares::{Account, Backends, MAX_BUFFER, size_of_headers};
 use crate::socket::Socket;
 use crate::spawn;
@@ -66,6 +67,7 @@ type Http1 = (http1::SendRequest<Body>, Arc<Account>);
 
 #[derive(Default)]
 pub(crate) struct Pool {
+    pub requests: OpenRequests,
     idle: Mutex<HashMap<Key, Vec<(Http1, Instant)>>>,
     backends: Backends,
     shared: http2::Connections,
@@ -76,6 +78,7 @@ pub(crate) struct Pool {
 pub(crate) struct Lease {
     pub account: Arc<Account>,
     _stream: Option<Arc<http2::Stream>>,
+    _open: OpenRequest,
 }
 
 impl Pool {
@@ -95,6 +98,7 @@ impl Pool {
         let is_anonymous = request.extensions().get::<Anonymous>().is_some();
         for mut pod in self.candidates(pods, tls) {
             pod.is_anonymous = is_anonymous;
+            let open = self.requests.begin(pod.address.ip());
             let copy = repeatable(&request);
             let (sent, account, stream) = if request.version() == http::Version::HTTP_2 {
                 match self
@@ -139,6 +143,7 @@ impl Pool {
                         Lease {
                             account,
                             _stream: stream,
+                            _open: open,
                         },
                     ));
                 }
@@ -158,12 +163,19 @@ impl Pool {
         namespace: &str,
         pods: &[SocketAddr],
         tls: Option<&BackendTls>,
-    ) -> Result<(Box<dyn Io>, Arc<Account>), BoxError> {
+    ) -> Result<(Box<dyn Io>, Lease), BoxError> {
         let account = self.backends.admit(namespace)?;
         let mut failure: BoxError = "no endpoints".into();
         for pod in self.candidates(pods, tls) {
             match connect(pod, None, &account).await {
-                Ok(stream) => return Ok((stream, account)),
+                Ok(stream) => {
+                    let lease = Lease {
+                        account,
+                        _stream: None,
+                        _open: self.requests.begin(pod.address.ip()),
+                    };
+                    return Ok((stream, lease));
+                }
                 Err(error) => failure = error,
             }
         }

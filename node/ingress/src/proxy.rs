@@ -190,6 +190,7 @@ pub(crate) async fn pass(
         return refusal(Cut::TooLarge);
     }
     if upstream.addresses.is_empty() && !upstream.can_sleep && upstream.external.is_none() {
+        destination.counter.refused();
         return page(StatusCode::SERVICE_UNAVAILABLE, "no endpoints available\n");
     }
     let is_forwarded = head.extensions.get::<headers::Forwarded>().is_some();
@@ -273,7 +274,7 @@ pub(crate) async fn pass(
         };
         tunnel(
             connection.clone(),
-            (lease.account, charge),
+            (lease.account.clone(), (lease, charge)),
             upgrade,
             hyper::upgrade::on(&mut response),
         );

@@ -1,8 +1,9 @@
-//! Tells the node's daemon at once when requests wait for a sleeping Service, or traffic rises sharply (ADR 62).
+//! Tells the node's daemon at once when requests wait for a sleeping Service, traffic rises sharply, or a pod becomes busy (ADR 62).
 //!
 //! Only Services with recent requests are sampled, so an idle proxy samples nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -15,6 +16,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
+use crate::busy::OpenRequests;
 use crate::load::{Load, Loads};
 
 /// The least rises that are reported: of the requests in one tick, and of those in flight.
@@ -49,6 +51,9 @@ impl Sampled {
 struct Reporter {
     sampled: Vec<Sampled>,
     risen: BTreeSet<ObjectName>,
+    requests: OpenRequests,
+    /// The busy pods of the last report. One that becomes idle can wait for the next.
+    reported_busy: BTreeSet<IpAddr>,
     has_news: bool,
 }
 
@@ -83,6 +88,8 @@ impl Reporter {
             it.was_in_use = is_in_use;
         }
         self.sampled.retain(Sampled::stays);
+        let busy = self.requests.busy_pods();
+        self.has_news |= busy.iter().any(|pod| !self.reported_busy.contains(pod));
     }
 
     fn report(&self) -> traffic::Load {
@@ -101,23 +108,30 @@ impl Reporter {
         traffic::Load {
             in_use: Vec::from_iter(ranked.into_iter().take(MAX_ITEMS).map(|(_, it)| it)),
             risen: Vec::from_iter(self.risen.iter().cloned()),
+            busy: self.requests.busy_pods(),
         }
     }
 
     async fn send(&mut self, mut stream: UnixStream) {
-        let json = serde_json::to_vec(&self.report()).unwrap_or_default();
+        let report = self.report();
+        let json = serde_json::to_vec(&report).unwrap_or_default();
         if let Ok(Ok(())) = timeout(TICK, stream.write_all(&json)).await {
             (self.risen, self.has_news) = (BTreeSet::new(), false);
+            self.reported_busy = BTreeSet::from_iter(report.busy);
         }
     }
 }
 
 /// Never returns. A successor takes the socket's path over.
-pub(crate) async fn serve(run_dir: PathBuf, loads: Arc<Loads>) {
+pub(crate) async fn serve(run_dir: PathBuf, loads: Arc<Loads>, requests: OpenRequests) {
     let listener = crate::traffic::bind(&run_dir.join(LOAD_SOCKET)).await;
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut reporter, mut daemon, mut due) = (Reporter::default(), None, Instant::now());
+    let mut reporter = Reporter {
+        requests,
+        ..Reporter::default()
+    };
+    let (mut daemon, mut due) = (None, Instant::now());
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
@@ -161,5 +175,28 @@ mod tests {
         drop(loads.open(&sleeper));
         reporter.adopt(&loads);
         assert_eq!(reporter.report().in_use.len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_is_news_once_when_its_requests_last() {
+        let mut reporter = Reporter::default();
+        let pod = IpAddr::from([192, 0, 2, 1]);
+        let [first, second] = [pod; 2].map(|pod| reporter.requests.begin(pod));
+        reporter.tick();
+        assert!(!reporter.has_news);
+        sleep(TICK * 2).await;
+        drop(first);
+        reporter.tick();
+        assert!(reporter.has_news);
+        let (stream, _daemon) = UnixStream::pair().unwrap();
+        stream.writable().await.unwrap();
+        reporter.send(stream).await;
+        reporter.tick();
+        assert_eq!(
+            (reporter.has_news, reporter.report().busy),
+            (false, vec![pod])
+        );
+        drop(second);
+        assert!(reporter.report().busy.is_empty());
     }
 }

@@ -95,6 +95,10 @@ impl ResolvesServerCert for Resolver {
 }
 
 impl Server {
+    pub fn open_requests(&self) -> crate::busy::OpenRequests {
+        self.shared.pool.requests.clone()
+    }
+
     pub fn loads(&self) -> Arc<crate::load::Loads> {
         self.shared.held.loads.clone()
     }

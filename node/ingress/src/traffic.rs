@@ -14,9 +14,12 @@ use tokio::net::UnixListener;
 use tokio::time::Instant;
 
 const WITHIN: Duration = Duration::from_secs(2);
+/// How long a request for a Service without ready pods counts as in flight.
+const REFUSED_IN_FLIGHT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct Counter {
+    received: AtomicU64,
     requests: [AtomicU64; 5],
     micros: AtomicU64,
     in_flight: Mutex<Integral>,
@@ -78,7 +81,13 @@ impl Counter {
         InFlight(self.clone())
     }
 
+    /// Overload can make every pod unready. The requests that are then refused at once must not look like an idle Service.
+    pub fn refused(&self) {
+        self.in_flight.lock().total += REFUSED_IN_FLIGHT;
+    }
+
     pub fn arrival(&self, at: Instant) -> Arrival<'_> {
+        self.received.fetch_add(1, Relaxed);
         Arrival {
             counter: self,
             at,
@@ -92,6 +101,7 @@ impl Counter {
             ingress: ingress.name.clone(),
             route: None,
             service: service.to_owned(),
+            received: self.received.load(Relaxed),
             requests: self.requests.each_ref().map(|it| it.load(Relaxed)),
             seconds: self.micros.load(Relaxed) as f64 / 1e6,
             in_flight_seconds: self.in_flight.lock().advance().total.as_secs_f64(),

@@ -1,5 +1,6 @@
 //! What a node's proxy tells the node's daemon, through files in the directory that both run in.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use caravel_api::ObjectName;
@@ -24,6 +25,8 @@ pub struct Traffic {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub route: Option<Route>,
     pub service: String,
+    /// Including those without a response so far. A proxy of release 0.4 sends none.
+    pub received: u64,
     /// By the first digit of the status, from 1xx to 5xx.
     pub requests: [u64; 5],
     /// Until the head of each response, summed.
@@ -46,4 +49,6 @@ pub struct Load {
     pub in_use: Vec<(ObjectName, bool)>,
     /// The Services whose traffic has risen sharply since the last report.
     pub risen: Vec<ObjectName>,
+    /// The pods that have open requests.
+    pub busy: Vec<IpAddr>,
 }

@@ -117,3 +117,9 @@ fn discovery_is_bounded_and_shared() {
         assert!(catalogue.external("a0", "a990").is_some());
     }
 }
+
+#[test]
+fn a_counter_of_seconds_has_two_external_names() {
+    let catalogue = by_default(&[family("a", "x_seconds_total", "namespace")]);
+    assert_eq!(Vec::from_iter(catalogue.all_external()), ["x", "x_seconds"]);
+}

@@ -282,3 +282,46 @@ fn services_times_series_are_bounded() {
     assert_eq!(world.query("sum(x) by (service)", 0), "too large");
     assert_eq!(world.query("sum(x{service=\"s7\"})", 0), " 500");
 }
+
+#[test]
+fn requests_per_second_are_those_that_arrive() {
+    // Each second, one request of each class gets its response.
+    for (what, received, selector, expected) in [
+        ("a backend hangs", 20, "", "web 20"),
+        ("it lags", 7, "", "web 7"),
+        ("a proxy of release 0.4", 0, "", "web 5"),
+        ("one class", 20, "code=2xx", "web 1"),
+        ("all classes but one", 20, "code!=5xx", "web 4"),
+    ] {
+        let mut world = World::new();
+        let series = "caravel_ingress_requests_total";
+        let rule = world
+            .rules
+            .custom
+            .iter()
+            .find(|rule| rule.series.0.starts_with(series));
+        let selector = caravel_api::Selector::parse(selector).unwrap();
+        let query = rule
+            .unwrap()
+            .of_objects(series, "service", "a", &["web"], &selector)
+            .unwrap();
+        world.want("a", &query, 0).unwrap();
+        for second in (0..=90).step_by(15) {
+            let responses =
+                [1, 2, 3, 4, 5].map(|class| format!("{series}{{code=\"{class}xx\"}} {second}\n"));
+            let arrivals = format!(
+                "caravel_ingress_requests_received_total {}\n",
+                second * received
+            );
+            world.page(
+                0,
+                "a/proxy",
+                &["web"],
+                second * 1000,
+                &(responses.concat() + &arrivals),
+            );
+            world.round(second * 1000);
+        }
+        assert_eq!(world.query(&query, 90_000), expected, "{what}");
+    }
+}

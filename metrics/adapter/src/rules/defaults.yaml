@@ -11,7 +11,13 @@ rules:
       httproute: {group: gateway.networking.k8s.io, resource: httproute}
       grpcroute: {group: gateway.networking.k8s.io, resource: grpcroute}
   name: {as: requests-per-second}
-  metricsQuery: 'sum(irate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) > sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) + 5 or sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>)'
+  # Arrivals count while they exceed responses. They have no label `code`, so the counts drop them unless all five classes are selected.
+  metricsQuery: >-
+    (sum(irate(caravel_ingress_requests_received_total{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) > sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) + 5
+    or sum(rate(caravel_ingress_requests_received_total{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) > sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>))
+    + 0 * (count(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) > 4 * count(rate(caravel_ingress_requests_received_total{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>))
+    or sum(irate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) > sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) + 5
+    or sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>)
 - seriesQuery: 'caravel_ingress_in_flight_seconds_total{namespace!=""}'
   resources:
     overrides:
@@ -69,4 +75,8 @@ externalRules:
 - seriesQuery: '{namespace!="",__name__!~"^container_.*"}'
   resources: {overrides: {namespace: {resource: namespace}}}
   name: {matches: '^(.*)_total$'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>]))'
+- seriesQuery: '{namespace!="",__name__!~"^container_.*"}'
+  resources: {overrides: {namespace: {resource: namespace}}}
+  name: {matches: '^(.*)_seconds_total$'}
   metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>]))'

@@ -19,6 +19,7 @@ pub(super) const KEY: &str = "ingress ";
 const WITHIN: Duration = Duration::from_secs(2);
 const MAX_BYTES: u64 = 32 << 20;
 
+const RECEIVED: &str = "requests_received_total";
 const REQUESTS: &str = "requests_total";
 const SECONDS: &str = "request_seconds_total";
 const IN_FLIGHT: &str = "in_flight_seconds_total";
@@ -48,6 +49,7 @@ fn series<'a>(
     let with_code = move |code| [labels(), vec![("code", code)]].concat();
     let requests = CODES.into_iter().zip(it.requests);
     (requests.map(move |(code, count)| (REQUESTS, with_code(code), count as f64))).chain([
+        (RECEIVED, labels(), it.received as f64),
         (SECONDS, labels(), it.seconds),
         (IN_FLIGHT, labels(), it.in_flight_seconds),
     ])
@@ -115,6 +117,7 @@ impl Proxy {
                 REQUESTS,
                 "Requests that Ingresses and Gateways routed to a Service.",
             ),
+            (RECEIVED, "The same requests, counted when they arrive."),
             (SECONDS, "Time until the heads of their responses."),
             (IN_FLIGHT, "Requests in flight, integrated over time."),
         ];

@@ -53,6 +53,7 @@ impl Reports {
                 changes = std::mem::take(&mut pending.changes);
                 // A new leader gets these again.
                 pending.changes.in_use.clone_from(&changes.in_use);
+                pending.changes.busy.clone_from(&changes.busy);
                 pending.has_news = false;
             }
             false

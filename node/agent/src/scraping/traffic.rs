@@ -51,7 +51,10 @@ impl Rises {
                     name: service.name,
                     is_waiting,
                 });
-            reports.add(|changes| changes.in_use = in_use.collect());
+            reports.add(|changes| {
+                changes.in_use = in_use.collect();
+                changes.busy = load.busy.iter().map(ToString::to_string).collect();
+            });
             if !load.risen.is_empty() {
                 let mut services = self.services.lock();
                 let room = MAX_ITEMS.saturating_sub(services.len());

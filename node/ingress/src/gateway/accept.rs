@@ -126,7 +126,8 @@ impl Tunnel {
         let opened = pool
             .open(&self.namespace, &self.upstream.addresses, self.tls.as_ref())
             .await;
-        let (mut pod, account) = opened.ok()?;
+        let (mut pod, lease) = opened.ok()?;
+        let account = &lease.account;
         account.upgraded();
         let copy = async {
             pod.write_all(&std::mem::take(&mut self.hello)).await?;

@@ -60,6 +60,14 @@ async fn pod() -> SocketAddr {
 
 /// The namespaces `a` and `b` have a host of their name and a pod each.
 async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
+    start(clients, backends, h2c).await.0
+}
+
+async fn start(
+    clients: Clients,
+    backends: Backends,
+    h2c: bool,
+) -> (SocketAddr, Arc<State>, Arc<Shared>) {
     let (mut routes, mut upstreams) = (Routes::default(), Upstreams::default());
     for name in ["a", "b"] {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
@@ -81,12 +89,13 @@ async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
     }
     let annotations = json!({"ingress.caravel.io/trusted-proxies": format!("127.0.0.{TRUSTED}")});
     let class = json!({"metadata": {"name": "caravel", "annotations": annotations}, "spec": {"controller": "caravel.io/ingress"}});
-    let current = Current::new(Some(Arc::new(State {
+    let state = Arc::new(State {
         routes,
         gateways: crate::gateway::Gateways::default(),
         has_ingresses: true,
         settings: Settings::of(&from_value(class).unwrap()).0,
-    })));
+    });
+    let current = Current::new(Some(state.clone()));
     _ = rustls::crypto::ring::default_provider().install_default();
     let mut server = Server::new(current, Loaded::default()).unwrap();
     server.clients = clients;
@@ -94,9 +103,10 @@ async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
         pool: Arc::new(Pool::new(backends)),
         ..Shared::default()
     });
+    let shared = server.shared.clone();
     let (server, (listener, address)) = (Arc::new(server), listen().await);
     spawn::connection(async move { server.accept(&listener, HTTP, std::future::pending()).await });
-    address
+    (address, state, shared)
 }
 
 async fn connect(client: u8, proxy: SocketAddr) -> TcpStream {
@@ -200,4 +210,56 @@ async fn a_backend_that_hangs_refuses_only_requests_to_its_namespace() {
                 .is_err()
         );
     }
+}
+
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let poll = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), poll)
+        .await
+        .expect(what);
+}
+
+#[tokio::test]
+async fn a_pod_is_busy_until_its_response_ends() {
+    let (proxy, _, shared) = start(Clients::default(), Backends::default(), false).await;
+    let mut session = session(2, proxy, 1 << 16).await;
+    let response = get(&mut session, "http://a/silent").await.unwrap();
+    until("busy", || shared.pool.requests.busy_pods().len() == 1).await;
+    assert_eq!(response.status(), 200);
+    drop(response);
+    until("idle", || shared.pool.requests.busy_pods().is_empty()).await;
+}
+
+#[tokio::test]
+async fn refused_held_and_abandoned_requests_are_load() {
+    let (proxy, state, shared) = start(Clients::default(), Backends::default(), false).await;
+    let target = state.routes.route("a", "/").unwrap().1;
+    let traffic = || target.counter.read(&caravel_api::ObjectName::default(), "");
+    let mut session = session(2, proxy, 1 << 16).await;
+    *target.upstream.write() = Arc::default();
+    assert_eq!(get(&mut session, "http://a/").await.unwrap().status(), 503);
+    assert_eq!(
+        (traffic().received, traffic().in_flight_seconds as u32),
+        (1, 1)
+    );
+
+    let asleep = Upstream {
+        can_sleep: true,
+        ..Upstream::default()
+    };
+    asleep.load.publish(true, &[]);
+    *target.upstream.write() = Arc::new(asleep);
+    tokio::select! {
+        response = get(&mut session, "http://a/") => panic!("not held: {response:?}"),
+        () = until("counted while held", || traffic().received == 2) => {}
+    }
+    until("counted as abandoned", || {
+        traffic().requests == [0, 0, 0, 1, 1]
+    })
+    .await;
+    assert_eq!(shared.held.loads.started.lock().len(), 1);
 }

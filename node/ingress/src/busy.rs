@@ -1,0 +1,60 @@
+//! Tracks which pods have open requests, so that scaling in can spare them (ADR 62).
+
+use std::collections::hash_map::{Entry, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_scrape::changes::MAX_ITEMS;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// A shorter request ends within a pod's grace period, and would only cause reports.
+const BUSY_AFTER: Duration = Duration::from_secs(1);
+
+/// For each pod with open requests: since when it has had any, and their number.
+#[derive(Clone, Default)]
+pub(crate) struct OpenRequests(Arc<Mutex<HashMap<IpAddr, (Instant, usize)>>>);
+
+/// A request or a tunnel, which is open until this is dropped.
+pub(crate) struct OpenRequest {
+    all: OpenRequests,
+    pod: IpAddr,
+}
+
+impl OpenRequests {
+    pub fn begin(&self, pod: IpAddr) -> OpenRequest {
+        self.0
+            .lock()
+            .entry(pod)
+            .or_insert_with(|| (Instant::now(), 0))
+            .1 += 1;
+        OpenRequest {
+            all: self.clone(),
+            pod,
+        }
+    }
+
+    /// If there are too many to report, those that have been busy the longest.
+    pub fn busy_pods(&self) -> Vec<IpAddr> {
+        let now = Instant::now();
+        let mut pods = Vec::from_iter(self.0.lock().iter().map(|(pod, (since, _))| (*since, *pod)));
+        pods.retain(|(since, _)| *since + BUSY_AFTER <= now);
+        pods.sort_unstable();
+        pods.into_iter()
+            .take(MAX_ITEMS)
+            .map(|(_, pod)| pod)
+            .collect()
+    }
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut entry) = self.all.0.lock().entry(self.pod) {
+            entry.get_mut().1 -= 1;
+            if entry.get().1 == 0 {
+                entry.remove();
+            }
+        }
+    }
+}
