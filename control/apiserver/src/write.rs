@@ -5,6 +5,7 @@
 //! A refusal, or that nothing needs to be written, stands only if it was decided on a
 //! snapshot that is current: a replica that lags decides again on a fresh one. "May have committed" is 504 and never retried. Upstream: apiserver/pkg/registry/generic/registry/store.go.
 
+pub(crate) mod autoscaled;
 mod create;
 mod delete;
 pub(crate) mod internal;

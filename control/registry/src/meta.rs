@@ -13,6 +13,8 @@ use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::labels;
 use crate::validation::names;
 
+/// The annotation, with the value `true`, of a workload that its autoscaler has scaled to zero (ADR 62).
+pub const AUTOSCALED_TO_ZERO: &str = "caravel.io/autoscaled-to-zero";
 /// All annotations of an object together, keys and values.
 pub const ANNOTATIONS_MAX: usize = 256 * 1024;
 

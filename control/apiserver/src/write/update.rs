@@ -3,7 +3,7 @@
 
 use super::retry::Retry;
 use super::transaction::{Commit, Steps};
-use super::{Target, Writer, Written, place, zero_values};
+use super::{Target, Writer, Written, autoscaled, place, zero_values};
 use crate::admission::dynamic::Review;
 use crate::admission::{Operation, allocate, lists};
 use crate::conversion;
@@ -139,7 +139,10 @@ impl Writer<'_> {
             identify(&mut *new, &*old, &entry, target)?;
         }
         match part {
-            Part::Main => resource.prepare_update(&mut *new, &*old),
+            Part::Main => {
+                autoscaled::expire(resource_type, &mut *new);
+                resource.prepare_update(&mut *new, &*old);
+            }
             Part::Status => resource.prepare_status(&mut *new, &*old),
             Part::Ephemeral => {
                 if let Some((new, old)) = new.typed_mut().zip(old.typed()) {

@@ -10,7 +10,7 @@ use crate::endpoints::verbs::writer;
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::server::ApiServer;
-use crate::write::{Current, Edited, Part, Target};
+use crate::write::{Current, Edited, Part, Target, autoscaled};
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, table, time};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
@@ -41,7 +41,8 @@ pub(crate) async fn scale(
             })?;
         let json = conversion::read(api, &target.resource_type, entry.json.clone()).await?;
         let value: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
-        let scale = scale_of(&target.resource_type, &value).map_err(ApiError::internal)?;
+        let mut scale = scale_of(&target.resource_type, &value).map_err(ApiError::internal)?;
+        autoscaled::copy(&value, &mut scale);
         if scale["spec"]["replicas"].is_null() {
             let path = replicas_path(&target.resource_type);
             return Err(ApiError::internal(format!(
@@ -112,6 +113,7 @@ pub(crate) async fn scale(
             } else {
                 set_replicas(&target.resource_type, &mut value, number);
             }
+            autoscaled::copy(&wanted, &mut value);
             value["metadata"]["resourceVersion"] = wanted
                 .pointer("/metadata/resourceVersion")
                 .cloned()

@@ -1,0 +1,37 @@
+//! Keeps the annotation by which a workload says that its autoscaler, and not a person, scaled it to zero (ADR 62).
+//!
+//! An autoscaler may access only the `scale` subresource, so that passes the annotation on in both directions.
+
+use caravel_api::ResourceType;
+use caravel_api::storage::annotation;
+use caravel_registry::{AUTOSCALED_TO_ZERO, Object};
+use serde_json::Value;
+
+use crate::encoding::scale;
+
+/// Sets or removes the annotation of `to`, so that it agrees with `from`.
+pub(crate) fn copy(from: &Value, to: &mut Value) {
+    if from["metadata"]["annotations"][AUTOSCALED_TO_ZERO] == "true" {
+        to["metadata"]["annotations"][AUTOSCALED_TO_ZERO] = "true".into();
+    } else if let Some(Value::Object(annotations)) = to.pointer_mut("/metadata/annotations")
+        && annotations.remove(AUTOSCALED_TO_ZERO).is_some()
+        && annotations.is_empty()
+        && let Some(metadata) = to["metadata"].as_object_mut()
+    {
+        metadata.remove("annotations");
+    }
+}
+
+/// Removes the annotation from a workload that has replicas again, so that it cannot cover a person's later scale to zero.
+pub(super) fn expire(resource_type: &ResourceType, object: &mut dyn Object) {
+    if annotation(object.meta(), AUTOSCALED_TO_ZERO).is_some()
+        && resource_type.subresource("scale").is_some()
+        && scale::of(resource_type, &object.to_value())
+            .is_ok_and(|scale| scale["spec"]["replicas"] != 0)
+    {
+        object.meta_mut().annotations.take_if(|annotations| {
+            annotations.remove(AUTOSCALED_TO_ZERO);
+            annotations.is_empty()
+        });
+    }
+}
