@@ -5,6 +5,7 @@
 //! serves them. Upstream: `pkg/controller/podautoscaler`.
 
 pub mod api;
+mod busy;
 pub mod decide;
 mod graph_data;
 mod history;
@@ -25,6 +26,7 @@ mod timeline;
 mod fake;
 
 pub use api::Api;
+pub use busy::{Activity, BusyPods};
 pub use signals::{Signals, gateway_namespaces};
 pub use timeline::Timelines;
 

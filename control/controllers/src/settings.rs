@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::autoscaling::BusyPods;
 use crate::certificates::Issuer;
 use crate::identity::account_token::Signer;
 use crate::network::kubernetes::ApiService;
@@ -49,6 +50,8 @@ pub struct Settings {
     pub answered: Vec<(&'static str, &'static str)>,
     /// Where the length of queues is told.
     pub queues: QueueMetrics,
+    /// The pods that scaling in spares. It affects only which pods are deleted, so it wakes no controller.
+    pub busy_pods: Arc<BusyPods>,
 }
 
 /// What the built-in load balancer may give out.
@@ -90,6 +93,7 @@ impl Default for Settings {
             load_balancer: None,
             answered: Vec::new(),
             queues: QueueMetrics::default(),
+            busy_pods: Arc::default(),
         }
     }
 }

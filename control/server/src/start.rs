@@ -112,6 +112,7 @@ async fn serve(
                 .map(|version| (group.group(), *version)),
         );
     }
+    settings.busy_pods = gathering.signals().busy_pods.clone();
     settings.queues.register(&registry)?;
     // Nothing below fails: what runs ends in its own order.
     let mut running = Running::new(shutdown.child_token());

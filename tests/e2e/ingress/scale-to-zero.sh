@@ -82,6 +82,17 @@ asleep broken --namespace other
 is "$(kubectl get hpa web --output 'jsonpath={.status.conditions[?(@.type=="ScaledToZero")].status}')" True
 ok "idle sites are scaled to zero by the metrics of a Service and of an HTTPRoute"
 
+autoscaled() { "$@" --output 'jsonpath={.metadata.annotations.caravel\.io/autoscaled-to-zero}'; }
+is "$(autoscaled kubectl get deployment web)" true
+is "$(autoscaled kubectl patch deployment web --dry-run=server --patch '{"spec": {"replicas": 1}}')" ''
+kubectl delete hpa web paused > /dev/null
+{
+  site default web 0 "$service"
+  site default paused 0 "$service"
+} | kubectl apply --server-side -f - > /dev/null
+kubectl wait hpa web --for=condition=ScaledToZero --timeout=60s > /dev/null
+ok "a new autoscaler takes a sleeping site over"
+
 is "$(get -H 'Host: paused' "http://$node/")" 'no endpoints available'
 gateway=$(kubectl get service main-caravel --output 'jsonpath={.spec.ports[0].nodePort}')
 is "$(get "http://$node:$gateway/")" routed

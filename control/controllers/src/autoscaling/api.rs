@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use caravel_api::quantity::Quantity;
 use caravel_api::{ApiError, Selector, kinds};
+use caravel_registry::AUTOSCALED_TO_ZERO;
 use caravel_store::Epoch;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, MetricSpec};
@@ -108,23 +109,34 @@ pub async fn scale(api: &dyn Api, path: &str) -> Result<Scale, ApiError> {
         asked: number("/spec/replicas"),
         there: number("/status/replicas"),
         selector: selector.unwrap_or_default().to_owned(),
+        is_autoscaled_to_zero: scale["metadata"]["annotations"][AUTOSCALED_TO_ZERO] == "true",
+        resource_version: scale["metadata"]["resourceVersion"]
+            .as_str()
+            .map(str::to_owned),
     })
 }
 
-/// Tells a target its new size. Without a resourceVersion: what else changes meanwhile is no reason not to.
+/// Sets a target's size, and annotates it if that is zero. `resource_version` is a precondition.
 pub async fn rescale(
     api: &dyn Api,
     epoch: Epoch,
     path: &str,
     (namespace, name): (&str, &str),
     replicas: i32,
+    resource_version: Option<&str>,
 ) -> Result<(), ApiError> {
-    let scale = json!({
+    let mut scale = json!({
         "apiVersion": "autoscaling/v1",
         "kind": "Scale",
         "metadata": {"name": name, "namespace": namespace},
         "spec": {"replicas": replicas},
     });
+    if replicas == 0 {
+        scale["metadata"]["annotations"] = json!({AUTOSCALED_TO_ZERO: "true"});
+    }
+    if let Some(version) = resource_version {
+        scale["metadata"]["resourceVersion"] = version.into();
+    }
     api.put(epoch, path, &scale).await
 }
 

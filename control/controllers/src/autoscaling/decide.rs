@@ -3,6 +3,7 @@
 //! The largest size that any metric asks for counts. While a metric is not known, nothing is scaled in. Follows
 //! `reconcileAutoscaler` of `pkg/controller/podautoscaler/horizontal.go`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use caravel_api::quantity::Quantity;
@@ -30,6 +31,9 @@ pub struct Scale {
     pub asked: i32,
     pub there: i32,
     pub selector: String,
+    /// Whether the target has the annotation that an autoscaler writes with zero replicas.
+    pub is_autoscaled_to_zero: bool,
+    pub resource_version: Option<String>,
 }
 
 /// The inputs of one scaling decision.
@@ -74,6 +78,8 @@ pub struct Decision {
     pub rescale: Option<Rescale>,
     pub notes: Vec<Note>,
     pub sleep: Sleep,
+    /// The names of the pods that have load by any metric.
+    pub loaded: BTreeSet<String>,
     /// The target is at zero, but has a pod that its controller may yet delete. That one must get no request.
     has_doomed_pod: bool,
     draft: Draft,
@@ -93,7 +99,7 @@ pub fn first(seen: &Observed, scale: &Scale) -> First {
     let hpa = &seen.hpa;
     let (min, max) = (hpa.spec.min_replicas.unwrap_or(1), hpa.spec.max_replicas);
     match scale.asked {
-        0 if !is_scaled_to_zero(hpa) => First::Disabled,
+        0 if !scale.is_autoscaled_to_zero && !is_scaled_to_zero(hpa) => First::Disabled,
         asked if asked > max => {
             First::Bound(max, "Current number of replicas above Spec.MaxReplicas")
         }
@@ -120,12 +126,19 @@ pub fn decide(
         rescale: None,
         notes: Vec::new(),
         sleep: Sleep::default(),
+        loaded: BTreeSet::new(),
         has_doomed_pod: false,
         draft: Draft::of(&seen.hpa, now),
         metrics: Vec::new(),
     };
     let (draining, was_asleep) = (memory.draining.take(), Sleep::of(&seen.hpa).is_asleep);
     let sleep = |is_asleep| Sleep::new(seen.services.clone(), is_asleep);
+    let target = seen.scale.as_ref().ok();
+    if is_scaled_to_zero(&seen.hpa) || target.is_some_and(|scale| scale.is_autoscaled_to_zero) {
+        decision
+            .draft
+            .scaled_to_zero(target.is_none_or(|scale| scale.asked == 0));
+    }
     let scale = match &seen.scale {
         Ok(scale) => scale,
         Err(error) => {
@@ -146,9 +159,6 @@ pub fn decide(
     decision.sleep = sleep(scale.asked == 0);
     let mut pods = seen.pods.iter().flatten();
     decision.has_doomed_pod = scale.asked == 0 && pods.any(|pod| is_active(pod));
-    if scale.asked > 0 && is_scaled_to_zero(&seen.hpa) {
-        decision.draft.scaled_to_zero(false);
-    }
     // Two autoscalers with other bounds would pull at one target for ever.
     let first = match &seen.pods {
         Err(why) if why.reason == AMBIGUOUS => First::Measure,
@@ -275,10 +285,12 @@ impl Decision {
             match measure(spec, seen.readings.get(index).unwrap_or(&unread), &counting) {
                 Ok(found) => {
                     self.metrics.push(found.status);
-                    needs_pod |= found.replicas > i32::from(measures_idle_pods(spec, seen));
+                    self.loaded.extend(found.loaded);
+                    needs_pod |= found.ratio >= 1.0
+                        || found.replicas > i32::from(measures_idle_pods(spec, seen));
                     if largest
                         .as_ref()
-                        .is_none_or(|(replicas, _)| found.replicas > *replicas)
+                        .is_none_or(|(replicas, _)| *replicas == 0 || found.replicas > *replicas)
                     {
                         largest = Some((found.replicas, found.name));
                     }
@@ -328,7 +340,6 @@ impl Decision {
         tuning: &Tuning,
         at: Moment,
     ) -> (i32, String) {
-        let wanted = wanted.max(0);
         let why = match wanted > scale.asked {
             true => format!("{metric} above target"),
             false if wanted < scale.asked => "All metrics below target".to_owned(),
@@ -376,6 +387,10 @@ fn tolerance(hpa: &HorizontalPodAutoscaler, tuning: &Tuning) -> Tolerance {
 }
 
 #[cfg(test)]
+mod demand_tests;
+#[cfg(test)]
 mod noise_tests;
+#[cfg(test)]
+mod table_tests;
 #[cfg(test)]
 mod tests;

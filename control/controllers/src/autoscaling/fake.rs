@@ -86,9 +86,13 @@ impl Api for FakeApi {
                 labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
             let replicas = &object["spec"]["replicas"];
             return Ok(json!({
+                "metadata": object["metadata"],
                 "spec": {"replicas": replicas},
                 "status": {"replicas": replicas, "selector": labels.collect::<Vec<_>>().join(",")},
             }));
+        }
+        if path.contains("/hanging?") {
+            return std::future::pending().await;
         }
         let answers = self.answers.lock();
         let found = answers
@@ -103,6 +107,7 @@ impl Api for FakeApi {
     async fn put(&self, _: Epoch, path: &str, scale: &Value) -> Result<(), ApiError> {
         let mut object = self.object(path)?;
         object["spec"]["replicas"] = scale["spec"]["replicas"].clone();
+        object["metadata"]["annotations"] = scale["metadata"]["annotations"].clone();
         self.told.lock().extend(scale["spec"]["replicas"].as_i64());
         self.executor.put(&object).await.map(|_| ())
     }

@@ -176,7 +176,8 @@ fn fastest(rules: &HPAScalingRules, current: i32, up: bool, memory: &Memory, at:
     } else {
         allowed.max()
     };
-    found.unwrap_or(current)
+    // No percentage of zero would ever allow a first pod.
+    found.unwrap_or(current).max(i32::from(up))
 }
 
 fn whole(replicas: i64) -> i32 {

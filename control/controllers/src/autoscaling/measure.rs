@@ -29,6 +29,9 @@ pub struct Measured {
     /// As conditions and events call the metric.
     pub name: String,
     pub status: MetricStatus,
+    /// As in [`Proposal`].
+    pub ratio: f64,
+    pub loaded: Vec<String>,
 }
 
 /// Why a metric asks for nothing.
@@ -46,17 +49,17 @@ fn failure(spec: &MetricSpec) -> (&'static str, String) {
     match spec.type_.as_str() {
         "Object" => (
             "FailedGetObjectMetric",
-            "failed to get object metric value".to_owned(),
+            "failed to get object metric value: ".to_owned(),
         ),
         "Pods" => (
             "FailedGetPodsMetric",
-            "failed to get pods metric value".to_owned(),
+            "failed to get pods metric value: ".to_owned(),
         ),
         "Resource" => {
             let name = spec.resource.as_ref().map_or("", |source| &source.name);
             (
                 "FailedGetResourceMetric",
-                format!("failed to get {name} resource metric value"),
+                format!("failed to get {name} resource metric value: "),
             )
         }
         "ContainerResource" => {
@@ -66,7 +69,7 @@ fn failure(spec: &MetricSpec) -> (&'static str, String) {
                 .map_or("", |source| &source.container);
             (
                 "FailedGetContainerResourceMetric",
-                format!("failed to get {name} container metric value"),
+                format!("failed to get {name} container metric value: "),
             )
         }
         "External" => {
@@ -76,10 +79,24 @@ fn failure(spec: &MetricSpec) -> (&'static str, String) {
                 .map_or("", |source| &source.metric.name);
             (
                 "FailedGetExternalMetric",
-                format!("failed to get {name} external metric value"),
+                format!("failed to get {name} external metric value: "),
             )
         }
-        _ => ("InvalidMetricSourceType", "invalid metric".to_owned()),
+        _ => ("InvalidMetricSourceType", String::new()),
+    }
+}
+
+/// What upstream's event adds to [`failure`] for an Object or External metric.
+fn source_failure(spec: &MetricSpec) -> String {
+    match (&spec.object, &spec.external) {
+        (Some(source), _) if source.target.type_ == "AverageValue" => {
+            format!("failed to get {} object metric: ", source.metric.name)
+        }
+        (_, Some(source)) if source.target.average_value.is_some() => {
+            format!("failed to get {} external metric: ", source.metric.name)
+        }
+        (_, Some(source)) => format!("failed to get external metric {}: ", source.metric.name),
+        _ => String::new(),
     }
 }
 
@@ -101,7 +118,7 @@ pub fn measure(
         let (reason, context) = failure(spec);
         Unmeasured {
             reason,
-            context: format!("{context}: {message}"),
+            context: format!("{context}{}{message}", source_failure(spec)),
             message,
         }
     })
@@ -164,7 +181,7 @@ fn resource(
     let (proposal, name) = of_pods(&source.name, None, &source.target, reading, counting)?;
     let status = ResourceMetricStatus {
         name: source.name.clone(),
-        current: average(&proposal),
+        current: resource_average(&source.name, &proposal),
     };
     Ok(measured(
         &proposal,
@@ -185,7 +202,7 @@ fn container_resource(
     let status = ContainerResourceMetricStatus {
         container: source.container.clone(),
         name: source.name.clone(),
-        current: average(&proposal),
+        current: resource_average(&source.name, &proposal),
     };
     Ok(measured(
         &proposal,
@@ -303,6 +320,8 @@ fn measured(
         replicas: proposal.replicas,
         name,
         status,
+        ratio: proposal.ratio,
+        loaded: proposal.loaded.clone(),
     }
 }
 
@@ -320,6 +339,16 @@ fn average(proposal: &Proposal) -> MetricValueStatus {
         average_utilization: proposal.utilization,
         value: None,
     }
+}
+
+fn resource_average(resource: &str, proposal: &Proposal) -> MetricValueStatus {
+    let mut status = average(proposal);
+    if resource == "memory" && proposal.usage % 1000 == 0 {
+        status.average_value = Some(Amount(
+            Quantity::from_bytes(proposal.usage / 1000).canonical(),
+        ));
+    }
+    status
 }
 
 fn whole(proposal: &Proposal) -> MetricValueStatus {

@@ -29,6 +29,8 @@ pub struct Memory {
     pub history: History,
     /// Since when the proxies hold requests so that the last pods can stop.
     pub draining: Option<Moment>,
+    /// Whether a sleeping target was given its missing annotation, and has not shown it since. It may be unable to keep one.
+    pub has_annotated: bool,
 }
 
 impl Memory {

@@ -2,6 +2,7 @@
 
 use crate::cluster::Cluster;
 use std::sync::Arc;
+use std::time::Duration;
 
 use caravel_api::ObjectName;
 use futures::{StreamExt, stream};
@@ -15,6 +16,8 @@ use super::{Signals, sleep};
 
 /// Metrics of one autoscaler that are read at a time. All autoscalers share one identity, and so its queue at the API.
 const AT_ONCE: usize = 4;
+/// For all metrics together. It leaves an evaluation the time to scale out by those that were read.
+const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Where the scale lies, and what was seen. Metrics are read only where the size does not follow from bounds alone.
 pub async fn observe(
@@ -74,13 +77,18 @@ pub async fn observe(
         return (Some(path), seen);
     };
     let metrics = seen.hpa.spec.metrics.iter().flatten();
-    let reading = metrics.map(|metric| api::read(api, &own.namespace, selector, metric));
-    let reading: Vec<_> = reading.collect();
-    let readings = stream::iter(reading).buffered(AT_ONCE).collect();
+    let unread = Err("the metrics API did not respond in time".to_owned());
+    seen.readings = vec![unread; metrics.clone().count()];
+    let reads = Vec::from_iter(metrics.zip(&mut seen.readings).map(
+        |(metric, reading)| async move {
+            *reading = api::read(api, &own.namespace, selector, metric).await;
+        },
+    ));
+    let reads = stream::iter(reads).buffer_unordered(AT_ONCE).count();
     let is_asleep = scale.asked == 0 || sleep::Sleep::of(&seen.hpa).is_asleep;
     let can_wake = is_asleep && !seen.services.is_empty();
     tokio::select! {
-        readings = readings => seen.readings = readings,
+        _ = tokio::time::timeout(READ_TIMEOUT, reads) => {}
         // A slow metric must not delay a request.
         () = signals.until_in_use(own), if can_wake => {}
     }

@@ -128,10 +128,12 @@ fn request(pod: &Pod, name: &str, container: Option<&str>, resource: &str) -> Re
         .resources
         .as_ref()
         .and_then(|resources| resources.requests.as_ref());
-    if let (None, Some(whole)) = (container, whole.filter(|whole| !whole.is_empty()))
-        && let Some(amount) = whole.get(resource)
-    {
-        return Ok(milli(&amount.0));
+    if container.is_none() && whole.is_some_and(|whole| !whole.is_empty()) {
+        let request = caravel_pod::resources::requests(spec)
+            .get(resource)
+            .map(Quantity::milli);
+        return request
+            .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
     }
     let sidecars = spec.init_containers.iter().flatten();
     let sidecars = sidecars.filter(|one| one.restart_policy.as_deref() == Some("Always"));
@@ -251,6 +253,12 @@ mod tests {
                 Some(9),
                 "ready",
             ),
+            (
+                "old, measured from before it was ready",
+                running(600, Some(("True", 30))),
+                Some(60),
+                "ready",
+            ),
             ("nothing known", running(180, None), None, "missing"),
             ("pending", json!({"phase": "Pending"}), None, "unready"),
             ("failed", json!({"phase": "Failed"}), Some(60), "ignored"),
@@ -304,6 +312,21 @@ mod tests {
         let sidecar = json!([{"name": "i", "resources": cpu("20m")}, {"name": "s", "restartPolicy": "Always", "resources": cpu("50m")}]);
         for (spec, container, want) in [
             (json!({"containers": two}), None, Ok(150)),
+            (
+                json!({"containers": two, "resources": cpu("800m"), "overhead": {"cpu": "5m"}}),
+                None,
+                Ok(805),
+            ),
+            (
+                json!({"containers": one, "resources": {"requests": {"memory": "1"}}}),
+                None,
+                Ok(50),
+            ),
+            (
+                json!({"containers": [{"name": "a"}], "resources": {"requests": {"memory": "1"}}}),
+                None,
+                Err("missing pod-level request for cpu in Pod p"),
+            ),
             (json!({"containers": two}), Some("a"), Ok(100)),
             (
                 json!({"containers": two}),

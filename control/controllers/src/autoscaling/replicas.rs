@@ -13,6 +13,9 @@ use super::Tuning;
 use super::pods::{self, Sample, Samples};
 use crate::workload::pods::{is_ready, phase};
 
+/// The part of its target from which a pod counts as loaded.
+const LOADED: f64 = 0.5;
+
 /// How far from 1 a ratio may be before anything is done.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tolerance {
@@ -43,6 +46,10 @@ pub struct Proposal {
     pub replicas: i32,
     pub usage: i64,
     pub utilization: Option<i32>,
+    /// The measured value divided by the target.
+    pub ratio: f64,
+    /// The names of the pods that have at least [`LOADED`] of the target.
+    pub loaded: Vec<String>,
 }
 
 struct Usage {
@@ -71,7 +78,7 @@ impl ReplicaCalculator<'_> {
             let request = i128::from(request.copied().unwrap_or(0));
             saturated(request * i128::from(percent.max(100)) / 100)
         };
-        self.weigh(samples, resource == "cpu", usage, on_target)
+        self.weigh(samples, resource, usage, on_target)
     }
 
     /// For a target that each pod shall have on average. `resource` is empty for metrics of the pods' own.
@@ -89,20 +96,32 @@ impl ReplicaCalculator<'_> {
                 utilization: None,
             })
         };
-        self.weigh(samples, resource == "cpu", usage, |_| target)
+        self.weigh(samples, resource, usage, |_| target)
     }
 
     fn weigh(
         &self,
         mut samples: Samples,
-        cpu: bool,
+        resource: &str,
         usage: impl Fn(&Samples) -> Result<Usage, String>,
         on_target: impl Fn(&str) -> i64,
     ) -> Result<Proposal, String> {
         if self.pods.is_empty() {
             return Err(NO_PODS.to_owned());
         }
-        let groups = pods::grouped(self.pods, &samples, cpu, self.tuning, self.now);
+        // An idle pod uses memory too.
+        let is_loaded = |(pod, sample): &(&String, &Sample)| {
+            let alone = Samples::from([((*pod).clone(), (*sample).clone())]);
+            resource != "memory" && usage(&alone).is_ok_and(|usage| usage.ratio >= LOADED)
+        };
+        let loaded = Vec::from_iter(samples.iter().filter(is_loaded).map(|(pod, _)| pod.clone()));
+        let groups = pods::grouped(
+            self.pods,
+            &samples,
+            resource == "cpu",
+            self.tuning,
+            self.now,
+        );
         for pod in groups.ignored.iter().chain(&groups.unready) {
             samples.remove(pod);
         }
@@ -117,6 +136,8 @@ impl ReplicaCalculator<'_> {
             replicas,
             usage: measured.average,
             utilization: measured.utilization,
+            ratio,
+            loaded,
         };
         let idle = (ratio > 1.0).then_some(&groups.unready);
         let idle = idle.filter(|unready| !unready.is_empty());
@@ -175,13 +196,18 @@ impl ReplicaCalculator<'_> {
                 .pods
                 .iter()
                 .filter(|pod| phase(pod) == "Running" && is_ready(pod));
-            // Above the target, upstream scales in if few pods are ready, and to zero if none is.
-            self.in_direction(ratio, up(ratio * ready.count() as f64))
+            // Upstream scales in if few pods are ready, and to zero if none is, although the same value would wake the target again.
+            self.in_direction(
+                ratio,
+                up(ratio * ready.count() as f64).max(i32::from(usage > 0)),
+            )
         };
         Ok(Proposal {
             replicas,
             usage,
             utilization: None,
+            ratio,
+            loaded: Vec::new(),
         })
     }
 
@@ -193,6 +219,12 @@ impl ReplicaCalculator<'_> {
         } else {
             up(usage as f64 / target as f64)
         };
+        // A custom resource may never report its replicas, and must still scale in.
+        let replicas = if ratio > 1.0 && self.there > 0 {
+            replicas.max(self.asked)
+        } else {
+            replicas
+        };
         let share = match i64::from(self.there) {
             0 => 0,
             there => (usage as f64 / there as f64).ceil() as i64,
@@ -201,6 +233,8 @@ impl ReplicaCalculator<'_> {
             replicas,
             usage: share,
             utilization: None,
+            ratio,
+            loaded: Vec::new(),
         }
     }
 }
@@ -237,9 +271,9 @@ fn saturated(value: i128) -> i64 {
     i64::try_from(value).unwrap_or(if value < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// Rounded up; what no number of pods can be becomes the nearest that is one, and NaN none.
+/// Rounds up and saturates. A negative number and NaN give zero.
 fn up(replicas: f64) -> i32 {
-    replicas.ceil() as i32
+    (replicas.ceil() as i32).max(0)
 }
 
 #[cfg(test)]

@@ -246,18 +246,25 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     let mut unused = Memory::default();
     let kept = memory.as_mut().unwrap_or(&mut unused);
     let mut decision = decide(&seen, kept, &shared.tuning, at, now);
+    let target = (
+        name.namespace.as_str(),
+        hpa.spec.scale_target_ref.name.as_str(),
+    );
     if let (Some(path), Some(rescale)) = (&path, decision.rescale.clone()) {
-        let target = (
-            name.namespace.as_str(),
-            hpa.spec.scale_target_ref.name.as_str(),
-        );
-        // The condition comes first: if the leader died in between, the target would look as if a person had scaled it to zero.
+        if let Ok(pods) = &seen.pods
+            && rescale.to < rescale.from
+        {
+            shared.signals.busy_pods.measured(pods, &decision.loaded);
+        }
+        // The condition comes first, in case the leader dies in between and the target cannot keep an annotation.
         let told = match rescale.to {
             0 => write_status(shared, &hpa, &decision, &kept.history).await,
             _ => Ok(()),
         };
         let told = match told {
-            Ok(()) => api::rescale(&*shared.api, shared.epoch, path, target, rescale.to).await,
+            Ok(()) => {
+                api::rescale(&*shared.api, shared.epoch, path, target, rescale.to, None).await
+            }
             failed => failed,
         };
         if told.is_ok() {
@@ -266,6 +273,16 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
             kept.history.add(now, rescale.to - rescale.from);
         }
         decision.told(told.map_err(|error| error.to_string()));
+    } else if let (Some(path), Ok(scale)) = (&path, &seen.scale) {
+        // Release 0.4 wrote no annotation, and `kubectl replace` removes it.
+        let lacks_annotation =
+            scale.asked == 0 && !scale.is_autoscaled_to_zero && status::is_scaled_to_zero(&hpa);
+        kept.has_annotated &= lacks_annotation;
+        if lacks_annotation && !kept.has_annotated {
+            let version = scale.resource_version.as_deref();
+            let written = api::rescale(&*shared.api, shared.epoch, path, target, 0, version).await;
+            kept.has_annotated = written.is_ok();
+        }
     }
     shared.timelines.record(&hpa, &decision, now.as_second());
     tell(shared, &hpa, &decision, &kept.history).await;
@@ -354,6 +371,8 @@ fn next(seen: &Observed, period: Duration, now: Timestamp) -> Duration {
     (period - oldest).max(period / 3) + period.mul_f64(rand::rng().random_range(0.02..0.08))
 }
 
+#[cfg(test)]
+mod scale_in_tests;
 #[cfg(test)]
 mod sleep_tests;
 #[cfg(test)]

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::BusyPods;
 use super::selection::Selectors;
 use super::sleep::BY_SERVICE;
 
@@ -83,6 +84,7 @@ pub fn gateway_namespaces(snapshot: &Snapshot) -> Vec<String> {
 
 #[derive(Default)]
 pub struct Signals {
+    pub busy_pods: Arc<BusyPods>,
     /// Of the autoscalers that read CPU.
     by_cpu: Mutex<Selectors>,
     in_use_until: Mutex<BTreeMap<ObjectName, Instant>>,

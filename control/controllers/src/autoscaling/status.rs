@@ -7,11 +7,22 @@ use k8s_openapi::api::autoscaling::v2::{
     MetricStatus,
 };
 
+use super::sleep::Sleep;
+
 /// The condition that tells a target that its autoscaler scaled to zero from one that a person did.
 const SCALED_TO_ZERO: &str = "ScaledToZero";
 
 pub fn is_scaled_to_zero(hpa: &HorizontalPodAutoscaler) -> bool {
-    let mut conditions = hpa.status.iter().flat_map(|it| &it.conditions).flatten();
+    let mut conditions = hpa
+        .status
+        .iter()
+        .flat_map(|it| &it.conditions)
+        .flatten()
+        .peekable();
+    if conditions.peek().is_none() {
+        // It was restored without its status. In a backup of release 0.4, the target has no annotation either.
+        return Sleep::of(hpa).is_asleep;
+    }
     conditions.any(|it| it.type_ == SCALED_TO_ZERO && it.status == "True")
 }
 

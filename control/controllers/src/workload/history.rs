@@ -18,7 +18,8 @@ pub const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
 pub const MAX: &str = "deployment.kubernetes.io/max-replicas";
 pub const HASH: &str = "pod-template-hash";
 /// Annotations that a set does not take over from its Deployment.
-const NOT_COPIED: [&str; 6] = [
+const NOT_COPIED: [&str; 7] = [
+    caravel_registry::AUTOSCALED_TO_ZERO,
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
     HISTORY,

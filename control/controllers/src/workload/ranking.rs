@@ -1,7 +1,8 @@
 //! Which pods go first when there are too many.
 //!
 //! Follows `ActivePodsWithRanks` in `pkg/controller/controller_utils.go`: unassigned, pending, not ready, cheap,
-//! doubled up on a node, ready or created lately (on a logarithmic scale), often restarted.
+//! doubled up on a node, ready or created lately (on a logarithmic scale), often restarted. Unlike upstream, idle pods
+//! go before busy ones of the same cost.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,12 +12,23 @@ use caravel_api::ObjectMetaExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
+use crate::autoscaling::{Activity, BusyPods};
 use crate::workload::pods;
 
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// Sorts pods so that those to be deleted first come first. `related` are the pods of all sets of the same owner.
 pub fn sort(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Timestamp) {
+    sort_idle_first(pods, related, &BusyPods::default(), now);
+}
+
+/// As [`sort`], for a workload that may have an autoscaler.
+pub fn sort_idle_first(
+    pods: &mut [Arc<Pod>],
+    related: &[Arc<Pod>],
+    busy: &BusyPods,
+    now: Timestamp,
+) {
     let mut on_node: BTreeMap<&str, usize> = BTreeMap::new();
     for pod in related.iter().filter(|pod| pods::is_active(pod)) {
         *on_node.entry(node(pod)).or_default() += 1;
@@ -24,6 +36,7 @@ pub fn sort(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Timestamp) {
     pods.sort_by_cached_key(|pod| {
         key(
             pod,
+            busy.activity(pod),
             on_node.get(node(pod)).copied().unwrap_or_default(),
             now,
         )
@@ -42,6 +55,7 @@ type Key = (
     u8,
     bool,
     i32,
+    Activity,
     Reverse<usize>,
     u32,
     Reverse<i32>,
@@ -49,7 +63,7 @@ type Key = (
     String,
 );
 
-fn key(pod: &Pod, on_its_node: usize, now: Timestamp) -> Key {
+fn key(pod: &Pod, activity: Activity, on_its_node: usize, now: Timestamp) -> Key {
     let phase = match pods::phase(pod) {
         "Pending" => 0,
         "Unknown" => 1,
@@ -73,6 +87,7 @@ fn key(pod: &Pod, on_its_node: usize, now: Timestamp) -> Key {
         phase,
         pods::is_ready(pod),
         cost,
+        activity,
         Reverse(on_its_node),
         pods::ready_since(pod).map_or(0, |since| magnitude(since, now)),
         Reverse(restarts),

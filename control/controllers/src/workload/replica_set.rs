@@ -126,7 +126,13 @@ fn scale<O: Kind>(
     }
     if active.len() > wanted {
         let mut ranked = active.to_vec();
-        ranking::sort(&mut ranked, &related(cluster, set, active), context.now);
+        let busy = &context.settings.busy_pods;
+        ranking::sort_idle_first(
+            &mut ranked,
+            &related(cluster, set, active),
+            busy,
+            context.now,
+        );
         let note = Note {
             about: reference(owner),
             done: ("SuccessfulDelete", "Deleted pod: {name}".to_owned()),

@@ -57,6 +57,11 @@ impl Listener for LoadChanges {
             let name = ObjectName::new(service.namespace, service.name);
             self.signals.in_use(&snapshot, &name, service.is_waiting);
         }
+        let busy = changes
+            .busy
+            .iter()
+            .filter_map(|address| address.parse().ok());
+        self.signals.busy_pods.report(node, busy.collect());
         self.usages.rose(node, &changes.pods);
         for rise in &changes.pods {
             let pod = snapshot.entry(&Pod::resource_type().key(&rise.namespace, &rise.name));

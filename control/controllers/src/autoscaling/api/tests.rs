@@ -171,3 +171,47 @@ async fn scales_are_found_by_discovery_where_the_kind_is_not_built_in() {
         );
     }
 }
+
+#[tokio::test]
+async fn empty_zero_partial_and_huge_responses() {
+    let pods = json!({"type": "Pods", "pods": {"metric": {"name": "m"}}});
+    let external = json!({"type": "External", "external": {"metric": {"name": "m"}}});
+    let container = json!({"type": "ContainerResource", "containerResource": {"name": "cpu", "container": "d"}});
+    let item =
+        |value: &str| json!({"describedObject": {"name": "a"}, "timestamp": AT, "value": value});
+    let pod = |name: &str| json!({"metadata": {"name": name}, "timestamp": AT, "containers": [{"name": name, "usage": {"cpu": "1"}}]});
+    let custom = "/apis/custom.metrics.k8s.io/v1beta2";
+    for (path, metric, items, expected) in [
+        (custom, &pods, json!([item("0")]), json!({"a": [0, 60]})),
+        (
+            custom,
+            &pods,
+            json!([]),
+            json!("unable to get metric m: no metrics returned from custom metrics API"),
+        ),
+        (EXTERNAL, &external, json!([item("0"), item("0")]), json!(0)),
+        (
+            EXTERNAL,
+            &external,
+            json!([item("5P"), item("5P")]),
+            json!(i64::MAX),
+        ),
+        (
+            EXTERNAL,
+            &external,
+            json!([]),
+            json!(
+                "unable to get external metric n/m/nil: no metrics returned from external metrics API"
+            ),
+        ),
+        (
+            RESOURCE,
+            &container,
+            json!([pod("c"), pod("d"), {"containers": []}]),
+            json!({"d": [1000, 0]}),
+        ),
+    ] {
+        let found = read_one(path, json!({"items": items}), metric.clone()).await;
+        assert_eq!(values(found), expected);
+    }
+}

@@ -62,6 +62,7 @@ pub(super) fn seen(spec: Value, asked: i32, readings: Vec<Result<Reading, String
             asked,
             there: asked,
             selector: "app=web".to_owned(),
+            ..Scale::default()
         }),
         pods: Ok(pods(asked)),
         readings,

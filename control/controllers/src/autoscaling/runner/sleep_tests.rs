@@ -1,6 +1,9 @@
 //! Scaling to zero and back, against an in-memory store, on a paused clock.
 
 use caravel_store::Snapshot;
+use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::core::v1::Service;
+use serde_json::{Value, json};
 
 use super::tests::{Scene, autoscaler, condition, replicas, scene};
 use super::*;
@@ -151,5 +154,77 @@ async fn what_a_person_scaled_to_zero_stays_there() {
         "False ScalingDisabled"
     );
     assert_eq!(*scene.api.told.lock(), [0]);
+    scene.end().await;
+}
+
+fn export<K: Kind>(scene: &Scene) -> Value {
+    let entry = scene
+        .store
+        .snapshot()
+        .entry(&K::resource_type().key("a", "web"));
+    let mut object: Value = serde_json::from_slice(&entry.unwrap().json).unwrap();
+    object.as_object_mut().unwrap().remove("status");
+    object["metadata"]["uid"] = format!("new-{}", K::resource_type().plural).into();
+    object
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sleeping_site_is_restored_in_any_order() {
+    let old = asleep("").await;
+    let backup = [
+        export::<Deployment>(&old),
+        export::<HorizontalPodAutoscaler>(&old),
+        export::<Service>(&old),
+    ];
+    old.end().await;
+    let stored = include_str!("../../../../../tests/upgrade/timers/sleeping-deployment.json");
+    let stored: Value = serde_json::from_str(stored).unwrap();
+    assert_eq!(
+        backup[0]["metadata"]["annotations"],
+        stored["metadata"]["annotations"]
+    );
+    // The objects that lack their annotations, and the sizes that are written.
+    for (what, stripped, expected) in [
+        ("a backup", &[][..], &[1][..]),
+        ("a backup of release 0.4", &[0], &[0, 1]),
+        ("an autoscaler from its manifest", &[1], &[1]),
+        ("a person's zero", &[0, 1], &[]),
+    ] {
+        for order in [
+            [0, 1, 2],
+            [0, 2, 1],
+            [1, 0, 2],
+            [1, 2, 0],
+            [2, 0, 1],
+            [2, 1, 0],
+        ] {
+            let scene = scene(&[INGRESS.to_owned()]).await;
+            for index in order {
+                let mut object = backup[index].clone();
+                if stripped.contains(&index) {
+                    object["metadata"]["annotations"] = json!({});
+                }
+                scene.api.executor().put(&object).await.unwrap();
+                sleep(Duration::from_secs(20)).await;
+            }
+            assert_eq!(replicas(&scene.store.snapshot()), 0, "{what} {order:?}");
+            request(&scene, "web", true);
+            sleep(Duration::from_secs(1)).await;
+            assert_eq!(*scene.api.told.lock(), expected, "{what} {order:?}");
+            scene.end().await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sleeping_target_that_keeps_no_annotation_is_written_once_and_still_wakes() {
+    let scene = asleep("").await;
+    for _ in 0..100 {
+        scale_by_hand(&scene, 0).await;
+        sleep(Duration::from_secs(1)).await;
+    }
+    request(&scene, "web", true);
+    scene.until("one", |cluster| replicas(cluster) == 1).await;
+    assert_eq!(*scene.api.told.lock(), [0, 0, 1]);
     scene.end().await;
 }

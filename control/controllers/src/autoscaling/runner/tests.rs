@@ -206,3 +206,59 @@ async fn a_policy_holds_across_a_change_of_leader() {
     assert!(waited > 1500, "{waited}");
     second.end().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_metric_that_hangs_does_not_stop_scaling_out() {
+    let hanging = "metrics: [{type: External, external: {metric: {name: hanging}, target: {type: Value, value: '1'}}}, ";
+    let hpa = autoscaler("web", "").replace("metrics: [", hanging);
+    let scene = scene(&[TARGET.to_owned(), hpa]).await;
+    scene.queue("25");
+    assert!(scene.until("three", |cluster| replicas(cluster) == 3).await <= 30);
+    scene.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_steady_autoscaler_writes_nothing() {
+    let scene = scene(&[TARGET.to_owned(), autoscaler("web", "")]).await;
+    scene.queue("10");
+    sleep(Duration::from_secs(60)).await;
+    let before = scene.store.snapshot();
+    assert_eq!(
+        condition(&before, "web", "ScalingActive"),
+        "True ValidMetricFound"
+    );
+    sleep(Duration::from_secs(600)).await;
+    assert_eq!(scene.store.snapshot().revision(), before.revision());
+    scene.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn autoscalers_of_two_targets_conflict_only_over_a_common_pod() {
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: a, uid: p, labels: {app: web, tier: front}}}";
+    for (selector, expected) in [
+        ("app: other", "True ValidMetricFound"),
+        ("app: web", "False AmbiguousSelector"),
+        ("tier: front", "False AmbiguousSelector"),
+    ] {
+        let other = TARGET
+            .replace("name: web", "name: other")
+            .replace("uid: d", "uid: o");
+        let scene = scene(&[
+            TARGET.to_owned(),
+            other.replace("app: web", selector),
+            pod.to_owned(),
+            autoscaler("web", ""),
+            autoscaler("other", "").replace("name: web", "name: other"),
+        ])
+        .await;
+        scene.queue("10");
+        sleep(Duration::from_secs(60)).await;
+        for name in ["web", "other"] {
+            assert_eq!(
+                condition(&scene.store.snapshot(), name, "ScalingActive"),
+                expected
+            );
+        }
+        scene.end().await;
+    }
+}

@@ -1,0 +1,89 @@
+//! The pods that scaling in should spare: those with open requests, and then those with load (ADR 62).
+//!
+//! This is a hint in the leader's memory. Nothing is stored, and without it pods are ranked as upstream ranks them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt as _;
+use caravel_ingress_rules::traffic::LOAD_PERIOD;
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Nodes repeat their reports meanwhile, and a workload's controllers follow its new scale.
+const LIFETIME: Duration = LOAD_PERIOD.saturating_mul(3);
+
+/// In the order of deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Activity {
+    Idle,
+    Loaded,
+    Serving,
+}
+
+#[derive(Debug, Default)]
+pub struct BusyPods {
+    /// The last report of each node's proxy.
+    serving: Mutex<BTreeMap<String, (Instant, BTreeSet<IpAddr>)>>,
+    /// By UID.
+    loaded: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl BusyPods {
+    /// Replaces the addresses to which a node's proxy has open requests.
+    pub fn report(&self, node: &str, addresses: BTreeSet<IpAddr>) {
+        let now = Instant::now();
+        let mut serving = self.serving.lock();
+        serving.retain(|name, (at, _)| name != node && now < *at + LIFETIME);
+        if !addresses.is_empty() {
+            serving.insert(node.to_owned(), (now, addresses));
+        }
+    }
+
+    /// Replaces what is known of the load of `pods`. `names` are those that have some.
+    pub(super) fn measured(&self, pods: &[std::sync::Arc<Pod>], names: &BTreeSet<String>) {
+        let now = Instant::now();
+        let mut loaded = self.loaded.lock();
+        loaded.retain(|_, at| now < *at + LIFETIME);
+        for pod in pods {
+            if names.contains(pod.metadata.name()) {
+                loaded.insert(pod.metadata.uid().to_owned(), now);
+            } else {
+                loaded.remove(pod.metadata.uid());
+            }
+        }
+    }
+
+    pub fn activity(&self, pod: &Pod) -> Activity {
+        let now = Instant::now();
+        let is_current = |at: &Instant| now < *at + LIFETIME;
+        let is_serving = |address: IpAddr| {
+            let serving = self.serving.lock();
+            serving
+                .values()
+                .any(|(at, addresses)| is_current(at) && addresses.contains(&address))
+        };
+        let addresses = pod
+            .status
+            .iter()
+            .flat_map(|status| &status.pod_ips)
+            .flatten();
+        if addresses
+            .filter_map(|address| address.ip.parse().ok())
+            .any(is_serving)
+        {
+            Activity::Serving
+        } else if self
+            .loaded
+            .lock()
+            .get(pod.metadata.uid())
+            .is_some_and(is_current)
+        {
+            Activity::Loaded
+        } else {
+            Activity::Idle
+        }
+    }
+}
