@@ -247,16 +247,16 @@ impl Cron<'_> {
             let surplus = jobs
                 .len()
                 .saturating_sub(usize::try_from(limit).unwrap_or(0));
-            let deletes = jobs[..surplus].iter().filter_map(|job| self.delete(job));
+            let deletes = jobs[..surplus]
+                .iter()
+                .filter(|job| job.metadata.deletion_timestamp.is_none())
+                .map(|job| self.delete(job));
             let deletes: Vec<Action> = deletes.collect();
             self.plan.isolate(deletes);
         }
     }
 
-    fn delete(&self, job: &Job) -> Option<Action> {
-        if job.metadata.deletion_timestamp.is_some() {
-            return None;
-        }
+    fn delete(&self, job: &Job) -> Action {
         let delete = Action::Delete {
             resource_type: Job::resource_type().into(),
             name: name_of(job),
@@ -267,11 +267,11 @@ impl Cron<'_> {
             },
             note: None,
         };
-        Some(delete.noted(Note {
+        delete.noted(Note {
             about: reference(self.object),
             done: ("SuccessfulDelete", "Deleted job {name}".to_owned()),
             failed: ("FailedDelete", "Deleted job: {error}".to_owned()),
-        }))
+        })
     }
 
     /// Starts the Job that is due, if there is one, and has the plan look again when the next one is.
@@ -354,7 +354,7 @@ impl Cron<'_> {
                 let running: Vec<Arc<Job>> = self.jobs.iter().filter(running).cloned().collect();
                 for job in running {
                     let delete = self.delete(&job);
-                    self.plan.actions.extend(delete);
+                    self.plan.push(delete);
                 }
                 self.status.active = None;
             }

@@ -115,7 +115,7 @@ fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
     let tally = Tally::of(work);
     let mut end = completion::reached(work, &tally, &mut plan);
     let staffing = match &end {
-        Some(_) => PodChanges::stop(work),
+        Some(end) => PodChanges::stop(work, end.success),
         None if work.leaves => PodChanges::default(),
         None => manage::decide(work, &tally, &mut plan),
     };

@@ -97,6 +97,11 @@ async fn jobs_start_by_the_clock() {
             format!("event Normal JobAlreadyActive: Not starting job because prior execution is running and concurrency policy is Forbid\n{next}"),
         ),
         (
+            "in place of one that is terminating",
+            vec![cron("concurrencyPolicy: Replace", &running), old().replace("uid: old,", "uid: old, deletionTimestamp: 2026-01-01T00:00:30Z,")],
+            format!("status cronjob a/c\ndelete job a/old background\n{due}{next}"),
+        ),
+        (
             "in place of one that runs",
             vec![cron("concurrencyPolicy: Replace", &running), old()],
             format!("status cronjob a/c\ndelete job a/old background\n{due}{next}"),

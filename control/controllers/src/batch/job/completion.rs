@@ -128,7 +128,6 @@ fn by_deadline(work: &Work<'_>, plan: &mut Plan) -> Option<End> {
         plan.again(deadline);
         return None;
     }
-    started?;
     Some(End::failure(
         "DeadlineExceeded",
         "Job was active longer than specified deadline",

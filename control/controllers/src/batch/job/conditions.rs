@@ -86,6 +86,10 @@ pub fn end(status: &mut JobStatus, end: &End, over: bool, work: &Work<'_>) -> Ve
         return Vec::new();
     }
     set(status, final_, true, why, work.now);
+    if work.spec.completions != Some(0) {
+        // Suspension clears the start time, but the API requires one of a finished Job that had work to do.
+        status.start_time.get_or_insert(time::time(work.now));
+    }
     if !end.success {
         return vec![(true, end.reason.clone(), end.message.clone())];
     }

@@ -30,9 +30,9 @@ pub struct PodChanges {
 }
 
 impl PodChanges {
-    /// The Job is over: whatever still runs is stopped.
-    pub fn stop(work: &Work<'_>) -> Self {
-        Self::stopping(active(&work.pods), false)
+    /// The Job is over: whatever still runs is stopped, and counts as failed unless the Job has succeeded.
+    pub fn stop(work: &Work<'_>, has_succeeded: bool) -> Self {
+        Self::stopping(active(&work.pods), has_succeeded)
     }
 
     fn stopping(stopped: Vec<Arc<Pod>>, uncounted: bool) -> Self {
@@ -161,7 +161,8 @@ fn wanted(work: &Work<'_>, tally: &Tally, active: usize) -> usize {
 /// another one has its index, is always among them.
 fn surplus(work: &Work<'_>, active: &[Arc<Pod>], at_least: usize) -> Vec<Arc<Pod>> {
     let mut ranked = active.to_vec();
-    ranking::sort(&mut ranked, active, work.now);
+    // Unlike a ReplicaSet, a Job does not spread its pods at the cost of work that is done.
+    ranking::sort(&mut ranked, &[], work.now);
     let mut taken = BTreeSet::new();
     let mut counts = |pod: &Arc<Pod>| {
         let index = work.index(pod);

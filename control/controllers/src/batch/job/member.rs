@@ -72,13 +72,12 @@ pub fn failures(pod: &Pod) -> (i32, i32) {
 
 /// When the pod ended, as well as it can be told.
 pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
-    let statuses = pod
-        .status
-        .as_ref()
-        .and_then(|status| status.container_statuses.as_deref());
+    // Sidecars exit last. Other init containers have exited before any container starts.
+    let statuses = pod.status.iter().flat_map(|status| {
+        let init = status.init_container_statuses.iter().flatten();
+        init.chain(status.container_statuses.iter().flatten())
+    });
     let ends: Option<Vec<Timestamp>> = statuses
-        .unwrap_or_default()
-        .iter()
         .map(|status| {
             let ended = status.state.as_ref()?.terminated.as_ref()?;
             ended.finished_at.as_ref().map(|time| time.0)

@@ -51,18 +51,26 @@ impl Tally {
         if work.is_indexed() {
             let completions = work.spec.completions.unwrap_or(0);
             let before = work.status.completed_indexes.as_deref().unwrap_or_default();
-            let now = succeeded().filter_map(|pod| work.index(pod)).collect();
+            let failed_before = work.status.failed_indexes.as_deref().unwrap_or_default();
+            let failed_before = Indexes::parse(failed_before, completions);
+            // The first result of an index stands: the API refuses a status that lists it as both completed and failed.
+            let now = succeeded()
+                .filter_map(|pod| work.index(pod))
+                .filter(|index| !failed_before.contains(*index))
+                .collect();
             tally.done = Indexes::parse(before, completions).and(&now);
             tally.succeeded = tally.done.count();
             if let Some(limit) = work.limit_per_index() {
-                let before = work.status.failed_indexes.as_deref().unwrap_or_default();
                 let lost = failed().filter(|pod| match failure_policy::judge(policy, pod) {
                     Verdict::FailsIndex => true,
                     Verdict::Ignored => false,
                     _ => member::failures(pod).0 >= limit,
                 });
-                let now = lost.filter_map(|pod| work.index(pod)).collect();
-                tally.lost = Some(Indexes::parse(before, completions).and(&now));
+                let now = lost
+                    .filter_map(|pod| work.index(pod))
+                    .filter(|index| !tally.done.contains(*index))
+                    .collect();
+                tally.lost = Some(failed_before.and(&now));
                 tally.replaceable = replaceable(work, &tally);
             }
         }

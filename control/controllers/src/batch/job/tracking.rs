@@ -82,7 +82,7 @@ pub fn track(
             }
             let uid = pod.metadata.uid().to_owned();
             if pods::phase(pod) == "Succeeded" {
-                match work.index(pod) {
+                match work.index(pod).filter(|index| tally.done.contains(*index)) {
                     Some(index) => done.push(index),
                     None if work.is_indexed() => {}
                     None => named.succeeded.get_or_insert_default().push(uid),
@@ -117,14 +117,9 @@ fn may_go(work: &Work<'_>, tally: &Tally, end: Option<&End>, pod: &Pod) -> bool 
     work.has_failed(pod) && kept.is_none_or(|kept| kept.metadata.uid != pod.metadata.uid)
 }
 
-/// Does the pod's end count as a failure? When a Job fails, all that still runs does; when it has succeeded, only what failed
-/// by itself.
+/// Does the pod's end count as a failure? When a Job fails, all that still runs does.
 fn is_failure(work: &Work<'_>, end: Option<&End>, pod: &Pod) -> bool {
-    let failed = match end {
-        Some(End { success: false, .. }) => true,
-        Some(_) => pods::phase(pod) == "Failed",
-        None => work.has_failed(pod),
-    };
+    let failed = work.has_failed(pod) || end.is_some_and(|end| !end.success);
     let policy = work.spec.pod_failure_policy.as_ref();
     failed && failure_policy::judge(policy, pod) != Verdict::Ignored
 }

@@ -78,19 +78,23 @@ impl<'a> Work<'a> {
             || self.spec.pod_failure_policy.is_some()
     }
 
-    /// Deleted pods have failed too: they may never come to say so.
+    /// Deleted pods have failed too: they may never come to say so. Those that are deleted with their Job have not.
     pub fn has_failed(&self, pod: &Pod) -> bool {
+        let is_deleted = pod.metadata.deletion_timestamp.is_some();
+        if is_deleted && self.leaves {
+            return false;
+        }
         match pods::phase(pod) {
             "Failed" => true,
             "Succeeded" => false,
-            _ => !self.waits_for_end() && pod.metadata.deletion_timestamp.is_some(),
+            _ => !self.waits_for_end() && is_deleted,
         }
     }
 
     /// The pod's index, if the Job has such a one.
     pub fn index(&self, pod: &Pod) -> Option<i32> {
         let completions = self.spec.completions.unwrap_or(0);
-        member::index(pod).filter(|index| *index < completions)
+        member::index(pod).filter(|index| self.is_indexed() && *index < completions)
     }
 
     /// May the pod's end count for the Job? One without a finalizer was dealt with before.
