@@ -155,13 +155,12 @@ fn reconcile(
     if moves.is_empty() && is_rolling(&set) {
         moves = rollout::decide(&daemon);
     }
-    plan.actions.extend(carry_out(&daemon, moves));
-    plan.actions
-        .extend(expired(&daemon, &revisions, &claimed.mine));
+    carry_out(&daemon, moves, &mut plan);
+    plan.isolate(expired(&daemon, &revisions, &claimed.mine));
     requeue_when_available(&daemon, &mut plan);
     let status = status(&daemon);
     if set.status.as_ref() != Some(&status) {
-        plan.report(with_status(&set, status), !context.last.refused.is_empty());
+        plan.push(with_status(&set, status));
     }
     Ok(plan)
 }
@@ -207,7 +206,7 @@ fn places(cluster: &Cluster, set: &DaemonSet, mine: &[Arc<Pod>]) -> (Vec<NodePod
     (places, strays.collect())
 }
 
-fn carry_out(daemon: &Daemon<'_>, moves: PodChanges) -> Vec<Action> {
+fn carry_out(daemon: &Daemon<'_>, moves: PodChanges, plan: &mut Plan) {
     let note = |done: (&'static str, &str), failed: (&'static str, &str)| Note {
         about: reference(daemon.set),
         done: (done.0, done.1.to_owned()),
@@ -231,8 +230,9 @@ fn carry_out(daemon: &Daemon<'_>, moves: PodChanges) -> Vec<Action> {
     });
     let delete = moves.delete.iter().take(BURST);
     let delete = delete.map(|pod| Action::delete(&**pod).noted(deleted.clone()));
-    // A refusal ends the plan, and a quota may have room only once the misplaced pods are gone.
-    delete.chain(create).collect()
+    // A quota may have room only once the misplaced pods are gone.
+    plan.isolate(delete);
+    plan.isolate(create);
 }
 
 /// Old revisions that no pod has any more.

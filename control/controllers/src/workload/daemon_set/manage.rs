@@ -52,7 +52,10 @@ fn clear(
         );
         match pods::phase(pod) {
             "Failed" => {
-                if !backoff::DAEMONS.try_replace(plan, &place.node, daemon.now) {
+                // A new template may be the remedy.
+                if daemon.is_new(pod)
+                    && !backoff::DAEMONS.try_replace(plan, &place.node, daemon.now)
+                {
                     continue;
                 }
                 let message = format!("Found failed {which}, will try to kill it");

@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::{DaemonSet, RollingUpdateDaemonSet};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{Daemon, NodePods, PodChanges};
+use super::{Daemon, NodePods, PodChanges, is_rolling};
 use crate::workload::scaling::resolve;
 
 fn rolling(set: &DaemonSet) -> Option<&RollingUpdateDaemonSet> {
@@ -33,14 +33,14 @@ fn share(value: &IntOrString, nodes: usize) -> usize {
 
 /// Does a new pod come before the old one goes?
 pub fn surges(set: &DaemonSet) -> bool {
-    surge(set, 100) > 0
+    is_rolling(set) && surge(set, 100) > 0
 }
 
 pub fn decide(daemon: &Daemon<'_>) -> PodChanges {
     let wanted = daemon.places.iter().filter(|place| place.fitness.wanted);
     let wanted = wanted.count();
     match surge(daemon.set, wanted) {
-        0 => replace(daemon, unavailable(daemon.set, wanted).max(1)),
+        0 => replace(daemon, unavailable(daemon.set, wanted).max(wanted.min(1))),
         surge => replace_after(daemon, surge, wanted),
     }
 }

@@ -209,8 +209,7 @@ async fn a_rollout_keeps_its_limits() {
                     &context,
                 )
                 .unwrap();
-                for action in plan
-                    .actions
+                for action in crate::engine::action::flattened(plan.actions)
                     .into_iter()
                     .filter(|action| !matches!(action, Action::Emit(_)))
                 {
