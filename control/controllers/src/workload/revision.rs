@@ -61,6 +61,9 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
     // Should several hold it, the newest is the one.
     let patch = patch(wanted.template);
     let current = all.iter().rposition(|revision| revision.data.0 == patch);
+    // Another version may have encoded the same template differently.
+    let is_equivalent = |revision: &Arc<_>| template(revision).as_ref() == Some(wanted.template);
+    let current = current.or_else(|| all.iter().rposition(is_equivalent));
     let current = current.map(|at| all.remove(at));
     let next = all
         .last()
