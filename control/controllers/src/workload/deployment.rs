@@ -334,23 +334,30 @@ fn reconcile(
             .extend(progress::plain(&mut rollout, context).actions);
         return Ok(plan);
     }
-    let mut scaled = false;
-    if scaling::is_rolling(&deployment) {
+    let is_busy = if scaling::is_rolling(&deployment) {
         if rollout.new.is_none() {
             return Ok(rollout.create_new(cluster, context));
         }
-        scaled = scaling::roll(&mut rollout);
-    } else if !scaling::stop_old(&mut rollout) && !old_pods_run(cluster, &rollout) {
+        scaling::roll(&mut rollout)
+    } else if scaling::stop_old(&mut rollout) || old_pods_run(cluster, &rollout) {
+        true
+    } else {
         if rollout.new.is_none() {
             return Ok(rollout.create_new(cluster, context));
         }
-        scaling::scale_new(&mut rollout);
-    }
+        scaling::scale_new(&mut rollout)
+    };
     let mut plan = Plan::nothing();
-    if !scaled && progress::is_complete(&deployment, &rollout.status) {
+    if !is_busy && progress::is_complete(&deployment, &rollout.status) {
         clean_up(&rollout, &mut plan);
     }
     let mut rollout = rollout.into_plan(&mut plan);
+    let refusal = context.last.refusal_of::<ReplicaSet>(Verb::Update);
+    if refusal.is_some_and(|error| !error.is_conflict()) {
+        // The status must go on, so that the rollout can exceed its deadline.
+        let scaling = std::mem::take(&mut plan.actions);
+        plan.isolate(scaling);
+    }
     progress::conclude(&mut rollout, context, &mut plan);
     Ok(plan)
 }
@@ -388,7 +395,7 @@ fn clean_up(rollout: &Rollout<'_>, plan: &mut Plan) {
         .old_by_age()
         .into_iter()
         .map(|at| &rollout.sets[at].object);
-    plan.actions.extend(
+    plan.isolate(
         history::expired(rollout.deployment, old)
             .into_iter()
             .map(Action::delete),

@@ -168,7 +168,7 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
         if down >= most {
             break;
         }
-        if has > healthy {
+        if has > healthy && is_observed(set) {
             let by = (most - down).min(has - healthy);
             rollout.scale(*at, has - by);
             down += by;
@@ -219,7 +219,12 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         _ => None,
     };
     if let Some(at) = single {
-        rollout.rescale(at, wanted);
+        if history::number(&rollout.sets[at].object, history::DESIRED) == Some(wanted) {
+            rollout.scale(at, wanted);
+        } else {
+            // Otherwise the Deployment would count as scaling for ever, even if the size is right.
+            rollout.rescale(at, wanted);
+        }
         return;
     }
     if rollout
@@ -244,9 +249,13 @@ pub fn scale(rollout: &mut Rollout<'_>) {
     let to_add = allowed - total;
     active.sort_by_key(|at| {
         let set = &rollout.sets[*at].object;
-        let age = history::created(set).as_second();
-        (-replicas(set), if to_add > 0 { -age } else { age })
+        (history::created(set), set.metadata.name.clone())
     });
+    // Of equally large sets, the newest grows first and the oldest shrinks first.
+    if to_add > 0 {
+        active.reverse();
+    }
+    active.sort_by_key(|at| -replicas(&rollout.sets[*at].object));
     let mut added = 0;
     let mut sizes = Vec::new();
     for at in &active {
@@ -260,7 +269,7 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         sizes.push(replicas(set) + share);
     }
     if to_add != 0 {
-        sizes[0] = (sizes[0] + to_add - added).max(0);
+        sizes[0] = sizes[0].saturating_add(to_add - added).max(0);
     }
     for (at, size) in active.into_iter().zip(sizes) {
         rollout.rescale(at, size);
@@ -299,10 +308,12 @@ fn fraction(set: &ReplicaSet, deployment: &Deployment) -> i32 {
         .unwrap_or(0);
     let before = history::number(set, history::MAX)
         .filter(|max| *max > 0)
-        .unwrap_or(status)
-        .max(1);
-    let size =
-        f64::from(replicas(set)) * f64::from(wanted + max_surge(deployment)) / f64::from(before);
+        .unwrap_or(status);
+    if before <= 0 {
+        return 0;
+    }
+    let after = wanted.saturating_add(max_surge(deployment));
+    let size = f64::from(replicas(set)) * f64::from(after) / f64::from(before);
     size.round() as i32 - replicas(set)
 }
 
