@@ -48,12 +48,13 @@ fn reconcile(
             schema.spec.clone_from(&default.spec)
         }));
     }
-    if actions.is_empty() {
+    let mut plan = Plan::of(actions);
+    if plan.actions.is_empty() {
         for schema in cluster.small::<FlowSchema>(None) {
-            actions.extend(dangling(cluster, &schema, context.now));
+            plan.isolate(dangling(cluster, &schema, context.now));
         }
     }
-    Ok(Plan::of(actions))
+    Ok(plan)
 }
 
 fn restore<K: Kind>(cluster: &Cluster, default: &K, reset: impl Fn(&mut K)) -> Option<Action> {
