@@ -78,15 +78,15 @@ fn reconcile(
         let spec = node.spec.get_or_insert_default();
         spec.pod_cidr = parts.first().cloned();
         spec.pod_cidrs = Some(parts);
-        plan.push(Action::update(&node));
         // This happens to a node once, which is when upstream's life-cycle controller sees it first.
         let name = node.metadata.name();
-        plan.push(Action::Emit(EventRecord::normal(
+        let event = EventRecord::normal(
             reference(&node),
             IDENTITY,
             "RegisteredNode",
             format!("Node {name} event: Registered Node {name} in Controller"),
-        )));
+        );
+        plan.isolate([Action::update(&node), Action::Emit(event)]);
     }
     Ok(plan)
 }
