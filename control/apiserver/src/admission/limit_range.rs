@@ -3,7 +3,7 @@
 use super::{Admission, New, Old, growth};
 use caravel_api::ApiError;
 use caravel_pod::resources::{self, ResourceList, limited, read, requested};
-use caravel_pod::spec::{containers, containers_mut};
+use caravel_pod::spec::containers;
 use caravel_registry::policy::usage::claimed;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, PersistentVolumeClaim, Pod};
 
@@ -28,9 +28,10 @@ pub(super) fn defaults(
     // This also bounds `enforce`, which runs later.
     growth::check(write, pod, "LimitRange", &items)?;
     let (spec, mut told) = (pod.spec.get_or_insert_default(), Vec::new());
-    let inits = spec.init_containers.iter().flatten().count();
     for item in items.iter().filter(|item| item.type_ == "Container") {
-        for (index, container) in containers_mut(spec).enumerate() {
+        let mains = spec.containers.iter_mut().map(|main| ("", main));
+        let inits = spec.init_containers.iter_mut().flatten();
+        for (init, container) in mains.chain(inits.map(|init| ("init ", init))) {
             let own = container.resources.get_or_insert_default();
             for (word, list, defaults) in [
                 ("request", &mut own.requests, &item.default_request),
@@ -40,7 +41,6 @@ pub(super) fn defaults(
                 missing.retain(|name, _| list.as_ref().is_none_or(|list| !list.contains_key(name)));
                 if !missing.is_empty() {
                     let names = missing.keys().cloned().collect::<Vec<_>>().join(", ");
-                    let init = if index < inits { "init " } else { "" };
                     told.push(format!(
                         "{names} {word} for {init}container {}",
                         container.name

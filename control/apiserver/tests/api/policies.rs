@@ -95,6 +95,74 @@ async fn concurrent_writers_fill_a_quota_exactly() {
         post(&apis[0], format!("{CORE}/pods"), pod(99)).await.1["message"],
         "pods \"p99\" is forbidden: exceeded quota: q, requested: pods=1, used: pods=20, limited: pods=20"
     );
+    let invalid = json!({"metadata": {"name": "invalid"}, "spec": {"containers": []}});
+    assert_eq!(post(&apis[0], format!("{CORE}/pods"), invalid).await.0, 422);
+}
+
+#[tokio::test]
+async fn a_failed_budget_refuses_evictions_until_the_pod_is_terminating() {
+    let [api, _] = servers().await;
+    with_status(
+        &api,
+        format!("{CORE}/pods"),
+        pod(0),
+        json!({"phase": "Running"}),
+    )
+    .await;
+    let budget = json!({"metadata": {"name": "b"}, "spec": {"maxUnavailable": 1, "selector": {}}});
+    let failed = json!({"type": "DisruptionAllowed", "status": "False", "reason": "SyncFailed", "message": "no scale", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+    let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
+    with_status(
+        &api,
+        budgets.into(),
+        budget,
+        json!({"conditions": [failed]}),
+    )
+    .await;
+    let path = format!("{CORE}/pods/p0");
+    let evict = || post(&api, format!("{path}/eviction"), json!({}));
+    let refusal = evict().await.1.to_string();
+    assert!(
+        refusal.contains("because it failed sync: no scale"),
+        "{refusal}"
+    );
+    ask(&api, "DELETE", &path, "").await;
+    assert_eq!(evict().await.0, 201);
+    let (_, pod) = ask(&api, "GET", &path, "").await;
+    assert_eq!(
+        pod["status"]["conditions"][0]["reason"],
+        "EvictionByEvictionAPI"
+    );
+}
+
+#[tokio::test]
+async fn a_terminating_namespace_has_no_grace_period() {
+    let [api, _] = servers().await;
+    post(
+        &api,
+        "/api/v1/namespaces".into(),
+        json!({"metadata": {"name": "old"}}),
+    )
+    .await;
+    for _ in 0..2 {
+        ask(&api, "DELETE", "/api/v1/namespaces/old", "").await;
+        let (_, namespace) = ask(&api, "GET", "/api/v1/namespaces/old", "").await;
+        assert_eq!(namespace["status"]["phase"], "Terminating");
+        assert!(namespace["metadata"]["deletionGracePeriodSeconds"].is_null());
+    }
+}
+
+#[tokio::test]
+async fn a_gated_pod_says_since_when() {
+    let [api, _] = servers().await;
+    let mut gated = pod(0);
+    gated["spec"]["nodeName"] = "".into();
+    gated["spec"]["schedulingGates"] = json!([{"name": "example.com/gate"}]);
+    let (_, pod) = post(&api, format!("{CORE}/pods"), gated).await;
+    assert!(
+        pod["status"]["conditions"][0]["lastTransitionTime"].is_string(),
+        "{pod}"
+    );
 }
 
 #[tokio::test]
@@ -262,6 +330,21 @@ async fn bodies_are_read_as_kubernetes_reads_them_and_cannot_expand() {
     assert_eq!(post(&api, format!("{CORE}/pods"), objects).await.0, 413);
     let lists = json!({"a": vec![json!([[[[1]]]]); 100_001]});
     assert_eq!(post(&api, format!("{CORE}/pods"), lists).await.0, 413);
+}
+
+#[tokio::test]
+async fn a_limit_range_names_init_containers_last() {
+    let [api, _] = servers().await;
+    let limit = json!({"type": "Container", "defaultRequest": {"cpu": "1"}});
+    let range = json!({"metadata": {"name": "r"}, "spec": {"limits": [limit]}});
+    post(&api, format!("{CORE}/limitranges"), range).await;
+    let mut pod = pod(1);
+    pod["spec"]["initContainers"] = json!([{"name": "i", "image": "a"}]);
+    let (_, pod) = post(&api, format!("{CORE}/pods"), pod).await;
+    assert_eq!(
+        pod["metadata"]["annotations"]["kubernetes.io/limit-ranger"],
+        "LimitRanger plugin set: cpu request for container c; cpu request for init container i"
+    );
 }
 
 #[tokio::test]
