@@ -212,6 +212,10 @@ impl Installer {
         timeout: Duration,
     ) -> Result<(), CallError> {
         if !upload.is_some_and(|it| it.sha256 == checksum.as_str() && it.version.is_some()) {
+            // The call is repeated if the old program exits before it responds.
+            if self.running()? == checksum {
+                return Ok(());
+            }
             let why = "that program is not uploaded and verified";
             return Err(CallError::Refused(why.to_owned()));
         }

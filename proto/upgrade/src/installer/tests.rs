@@ -62,6 +62,14 @@ fn assert_refused(result: Result<Status, String>, expected: &str) {
 }
 
 #[tokio::test]
+async fn starting_the_running_program_again_does_nothing() {
+    let machine = Machine::new(false);
+    machine.installer.running.get_or_init(|| checksum(WORKS));
+    machine.start(WORKS).await.unwrap();
+    assert!(machine.is_untouched());
+}
+
+#[tokio::test]
 async fn only_a_whole_and_verified_program_is_started() {
     let machine = Machine::new(false);
     machine.upload(WORKS, 0, &WORKS[..5]).await.unwrap();
