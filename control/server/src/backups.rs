@@ -115,7 +115,14 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
             let _ = fs::remove_file(&part);
             return Err(error).with_context(|| format!("write {}", path.display()));
         }
-        for old in surplus(&list(&dir)?, &newest, keep) {
+        let mut automatic = list(&dir)?;
+        automatic.retain(|file| {
+            file.head
+                .as_ref()
+                .is_some_and(|head| file.path.ends_with(file_name(head)))
+        });
+        for old in surplus(&automatic, &newest, keep) {
+            tracing::info!(path = %old.display(), "deleting a snapshot beyond snapshot-retention");
             fs::remove_file(old).with_context(|| format!("remove {}", old.display()))?;
         }
         Ok(path)
@@ -398,6 +405,19 @@ mod tests {
         }
         assert!(oldest.is_sorted(), "{oldest:?}");
         assert!(saved.borrow().is_some(), "the uploader is told");
+        store.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn retention_spares_a_snapshot_that_has_another_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let of = |name: &str| dir.path().join(name);
+        let store = Store::open(StoreConfig::single(of("data"), of("keys")));
+        let store = store.await.unwrap();
+        let (_, first) = save(&store, dir.path(), 1).await.unwrap();
+        fs::rename(first, of("before-upgrade.snapshot")).unwrap();
+        save(&store, dir.path(), 1).await.unwrap();
+        assert_eq!(list(dir.path()).unwrap().len(), 2);
         store.shutdown().await;
     }
 

@@ -122,7 +122,9 @@ is "$("$CARAVEL" member promote server-3)" 'server 4 is a voter'
 has "$("$CARAVEL" member promote server-9 2>&1 || true)" 'server-9'
 ok "it joined again under a new number, and has its vote"
 
+echo mine > "$other/one.part"
 "$CARAVEL" snapshot save "$other/one.snapshot" 2> /dev/null
+gives mine cat "$other/one.part"
 kubectl delete configmap after-the-leader > /dev/null
 refused=$(on server-1 "$CARAVEL" snapshot restore "$other/one.snapshot" --replace 2>&1) && die 'restored under a server that runs'
 has "$refused" 'a server runs on'

@@ -9,9 +9,7 @@ use caravel_server::backups::s3::{Name, Remote, Stored};
 use caravel_server::backups::{self, Restore, S3Config, Stage};
 use caravel_store::backup::BackupHead;
 use serde_json::json;
-use std::fs;
 use std::io::{IsTerminal as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
@@ -138,19 +136,17 @@ async fn save(
         .context("the server sent nothing")?;
     let info = first.info.context("the server sent no snapshot header")?;
     let path = file.unwrap_or_else(|| backups::file_name(&head(&info)).into());
-    let part = path.with_extension("part");
-    let mut out = fs::OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .mode(0o600)
-        .open(&part)
-        .with_context(|| format!("write {}", part.display()))?;
+    let writing = || format!("write {}", path.display());
+    // It has a new name and the mode 0600, and is deleted after any error.
+    let mut out = tempfile::Builder::new()
+        .prefix("caravel-")
+        .suffix(".snapshot.part")
+        .tempfile_in(path.with_file_name("."))
+        .with_context(writing)?;
     let (mut bytes, mut progress) = (0, Progress::begin());
     let mut piece = first.piece;
     loop {
-        out.write_all(&piece)
-            .with_context(|| format!("write {}", part.display()))?;
+        out.write_all(&piece).with_context(writing)?;
         bytes += piece.len();
         progress.at(|| {
             let (objects, revision) = (info.objects, info.revision);
@@ -160,15 +156,13 @@ async fn save(
         match pieces.message().await {
             Ok(Some(next)) => piece = next.piece,
             Ok(None) => break,
-            Err(status) => {
-                // Half a backup is none.
-                let _ = fs::remove_file(&part);
-                return Err(member::refused(&status));
-            }
+            Err(status) => return Err(member::refused(&status)),
         }
     }
-    out.sync_all()?;
-    fs::rename(&part, &path).with_context(|| format!("write {}", path.display()))?;
+    out.as_file().sync_all().with_context(writing)?;
+    out.persist(&path)
+        .map_err(|failed| failed.error)
+        .with_context(writing)?;
     drop(progress);
     eprintln!(
         "Saved {} ({:.1} MiB): {}",
