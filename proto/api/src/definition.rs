@@ -258,6 +258,9 @@ const VERBS: &[&str] = &[
 ];
 /// Of a kind whose definition is on its way out.
 const VERBS_AT_THE_END: &[&str] = &["delete", "deletecollection", "get", "list", "watch"];
+/// Of a kind that has moved to another group. Its collection is still served, but a tool that lists all that it discovers would
+/// find each object twice.
+const SINGLE_OBJECT_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
 
 const PARTS: [Subresource; 2] = [
     Subresource {
@@ -381,6 +384,7 @@ impl ResourceType {
     pub fn shown_verbs(&self) -> &'static [&'static str] {
         match &self.made {
             Some(made) if made.definition.is_terminating() => VERBS_AT_THE_END,
+            None if self.group == "extensions" => SINGLE_OBJECT_VERBS,
             _ => self.verbs,
         }
     }

@@ -279,4 +279,26 @@ mod tests {
             "Scale"
         );
     }
+
+    #[test]
+    fn each_stored_kind_is_discovered_for_listing_in_one_group() {
+        let catalog = Catalog::built_in();
+        let mut repeated = Vec::new();
+        for served in catalog.resource_types().filter(|it| it.is_stored()) {
+            let verbs = &resources(served)[0]["verbs"];
+            assert_eq!(*verbs, aggregated_resource(served)["verbs"]);
+            let offers = |verb: &str| verbs.as_array().unwrap().contains(&verb.into());
+            assert!(
+                offers("create") && served.has_verb("list"),
+                "{}",
+                served.kind
+            );
+            if served.group == served.storage_type().group {
+                assert!(offers("list") && offers("watch"), "{}", served.kind);
+            } else if offers("list") || offers("watch") {
+                repeated.push(served.group_resource());
+            }
+        }
+        assert_eq!(repeated, ["events.events.k8s.io"], "as upstream");
+    }
 }
