@@ -5,6 +5,7 @@
 
 mod approved;
 
+use crate::encoding::ec_private_key;
 pub use approved::Approved;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
@@ -165,9 +166,13 @@ impl Ca {
         let cert = params(profile, NotBefore::Epoch, now, ttl)?
             .signed_by(&key, &self.issuer)
             .map_err(while_("sign a certificate"))?;
+        let key_pem = match profile {
+            Profile::Client { .. } => ec_private_key(&key).map_err(while_("encode a key"))?,
+            Profile::Server { .. } | Profile::Peer { .. } => key.serialize_pem(),
+        };
         Ok(Issued {
             cert_pem: cert.pem(),
-            key_pem: key.serialize_pem(),
+            key_pem,
         })
     }
 

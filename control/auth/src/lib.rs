@@ -13,6 +13,7 @@ pub mod authn;
 pub mod authority;
 pub mod authz;
 pub mod certificate;
+mod encoding;
 pub mod escalation;
 pub mod impersonation;
 pub mod join;

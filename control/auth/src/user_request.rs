@@ -2,8 +2,9 @@
 //!
 //! It is encoded here because rcgen's subjects hold only one attribute of each type, and so one group.
 
+use crate::encoding::{der, ec_private_key, pem};
 use rcgen::{KeyPair, PublicKeyData as _, SigningKey as _};
-use x509_parser::asn1_rs::{Any, Class, Header, Length, Tag, ToDer as _};
+use x509_parser::asn1_rs::Tag;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -31,19 +32,5 @@ pub fn create(user: &str, groups: &[String]) -> Result<(String, String), Failure
     let algorithm = der(Tag::Sequence, &[&der(Tag::Oid, &[ECDSA_WITH_SHA256])?])?;
     let signature = der(Tag::BitString, &[&[0], &key.sign(&info)?])?;
     let request = der(Tag::Sequence, &[&info, &algorithm, &signature])?;
-    Ok((key.serialize_pem(), pem(&request)))
-}
-
-fn der(tag: Tag, parts: &[&[u8]]) -> Result<Vec<u8>, Failure> {
-    let (content, constructed) = (parts.concat(), tag == Tag::Sequence || tag == Tag::Set);
-    let length = Length::Definite(content.len());
-    let header = Header::new(Class::Universal, constructed, tag, length);
-    Ok(Any::new(header, &content).to_der_vec()?)
-}
-
-fn pem(der: &[u8]) -> String {
-    use base64::Engine as _;
-    let line = |bytes| base64::engine::general_purpose::STANDARD.encode(bytes) + "\n";
-    let lines: String = der.chunks(48).map(line).collect();
-    format!("-----BEGIN CERTIFICATE REQUEST-----\n{lines}-----END CERTIFICATE REQUEST-----\n")
+    Ok((ec_private_key(&key)?, pem("CERTIFICATE REQUEST", &request)))
 }

@@ -1,0 +1,80 @@
+//! DER and PEM encodings that rcgen does not write.
+
+use base64::Engine as _;
+use rcgen::KeyPair;
+use x509_parser::asn1_rs::{
+    Any, Class, FromDer as _, Header, Length, SerializeError, Tag, ToDer as _,
+};
+
+pub(crate) fn der(tag: Tag, parts: &[&[u8]]) -> Result<Vec<u8>, SerializeError> {
+    let content = parts.concat();
+    let constructed = tag == Tag::Sequence || tag == Tag::Set;
+    let length = Length::Definite(content.len());
+    let header = Header::new(Class::Universal, constructed, tag, length);
+    Any::new(header, &content).to_der_vec()
+}
+
+pub(crate) fn pem(label: &str, der: &[u8]) -> String {
+    let line = |bytes| base64::engine::general_purpose::STANDARD.encode(bytes) + "\n";
+    let lines: String = der.chunks(48).map(line).collect();
+    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
+}
+
+/// A P-256 key as client-go writes it (RFC 5915). The Java client fabric8 takes every PKCS #8 key for RSA.
+///
+/// The CAs' keys and the token key stay in PKCS #8, the only form that rcgen loads.
+pub(crate) fn ec_private_key(key: &KeyPair) -> Result<String, rcgen::Error> {
+    const VERSION: &[u8] = &[2, 1, 1];
+    /// `[0]` with the curve's OID, which Go and Java require.
+    const P256: &[u8] = &[0xa0, 10, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
+    /// `[1]` with a bit string of 65 bytes.
+    const PUBLIC_KEY: &[u8] = &[0xa1, 68, 3, 66, 0];
+    let encode = || {
+        let wrapped = member(key.serialized_der(), 2)?;
+        let scalar = der(Tag::OctetString, &[member(wrapped, 1)?]).ok()?;
+        der(
+            Tag::Sequence,
+            &[VERSION, &scalar, P256, PUBLIC_KEY, key.public_key_raw()],
+        )
+        .ok()
+    };
+    let encoded = encode().filter(|_| key.is_compatible(&rcgen::PKCS_ECDSA_P256_SHA256));
+    Ok(pem(
+        "EC PRIVATE KEY",
+        &encoded.ok_or(rcgen::Error::CouldNotParseKeyPair)?,
+    ))
+}
+
+/// The content of one member of a DER sequence.
+fn member(sequence: &[u8], index: usize) -> Option<&[u8]> {
+    let mut rest = Any::from_der(sequence).ok()?.1.data;
+    for _ in 0..index {
+        rest = Any::from_der(rest).ok()?.0;
+    }
+    Some(Any::from_der(rest).ok()?.1.data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Authority, certificate, tls, user_request};
+    use rustls::pki_types::{PrivateKeyDer, pem::PemObject as _};
+    use rustls::sign::CertifiedKey;
+    use x509_parser::asn1_rs::Oid;
+
+    #[test]
+    fn the_keys_of_users_name_their_curve_and_fit_their_certificates() {
+        let authority = Authority::create("https://issuer").unwrap();
+        let admin = authority.issue_admin().unwrap();
+        let (key, request) = user_request::create("jane", &[]).unwrap();
+        let signed = authority.sign_peer(1, &request).unwrap();
+        for (cert, key) in [(admin.cert_pem, admin.key_pem), (signed, key)] {
+            assert!(key.starts_with("-----BEGIN EC PRIVATE KEY-----\n"));
+            let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
+            let (_, curve) = Oid::from_der(member(key.secret_der(), 2).unwrap()).unwrap();
+            assert_eq!(curve.to_id_string(), "1.2.840.10045.3.1.7");
+            let pair = CertifiedKey::from_der(certificate::parse_pem(&cert), key, &tls::provider());
+            assert_eq!(pair.unwrap().keys_match(), Ok(()));
+        }
+    }
+}
