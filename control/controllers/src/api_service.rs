@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use caravel_api::{Kind, ObjectName, time};
-use caravel_registry::aggregation::{MANAGED, group_version, is_managed};
+use caravel_registry::aggregation::{
+    MANAGED, group_version, has_managed_label, is_managed, remove_managed_label,
+};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -61,6 +63,12 @@ fn reconcile(
         missing.insert(*served, 100);
     }
     for api in &existing {
+        // Releases up to 0.4.0 left the label on an entry that an add-on took over.
+        if answered.contains(&group_version(api)) && has_managed_label(api) && !is_managed(api) {
+            let mut repaired = (**api).clone();
+            remove_managed_label(&mut repaired);
+            plan.isolate([Action::update(&repaired)]);
+        }
         if missing.remove(&group_version(api)).is_none() && is_managed(api) {
             let revision = api
                 .metadata
@@ -128,5 +136,27 @@ mod tests {
             plan.contains("v1.batch\n") && !plan.contains("v1.apps\n"),
             "{plan}"
         );
+    }
+
+    #[tokio::test]
+    async fn an_add_on_loses_the_label_that_it_once_inherited() {
+        let settings = crate::Settings {
+            answered: vec![("m", "v1")],
+            ..Default::default()
+        };
+        for (service, expected) in [
+            ("{name: adapter}", vec![serde_json::json!({"app": "a"})]),
+            ("null", vec![]),
+        ] {
+            let stored = format!("{{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {{name: v1.m, labels: {{app: a, {}: 'true'}}}},
+                spec: {{group: m, version: v1, service: {service}}}}}", super::MANAGED);
+            let snapshot = crate::testing::cluster(&[stored]).await.0.snapshot();
+            let plan = crate::testing::decide(&super::CONTROLLER, &snapshot, "all", &settings);
+            let labels = plan.actions.iter().filter_map(|action| match action {
+                crate::Action::Update { object, .. } => Some(object["metadata"]["labels"].clone()),
+                _ => None,
+            });
+            assert_eq!(Vec::from_iter(labels), expected);
+        }
     }
 }

@@ -4,6 +4,7 @@ use caravel_api::{FieldErrors, kinds, time};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
     APIService, APIServiceCondition, ServiceReference,
 };
+use serde_json::{Value, json};
 
 use crate::resource::{Resource, Typed};
 use crate::strategy::{NameRule, Strategy, spec_and_status};
@@ -17,8 +18,32 @@ pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<APIService>::NEW];
 pub const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
 pub fn is_managed(api: &APIService) -> bool {
+    service(api).is_none() && has_managed_label(api)
+}
+
+pub fn has_managed_label(api: &APIService) -> bool {
     let labels = api.metadata.labels.as_ref();
-    service(api).is_none() && labels.is_some_and(|labels| labels.contains_key(MANAGED))
+    labels.is_some_and(|labels| labels.contains_key(MANAGED))
+}
+
+/// Backup tools skip an APIService with that label, so an add-on must not inherit it from a Local entry.
+pub fn remove_managed_label(api: &mut APIService) {
+    api.metadata
+        .labels
+        .take_if(|labels| labels.remove(MANAGED).is_some() && labels.is_empty());
+}
+
+/// The server gives up its fields of a Local entry when an add-on applies its own APIService, so that they cause no conflict.
+pub fn yield_fields(live: &mut Value, applied: &Value) {
+    if !applied["spec"]["service"].is_object() {
+        return;
+    }
+    let entries = live.pointer_mut("/metadata/managedFields");
+    for entry in entries.and_then(Value::as_array_mut).into_iter().flatten() {
+        if entry["manager"] == "kube-apiserver" && entry["subresource"].is_null() {
+            entry["fieldsV1"] = json!({});
+        }
+    }
 }
 
 impl Strategy for APIService {
@@ -53,6 +78,9 @@ impl Strategy for APIService {
 
     /// What was known of one backend says nothing of another.
     fn prepare_update(&mut self, old: &Self) {
+        if is_managed(old) && service(self).is_some() {
+            remove_managed_label(self);
+        }
         if service(self) == service(old) {
             self.status.clone_from(&old.status);
         } else {

@@ -267,3 +267,34 @@ async fn without_a_leader_nobody_guesses() {
     let response = api.handle(request.body(full_body("")).unwrap()).await;
     assert_eq!(response.status(), 503);
 }
+
+#[tokio::test]
+async fn an_add_on_inherits_nothing_from_the_local_entry() {
+    const ALL: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+    let object = |label: &str, priority: i32, service: Value| {
+        let object = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService",
+            "metadata": {"name": "v1.toys.example", "labels": {label: "true"}},
+            "spec": {"group": "toys.example", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": priority, "service": service}});
+        object.to_string()
+    };
+    for patches in [&[("apply", 200)][..], &[("merge", 100), ("apply", 200)]] {
+        let api = whole::server(whole::authority(), None).await;
+        let local = object(caravel_registry::aggregation::MANAGED, 100, Value::Null);
+        let path = format!("{ALL}?fieldManager=kube-apiserver");
+        assert_eq!(crate::ask::ask(&api, "POST", &path, &local).await.0, 201);
+        for (form, priority) in patches {
+            let add_on = object("app", *priority, json!({"namespace": "a", "name": "b"}));
+            let path = format!("{form}:{ALL}/v1.toys.example?fieldManager=add-on");
+            let (_, stored) = crate::ask::ask(&api, "PATCH", &path, &add_on).await;
+            assert_eq!(
+                stored["metadata"]["labels"],
+                json!({"app": "true"}),
+                "{stored}"
+            );
+            assert!(
+                *form == "merge" || !stored.to_string().contains("kube-apiserver"),
+                "{stored}"
+            );
+        }
+    }
+}

@@ -12,10 +12,11 @@ use crate::server::ApiServer;
 use crate::write::{Current, Part, Target, Writer};
 use bytes::Bytes;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType};
-use caravel_registry::Object;
+use caravel_registry::{Object, aggregation};
 use caravel_schema::managed::{self, ApplyError};
 use caravel_schema::patch::{PatchError, merge, strategic};
 use http::{Response, header};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::Value;
 
 /// The forms of a patch, by content type.
@@ -295,7 +296,11 @@ async fn apply(
         let done = if exists {
             writer
                 .update(target, Part::at(target), |current: &Current<'_>| {
-                    let merged = merged(writer, target, Some(&current.old.to_value()), applied)?;
+                    let mut live = current.old.to_value();
+                    if current.old.typed::<APIService>().is_some() {
+                        aggregation::yield_fields(&mut live, applied);
+                    }
+                    let merged = merged(writer, target, Some(&live), applied)?;
                     Ok(crate::write::Edited {
                         object: from_patched(resource_type, merged)?,
                         tracked: true,
