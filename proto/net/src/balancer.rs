@@ -14,7 +14,8 @@ pub const CLASS: &str = "caravel.io/load-balancer";
 /// The type of the condition on each Service that it manages.
 pub const CONDITION: &str = "caravel.io/LoadBalancer";
 
-/// The condition's message has its addresses, then optionally these two parts, in this order.
+/// The condition's message has its addresses, then optionally its ports and a warning.
+pub const ADDRESSES: &str = "Addresses: ";
 pub const PORTS: &str = " Ports: ";
 pub const WARNING: &str = " Warning: ";
 
@@ -78,10 +79,26 @@ pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {
 }
 
 /// The addresses in the status that packets still carry when they reach a node.
+///
+/// Without any, those of the condition stay in service: MetalLB clears the status as soon as it runs, even before it has a pool.
 pub fn addresses(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
     let all = ingress(service).iter().filter(|_| is_balanced(service));
     let direct = all.filter(|it| it.ip_mode.as_deref() != Some("Proxy"));
-    direct.filter_map(|it| it.ip.as_ref()?.parse().ok())
+    let is_cleared = is_balanced(service) && ingress(service).is_empty();
+    let assigned = condition(service).filter(|_| is_cleared).into_iter();
+    direct
+        .filter_map(|it| it.ip.as_ref()?.parse().ok())
+        .chain(assigned.flat_map(assigned_addresses))
+}
+
+fn assigned_addresses(condition: &Condition) -> impl Iterator<Item = IpAddr> + '_ {
+    let words = condition
+        .message
+        .strip_prefix(ADDRESSES)
+        .unwrap_or_default();
+    words
+        .split(' ')
+        .map_while(|word| word.trim_end_matches([',', '.']).parse().ok())
 }
 
 /// The primary family first. A Service that names none is IPv4.

@@ -54,6 +54,37 @@ service last LoadBalancer 8002
 watch_gives 30 "$one $two" addresses last
 gives '' addresses classed
 gives 192.0.2.1 addresses p8000
+clear_addresses() { kubectl patch service "$1" --subresource=status -p '{"status": {"loadBalancer": {"ingress": null}}}'; }
+clear_addresses p8000
+watch_gives 30 "$one $two" addresses p8000
+ok "a Service returns once another controller's addresses are cleared"
+
+kubectl create -f - << END
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: ipaddresspools.metallb.io}
+spec:
+  group: metallb.io
+  scope: Namespaced
+  names: {kind: IPAddressPool, plural: ipaddresspools}
+  versions: [{name: v1beta1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+END
+clear_addresses last # as MetalLB does when it starts
+echo '{"apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool", "metadata": {"name": "pool"}}' > "$LAB/pool.json"
+eventually 20 kubectl create -f "$LAB/pool.json"
+service left LoadBalancer 8003
+event LeftToMetalLB 'create the Service again with loadBalancerClass: caravel.io/load-balancer'
+kubectl delete service left
+service left LoadBalancer 8003 'loadBalancerClass: caravel.io/load-balancer, selector: {app: web}'
+eventually 30 gives on-2 fetch "$one" 8003
+gives on-2 fetch "$one" 8002
+kubectl patch service last --subresource=status -p '{"metadata": {"annotations": {"metallb.io/ip-allocated-from-pool": "pool"}},
+  "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.2"}]}}}'
+watch_gives 30 192.0.2.2 field service/last '{.status.loadBalancer.ingress[*].ip}{.metadata.finalizers}'
+kubectl delete ipaddresspool pool
+watch_gives 30 "$one $two" addresses last
+ok "a Service is served until MetalLB assigns its address, and again once MetalLB has no pool"
+
 echo 'disable: [ingress, load-balancer]' >> "$LAB/hosts/server-1/etc/config.yaml"
 lab stop server-1
 lab start server-1

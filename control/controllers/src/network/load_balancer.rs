@@ -3,6 +3,7 @@
 //! One key for all Services, so that no address or port is given to two. A Service whose status another controller writes is left
 //! to that controller. Events and the finalizer follow upstream's service controller in `k8s.io/cloud-provider`.
 
+mod metallb;
 mod nodes;
 mod on_nodes;
 mod pool;
@@ -13,8 +14,8 @@ mod tests;
 
 use std::net::IpAddr;
 
-use caravel_api::{Kind, ObjectName, time};
-use caravel_net::balancer::{self, CLASS};
+use caravel_api::ObjectName;
+use caravel_net::balancer::{self, CLASS, Mode};
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -25,7 +26,7 @@ use serde_json::Value;
 use super::{ingress, ingress_address, service_slices};
 use crate::cluster::Cluster;
 use crate::engine::action::{Attempts, Plan, name_of};
-use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on, on_any};
 use crate::engine::outcomes::Verb;
 use crate::query::summary::{Summaries, Summary, entries, versions};
 use nodes::NodeNetwork;
@@ -40,13 +41,11 @@ pub const CONTROLLER: Controller = Controller {
         on::<Node>(|changed| wake(NodeNetwork::has_changed(changed))),
         on::<EndpointSlice>(if_local),
         on::<Ingress>(if_first_or_last),
-        on::<CustomResourceDefinition>(|changed| wake(changed.meta().name == METALLB)),
+        on::<CustomResourceDefinition>(|changed| wake(changed.meta().name == metallb::POOL_CRD)),
+        on_any(|changed| wake(metallb::is_pool(&changed.entry.key))),
     ],
     reconcile,
 };
-
-/// MetalLB clears every address that is not of its own pools.
-const METALLB: &str = "ipaddresspools.metallb.io";
 
 fn wake(wanted: bool) -> Vec<ObjectName> {
     Vec::from_iter(wanted.then(|| ObjectName::cluster("load-balancers")))
@@ -102,8 +101,7 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let (settings, now) = (context.settings, context.now);
-    let metallb = CustomResourceDefinition::resource_type().key("", METALLB);
-    let has_metallb = cluster.entry(&metallb).is_some();
+    let has_metallb = metallb::has_pool(cluster);
     let (mut plan, mut writes, mut requests) = (Plan::nothing(), Vec::new(), Vec::new());
     let mut foreign = Vec::new();
     for entry in cluster.lookup(&RELEVANT, None, "") {
@@ -114,7 +112,9 @@ fn reconcile(
         let class = (service.spec.as_ref()).and_then(|it| it.load_balancer_class.as_deref());
         let is_ours = match class {
             Some(class) => class == CLASS,
-            None => !has_metallb && !status::is_foreign(&service),
+            None if status::is_of_metallb(&service) => !has_metallb,
+            None if status::is_foreign(&service) => false,
+            None => !has_metallb || Mode::of(&service).is_some(),
         };
         let is_wanted =
             balancer::is_balanced(&service) && service.metadata.deletion_timestamp.is_none();
@@ -125,8 +125,6 @@ fn reconcile(
                 actions.extend(status::left_to_metallb(&service, now));
             }
             writes.push((name_of(&*service), actions));
-        } else if let Some(at) = status::contested_until(&service).filter(|at| *at > now) {
-            plan.again(time::after(at, 1));
         } else {
             requests.push(Request::new(cluster, service));
         }
@@ -154,6 +152,10 @@ fn reconcile(
             .into_iter()
             .chain(on_nodes::assign(config, &nodes, has_ingress, &others));
         for (request, outcome) in from_pool.iter().chain(&others).zip(assigned) {
+            if let Some(at) = status::contested_until(&request.service).filter(|at| *at > now) {
+                plan.again(at);
+                continue;
+            }
             let actions = status::publish(&request.service, &outcome, now);
             writes.push((name_of(&*request.service), actions));
         }

@@ -3,11 +3,12 @@
 
 use caravel_api::storage::annotation;
 use caravel_api::time;
-use caravel_net::balancer::{self, CLASS, CONDITION, Mode, PORTS, WARNING};
+use caravel_net::balancer::{self, ADDRESSES, CLASS, CONDITION, Mode, PORTS, WARNING};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
+use super::metallb;
 use super::request::Outcome;
 use crate::engine::action::{Action, reference};
 use crate::engine::events::EventRecord;
@@ -25,7 +26,7 @@ fn describe(ingress: &[LoadBalancerIngress]) -> String {
         .filter_map(|it| it.ip.clone().or(it.hostname.clone()));
     match ingress {
         [] => "No address.".to_owned(),
-        _ => format!("Addresses: {}.", Vec::from_iter(each).join(", ")),
+        _ => format!("{ADDRESSES}{}.", Vec::from_iter(each).join(", ")),
     }
 }
 
@@ -43,19 +44,25 @@ pub(super) fn is_managed(service: &Service) -> bool {
 pub(super) fn left_to_metallb(service: &Service, now: Timestamp) -> Option<Action> {
     let created = service.metadata.creation_timestamp.as_ref()?.0;
     let message = format!(
-        "MetalLB's CRDs are installed, so this Service is left to it. For the built-in load balancer, set loadBalancerClass: {CLASS}"
+        "MetalLB has an address pool, so this Service is left to it. For the built-in load balancer, create the Service again with loadBalancerClass: {CLASS}"
     );
     let event = EventRecord::normal(reference(service), IDENTITY, "LeftToMetalLB", message);
     ((now < time::after(created, CONTEST_SECONDS) || is_managed(service)) && !is_foreign(service))
         .then_some(Action::Emit(event))
 }
 
-/// Whether the Service has addresses that another controller wrote.
+/// Whether the Service has addresses that another controller wrote. MetalLB may have adopted ours.
 pub(super) fn is_foreign(service: &Service) -> bool {
-    !balancer::ingress(service).is_empty() && !is_as_written(service)
+    !balancer::ingress(service).is_empty() && (!is_as_written(service) || is_of_metallb(service))
 }
 
-/// Until when a Service whose addresses were cleared is left alone.
+/// A tenant can write the annotation too, so it never hands over the addresses of nodes, whose ports this controller grants.
+pub(super) fn is_of_metallb(service: &Service) -> bool {
+    let is_on_nodes = Mode::of(service) == Some(Mode::Nodes) && is_as_written(service);
+    metallb::has_assigned(service) && !is_on_nodes
+}
+
+/// Until when a Service whose addresses were cleared is not written again. Nodes serve them meanwhile.
 pub(super) fn contested_until(service: &Service) -> Option<Timestamp> {
     let condition = balancer::condition(service).filter(|_| !is_as_written(service))?;
     Some(time::after(
@@ -140,8 +147,9 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
     });
     let mut new = stripped(service, Some(ingress));
     (new.metadata.finalizers.get_or_insert_default()).push(FINALIZER.to_owned());
-    (new.metadata.annotations.get_or_insert_default())
-        .insert(MANAGED.to_owned(), "true".to_owned());
+    let annotations = new.metadata.annotations.get_or_insert_default();
+    annotations.retain(|key, _| !metallb::ALLOCATED.contains(&key.as_str()));
+    annotations.insert(MANAGED.to_owned(), "true".to_owned());
     let conditions = &mut new.status.get_or_insert_default().conditions;
     conditions.get_or_insert_default().push(Condition {
         type_: CONDITION.to_owned(),

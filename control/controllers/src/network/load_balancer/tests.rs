@@ -36,7 +36,7 @@ fn holding(mut service: Value, reason: &str, wrote: &str, has: &str) -> Value {
     service
 }
 
-/// For each write, the Service's name, the last byte of each address and the reason of a warning.
+/// For each write, the Service's name, the last byte of each address, its pool of MetalLB and the reason of a warning.
 async fn outcome(pool: Option<&str>, objects: &[Value]) -> String {
     let settings = Settings {
         ingress: true,
@@ -66,6 +66,8 @@ async fn outcome(pool: Option<&str>, objects: &[Value]) -> String {
                     .flatten()
                     .map(|it| it["ip"].as_str().unwrap());
                 words.extend(ips.map(|ip| ip.replace("192.0.2.", "")));
+                let pool = &object["metadata"]["annotations"][super::metallb::ALLOCATED[0]];
+                words.extend(pool.as_str().map(str::to_owned));
             }
             Action::Emit(event) if event.warning => words.push(event.reason),
             _ => {}
@@ -173,22 +175,90 @@ async fn services_of_other_controllers_are_left_to_them() {
     restored["metadata"]["annotations"] = json!({"caravel.io/load-balancer-managed": "true"});
     let mut foreign = plain();
     foreign["status"] = json!({"loadBalancer": {"ingress": [{"hostname": "example.com"}]}});
-    let metallb = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": {"name": super::METALLB}, "spec": {"group": "metallb.io", "scope": "Namespaced", "versions": [],
-            "names": {"plural": "ipaddresspools", "kind": "IPAddressPool"}}});
     #[rustfmt::skip] // a table
     let cases = [
         (Some(""), vec![class("example.com/other")], ""),
         (Some(""), vec![foreign], ""),
         (Some(""), vec![held("192.0.2.17")], "a: 17"),
-        (Some(""), vec![plain(), metallb.clone()], ""),
-        (Some(""), vec![held("192.0.2.1"), metallb.clone()], "a:"),
-        (Some(""), vec![class("caravel.io/load-balancer"), metallb], "a: 1 2"),
         (None, vec![plain()], ""),
         (None, vec![restored], "a:"),
         (None, vec![held("192.0.2.1")], "a:"),
     ];
     for (pool, objects, expected) in cases {
         assert_eq!(outcome(pool, &objects).await, expected, "{objects:?}");
+    }
+}
+
+#[tokio::test]
+async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
+    let names = json!({"plural": "ipaddresspools", "singular": "ipaddresspool", "kind": "IPAddressPool", "listKind": "IPAddressPoolList"});
+    let crd = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": super::metallb::POOL_CRD},
+        "spec": {"group": "metallb.io", "scope": "Namespaced", "names": names, "versions": [{"name": "v1beta1", "served": true, "storage": true}]},
+        "status": {"acceptedNames": names, "conditions": [{"type": "NamesAccepted", "status": "True"}, {"type": "Established", "status": "True"}]}});
+    let pool = json!({"apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool", "metadata": {"namespace": "m", "name": "p"}});
+    let plain = |name| service(name, 80, json!({}));
+    let class = |class: &str| service("a", 80, json!({"loadBalancerClass": class}));
+    let held = |ip| holding(plain("a"), "PoolAddress", ip, ip);
+    let cleared = |ip, written: &str| {
+        let mut service = held(ip);
+        service["status"]["loadBalancer"] = json!({});
+        service["status"]["conditions"][0]["lastTransitionTime"] = written.into();
+        service
+    };
+    let assigned = |mut service: Value, ip: &str| {
+        service["metadata"]["annotations"] = json!({super::metallb::ALLOCATED[0]: "metallb"});
+        service["status"]["loadBalancer"] = json!({"ingress": [{"ip": ip}]});
+        service
+    };
+    let [first, second, other] = ["192.0.2.10", "192.0.2.11", "192.0.2.77"];
+    #[rustfmt::skip] // a table
+    let cases = [
+        // The Services; the writes while MetalLB has no pool; the writes while it has one.
+        (vec![plain("a")], "a: 10", ""),
+        (vec![held(first)], "", ""),
+        (vec![cleared(second, "2026-01-01T00:00:00Z")], "a: 11", "a: 11"),
+        (vec![cleared(first, crate::testing::NOW), plain("b")], "b: 11", ""),
+        (vec![assigned(held(first), other)], "a: 10", "a: 77 metallb"),
+        (vec![assigned(held(first), first)], "", "a: 10 metallb"),
+        (vec![assigned(plain("a"), other)], "a: 10", ""),
+        (vec![assigned(holding(plain("a"), "NodeAddresses", "192.0.2.1", ""), "192.0.2.1")], "a: 10", "a: 10"),
+        (vec![assigned(class("example.com/other"), other)], "", ""),
+        (vec![class("caravel.io/load-balancer")], "a: 10", "a: 10"),
+    ];
+    let metallb = [crd, pool];
+    for (services, without_pool, with_pool) in cases {
+        for (installed, expected) in [without_pool, without_pool, with_pool].iter().enumerate() {
+            let objects = [&metallb[..installed], &services].concat();
+            let found = outcome(Some("192.0.2.10-192.0.2.11"), &objects).await;
+            assert_eq!(found, *expected, "{installed} {services:?}");
+        }
+    }
+}
+
+#[test]
+fn cleared_addresses_stay_in_service() {
+    for (wrote, kind, expected) in [
+        (
+            "192.0.2.1, 2001:db8::1",
+            "LoadBalancer",
+            "[192.0.2.1, 2001:db8::1]",
+        ),
+        (
+            "192.0.2.1. Warning: 192.0.2.2",
+            "LoadBalancer",
+            "[192.0.2.1]",
+        ),
+        ("192.0.2.1", "ClusterIP", "[]"),
+    ] {
+        let mut cleared = holding(
+            service("a", 80, json!({"type": kind})),
+            "NodeAddresses",
+            wrote,
+            "",
+        );
+        cleared["status"]["loadBalancer"] = json!({});
+        let cleared = caravel_codec::from_value(&cleared).unwrap();
+        let served = Vec::from_iter(caravel_net::balancer::addresses(&cleared));
+        assert_eq!(format!("{served:?}"), expected);
     }
 }

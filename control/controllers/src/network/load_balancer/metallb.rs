@@ -1,0 +1,36 @@
+//! The handover of Services without a class to MetalLB, and back.
+//!
+//! MetalLB can serve only while it has a pool. A Service keeps its built-in addresses until MetalLB has assigned others.
+
+use caravel_api::Key;
+use caravel_api::storage::annotation;
+use k8s_openapi::api::core::v1::Service;
+
+use crate::cluster::Cluster;
+
+pub(super) const POOL_CRD: &str = "ipaddresspools.metallb.io";
+/// MetalLB writes one of these with each address, and leaves both behind when it is uninstalled.
+pub(super) const ALLOCATED: [&str; 2] = [
+    "metallb.io/ip-allocated-from-pool",
+    "metallb.universe.tf/ip-allocated-from-pool",
+];
+
+pub(super) fn is_pool(key: &Key) -> bool {
+    key.kind_prefix().ends_with("/metallb.io/ipaddresspools/")
+}
+
+pub(super) fn has_pool(cluster: &Cluster) -> bool {
+    let catalog = cluster.catalog();
+    let mut kinds = catalog.stored();
+    kinds.any(|kind| {
+        kind.group == "metallb.io"
+            && kind.plural == "ipaddresspools"
+            && cluster.count_of(kind, None) > 0
+    })
+}
+
+pub(super) fn has_assigned(service: &Service) -> bool {
+    ALLOCATED
+        .iter()
+        .any(|key| annotation(&service.metadata, key).is_some())
+}
