@@ -74,7 +74,6 @@ pub struct Authenticated {
 
 pub struct Authenticator {
     authority: Arc<Authority>,
-    audiences: Vec<String>,
 }
 
 impl std::fmt::Debug for Authenticator {
@@ -85,11 +84,7 @@ impl std::fmt::Debug for Authenticator {
 
 impl Authenticator {
     pub fn new(authority: Arc<Authority>) -> Result<Self, TlsError> {
-        let audiences = vec![authority.tokens().issuer().to_owned()];
-        Ok(Self {
-            authority,
-            audiences,
-        })
+        Ok(Self { authority })
     }
 
     pub fn authority(&self) -> &Authority {
@@ -132,9 +127,7 @@ impl Authenticator {
             }
         }
         if let Some(token) = bearer(headers)? {
-            return self
-                .authenticate_token(&token, &self.audiences, view)
-                .map(Some);
+            return self.authenticate_token(&token, &[], view).map(Some);
         }
         refused.map_or(Ok(None), Err)
     }
@@ -146,11 +139,12 @@ impl Authenticator {
         audiences: &[String],
         view: &dyn IdentityView,
     ) -> Result<Authenticated, AuthnError> {
-        let claims = self.authority.tokens().verify(token, self.now())?;
+        let tokens = self.authority.tokens();
+        let claims = tokens.verify(token, self.now())?;
         let wanted = if audiences.is_empty() {
-            &self.audiences
+            tokens.api_audiences(&claims)
         } else {
-            audiences
+            audiences.to_vec()
         };
         let met: Vec<String> = wanted
             .iter()
@@ -158,7 +152,7 @@ impl Authenticator {
             .cloned()
             .collect();
         if met.is_empty() {
-            return Err(AuthnError::Audience(claims.aud, wanted.to_vec()));
+            return Err(AuthnError::Audience(claims.aud, wanted));
         }
         self.still_lives(&claims, view)?;
         Ok(Authenticated {
@@ -513,5 +507,51 @@ mod tests {
                 .authenticate(&headers, &[], &View("pu", None))
                 .is_err()
         );
+    }
+
+    #[test]
+    fn tokens_outlive_a_change_of_the_issuer() {
+        let authority = Arc::new(Authority::create("default").unwrap());
+        let authenticator = Authenticator::new(authority.clone()).unwrap();
+        let list = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
+        let configure = |issuers| {
+            let config = crate::token::IssuerConfig {
+                issuers: list(issuers),
+                jwks_uri: None,
+            };
+            authority.set_issuer(&config).unwrap();
+            authority.replace(&authority.to_pem()).unwrap();
+        };
+        for (before, audiences, after, issuer, accepted) in [
+            ("", "", "a", "default", Some("default")),
+            ("a", "", "b", "a", Some("a")),
+            ("a", "", "", "a", Some("a")),
+            ("b a", "", "b a", "b", Some("b a")),
+            ("a", "default", "a", "a", Some("default")),
+            ("b", "a", "b", "b", None),
+            ("a", "cloud", "a", "a", None),
+        ] {
+            configure(before);
+            let spec = TokenSpec {
+                namespace: "ns".into(),
+                service_account: "sa".into(),
+                uid: "su".into(),
+                audiences: list(audiences),
+                ttl: 600,
+                bound: None,
+            };
+            let token = authority.tokens().issue(&spec, now()).unwrap().token;
+            configure(after);
+            assert_eq!(
+                authority.tokens().verify(&token, now()).unwrap().iss,
+                issuer
+            );
+            let found = authenticator.authenticate_token(&token, &[], &View("", None));
+            assert_eq!(
+                found.ok().map(|it| it.audiences),
+                accepted.map(list),
+                "{before} to {after}"
+            );
+        }
     }
 }

@@ -10,7 +10,7 @@ use crate::certificate::{
     Approved, Ca, CertificateError, Issued, LEAF_VALIDITY, NotBefore, Profile,
 };
 use crate::tls::TlsError;
-use crate::token::{KeyRotation, TokenError, Tokens};
+use crate::token::{IssuerConfig, KeyRotation, TokenError, Tokens};
 use crate::{signing_time, user};
 pub use lineage::{Lineage, Predecessors};
 use rustls::pki_types::CertificateDer;
@@ -80,11 +80,16 @@ pub struct Cas {
 }
 
 impl Cas {
-    fn load(pem: &AuthorityPem, issuer: &str) -> Result<Self, AuthorityError> {
+    fn load(
+        pem: &AuthorityPem,
+        issuer: &str,
+        config: IssuerConfig,
+    ) -> Result<Self, AuthorityError> {
         let cluster = Ca::load(&pem.cluster_cert, &pem.cluster_key)?;
         let front_proxy = Ca::load(&pem.front_proxy_cert, &pem.front_proxy_key)?;
         let mut tokens = Tokens::load(&pem.token_key, issuer)?;
         tokens.rotation.clone_from(&pem.token_rotation);
+        tokens.config = config;
         Ok(Self {
             tokens: tokens.into(),
             cluster: Lineage::new(cluster.into(), pem.cluster_predecessors.clone())?,
@@ -140,7 +145,7 @@ impl Authority {
 
     pub fn load(pem: &AuthorityPem, issuer: &str) -> Result<Self, AuthorityError> {
         Ok(Self {
-            cas: watch::Sender::new(Cas::load(pem, issuer)?.into()),
+            cas: watch::Sender::new(Cas::load(pem, issuer, IssuerConfig::default())?.into()),
         })
     }
 
@@ -201,7 +206,19 @@ impl Authority {
 
     /// Uses the CAs and the token key of `pem` from now on.
     pub fn replace(&self, pem: &AuthorityPem) -> Result<(), AuthorityError> {
-        let cas = Cas::load(pem, self.tokens().issuer())?;
+        self.reload(pem, self.tokens().config.clone())
+    }
+
+    /// Call it before anything that can [`replace`](Self::replace) the keys runs.
+    pub fn set_issuer(&self, config: &IssuerConfig) -> Result<(), AuthorityError> {
+        if self.tokens().config == *config {
+            return Ok(());
+        }
+        self.reload(&self.to_pem(), config.clone())
+    }
+
+    fn reload(&self, pem: &AuthorityPem, config: IssuerConfig) -> Result<(), AuthorityError> {
+        let cas = Cas::load(pem, &self.tokens().default_issuer, config)?;
         self.cas.send_replace(cas.into());
         Ok(())
     }

@@ -7,15 +7,19 @@ use crate::token::Tokens;
 use serde_json::{Value, json};
 
 /// `/.well-known/openid-configuration`; `jwks_uri` is under the issuer unless the cluster advertises another.
-pub fn configuration(tokens: &Tokens, jwks_uri: Option<&str>) -> Value {
+/// `None` for an issuer that OIDC does not allow.
+pub fn configuration(tokens: &Tokens) -> Option<Value> {
+    if !tokens.issuer().starts_with("https://") || tokens.issuer().contains(['?', '#']) {
+        return None;
+    }
     let default = format!("{}/openid/v1/jwks", tokens.issuer().trim_end_matches('/'));
-    json!({
+    Some(json!({
         "issuer": tokens.issuer(),
-        "jwks_uri": jwks_uri.unwrap_or(&default),
+        "jwks_uri": tokens.config.jwks_uri.as_ref().unwrap_or(&default),
         "response_types_supported": ["id_token"],
         "subject_types_supported": ["public"],
         "id_token_signing_alg_values_supported": ["ES256"],
-    })
+    }))
 }
 
 /// `/openid/v1/jwks` (`application/jwk-set+json`).
@@ -40,4 +44,25 @@ pub struct OidcFlags {
     pub groups_prefix: String,
     pub signing_algs: Vec<String>,
     pub required_claims: Vec<(String, String)>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_discovery_document_follows_the_settings() {
+        let mut tokens = Tokens::create("https://default").unwrap();
+        for (issuer, jwks_uri, expected) in [
+            ("https://a/b/", None, Some("https://a/b/openid/v1/jwks")),
+            ("https://a", Some("https://keys"), Some("https://keys")),
+            ("https://a?b", None, None),
+            ("api", None, None),
+        ] {
+            tokens.config.issuers = vec![issuer.into(), "second".into()];
+            tokens.config.jwks_uri = jwks_uri.map(Into::into);
+            let found = configuration(&tokens).map(|it| json!([it["issuer"], it["jwks_uri"]]));
+            assert_eq!(found, expected.map(|uri| json!([issuer, uri])));
+        }
+    }
 }

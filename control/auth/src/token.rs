@@ -23,8 +23,6 @@ pub enum TokenError {
     Key(String),
     #[error("cannot sign: {0}")]
     Sign(#[source] jsonwebtoken::errors::Error),
-    #[error("the token was not issued by this cluster")]
-    Foreign,
     #[error("invalid bearer token: {0}")]
     Invalid(#[source] jsonwebtoken::errors::Error),
     #[error("service account token has expired")]
@@ -110,10 +108,19 @@ pub struct Claims {
     pub sub: String,
 }
 
+/// The values of `--service-account-issuer` and `--service-account-jwks-uri`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct IssuerConfig {
+    /// The first is the issuer of new tokens, and all are their default audiences. Empty: the default issuer.
+    pub issuers: Vec<String>,
+    pub jwks_uri: Option<String>,
+}
+
 /// Signs and checks tokens.
 pub struct Tokens {
     key_pem: String,
-    issuer: String,
+    pub(crate) default_issuer: String,
+    pub(crate) config: IssuerConfig,
     public: PublicKey,
     pub(crate) rotation: Option<KeyRotation>,
     encoding: EncodingKey,
@@ -123,7 +130,7 @@ pub struct Tokens {
 impl std::fmt::Debug for Tokens {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Tokens")
-            .field("issuer", &self.issuer)
+            .field("issuer", &self.issuer())
             .field("key_id", &self.public.kid)
             .finish_non_exhaustive()
     }
@@ -141,7 +148,8 @@ impl Tokens {
         es256::install();
         Ok(Self {
             key_pem: key_pem.to_owned(),
-            issuer: issuer.to_owned(),
+            default_issuer: issuer.to_owned(),
+            config: IssuerConfig::default(),
             encoding: EncodingKey::from_ec_der(key.serialized_der()),
             decoding: public.decoding()?,
             public,
@@ -154,7 +162,26 @@ impl Tokens {
     }
 
     pub fn issuer(&self) -> &str {
-        &self.issuer
+        self.config.issuers.first().unwrap_or(&self.default_issuer)
+    }
+
+    /// The audiences of a token that is requested without any.
+    pub fn default_audiences(&self) -> &[String] {
+        match self.config.issuers.as_slice() {
+            [] => std::slice::from_ref(&self.default_issuer),
+            issuers => issuers,
+        }
+    }
+
+    /// The audiences that mean the API server in a verified token. Its own issuer is one, so that it outlives a change of the setting.
+    pub(crate) fn api_audiences(&self, claims: &Claims) -> Vec<String> {
+        let mut audiences = self.config.issuers.clone();
+        for issuer in [&self.default_issuer, &claims.iss] {
+            if !audiences.contains(issuer) {
+                audiences.push(issuer.clone());
+            }
+        }
+        audiences
     }
 
     pub fn key_id(&self) -> &str {
@@ -180,7 +207,7 @@ impl Tokens {
         let previous = Some(self.public.clone());
         Ok(Self {
             rotation: Some(KeyRotation { started, previous }),
-            ..Self::create(&self.issuer)?
+            ..Self::create(&self.default_issuer)?
         })
     }
 
@@ -222,13 +249,13 @@ impl Tokens {
         }
         let claims = Claims {
             aud: if spec.audiences.is_empty() {
-                vec![self.issuer.clone()]
+                self.default_audiences().to_vec()
             } else {
                 spec.audiences.clone()
             },
             exp: now + if extended { EXTENDED_TTL } else { spec.ttl },
             iat: now,
-            iss: self.issuer.clone(),
+            iss: self.issuer().to_owned(),
             jti: random_uuid(),
             kubernetes,
             nbf: now,
@@ -244,12 +271,13 @@ impl Tokens {
         Ok(IssuedToken { token, expires })
     }
 
-    /// Signature, issuer and times; neither audience nor whether the bound objects live.
+    /// Checks the signature and the times, but neither the audience nor the bound objects.
+    ///
+    /// Only this cluster has the key, so a signed issuer is one that a server has or once had.
     pub fn verify(&self, token: &str, now: u64) -> Result<Claims, TokenError> {
         let mut rules = Validation::new(Algorithm::ES256);
         rules.validate_exp = false;
         rules.validate_aud = false;
-        rules.set_issuer(&[&self.issuer]);
         rules.set_required_spec_claims(&["exp", "iss", "sub"]);
         let is_named = |key: &&PublicKey| key_id_of(token.as_bytes()).as_ref() == Some(&key.kid);
         let previous = self
@@ -259,10 +287,7 @@ impl Tokens {
             .transpose()?;
         let key = previous.as_ref().unwrap_or(&self.decoding);
         let claims = jsonwebtoken::decode::<Claims>(token, key, &rules)
-            .map_err(|error| match error.kind() {
-                jsonwebtoken::errors::ErrorKind::InvalidIssuer => TokenError::Foreign,
-                _ => TokenError::Invalid(error),
-            })?
+            .map_err(TokenError::Invalid)?
             .claims;
         if now >= claims.exp {
             return Err(TokenError::Expired);

@@ -4,6 +4,7 @@ use caravel_adapter::PrometheusConfig;
 use caravel_api::Selector;
 use caravel_apiserver::AdmissionSettings;
 use caravel_apiserver::AuditLog;
+use caravel_auth::token::IssuerConfig;
 use caravel_controllers::autoscaling::Tuning;
 use caravel_net::{Cidrs, Pool, nth};
 use caravel_store::Timing;
@@ -74,6 +75,8 @@ pub struct ServerConfig {
     pub metrics: MetricsConfig,
     /// How pods are scaled by their metrics (`--horizontal-pod-autoscaler-*`).
     pub autoscaler: Tuning,
+    /// The issuer of service account tokens.
+    pub service_accounts: IssuerConfig,
     /// Terminated pods above this number are deleted; 0 keeps all.
     pub terminated_pod_threshold: usize,
     /// Whether the built-in Ingress controller is enabled.
@@ -152,6 +155,10 @@ pub enum ServerConfigError {
     Pool(Pool, IpNet),
     #[error("api-address {0} {1}")]
     ApiAddress(IpAddr, &'static str),
+    #[error("service-account-issuer {0:?} {1}")]
+    Issuer(String, &'static str),
+    #[error("service-account-jwks-uri {0:?} is not an https URL")]
+    JwksUri(String),
     /// A leader would be taken for dead while it lives.
     #[error(
         "election-timeout {election} ms must be at least five times heartbeat-interval {heartbeat} ms, and that at least 10"
@@ -197,6 +204,7 @@ impl Default for ServerConfig {
             audit_log: None,
             metrics: MetricsConfig::default(),
             autoscaler: Tuning::default(),
+            service_accounts: IssuerConfig::default(),
             terminated_pod_threshold: caravel_controllers::Settings::default()
                 .terminated_pod_threshold,
             ingress: true,
@@ -221,6 +229,7 @@ impl ServerConfig {
     pub fn check(&self) -> Result<(), ServerConfigError> {
         self.check_ranges()?;
         self.check_api_address()?;
+        self.check_issuers()?;
         if self.heartbeat_ms < 10 || self.election_ms < self.heartbeat_ms * 5 {
             return Err(ServerConfigError::Timing {
                 heartbeat: self.heartbeat_ms,
@@ -262,6 +271,30 @@ impl ServerConfig {
             }
         }
         Ok(())
+    }
+
+    fn check_issuers(&self) -> Result<(), ServerConfigError> {
+        let IssuerConfig { issuers, jwks_uri } = &self.service_accounts;
+        for (index, issuer) in issuers.iter().enumerate() {
+            let why = if issuer.is_empty() || issuer.contains(char::is_whitespace) {
+                "is empty or contains white space"
+            } else if issuer.contains(':') && url::Url::parse(issuer).is_err() {
+                "contains a ':' but is not a valid URL"
+            } else if issuers[..index].contains(issuer) {
+                "is already specified"
+            } else if self.authentication.has_provider(issuer) {
+                "is also the issuer of an OIDC provider"
+            } else {
+                continue;
+            };
+            return Err(ServerConfigError::Issuer(issuer.clone(), why));
+        }
+        match jwks_uri {
+            Some(uri) if !url::Url::parse(uri).is_ok_and(|url| url.scheme() == "https") => {
+                Err(ServerConfigError::JwksUri(uri.clone()))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn check_api_address(&self) -> Result<(), ServerConfigError> {

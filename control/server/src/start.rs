@@ -87,6 +87,7 @@ async fn serve(
         return Ok(());
     };
     let config = &inherited?;
+    authority.set_issuer(&config.service_accounts)?;
     let tls = authority::serving(&authority, config)?;
     let gathering = Gathering::new(store.clone(), &config.metrics)?;
     let registry = Registry::new();
@@ -114,11 +115,14 @@ async fn serve(
     }
     settings.busy_pods = gathering.signals().busy_pods.clone();
     settings.queues.register(&registry)?;
+    registry.register(settings.metrics.families.clone())?;
+    let scheduling = Arc::<caravel_scheduler::Metrics>::default();
+    registry.register(scheduling.families.clone())?;
     // Nothing below fails: what runs ends in its own order.
     let mut running = Running::new(shutdown.child_token());
     let executor = Arc::new(ApiExecutor { api: api.clone() });
     running.controllers(store.clone(), executor.clone(), settings, &authority);
-    running.scheduler(store.clone(), executor.clone(), config);
+    running.scheduler(store.clone(), executor.clone(), config, scheduling);
     running.autoscaler(
         store.clone(),
         executor.clone(),

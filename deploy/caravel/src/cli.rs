@@ -353,6 +353,17 @@ pub struct ServerArgs {
     /// KubeSchedulerConfiguration file with profiles, plugins and extenders. Use the same file on all servers.
     #[arg(long, env = "CARAVEL_SCHEDULER_CONFIG", value_name = "FILE")]
     pub scheduler_config: Option<PathBuf>,
+    /// Issuer (iss) of service account tokens. Further values are additional audiences of the API. Default: https://kubernetes.default.svc.cluster.local.
+    #[arg(
+        long,
+        env = "CARAVEL_SERVICE_ACCOUNT_ISSUER",
+        value_name = "URL",
+        value_delimiter = ','
+    )]
+    pub service_account_issuer: Vec<String>,
+    /// Public URL of the keys that verify service account tokens, for the OIDC discovery document. Default: /openid/v1/jwks below the issuer.
+    #[arg(long, env = "CARAVEL_SERVICE_ACCOUNT_JWKS_URI", value_name = "URL")]
+    pub service_account_jwks_uri: Option<String>,
     /// Number of Succeeded and Failed pods to keep; any more are deleted. 0 keeps all.
     #[arg(
         long,

@@ -28,7 +28,8 @@ restart server-2
 eventually 20 shows 'denied by admission control' external_ip server-2
 ok 'a server that contradicts the cluster gets no ID, and one without settings inherits them'
 
-printf '%s\n' 'enable-admission-plugins: []' 'cluster-cidr: 10.62.0.0/16' >> "$second"
+earlier=$(at server-2 create token default)
+printf '%s\n' 'enable-admission-plugins: []' 'cluster-cidr: 10.62.0.0/16' 'service-account-issuer: https://issuer.test' >> "$second"
 restart server-2
 eventually 30 shows 'enable-admission-plugins is DenyServiceExternalIPs on this server, but unset' "$CARAVEL" doctor
 eventually 30 shows "cluster-cidr is 10.62.0.0/16 in this server's configuration" "$CARAVEL" doctor
@@ -37,6 +38,14 @@ restart server-1
 eventually 20 external_ip server-1
 eventually 60 shows 10.52.0.0/15 lab exec node-1 -- nft list ruleset
 ok 'an outdated file does not undo an edit, and a wider range reaches the node'
+
+review() { # SERVER TOKEN
+  at "$1" create --raw /apis/authentication.k8s.io/v1/tokenreviews --filename - <<< '{"spec": {"token": "'"$2"'"}}'
+}
+shows '"issuer":"https://issuer.test"' at server-1 get --raw /.well-known/openid-configuration
+shows '"authenticated":true' review server-1 "$earlier"
+shows '"audiences":["https://issuer.test"]' review server-3 "$(at server-1 create token default)"
+ok 'the issuer is inherited, earlier tokens stay valid, and a server that has not restarted accepts new ones'
 
 lab stop server-3
 lab stop server-1

@@ -89,6 +89,11 @@ impl AuthenticationSettings {
         })
     }
 
+    #[must_use]
+    pub fn has_provider(&self, issuer: &str) -> bool {
+        self.config.jwt.iter().any(|jwt| jwt.issuer.url == issuer)
+    }
+
     /// A secret is bound to one issuer, so that a provider that is added later never receives it.
     pub fn add_client_secret(
         &mut self,

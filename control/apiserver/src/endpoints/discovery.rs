@@ -246,7 +246,7 @@ pub(crate) fn identity(api: &ApiServer, path: &str) -> Result<Response<Body>, Ap
     let tokens = &api.authority.tokens();
     let (document, media) = match path {
         "/.well-known/openid-configuration" => (
-            caravel_auth::oidc::configuration(tokens, None),
+            caravel_auth::oidc::configuration(tokens).ok_or_else(ApiError::no_such_resource)?,
             "application/json",
         ),
         "/openid/v1/jwks" => (

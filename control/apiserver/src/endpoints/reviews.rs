@@ -95,12 +95,16 @@ pub(crate) async fn answer(
                 ));
             }
             let audiences = review.spec.audiences.clone().unwrap_or_default();
-            let found = match api.authentication.review(&token, &audiences).await {
-                Some(found) => found,
-                None => (api.authenticator)
-                    .authenticate_token(&token, &audiences, &view)
-                    .map(|found| (found.user, found.audiences))
-                    .map_err(|error| error.to_string()),
+            let found = match api
+                .authenticator
+                .authenticate_token(&token, &audiences, &view)
+            {
+                Ok(found) => Ok((found.user, found.audiences)),
+                Err(error @ caravel_auth::AuthnError::Token(_)) => {
+                    let found = api.authentication.review(&token, &audiences).await;
+                    found.unwrap_or_else(|| Err(error.to_string()))
+                }
+                Err(error) => Err(error.to_string()),
             };
             review.status = Some(match found {
                 Ok((user, audiences)) => TokenReviewStatus {

@@ -205,6 +205,21 @@ pub(super) static SETTINGS: &[Setting] = &[
         Changeable,
         admission.legacy_token_secrets
     ),
+    Setting {
+        name: "service-account-issuer",
+        kind: Kind::Changeable,
+        read: |config, _| joined(&config.service_accounts.issuers),
+        write: |config, text| list(text).map(|all| config.service_accounts.issuers = all),
+    },
+    Setting {
+        name: "service-account-jwks-uri",
+        kind: Kind::Changeable,
+        read: |config, _| joined(&config.service_accounts.jwks_uri),
+        write: |config, text| {
+            config.service_accounts.jwks_uri = (!text.is_empty()).then(|| text.to_owned());
+            Ok(())
+        },
+    },
     field!(
         "terminated-pod-gc-threshold",
         Changeable,

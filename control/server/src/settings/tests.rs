@@ -345,3 +345,31 @@ async fn an_edit_of_pod_encryption_survives_an_interrupted_start() {
         assert_eq!(network::encryption(&store.snapshot()).unwrap(), expected);
     }
 }
+
+#[test]
+fn an_invalid_issuer_is_refused() {
+    let provider = caravel_auth::oidc::OidcFlags {
+        issuer_url: "https://idp".into(),
+        client_id: "k".into(),
+        username_claim: "sub".into(),
+        ..Default::default()
+    };
+    let config = ServerConfig {
+        advertise: [192, 0, 2, 1].into(),
+        authentication: caravel_apiserver::AuthenticationSettings::from_flags(provider).unwrap(),
+        ..ServerConfig::default()
+    };
+    for (key, value, is_valid) in [
+        ("issuer", "https://a/b,api", true),
+        ("issuer", "a,,b", false),
+        ("issuer", "a, b", false),
+        ("issuer", "a,a", false),
+        ("issuer", "https://", false),
+        ("issuer", "https://idp", false),
+        ("jwks-uri", "https://a/keys", true),
+        ("jwks-uri", "http://a/keys", false),
+    ] {
+        let values = [(format!("service-account-{key}"), value.to_owned())].into();
+        assert_eq!(config.runnable(&values).is_ok(), is_valid, "{value}");
+    }
+}

@@ -84,7 +84,7 @@ mod tests {
     fn an_inherited_value_has_the_effect_of_its_flag() {
         let inherited = config(CACHED, &[]);
         let flags = inherited.shared_flags();
-        assert_eq!(flags.len(), 22);
+        assert_eq!(flags.len(), 24);
         let given = config("/nonexistent", &flags);
         assert_eq!(given.shared_flags(), flags);
         let effect = |config: ServerConfig| {

@@ -93,6 +93,10 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         manifests_dir: args.manifests_dir,
         metrics: args.metrics.into_config(),
         autoscaler: args.autoscaler.into_tuning(),
+        service_accounts: caravel_auth::token::IssuerConfig {
+            issuers: args.service_account_issuer,
+            jwks_uri: args.service_account_jwks_uri,
+        },
         terminated_pod_threshold: args.terminated_pod_gc_threshold,
         ingress: !args.disable.contains(&crate::cli::Component::Ingress),
         ingress_nodes: args.ingress_node_selector.unwrap_or_default(),

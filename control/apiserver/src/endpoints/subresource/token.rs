@@ -101,7 +101,7 @@ pub(crate) async fn token(
         .map_err(ApiError::internal)?;
     let answered = request.spec.get_or_insert_default();
     if answered.audiences.as_ref().is_none_or(Vec::is_empty) {
-        answered.audiences = Some(vec![api.authority.tokens().issuer().to_owned()]);
+        answered.audiences = Some(api.authority.tokens().default_audiences().to_vec());
     }
     answered.expiration_seconds = Some(seconds);
     let expires = jiff::Timestamp::from_second(i64::try_from(issued.expires).unwrap_or(i64::MAX))
