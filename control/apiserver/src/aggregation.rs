@@ -9,6 +9,7 @@ pub(crate) mod computed;
 pub(crate) mod discovery;
 mod garbage;
 pub(crate) mod leader;
+pub(crate) mod metrics;
 mod namespace_deletion;
 mod owners;
 pub(crate) mod proxy;

@@ -80,6 +80,7 @@ impl ApiServer {
             dialer: caravel_tunnel::Dialer::new(config.kubelet_tls),
             grpc: config.grpc.map(grpc::with_own).transpose()?,
             metrics: RequestMetrics::new(&config.metrics)?,
+            series: crate::metrics::Series::new(&config.metrics)?,
             flow: Flow::new(&config.metrics)?,
             registry: config.metrics,
             documents: Default::default(),

@@ -7,6 +7,7 @@ pub(crate) mod documents;
 pub(crate) mod grpc;
 pub(crate) mod health;
 pub(crate) mod pages;
+mod pod_resources;
 pub(crate) mod policy_feed;
 pub(crate) mod reports;
 pub(crate) mod reviews;

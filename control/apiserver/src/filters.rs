@@ -4,6 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod authorization;
 mod decoding;
 pub(crate) mod flow;
+pub(crate) mod metrics;
 mod pools;
 pub(crate) mod stack;
 pub(crate) mod views;

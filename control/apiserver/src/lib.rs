@@ -14,6 +14,7 @@ mod conversion;
 mod encoding;
 mod endpoints;
 mod filters;
+mod metrics;
 mod outbound;
 mod proxy;
 mod request;

@@ -43,6 +43,7 @@ pub struct ApiServer {
     pub(crate) grpc: Option<tonic::service::Routes>,
     pub(crate) registry: Registry,
     pub(crate) metrics: RequestMetrics,
+    pub(crate) series: crate::metrics::Series,
     pub(crate) flow: Flow,
     pub(crate) pages: Pages,
     pub(crate) documents: Documents,

@@ -6,6 +6,7 @@ pub mod deferred;
 pub mod events;
 pub(crate) mod execution;
 pub mod executor;
+pub mod metrics;
 pub(crate) mod offload;
 pub mod outcomes;
 pub mod queue;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::autoscaling::BusyPods;
 use crate::certificates::Issuer;
+use crate::engine::metrics::Metrics;
 use crate::identity::account_token::Signer;
 use crate::network::kubernetes::ApiService;
 use caravel_api::Selector;
@@ -50,6 +51,7 @@ pub struct Settings {
     pub answered: Vec<(&'static str, &'static str)>,
     /// Where the length of queues is told.
     pub queues: QueueMetrics,
+    pub metrics: Arc<Metrics>,
     /// The pods that scaling in spares. It affects only which pods are deleted, so it wakes no controller.
     pub busy_pods: Arc<BusyPods>,
 }
@@ -93,6 +95,7 @@ impl Default for Settings {
             load_balancer: None,
             answered: Vec::new(),
             queues: QueueMetrics::default(),
+            metrics: Arc::default(),
             busy_pods: Arc::default(),
         }
     }

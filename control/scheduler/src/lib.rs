@@ -12,6 +12,7 @@ pub mod devices;
 pub mod engine;
 pub mod explain;
 pub mod extender;
+mod metrics;
 pub mod pending;
 pub mod plugins;
 pub mod preemption;
@@ -20,3 +21,4 @@ pub mod volumes;
 
 pub use config::Config;
 pub use engine::runner::run;
+pub use metrics::Metrics;

@@ -18,11 +18,12 @@ use crate::config::Config;
 use crate::decide::{ExtenderResult, best, search};
 use crate::devices::{self, Devices};
 use crate::engine::parked::Parked;
-use crate::engine::queue::Queue;
+use crate::engine::queue::{ATTEMPT_FAILURE, Queue};
 use crate::engine::reporting;
 use crate::engine::reservations::Reservations;
 use crate::engine::step::{Outcome, Step, Work};
 use crate::extender::Extender;
+use crate::metrics::{Metrics, Tracker};
 use crate::volumes::Volumes;
 
 mod changes;
@@ -51,15 +52,23 @@ pub struct Scheduler {
     /// Extenders expect to be asked about one pod at a time. Pods that need none do not wait for them.
     consulting: bool,
     due: VecDeque<Step>,
+    tracker: Tracker,
 }
 
 impl Scheduler {
-    pub fn new(config: Arc<Config>) -> Scheduler {
+    pub fn new(config: Arc<Config>, metrics: Arc<Metrics>) -> Scheduler {
+        let mut tracker = Tracker::default();
+        tracker.metrics = metrics;
         Scheduler {
+            tracker,
             queue: Queue::new(config.back_off),
             config,
             ..Scheduler::default()
         }
+    }
+
+    pub fn publish_metrics(&mut self) {
+        self.tracker.publish(&mut self.queue);
     }
 
     pub fn next_due(&self) -> Option<Instant> {
@@ -88,7 +97,12 @@ impl Scheduler {
     pub fn attempt_next(&mut self, snapshot: &Snapshot, now: Instant) -> Option<ObjectName> {
         let name = self.queue.take(!self.consulting)?;
         self.parked.remove(&name);
+        let began = Instant::now();
         self.attempt(&name, None, snapshot, now);
+        self.tracker
+            .metrics
+            .algorithm
+            .observe(began.elapsed().as_secs_f64());
         Some(name)
     }
 
@@ -125,7 +139,7 @@ impl Scheduler {
             Outcome::Bound(Err(_)) | Outcome::Preempted | Outcome::Released => {
                 self.retry(&name, now)
             }
-            Outcome::Told(Err(_)) => self.queue.wake(&name, now),
+            Outcome::Told(Err(_)) => self.queue.wake(&name, ATTEMPT_FAILURE, now),
             Outcome::Reserved(result) => self.reserved(&name, &result, snapshot, now),
             Outcome::Ranked(Ok(opinion)) => self.attempt(&name, Some(&opinion), snapshot, now),
             Outcome::Reviewed(Ok(proposal), message) => {
@@ -159,6 +173,7 @@ impl Scheduler {
             // The watch has yet to report what happened to it.
             return self.retry(name, now);
         };
+        self.tracker.begin(name, &profile);
         let mut view = profile.view(&pod, snapshot);
         view.deadline = Deadline::for_attempt();
         match Volumes::read(&pod, snapshot, &|volume| {
@@ -180,7 +195,11 @@ impl Scheduler {
             );
             view.devices.limit_time(view.deadline);
         }
+        let began = Instant::now();
         let found = search(&profile, &view, &self.cluster, self.start, opinion);
+        self.tracker
+            .metrics
+            .extension_point("Filter", &profile.name, "Success", began);
         if found.is_err() && view.devices.demand.is_some() {
             // The search for devices can be slow: its retries must not hold up newer pods, or end at the same nodes each time.
             self.queue.demote(name, time::after(time::now(), 60));
@@ -204,7 +223,11 @@ impl Scheduler {
             }
         }
         let pick = &mut |equals| rand::random_range(0..equals);
+        let began = Instant::now();
         let node = best(&profile, &view, &self.cluster, &found.nodes, opinion, pick);
+        self.tracker
+            .metrics
+            .extension_point("Score", &profile.name, "Success", began);
         let work = if view.volumes.are_open() && profile.filters_by("VolumeBinding") {
             let (actions, promised) = view.volumes.reserve(node.location());
             let until = now + view.args.volume_timeout;
@@ -236,6 +259,7 @@ impl Scheduler {
 
     /// Releases what the attempt held, and tries again after the back-off.
     fn retry(&mut self, name: &ObjectName, now: Instant) {
+        self.tracker.finish(name, "error");
         self.release(name, now);
         self.queue.failed(name, now);
     }
@@ -246,6 +270,12 @@ impl Scheduler {
     }
 
     fn tell(&mut self, pod: &Arc<Pod>, reason: &str, message: &str) {
+        let result = if reason == reporting::ERROR {
+            "error"
+        } else {
+            "unschedulable"
+        };
+        self.tracker.finish(&name_of(&**pod), result);
         let nominated = self.cluster.nomination(&name_of(&**pod));
         let told = reporting::unscheduled(pod, reason, message, nominated, time::now());
         let event = Box::new(reporting::failed(pod, message));

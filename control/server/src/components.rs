@@ -106,10 +106,11 @@ impl Running {
         store: Store,
         executor: Arc<ApiExecutor>,
         config: &ServerConfig,
+        metrics: Arc<caravel_scheduler::Metrics>,
     ) {
         let (stop, config) = (self.stop.clone(), config.scheduler.clone());
         self.tasks.spawn(async move {
-            caravel_scheduler::run(store, executor, config, stop).await;
+            caravel_scheduler::run(store, executor, config, metrics, stop).await;
             Ok("scheduler")
         });
     }

@@ -158,6 +158,17 @@ impl Collector for StoreMetrics {
         families.extend(self.saved());
         families.extend([build(), kubernetes_build()]);
         families.push(self.objects());
+        let cluster = format!("{:032x}", self.0.identity().cluster);
+        families.push(family(
+            "apiserver_storage_size_bytes",
+            "Disk space of this server's datastore.",
+            MetricType::GAUGE,
+            vec![labelled(
+                "storage_cluster_id",
+                &cluster,
+                status.disk.allocated as f64,
+            )],
+        ));
         families
     }
 }
@@ -329,6 +340,7 @@ mod tests {
             "apiserver_storage_objects{resource=\"pods\"} 1",
             "caravel_raft_commit_duration_seconds_count 1",
             "caravel_raft_commit_duration_seconds_bucket{le=\"+Inf\"} 1",
+            "# TYPE apiserver_storage_size_bytes gauge",
             "caravel_sealing_key 1",
             "caravel_watch_watchers 1",
             "caravel_watch_delay_seconds_count 1",

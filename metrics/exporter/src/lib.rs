@@ -3,6 +3,7 @@
 //! A metric is created once and handed to the part that counts. Nothing here may block a hot path: label
 //! lookups are done per request at most once, and text is made only when somebody scrapes.
 
+mod families;
 mod process;
 mod queues;
 mod requests;
@@ -11,6 +12,7 @@ pub mod warnings;
 
 use prometheus::{Encoder, TextEncoder};
 
+pub use families::{Families, NO_LABELS, doubling};
 pub use prometheus;
 pub use queues::{QueueMetric, QueueMetrics};
 pub use requests::{Guard, Observation, RequestMetrics};

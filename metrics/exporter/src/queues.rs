@@ -1,63 +1,75 @@
 //! The controllers' queues of work under upstream's names (component-base/metrics/prometheus/workqueue).
 
-use crate::{MetricsError, Registry};
-use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
-};
+use crate::{Families, MetricsError, Registry};
+use prometheus::{Gauge, GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec};
 use std::time::Duration;
 
 /// Of all queues of this process. Cheap to clone; counts whether it is registered or not.
 #[derive(Clone, Debug)]
 pub struct QueueMetrics {
-    depth: IntGaugeVec,
+    families: Families,
+    depth: GaugeVec,
     adds: IntCounterVec,
     retries: IntCounterVec,
     work: HistogramVec,
+    wait: HistogramVec,
+    unfinished: GaugeVec,
+    longest: GaugeVec,
 }
 
 /// Of one queue. Its depth is zero again when this is dropped.
 #[derive(Debug)]
 pub struct QueueMetric {
-    depth: IntGauge,
+    depth: Gauge,
     adds: IntCounter,
     retries: IntCounter,
     work: Histogram,
+    wait: Histogram,
+    unfinished: Gauge,
+    longest: Gauge,
 }
 
 const BUCKETS: [f64; 10] = [1e-8, 1e-7, 1e-6, 1e-5, 1e-4, 1e-3, 1e-2, 1e-1, 1.0, 10.0];
 
 impl Default for QueueMetrics {
     fn default() -> Self {
-        let (good, name) = ("the names are well-formed", &["name"]);
-        let of = |name: &str, help: &str| Opts::new(name, help);
+        let mut families = Families::default();
+        let name = &["name"];
         Self {
-            depth: IntGaugeVec::new(of("workqueue_depth", "Current depth of workqueue"), name)
-                .expect(good),
-            adds: IntCounterVec::new(
-                of(
-                    "workqueue_adds_total",
-                    "Total number of adds handled by workqueue",
-                ),
+            depth: families.gauge("workqueue_depth", "Current depth of workqueue", name),
+            adds: families.counter(
+                "workqueue_adds_total",
+                "Total number of adds handled by workqueue",
                 name,
-            )
-            .expect(good),
-            retries: IntCounterVec::new(
-                of(
-                    "workqueue_retries_total",
-                    "Total number of retries handled by workqueue",
-                ),
+            ),
+            retries: families.counter(
+                "workqueue_retries_total",
+                "Total number of retries handled by workqueue",
                 name,
-            )
-            .expect(good),
-            work: HistogramVec::new(
-                HistogramOpts::new(
-                    "workqueue_work_duration_seconds",
-                    "How long in seconds processing an item from workqueue takes.",
-                )
-                .buckets(BUCKETS.to_vec()),
+            ),
+            work: families.histogram(
+                "workqueue_work_duration_seconds",
+                "How long in seconds processing an item from workqueue takes.",
                 name,
-            )
-            .expect(good),
+                &BUCKETS,
+            ),
+            wait: families.histogram(
+                "workqueue_queue_duration_seconds",
+                "Time that a key waits for a worker.",
+                name,
+                &BUCKETS,
+            ),
+            unfinished: families.gauge(
+                "workqueue_unfinished_work_seconds",
+                "Total age of the reconciles in progress.",
+                name,
+            ),
+            longest: families.gauge(
+                "workqueue_longest_running_processor_seconds",
+                "Age of the oldest reconcile in progress.",
+                name,
+            ),
+            families,
         }
     }
 }
@@ -68,10 +80,7 @@ impl QueueMetrics {
     /// # Errors
     /// When it has them already.
     pub fn register(&self, registry: &Registry) -> Result<(), MetricsError> {
-        registry.register(self.depth.clone())?;
-        registry.register(self.adds.clone())?;
-        registry.register(self.retries.clone())?;
-        registry.register(self.work.clone())
+        registry.register(self.families.clone())
     }
 
     #[must_use]
@@ -82,6 +91,9 @@ impl QueueMetrics {
             adds: self.adds.with_label_values(name),
             retries: self.retries.with_label_values(name),
             work: self.work.with_label_values(name),
+            wait: self.wait.with_label_values(name),
+            unfinished: self.unfinished.with_label_values(name),
+            longest: self.longest.with_label_values(name),
         }
     }
 }
@@ -89,9 +101,20 @@ impl QueueMetrics {
 impl QueueMetric {
     /// How many keys wait, and how many were added and tried again since this was told last.
     pub fn tell(&self, depth: usize, adds: u64, retries: u64) {
-        self.depth.set(i64::try_from(depth).unwrap_or(i64::MAX));
+        self.depth.set(depth as f64);
         self.adds.inc_by(adds);
         self.retries.inc_by(retries);
+    }
+
+    pub fn waited(&self, took: Duration) {
+        self.wait.observe(took.as_secs_f64());
+    }
+
+    pub fn in_progress(&self, ages: &[Duration]) {
+        self.unfinished
+            .set(ages.iter().sum::<Duration>().as_secs_f64());
+        self.longest
+            .set(ages.iter().max().map_or(0.0, Duration::as_secs_f64));
     }
 
     pub fn worked(&self, took: Duration) {
@@ -101,7 +124,8 @@ impl QueueMetric {
 
 impl Drop for QueueMetric {
     fn drop(&mut self) {
-        self.depth.set(0);
+        self.depth.set(0.0);
+        self.in_progress(&[]);
     }
 }
 

@@ -66,6 +66,7 @@ mod tests {
         ] {
             object["metadata"] =
                 json!({"name": "x", "uid": "u", "creationTimestamp": "1970-01-01T00:01:00Z"});
+            object["metadata"]["labels"] = json!({"node-role.kubernetes.io/control-plane": ""});
             let (_, kind, describe) = DESCRIBED
                 .iter()
                 .find(|kind| object["kind"] == kind.1)
@@ -85,6 +86,7 @@ mod tests {
             r#"kube_node_status_condition{node="x",condition="Ready",status="unknown"} 1"#,
             r#"kube_deployment_status_replicas_available{deployment="x"} 0"#,
             r#"kube_poddisruptionbudget_status_desired_healthy{poddisruptionbudget="x"} 2"#,
+            r#"kube_node_role{node="x",role="control-plane"} 1"#,
             r#"kube_job_failed{job_name="x",condition="true"} 1"#,
             r#"kube_resourcequota{resourcequota="x",resource="requests.cpu",type="hard"} 2"#,
         ] {

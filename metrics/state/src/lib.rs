@@ -10,4 +10,4 @@ mod pods;
 mod render;
 mod workloads;
 
-pub use render::page;
+pub use render::{page, with_snapshot};

@@ -1,7 +1,7 @@
 //! Renders the `kube_*` metrics off the async workers, one request at a time.
 
 use caravel_api::ApiError;
-use caravel_store::Store;
+use caravel_store::{Snapshot, Store};
 use tokio::sync::Semaphore;
 
 use crate::kinds;
@@ -13,6 +13,19 @@ static TURN: Semaphore = Semaphore::const_new(1);
 /// # Errors
 /// 503 from a server that is cut off, whose state may be old.
 pub async fn page(store: &Store) -> Result<String, ApiError> {
+    with_snapshot(store, kinds::render)
+        .await?
+        .map_err(ApiError::internal)
+}
+
+/// Renders a page whose size follows the cluster's.
+///
+/// # Errors
+/// As [`page`].
+pub async fn with_snapshot<T: Send + 'static>(
+    store: &Store,
+    render: fn(&Snapshot) -> T,
+) -> Result<T, ApiError> {
     let turn = TURN.acquire().await.map_err(ApiError::internal)?;
     if !*store.contact().borrow() {
         return Err(ApiError::unavailable(
@@ -22,7 +35,7 @@ pub async fn page(store: &Store) -> Result<String, ApiError> {
     let snapshot = store.snapshot();
     let written = tokio::task::spawn_blocking(move || {
         let _turn = turn;
-        kinds::render(&snapshot).map_err(ApiError::internal)
+        render(&snapshot)
     });
-    written.await.map_err(ApiError::internal)?
+    written.await.map_err(ApiError::internal)
 }

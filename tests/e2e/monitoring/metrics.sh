@@ -16,7 +16,7 @@ kubectl apply -f - > /dev/null <<END
 {"apiVersion": "v1", "kind": "List", "items": [
  {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "prometheus", "namespace": "$NS"}},
  {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "$NS"}, "rules": [
-   {"nonResourceURLs": ["/metrics"], "verbs": ["get"]},
+   {"nonResourceURLs": ["/metrics", "/metrics/slis"], "verbs": ["get"]},
    {"apiGroups": [""], "resources": ["nodes/metrics"], "verbs": ["get"]}]},
  {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding", "metadata": {"name": "$NS"},
   "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "$NS"},
@@ -28,7 +28,7 @@ scrape() { curl -sf --cacert "$dir/ca.crt" -H "Authorization: Bearer $(cat "$dir
 is "$(curl -s -o /dev/null -w '%{http_code}' --cacert "$dir/ca.crt" "$server/metrics")" 403 'without a token'
 timeout 3 kubectl get configmaps -w > /dev/null 2>&1 & # A watcher, so that there is something to count.
 k create configmap counted --from-literal=a=b > /dev/null
-for from in "$server/metrics" "https://$node:10250/metrics" "https://$node:10250/metrics/cadvisor" "https://$node:10250/metrics/resource"; do
+for from in "$server/metrics" "$server/metrics/slis" "https://$node:10250/metrics" "https://$node:10250/metrics/cadvisor" "https://$node:10250/metrics/resource"; do
   eventually 10 scrape "$from"
   scrape "$from" > "$dir/text"
   said=$(promtool check metrics < "$dir/text" 2>&1) || die "promtool, of $from: $said"
@@ -39,6 +39,7 @@ scrape "$server/metrics" > "$dir/text"
 for name in apiserver_request_total apiserver_request_duration_seconds apiserver_current_inflight_requests \
   apiserver_longrunning_requests apiserver_watch_events_total apiserver_storage_objects \
   apiserver_flowcontrol_dispatched_requests_total process_resident_memory_bytes \
+  scheduler_pending_pods node_collector_evictions_total workqueue_queue_duration_seconds \
   caravel_raft_term caravel_raft_leader_changes_total caravel_raft_append_duration_seconds \
   caravel_raft_commit_duration_seconds caravel_raft_replica_lag_entries caravel_raft_snapshot_index \
   caravel_store_object_bytes caravel_store_revision caravel_store_flush_duration_seconds \

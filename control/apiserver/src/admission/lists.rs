@@ -1,7 +1,7 @@
 //! The built-in plugins of admission, in their order. Mutating policies and webhooks run after `CHANGE`, validating ones last.
 
 use super::{
-    Admission, New, Old, allocate, definition, disruption_budget, external_ips, ingress,
+    Admission, New, Old, Operation, allocate, definition, disruption_budget, external_ips, ingress,
     ingress_claims, legacy_token, limit_range, mountable_secrets, namespace, node, pod, pod_preset,
     pod_ranges, pod_security, policy_params, priority, quota, rbac_escalation, resize,
     runtime_class, service_account, storage, wireguard_keys,
@@ -9,6 +9,7 @@ use super::{
 use Plugin::{Now, Waits};
 use caravel_api::ApiError;
 use futures::future::BoxFuture;
+use std::time::Instant;
 
 type Rule = fn(&mut Admission<'_>, &mut New<'_>, Old<'_>) -> Result<(), ApiError>;
 type Waiting = for<'a> fn(
@@ -74,41 +75,76 @@ const RESERVE: &[Rule] = &[
     pod_ranges::record,
     wireguard_keys::refuse_copy,
     disruption_budget::spend,
-    quota::charge,
 ];
 
 /// Changes, then judges.
 pub(crate) async fn admit(
     write: &mut Admission<'_>,
-    object: New<'_>,
+    mut object: New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    run([CHANGE, JUDGE], write, object, old).await
+    run("admit", CHANGE, write, &mut object, old).await?;
+    run("validate", JUDGE, write, &mut object, old).await
 }
 
 /// Only changes. It runs again after a webhook or a policy has changed the object, so each plugin is idempotent.
 pub(crate) async fn change(
     write: &mut Admission<'_>,
-    object: New<'_>,
+    mut object: New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    run([CHANGE, &[]], write, object, old).await
+    run("admit", CHANGE, write, &mut object, old).await
 }
 
 async fn run(
-    lists: [&'static [(&'static str, Plugin)]; 2],
+    step: &'static str,
+    plugins: &'static [(&'static str, Plugin)],
+    write: &mut Admission<'_>,
+    object: &mut New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    let series = &write.api.series;
+    let operation = match write.operation {
+        Operation::Create => "CREATE",
+        Operation::Update => "UPDATE",
+        Operation::Delete => "DELETE",
+    };
+    let rejected = |result: &Result<(), ApiError>| if result.is_ok() { "false" } else { "true" };
+    let started = Instant::now();
+    let mut previous = started;
+    let mut result = Ok(());
+    for (name, plugin) in plugins {
+        result = match plugin {
+            Now(rule) => rule(write, object, old),
+            Waits(rule) => rule(write, object, old).await,
+        };
+        let now = Instant::now();
+        let labels = [*name, step, operation, rejected(&result)];
+        series
+            .admission_plugins
+            .with_label_values(&labels)
+            .observe((now - previous).as_secs_f64());
+        previous = now;
+        if let Err(error) = &result {
+            tracing::debug!(plugin = name, %error, "admission refused");
+            break;
+        }
+    }
+    let labels = [step, operation, rejected(&result)];
+    series
+        .admission_steps
+        .with_label_values(&labels)
+        .observe((previous - started).as_secs_f64());
+    result
+}
+
+/// Charges the quotas. It follows `reserve` and validation, so that an invalid object is reported as invalid.
+pub(crate) fn charge(
     write: &mut Admission<'_>,
     mut object: New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    for (name, plugin) in lists[0].iter().chain(lists[1]) {
-        let result = match plugin {
-            Now(rule) => rule(write, &mut object, old),
-            Waits(rule) => rule(write, &mut object, old).await,
-        };
-        result.inspect_err(|error| tracing::debug!(plugin = name, %error, "admission refused"))?;
-    }
-    Ok(())
+    quota::charge(write, &mut object, old)
 }
 
 pub(crate) fn reserve(

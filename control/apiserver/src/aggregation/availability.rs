@@ -1,5 +1,6 @@
 //! Asks each backend what it serves. Every server does so for its own discovery; the leader also writes the condition.
 
+use super::metrics::Outages;
 use super::{BackendDiscovery, name, proxy, remotes};
 use crate::connection::body::empty;
 use crate::outbound::backend::Unavailable;
@@ -54,6 +55,7 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
     let name = name(&first).to_owned();
     let (mut due, mut openapi_due) = (Instant::now(), Instant::now());
     let (mut openapi, mut swagger) = (None, None);
+    let mut outages = Outages::new(&server.series.api_service_outages, &first);
     while let Some(api) = super::remote(&server.store.snapshot(), group, version)
         .filter(|now| now.spec == first.spec && now.metadata.uid == first.metadata.uid)
     {
@@ -62,6 +64,7 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
             continue;
         }
         let found = resources(server, &api).await;
+        outages.checked(found.as_ref().err().map(|(reason, _)| *reason));
         if found.is_ok() && Instant::now() >= openapi_due {
             let document = get(server, &api, format!("/openapi/v3/apis/{group}/{version}")).await;
             openapi = document.ok().and_then(|json| {

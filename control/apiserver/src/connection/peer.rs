@@ -1,11 +1,12 @@
 //! The other end of a connection.
 
 use caravel_auth::UserInfo;
+use caravel_auth::validity::Validity;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 /// Who is at the other end of a connection.
@@ -17,6 +18,7 @@ pub struct Peer {
     pub certificates: Arc<[CertificateDer<'static>]>,
     /// Who the certificate was found to be, and when: verifying a chain costs more than most requests.
     known: Arc<Mutex<Option<(Instant, UserInfo)>>>,
+    not_after: Arc<OnceLock<Option<SystemTime>>>,
 }
 
 /// After this a connection's certificate is verified again, for it may have expired.
@@ -30,6 +32,7 @@ impl Peer {
             address,
             certificates: certificates.into(),
             known: Arc::default(),
+            not_after: Arc::default(),
         }
     }
 
@@ -59,6 +62,17 @@ impl Peer {
                 .is_some_and(|(_, user)| user.as_node_service(service).is_some())
         };
         is(DNS_SERVER) || is(INGRESS_PROXY)
+    }
+
+    /// The time until its certificate expires.
+    pub(crate) fn remaining_validity(&self) -> Option<Duration> {
+        let parse = || Some(Validity::of_der(self.certificates.first()?)?.not_after);
+        let not_after = (*self.not_after.get_or_init(parse))?;
+        Some(
+            not_after
+                .duration_since(caravel_api::clock::system())
+                .unwrap_or_default(),
+        )
     }
 
     pub(crate) fn remember(&self, user: &UserInfo) {

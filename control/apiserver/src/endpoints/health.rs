@@ -104,7 +104,13 @@ pub(crate) fn check(
             lines.push_str(&format!("[+]{name} excluded: ok\n"));
             continue;
         }
-        match check(api) {
+        let result = check(api);
+        let status = if result.is_ok() { "success" } else { "error" };
+        api.series
+            .health_checks
+            .with_label_values(&[*name, kind, status])
+            .inc();
+        match result {
             Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
             Err(why) => {
                 failed = true;
@@ -155,7 +161,8 @@ pub(crate) fn check(
 
 /// `/metrics`
 pub(crate) fn metrics(api: &ApiServer) -> Result<Response<Body>, ApiError> {
-    let text = api.registry.text().map_err(ApiError::internal)?;
+    let mut text = api.registry.text().map_err(ApiError::internal)?;
+    text.extend(crate::aggregation::metrics::unavailable(&api.store.snapshot()).bytes());
     Ok(respond::plain(
         StatusCode::OK,
         caravel_exporter::TEXT,
@@ -163,19 +170,36 @@ pub(crate) fn metrics(api: &ApiServer) -> Result<Response<Body>, ApiError> {
     ))
 }
 
-/// `/metrics/slis`: the current result of each health check.
+/// `/metrics/slis`: the current result of each health check, and the results that clients got.
 pub(crate) fn slis(api: &ApiServer) -> Response<Body> {
     let mut page = String::new();
     let help = "The result of a health check: 1 if it passes.";
     caravel_exporter::text::family(&mut page, "kubernetes_healthcheck", "gauge", help);
+    let mut counts = String::new();
+    let total = "kubernetes_healthchecks_total";
+    caravel_exporter::text::family(&mut counts, total, "counter", "Results of health checks.");
     for (kind, more) in [("healthz", &[][..]), ("livez", &[]), ("readyz", READY)] {
         for (name, check) in CHECKS.iter().chain(more) {
             let passes = u8::from(check(api).is_ok());
             page +=
                 &format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {passes}\n");
+            for status in ["success", "error"] {
+                let count = api
+                    .series
+                    .health_checks
+                    .with_label_values(&[*name, kind, status])
+                    .get();
+                counts += &format!(
+                    "{total}{{name=\"{name}\",status=\"{status}\",type=\"{kind}\"}} {count}\n"
+                );
+            }
         }
     }
-    respond::plain(StatusCode::OK, caravel_exporter::TEXT, page.into())
+    respond::plain(
+        StatusCode::OK,
+        caravel_exporter::TEXT,
+        (page + &counts).into(),
+    )
 }
 
 /// The state of objects, under the names of kube-state-metrics.

@@ -14,6 +14,7 @@ use crate::encoding::respond;
 use crate::endpoints::components;
 use crate::endpoints::discovery;
 use crate::endpoints::health;
+use crate::endpoints::pod_resources;
 use crate::endpoints::reports;
 use crate::endpoints::reviews;
 use crate::endpoints::subresource;
@@ -22,7 +23,7 @@ use crate::endpoints::ui::Report;
 use crate::endpoints::upgrade;
 use crate::endpoints::verbs;
 use crate::endpoints::{certificate_feed, policy_feed};
-use crate::filters::authorization;
+use crate::filters::{authorization, metrics};
 use crate::proxy::log_search;
 use crate::proxy::node_proxy;
 use crate::proxy::pod_proxy;
@@ -53,7 +54,8 @@ pub(crate) async fn route(
             &context.user,
             request,
         ))
-        .await?;
+        .await
+        .inspect_err(|error| metrics::terminated(api, context, "aggregator", error))?;
         Box::pin(aggregation::availability::discover(api, &remote)).await;
         return Ok(response);
     }
@@ -124,6 +126,7 @@ async fn page(
             caravel_exporter::warnings::report().await.into(),
         )),
         "metrics" if path == "/metrics/state" => health::state(api).await,
+        "metrics" if path == "/metrics/resources" => pod_resources::serve(api).await,
         "caravel" if path == caravel_pod::policy_feed::PATH => {
             policy_feed::serve(api, context).await
         }
@@ -178,10 +181,22 @@ async fn resource(
         resource_type.group == *group && resource_type.plural == *plural
     });
     let deprecated = deprecated.map(|(.., text)| (*text).to_owned());
-    if let (Ok(response), Some(text)) =
-        (&mut answer, versions::warning(resource_type).or(deprecated))
-    {
-        respond::warn(response, &[text]);
+    if let Some(text) = versions::warning(resource_type).or(deprecated) {
+        let ended = resource_type.conversion.and_then(|it| it.ended);
+        let labels = [
+            resource_type.group.as_str(),
+            resource_type.version.as_str(),
+            resource_type.plural.as_str(),
+            part.map_or("", |part| part.name),
+            ended.map_or("", |(_, removed)| removed),
+        ];
+        api.series
+            .deprecated_apis
+            .with_label_values(&labels)
+            .set(1.0);
+        if let Ok(response) = &mut answer {
+            respond::warn(response, &[text]);
+        }
     }
     answer
 }

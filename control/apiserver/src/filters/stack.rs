@@ -15,6 +15,7 @@ use crate::filters::audit::{AuditContext, Outcome};
 use crate::filters::authorization::{allowed, decide};
 use crate::filters::decoding;
 use crate::filters::flow::schema::Schema;
+use crate::filters::metrics;
 use crate::filters::pools;
 use crate::filters::views::View;
 use crate::request::context::RequestContext;
@@ -25,7 +26,6 @@ use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::impersonation::{self, ImpersonationError};
 use caravel_auth::{AuthnError, Method, UserInfo, authn};
-use caravel_exporter::Observation;
 use caravel_store::Epoch;
 use futures::FutureExt;
 use http::{Request, Response, header};
@@ -80,7 +80,7 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
         schema.identify(response.headers_mut());
     }
     response.extensions_mut().insert(context.holder());
-    record(api, &context, &response, started);
+    response = metrics::record(api, &context, response, started.elapsed());
     if let Some(name) = context.created.get() {
         trail.created(name);
     }
@@ -113,8 +113,9 @@ async fn run(
     negotiate_form(context)?;
     let holder = context.holder();
     offload::charge_to(holder.clone());
-    pools::admit_response(api, context, &holder)?;
-    let slot = pools::open_stream(api, context, &holder, &mut request)?;
+    let terminated = |error: &ApiError| metrics::terminated(api, context, "apiserver", error);
+    pools::admit_response(api, context, &holder).inspect_err(terminated)?;
+    let slot = pools::open_stream(api, context, &holder, &mut request).inspect_err(terminated)?;
     if context.is_long_running() {
         let response = router::route(api, context, request).await?;
         return Ok(response.map(|stream| body::keeping(stream, slot)));
@@ -131,20 +132,29 @@ async fn run(
         deadline,
         pools::read_body(api, context, holder.clone(), &mut request),
     );
-    let charge = charge.await.map_err(timed_out)??;
+    let charge = charge
+        .await
+        .map_err(timed_out)
+        .and_then(|read| read.map_err(ApiError::from))
+        .inspect_err(terminated)?;
     let reservation = decoding::reserve(api, context, &holder, &mut request, deadline);
-    let _reservation = pools::unless_revoked(charge.as_ref(), reservation).await?;
+    let _reservation = pools::unless_revoked(charge.as_ref(), reservation)
+        .await
+        .inspect_err(terminated)?;
     let seat = api
         .flow
         .enter(schema, &context.user, &context.info, continues);
-    let permit = pools::unless_revoked(charge.as_ref(), seat).await?;
+    let permit = pools::unless_revoked(charge.as_ref(), seat)
+        .await
+        .inspect_err(terminated)?;
     let _counted = api.metrics.in_flight(!matches!(
         context.method,
         http::Method::GET | http::Method::HEAD
     ));
     let mut response = tokio::time::timeout(deadline, router::route(api, context, request))
         .await
-        .map_err(timed_out)??;
+        .map_err(timed_out)
+        .inspect_err(terminated)??;
     if context.info.verb == "list" {
         response.extensions_mut().insert(Seat(Arc::new(permit)));
     }
@@ -237,8 +247,16 @@ pub(crate) async fn authenticate(
         context.epoch = extensions.get::<Epoch>().copied();
         return Ok(());
     }
+    let observe_expiry = || {
+        if let Some(left) = peer.and_then(Peer::remaining_validity) {
+            api.series
+                .certificate_expiration
+                .observe(left.as_secs_f64());
+        }
+    };
     let proxied = context.headers.contains_key("x-remote-user");
     if let Some(user) = peer.filter(|_| !proxied).and_then(Peer::known) {
+        observe_expiry();
         context.user = user;
         context.headers.remove(header::AUTHORIZATION);
         return Ok(());
@@ -257,6 +275,7 @@ pub(crate) async fn authenticate(
         Ok(Some(found)) => {
             if let Some(peer) = peer.filter(|_| found.method == Method::Certificate) {
                 peer.remember(&found.user);
+                observe_expiry();
             }
             context.user = found.user;
         }
@@ -345,58 +364,4 @@ fn negotiate_form(context: &mut RequestContext) -> Result<(), ApiError> {
         }
     }
     Ok(())
-}
-
-fn record(api: &ApiServer, context: &RequestContext, response: &Response<Body>, started: Instant) {
-    let info = &context.info;
-    let catalog = api.store.snapshot().catalog();
-    let resource_type = catalog
-        .by_resource(&info.group, &info.version, &info.resource)
-        .filter(|_| info.is_resource);
-    let known = resource_type.is_some();
-    let verb = match (info.verb.as_str(), info.is_resource) {
-        ("create", true) => "POST",
-        ("update", true) => "PUT",
-        ("patch", true) if context.is_apply() => "APPLY",
-        ("patch", true) => "PATCH",
-        ("list", _) => "LIST",
-        ("watch", _) => "WATCH",
-        ("delete", _) => "DELETE",
-        ("deletecollection", _) => "DELETECOLLECTION",
-        ("get", _) => "GET",
-        _ => "OTHER",
-    };
-    let scope = match (known, info.name.is_empty(), info.namespace.is_empty()) {
-        (false, ..) => "",
-        (true, false, _) => "resource",
-        (true, true, false) => "namespace",
-        (true, true, true) => "cluster",
-    };
-    // Names that nobody serves must not make metrics grow without bound.
-    let label = |text: &'_ str| {
-        if known {
-            text.to_owned()
-        } else {
-            String::new()
-        }
-    };
-    let (group, version, resource) = (
-        label(&info.group),
-        label(&info.version),
-        label(&info.resource),
-    );
-    let subresource = resource_type
-        .and_then(|resource_type| resource_type.subresource(&info.subresource))
-        .map_or("", |sub| sub.name);
-    api.metrics.observe(&Observation {
-        verb,
-        group: &group,
-        version: &version,
-        resource: &resource,
-        subresource,
-        scope,
-        code: response.status().as_u16(),
-        dry_run: context.query.text("dryRun") == Some("All"),
-        took: started.elapsed(),
-    });
 }

@@ -127,6 +127,7 @@ impl Writer<'_> {
                         &errors,
                     ));
                 }
+                lists::charge(admission, Some(&mut *object), None)?;
                 let tracked_at = tracked.then_some(admission.now);
                 let encoded = self.finish(&target, &mut *object, None, tracked_at)?;
                 admission.candidate = Some(object);

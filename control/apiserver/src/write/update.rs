@@ -198,6 +198,7 @@ impl Writer<'_> {
                 if !errors.is_empty() {
                     return Err(ApiError::invalid(resource_type, &target.name, &errors));
                 }
+                lists::charge(admission, Some(&mut *new), Some(&*old))?;
                 let tracked_at = (!tracked && part != Part::Raw).then_some(admission.now);
                 let object = stored
                     .insert(self.finish(target, &mut *new, Some(&*old), tracked_at)?)

@@ -11,6 +11,7 @@ mod go_keys;
 mod indexes;
 mod kinds;
 mod leases;
+mod metrics;
 mod policies;
 mod protobuf;
 mod requests;

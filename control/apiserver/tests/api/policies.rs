@@ -126,9 +126,10 @@ async fn a_failed_budget_refuses_evictions_until_the_pod_is_terminating() {
         refusal.contains("because it failed sync: no scale"),
         "{refusal}"
     );
-    ask(&api, "DELETE", &path, "").await;
+    ask(&api, "DELETE", &path, r#"{"gracePeriodSeconds": 900}"#).await;
     assert_eq!(evict().await.0, 201);
     let (_, pod) = ask(&api, "GET", &path, "").await;
+    assert_eq!(pod["metadata"]["deletionGracePeriodSeconds"], 900);
     assert_eq!(
         pod["status"]["conditions"][0]["reason"],
         "EvictionByEvictionAPI"

@@ -39,6 +39,10 @@ pub struct Queue {
     /// Since they were last counted.
     adds: u64,
     retries: u64,
+    /// For metrics: the time that the caller passed last, and since when each key has been waiting or busy.
+    now: Option<Instant>,
+    since: BTreeMap<ObjectName, Instant>,
+    last_wait: Duration,
 }
 
 impl Queue {
@@ -51,6 +55,7 @@ impl Queue {
             if ready.is_empty() {
                 self.turns.push_back(key.namespace.clone());
             }
+            self.since.extend(self.now.map(|now| (key.clone(), now)));
             ready.push_back(key);
         }
     }
@@ -86,11 +91,21 @@ impl Queue {
         }
         self.waiting.remove(&key);
         self.busy.insert(key.clone());
+        if let Some((now, since)) = self.now.zip(self.since.get_mut(&key)) {
+            self.last_wait = now - mem::replace(since, now);
+        }
         Some(key)
+    }
+
+    /// How long the key that was taken last had waited.
+    pub fn last_wait(&self) -> Duration {
+        self.last_wait
     }
 
     /// A key was worked on: with success (and a wish to be looked at again), or not.
     pub fn done(&mut self, key: &ObjectName, success: bool, again: Option<Instant>, now: Instant) {
+        self.now = Some(now);
+        self.since.remove(key);
         self.busy.remove(key);
         self.started.remove(key);
         self.stalled.remove(key);
@@ -158,6 +173,7 @@ impl Queue {
 
     /// Adds every key whose time has come.
     pub fn wake(&mut self, now: Instant) {
+        self.now = Some(now);
         while self.due.first().is_some_and(|(at, _)| *at <= now)
             && let Some((_, key)) = self.due.pop_first()
         {
@@ -177,6 +193,11 @@ impl Queue {
     pub fn tell(&mut self, metric: &QueueMetric) {
         let (adds, retries) = (mem::take(&mut self.adds), mem::take(&mut self.retries));
         metric.tell(self.waiting.len(), adds, retries);
+        let ages = self
+            .busy
+            .iter()
+            .filter_map(|key| Some(self.now? - *self.since.get(key)?));
+        metric.in_progress(&Vec::from_iter(ages));
     }
 
     pub fn next_due(&self) -> Option<Instant> {
@@ -286,5 +307,34 @@ mod tests {
         assert_eq!(take(&mut queue, 2), None);
         let rest: Vec<_> = (0..3).filter_map(|_| take(&mut queue, 9)).collect();
         assert_eq!(rest, ["busy/2", "quiet/1", "busy/3"]);
+    }
+
+    #[test]
+    fn waiting_and_working_times_are_measured() {
+        let registry = caravel_exporter::Registry::new();
+        let metrics = caravel_exporter::QueueMetrics::default();
+        metrics.register(&registry).unwrap();
+        let metric = metrics.of("q");
+        let start = Instant::now();
+        let mut queue = Queue::default();
+        queue.wake(start);
+        queue.add(ObjectName::cluster("a"));
+        queue.add(ObjectName::cluster("b"));
+        for waited in [2, 5].map(Duration::from_secs) {
+            queue.wake(start + waited);
+            queue.take(2).unwrap();
+            assert_eq!(queue.last_wait(), waited);
+        }
+        queue.wake(start + Duration::from_secs(6));
+        queue.tell(&metric);
+        let text = String::from_utf8(registry.text().unwrap()).unwrap();
+        assert!(
+            text.contains("unfinished_work_seconds{name=\"q\"} 5\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains("running_processor_seconds{name=\"q\"} 4\n"),
+            "{text}"
+        );
     }
 }

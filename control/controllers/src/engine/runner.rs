@@ -19,6 +19,7 @@ use crate::engine::controller::{Controller, ReconcileContext};
 use crate::engine::events::EventRecord;
 use crate::engine::execution::Execution;
 use crate::engine::executor::Executor;
+use crate::engine::metrics::{self, MeteredExecutor};
 use crate::engine::offload::{Offload, Panicked};
 use crate::engine::outcomes::Outcomes;
 use crate::engine::queue::Queue;
@@ -82,7 +83,11 @@ pub async fn run_controllers(
             let (events, records) = mpsc::channel(recorder::WAITING);
             let leader = Arc::new(Leadership {
                 store: store.clone(),
-                executor: executor.clone(),
+                executor: Arc::new(MeteredExecutor {
+                    inner: executor.clone(),
+                    store: store.clone(),
+                    metrics: settings.metrics.clone(),
+                }),
                 settings: settings.clone(),
                 epoch,
                 since: time::now(),
@@ -190,17 +195,23 @@ async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox
     loop {
         queue.wake(Instant::now());
         while let Some(key) = queue.take(controller.workers) {
+            metric.waited(queue.last_wait());
             let last = last.remove(&key).unwrap_or_default();
             workers.spawn(work(controller, leader.clone(), key, last));
         }
         queue.tell(&metric);
-        let due = [queue.note_stalls(Instant::now()), queue.next_due()]
+        // The ages of running reconciles are metrics.
+        let refresh = (!workers.is_empty()).then(|| Instant::now() + Duration::from_secs(1));
+        let due = [queue.note_stalls(Instant::now()), queue.next_due(), refresh]
             .into_iter()
             .flatten()
             .min()
             .unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
         tokio::select! {
-            keys = inbox.take() => keys.into_iter().for_each(|key| queue.add(key)),
+            keys = inbox.take() => {
+                queue.wake(Instant::now());
+                keys.into_iter().for_each(|key| queue.add(key));
+            }
             Some(worked) = workers.join_next(), if !workers.is_empty() => match worked {
                 Ok(worked) => {
                     metric.worked(worked.took);
@@ -257,6 +268,8 @@ async fn work(
         identity: controller.identity,
         events: &leader.events,
     };
+    let is_job = controller.name == crate::batch::job::CONTROLLER.name;
+    let job_sync = is_job.then(|| metrics::job_sync(&leader.store.snapshot(), &key, &plan.actions));
     let mut done = carry_out.plan(plan.actions).await;
     done.outcomes.tried = plan.tried;
     if done.unknown {
@@ -270,6 +283,12 @@ async fn work(
     let replan = done.vanished.then(|| Instant::now() + REPLAN_AFTER);
     let again = again.into_iter().chain(replan).min();
     let success = done.outcomes.refused.is_empty();
+    if let Some(labels) = job_sync.flatten() {
+        leader
+            .settings
+            .metrics
+            .job_synced(labels, success, began.elapsed());
+    }
     let mut refusals = done.outcomes.refused.iter();
     let progressed = done.revision > before && refusals.all(|(_, error)| error.is_conflict());
     last.outcomes = done.outcomes;

@@ -12,9 +12,10 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cache::pod::{SCHEDULER, needs_node, uid_of};
+use crate::cache::pod::{SCHEDULER, needs_node, scheduler_of, uid_of};
 use crate::config::Config;
 use crate::engine::step::{Outcome, Step, Work};
+use crate::metrics::Metrics;
 use crate::{engine::reporting, extender};
 
 mod claims;
@@ -39,6 +40,7 @@ pub struct StepExecutor {
     pub store: Store,
     pub executor: Arc<dyn Executor>,
     pub config: Arc<Config>,
+    pub metrics: Arc<Metrics>,
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
     pub turns: Arc<claims::Turns>,
@@ -49,7 +51,11 @@ impl StepExecutor {
         let extenders = &self.config.extenders;
         let outcome = match work {
             Work::Bind(node) => {
+                let began = Instant::now();
                 let result = self.bind(&pod, &node).await;
+                let status = if result.is_ok() { "Success" } else { "Error" };
+                self.metrics
+                    .extension_point("Bind", scheduler_of(&pod), status, began);
                 match &result {
                     Ok(()) => self.emit(reporting::scheduled(&pod, &node)),
                     Err(error) if error.is_not_found() || error.is_conflict() => {}

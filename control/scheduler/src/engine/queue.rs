@@ -5,7 +5,7 @@
 //! pods are retried after 5 minutes.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use caravel_api::ObjectName;
@@ -15,6 +15,16 @@ use tokio::time::Instant;
 use crate::engine::ready::{Ready, Turn};
 
 const HOPELESS_AT_MOST: Duration = Duration::from_secs(300);
+
+/// The queues' names in metrics.
+pub const ACTIVE: &str = "active";
+pub const BACKOFF: &str = "backoff";
+pub const UNSCHEDULABLE: &str = "unschedulable";
+/// The event with which a pod returns from an attempt.
+pub const ATTEMPT_FAILURE: &str = "ScheduleAttemptFailure";
+
+/// The number of pods by the queue that they entered and the event that moved them.
+pub type Arrivals = BTreeMap<[&'static str; 2], u64>;
 
 /// The state of a pod in the scheduling queue.
 #[derive(Debug)]
@@ -46,6 +56,8 @@ pub struct Queue {
     ready: Ready,
     backing_off: BTreeSet<(Instant, ObjectName)>,
     hopeless: BTreeSet<(Instant, ObjectName)>,
+    ready_count: usize,
+    arrivals: Arrivals,
 }
 
 impl Queue {
@@ -67,13 +79,13 @@ impl Queue {
     ) {
         let age = created.max(self.waiting.get(name).and_then(|waiting| waiting.turn.1));
         let turn = (Reverse(priority), age, name.clone());
-        let attempts = match self.waiting.get(name) {
+        let (attempts, event) = match self.waiting.get(name) {
             Some(Waiting {
                 standing: QueueState::Taken,
                 ..
             }) => return,
-            Some(waiting) => waiting.attempts,
-            None => 0,
+            Some(waiting) => (waiting.attempts, "UnschedulablePodUpdate"),
+            None => (0, "UnschedulablePodAdd"),
         };
         let failed = self.waiting.get(name).and_then(|waiting| waiting.failed);
         self.remove(name);
@@ -87,7 +99,7 @@ impl Queue {
                 failed,
             },
         );
-        self.ready_or_back_off(name, now);
+        self.ready_or_back_off(name, event, now);
     }
 
     pub fn remove(&mut self, name: &ObjectName) {
@@ -105,9 +117,27 @@ impl Queue {
         self.waiting.is_empty()
     }
 
+    /// Of the active, back-off and unschedulable queues.
+    pub fn lengths(&self) -> [usize; 3] {
+        [
+            self.ready_count,
+            self.backing_off.len(),
+            self.hopeless.len(),
+        ]
+    }
+
+    pub fn take_arrivals(&mut self) -> Arrivals {
+        std::mem::take(&mut self.arrivals)
+    }
+
+    fn count(&mut self, queue: &'static str, event: &'static str) {
+        *self.arrivals.entry([queue, event]).or_default() += 1;
+    }
+
     /// The next pod. It is answered for by [`Queue::failed`], [`Queue::hopeless`] or [`Queue::remove`].
     pub fn take(&mut self, extended_too: bool) -> Option<ObjectName> {
         let name = self.ready.take(extended_too)?;
+        self.ready_count -= 1;
         let waiting = self.waiting.get_mut(&name)?;
         waiting.standing = QueueState::Taken;
         waiting.attempts += 1;
@@ -135,7 +165,7 @@ impl Queue {
         };
         waiting.failed = Some(now);
         self.leave(name);
-        self.ready_or_back_off(name, now);
+        self.ready_or_back_off(name, ATTEMPT_FAILURE, now);
     }
 
     /// There is no node for it: wait for a change.
@@ -147,17 +177,18 @@ impl Queue {
         waiting.failed = Some(now);
         waiting.standing = QueueState::Hopeless(now);
         self.hopeless.insert((now, name.clone()));
+        self.count(UNSCHEDULABLE, ATTEMPT_FAILURE);
     }
 
     /// Something changed that may help this pod, if it is hopeless.
-    pub fn wake(&mut self, name: &ObjectName, now: Instant) {
+    pub fn wake(&mut self, name: &ObjectName, event: &'static str, now: Instant) {
         if self
             .waiting
             .get(name)
             .is_some_and(|waiting| matches!(waiting.standing, QueueState::Hopeless(_)))
         {
             self.leave(name);
-            self.ready_or_back_off(name, now);
+            self.ready_or_back_off(name, event, now);
         }
     }
 
@@ -171,7 +202,7 @@ impl Queue {
             .filter(|(until, _)| *until <= now)
         {
             self.backing_off.remove(&(until, name.clone()));
-            self.make_ready(&name);
+            self.make_ready(&name, "BackoffComplete");
         }
         while let Some((_, name)) = self
             .hopeless
@@ -180,7 +211,7 @@ impl Queue {
             .filter(|(since, _)| *since + HOPELESS_AT_MOST <= now)
         {
             self.leave(&name);
-            self.ready_or_back_off(&name, now);
+            self.ready_or_back_off(&name, "UnschedulableTimeout", now);
         }
     }
 
@@ -197,7 +228,7 @@ impl Queue {
             .min()
     }
 
-    fn ready_or_back_off(&mut self, name: &ObjectName, now: Instant) {
+    fn ready_or_back_off(&mut self, name: &ObjectName, event: &'static str, now: Instant) {
         let Some(waiting) = self.waiting.get_mut(name) else {
             return;
         };
@@ -208,15 +239,18 @@ impl Queue {
             Some(until) => {
                 waiting.standing = QueueState::BackingOff(until);
                 self.backing_off.insert((until, name.clone()));
+                self.count(BACKOFF, event);
             }
-            None => self.make_ready(name),
+            None => self.make_ready(name, event),
         }
     }
 
-    fn make_ready(&mut self, name: &ObjectName) {
+    fn make_ready(&mut self, name: &ObjectName, event: &'static str) {
         if let Some(waiting) = self.waiting.get_mut(name) {
             waiting.standing = QueueState::Ready;
             self.ready.insert(&waiting.turn, waiting.extended);
+            self.ready_count += 1;
+            self.count(ACTIVE, event);
         }
     }
 
@@ -227,6 +261,7 @@ impl Queue {
         match &waiting.standing {
             QueueState::Ready => {
                 self.ready.remove(&waiting.turn, waiting.extended);
+                self.ready_count -= 1;
             }
             QueueState::BackingOff(until) => {
                 self.backing_off.remove(&(*until, name.clone()));
@@ -314,10 +349,10 @@ mod tests {
         assert_eq!(queue.next_due(), Some(at(1)));
         queue.flush(at(1));
         assert_eq!(drain(&mut queue), "failed");
-        queue.wake(&name("hopeless"), at(2));
+        queue.wake(&name("hopeless"), "NodeAdd", at(2));
         assert_eq!(drain(&mut queue), "hopeless", "its back-off is over");
         queue.hopeless(&name("hopeless"), at(2));
-        queue.wake(&name("hopeless"), at(2));
+        queue.wake(&name("hopeless"), "NodeAdd", at(2));
         assert_eq!(drain(&mut queue), "", "it backs off first");
         queue.flush(at(4));
         assert_eq!(drain(&mut queue), "hopeless");

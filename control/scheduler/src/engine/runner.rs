@@ -22,6 +22,7 @@ use crate::config::Config;
 use crate::engine::executor::{AsScheduler, StepExecutor};
 use crate::engine::step::Outcome;
 use crate::engine::window::Window;
+use crate::metrics::Metrics;
 use crate::scheduler::Scheduler;
 
 /// Pods looked at before changes are looked at again.
@@ -34,6 +35,7 @@ pub async fn run(
     store: Store,
     executor: Arc<dyn Executor>,
     config: Arc<Config>,
+    metrics: Arc<Metrics>,
     cancel: CancellationToken,
 ) {
     let mut leadership = store.leadership();
@@ -52,6 +54,7 @@ pub async fn run(
                 store: store.clone(),
                 executor: executor.clone(),
                 config: config.clone(),
+                metrics: metrics.clone(),
                 epoch,
                 events,
                 turns: Arc::default(),
@@ -81,7 +84,7 @@ struct Watches {
 
 async fn schedule(context: StepExecutor) {
     loop {
-        let mut scheduler = Scheduler::new(context.config.clone());
+        let mut scheduler = Scheduler::new(context.config.clone(), context.metrics.clone());
         match begin(&context, &mut scheduler).await {
             Ok(mut watches) => {
                 let mut writes = JoinSet::new();
@@ -169,6 +172,7 @@ async fn work(
         }
         scheduler.flush(Instant::now());
         let idle = schedule_some(context, scheduler, writes, &mut window);
+        scheduler.publish_metrics();
         if !idle && !window.is_full(Instant::now()) {
             tokio::task::yield_now().await;
             continue;

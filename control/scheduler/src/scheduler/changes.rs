@@ -100,6 +100,7 @@ impl Scheduler {
     ) {
         let name = entry.key.object();
         self.selecting_namespaces.remove(&name);
+        self.tracker.gated.remove(&name);
         let pod = match (!deleted).then(|| entry.decode::<Pod>()) {
             Some(Err(error)) => return tracing::error!(%error, "a pod cannot be read"),
             Some(Ok(pod)) if !is_terminal(&pod) => pod,
@@ -116,14 +117,16 @@ impl Scheduler {
         view.pods
             .resolve(|selector| peers::namespaces(selector, snapshot));
         if view.node.is_some() {
+            self.tracker.bound(&name);
             self.place(&name, now, |cluster| cluster.set_pod(view));
             return self.waits_no_more(&name, now);
         }
-        if !pod::needs_node(&pod) || self.config.profile(&pod).is_none() {
+        if view.terminating || self.config.profile(&pod).is_none() {
             return self.waits_no_more(&name, now);
         }
-        // Its status changes when the claims are generated.
-        if claims::awaits_claims(&pod) {
+        // It changes when its gates are removed or its claims are generated.
+        if !pod::needs_node(&pod) || claims::awaits_claims(&pod) {
+            self.tracker.gated.insert(name.clone());
             return self.waits_no_more(&name, now);
         }
         match (self.waiting.get(&name), pod::nominated_node(&pod)) {
@@ -135,12 +138,14 @@ impl Scheduler {
         let extended = self.config.extenders_of(&pod).next().is_some();
         self.queue
             .add(&name, view.priority, view.created, extended, now);
+        self.tracker.queued(&name);
         self.waiting.insert(name, view);
     }
 
     fn waits_no_more(&mut self, name: &ObjectName, now: Instant) {
         if self.waiting.remove(name).is_some() {
             self.queue.remove(name);
+            self.tracker.forget(name);
             self.parked.remove(name);
             self.release(name, now);
             self.drop_nomination(name, now);
@@ -200,21 +205,32 @@ impl Scheduler {
         else {
             return;
         };
-        for name in self.parked.helped(
-            Change::Pod {
-                node,
-                before,
-                after,
-            },
-            &self.cluster,
-        ) {
-            self.queue.wake(&name, now);
+        let change = Change::Pod {
+            node,
+            before,
+            after,
+        };
+        for name in self.parked.helped(change, &self.cluster) {
+            self.queue.wake(&name, event(change), now);
         }
     }
 
     fn wake(&mut self, change: Change<'_>, now: Instant) {
         for name in self.parked.helped(change, &self.cluster) {
-            self.queue.wake(&name, now);
+            self.queue.wake(&name, event(change), now);
         }
+    }
+}
+
+/// The change's name in metrics.
+fn event(change: Change<'_>) -> &'static str {
+    match change {
+        Change::NodeAdded(_) => "NodeAdd",
+        Change::NodeRemoved(_) => "NodeDelete",
+        Change::Node { .. } => "NodeUpdate",
+        Change::Pod { before: None, .. } => "AssignedPodAdd",
+        Change::Pod { after: None, .. } => "AssignedPodDelete",
+        Change::Pod { .. } => "AssignedPodUpdate",
+        Change::Storage(_) => "StorageChange",
     }
 }

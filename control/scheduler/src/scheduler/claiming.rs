@@ -117,7 +117,7 @@ impl Scheduler {
 
     fn wake_if(&mut self, now: Instant, wanted: impl Fn(&PodView) -> bool) {
         for name in self.parked.take_if(wanted) {
-            self.queue.wake(&name, now);
+            self.queue.wake(&name, "DeviceChange", now);
         }
     }
 

@@ -31,6 +31,7 @@ impl Scheduler {
         if self.deallocate(pod, &view, refusal) {
             return;
         }
+        let began = Instant::now();
         let found = if self.waits_for_victims(&view, refusal) {
             Err("not eligible due to a terminating pod on the nominated node.".to_owned())
         } else {
@@ -43,6 +44,17 @@ impl Scheduler {
             candidates(profile, &view, &self.cluster, refusal, &budgets, start)
                 .inspect_err(|_| self.drop_nomination(&view.name, now))
         };
+        if profile.preempts {
+            let status = if found.is_ok() {
+                "Success"
+            } else {
+                "Unschedulable"
+            };
+            self.tracker
+                .metrics
+                .extension_point("PostFilter", &profile.name, status, began);
+            self.tracker.metrics.preemptions.inc();
+        }
         let reviewed = self
             .config
             .extenders_of(pod)
@@ -127,9 +139,11 @@ impl Scheduler {
             .filter(|other| other.priority < view.priority);
         for other in outranked.cloned().collect::<Vec<_>>() {
             self.drop_nomination(&other.name, now);
-            self.queue.wake(&other.name, now);
+            self.queue.wake(&other.name, "ForceActivate", now);
         }
         self.cluster.nominate(&view, &node);
+        self.tracker.finish(&name, "unschedulable");
+        self.tracker.metrics.victims.observe(pods.len() as f64);
         pods.retain(|victim| {
             !victim.terminating
                 && !self

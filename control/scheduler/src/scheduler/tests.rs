@@ -23,7 +23,7 @@ impl Rig {
         );
         Rig {
             store: Store::memory().await.unwrap(),
-            scheduler: Scheduler::new(Config::parse(&text).unwrap().into()),
+            scheduler: Scheduler::new(Config::parse(&text).unwrap().into(), Arc::default()),
             now: Instant::now(),
         }
     }
@@ -386,4 +386,47 @@ async fn advice_for_each_node() {
         "cpu: 1 requested, 500m of 2 free; request less, or free 500m",
     ];
     assert_eq!(advice, expected);
+}
+
+#[tokio::test]
+async fn metrics_follow_the_attempts_and_the_queues() {
+    let mut rig = Rig::new("").await;
+    let registry = caravel_exporter::Registry::new();
+    registry
+        .register(rig.scheduler.tracker.metrics.families.clone())
+        .unwrap();
+    let script = "pod a 1
+        = a waits
+        node n 1
+        = a on n
+        pod a 1 nodeName: n
+        pod big 9
+        = big waits
+        pod high 1 priority: 9
+        = high evicts a
+        pod gated 1 schedulingGates: [{name: g}]
+        pod new 1";
+    rig.play(script).await;
+    rig.end("high", Outcome::Preempted);
+    rig.scheduler.publish_metrics();
+    let text = || String::from_utf8(registry.text().unwrap()).unwrap();
+    for line in [
+        r#"pending_pods{queue="active"} 1"#,
+        r#"pending_pods{queue="backoff"} 1"#,
+        r#"pending_pods{queue="gated"} 1"#,
+        r#"pending_pods{queue="unschedulable"} 1"#,
+        r#"queue_incoming_pods_total{event="UnschedulablePodAdd",queue="active"} 4"#,
+        r#"queue_incoming_pods_total{event="NodeAdd",queue="backoff"} 1"#,
+        r#"schedule_attempts_total{profile="default-scheduler",result="scheduled"} 1"#,
+        r#"schedule_attempts_total{profile="default-scheduler",result="unschedulable"} 3"#,
+        r#"pod_scheduling_sli_duration_seconds_count{attempts="2"} 1"#,
+        "pod_scheduling_attempts_sum 2",
+        "preemption_attempts_total 3",
+        "preemption_victims_sum 1",
+    ] {
+        assert!(text().contains(&format!("scheduler_{line}\n")), "{line}");
+    }
+    assert!(!text().contains(r#"result="error""#));
+    drop(rig);
+    assert!(text().contains(r#"scheduler_pending_pods{queue="gated"} 0"#));
 }

@@ -92,6 +92,7 @@ impl Cluster {
             store,
             executor,
             ServerConfig::default().scheduler,
+            Arc::default(),
             never,
         ));
     }

@@ -23,6 +23,7 @@ impl Lab {
             store.clone(),
             executor.clone(),
             Arc::default(),
+            Arc::default(),
             cancel.clone(),
         ));
         Lab {

@@ -1,0 +1,78 @@
+//! `/metrics/resources`: the requests and limits of whole pods, as the scheduler sums them.
+//!
+//! Upstream: `pkg/scheduler/metrics/resources`.
+
+use crate::connection::body::Body;
+use crate::encoding::respond;
+use crate::server::ApiServer;
+use caravel_api::{ApiError, Kind};
+use caravel_exporter::text::{family, labels};
+use caravel_pod::resources;
+use caravel_store::Snapshot;
+use http::{Response, StatusCode};
+use k8s_openapi::api::core::v1::Pod;
+use std::fmt::Write as _;
+
+const REQUEST: &str = "kube_pod_resource_request";
+const LIMIT: &str = "kube_pod_resource_limit";
+
+pub(crate) async fn serve(api: &ApiServer) -> Result<Response<Body>, ApiError> {
+    let text = caravel_state::with_snapshot(&api.store, render).await?;
+    Ok(respond::plain(
+        StatusCode::OK,
+        caravel_exporter::TEXT,
+        text.into(),
+    ))
+}
+
+fn render(snapshot: &Snapshot) -> String {
+    let mut requests = String::new();
+    let mut limits = String::new();
+    family(
+        &mut requests,
+        REQUEST,
+        "gauge",
+        "Resources that a pod requests.",
+    );
+    family(&mut limits, LIMIT, "gauge", "Resource limits of a pod.");
+    for entry in snapshot.list(&Pod::resource_type().prefix(None)) {
+        // Not `Entry::decode`: a scrape must not evict the controllers' objects from that cache.
+        let pod = caravel_codec::from_slice::<Pod>(&entry.json).ok();
+        let pod = pod.filter(|pod| !caravel_pod::status::is_terminal(pod));
+        let Some(spec) = pod.and_then(|pod| pod.spec) else {
+            continue;
+        };
+        let priority = spec.priority.map(|priority| priority.to_string());
+        let of_pod = labels(&[
+            ("namespace", &entry.meta.namespace),
+            ("pod", &entry.meta.name),
+            ("node", spec.node_name.as_deref().unwrap_or_default()),
+            (
+                "scheduler",
+                spec.scheduler_name.as_deref().unwrap_or_default(),
+            ),
+            ("priority", priority.as_deref().unwrap_or_default()),
+        ]);
+        let of_pod = of_pod.trim_start_matches(',');
+        for (page, name, amounts) in [
+            (&mut requests, REQUEST, resources::requests(&spec)),
+            (&mut limits, LIMIT, resources::limits(&spec)),
+        ] {
+            for (resource, amount) in amounts.iter().filter(|(_, amount)| amount.milli() != 0) {
+                let of_resource = labels(&[("resource", resource), ("unit", unit(resource))]);
+                let value = amount.milli() as f64 / 1e3;
+                let _ = writeln!(page, "{name}{{{of_pod}{of_resource}}} {value}");
+            }
+        }
+    }
+    requests + &limits
+}
+
+fn unit(resource: &str) -> &'static str {
+    match resource {
+        "cpu" => "cores",
+        "memory" | "ephemeral-storage" => "bytes",
+        _ if resource.starts_with("hugepages-") => "bytes",
+        _ => "",
+    }
+}

@@ -1,0 +1,156 @@
+//! Records the metrics of a request. Upstream: apiserver/pkg/endpoints/metrics.
+
+use crate::connection::body::{Body, BoxError};
+use crate::request::context::RequestContext;
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::ApiError;
+use caravel_exporter::Observation;
+use caravel_exporter::prometheus::Histogram;
+use http::Response;
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+pub(super) fn record(
+    api: &ApiServer,
+    context: &RequestContext,
+    response: Response<Body>,
+    took: Duration,
+) -> Response<Body> {
+    let seen = observation(api, context, response.status().as_u16(), took);
+    api.metrics.observe(&seen);
+    if !matches!(seen.verb, "GET" | "LIST") || context.is_long_running() {
+        return response;
+    }
+    let sizes = api
+        .series
+        .response_sizes
+        .with_label_values(&labels(&seen, "apiserver"));
+    if let Some(bytes) = response.body().size_hint().exact() {
+        sizes.observe(bytes as f64);
+        return response;
+    }
+    response.map(|body| {
+        MeasuredBody {
+            body,
+            bytes: 0,
+            sizes,
+        }
+        .boxed_unsync()
+    })
+}
+
+/// Counts a request that a filter or the aggregator ended, unless the request itself was at fault.
+pub(crate) fn terminated(
+    api: &ApiServer,
+    context: &RequestContext,
+    component: &str,
+    error: &ApiError,
+) {
+    if matches!(error.code, 429 | 503 | 504) {
+        let seen = observation(api, context, error.code, Duration::ZERO);
+        let code = error.code.to_string();
+        let labels = [&labels(&seen, component)[..], &[code.as_str()]].concat();
+        api.series.terminations.with_label_values(&labels).inc();
+    }
+}
+
+fn labels<'a>(seen: &Observation<'a>, component: &'a str) -> [&'a str; 7] {
+    [
+        seen.group,
+        seen.resource,
+        seen.scope,
+        seen.subresource,
+        seen.verb,
+        seen.version,
+        component,
+    ]
+}
+
+fn observation<'a>(
+    api: &ApiServer,
+    context: &'a RequestContext,
+    code: u16,
+    took: Duration,
+) -> Observation<'a> {
+    let info = &context.info;
+    let catalog = api.store.snapshot().catalog();
+    let resource_type = catalog
+        .by_resource(&info.group, &info.version, &info.resource)
+        .filter(|_| info.is_resource);
+    let known = resource_type.is_some();
+    let verb = match (info.verb.as_str(), info.is_resource) {
+        ("create", true) => "POST",
+        ("update", true) => "PUT",
+        ("patch", true) if context.is_apply() => "APPLY",
+        ("patch", true) => "PATCH",
+        ("list", _) => "LIST",
+        ("watch", _) => "WATCH",
+        ("delete", _) => "DELETE",
+        ("deletecollection", _) => "DELETECOLLECTION",
+        ("get", _) => "GET",
+        _ => "OTHER",
+    };
+    let scope = match (known, info.name.is_empty(), info.namespace.is_empty()) {
+        (false, ..) => "",
+        (true, false, _) => "resource",
+        (true, true, false) => "namespace",
+        (true, true, true) => "cluster",
+    };
+    // Names that nobody serves must not make metrics grow without bound.
+    let label = |text: &'a str| if known { text } else { "" };
+    let subresource = resource_type
+        .and_then(|resource_type| resource_type.subresource(&info.subresource))
+        .map_or("", |sub| sub.name);
+    Observation {
+        verb,
+        group: label(&info.group),
+        version: label(&info.version),
+        resource: label(&info.resource),
+        subresource,
+        scope,
+        code,
+        dry_run: context.query.text("dryRun") == Some("All"),
+        took,
+    }
+}
+
+/// A streamed body, which records the bytes that it has yielded when it is dropped.
+struct MeasuredBody {
+    body: Body,
+    bytes: usize,
+    sizes: Histogram,
+}
+
+impl http_body::Body for MeasuredBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        if let Poll::Ready(Some(Ok(frame))) = &polled {
+            self.bytes += frame.data_ref().map_or(0, Bytes::len);
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for MeasuredBody {
+    fn drop(&mut self) {
+        self.sizes.observe(self.bytes as f64);
+    }
+}
