@@ -1,6 +1,7 @@
 """Plays scenarios on Caravel and on Kubernetes, and prints where they differ, as CARAVEL <> KUBERNETES."""
 
 import argparse
+import gc
 import signal
 import ssl
 import sys
@@ -15,7 +16,7 @@ from . import clock, fixtures, metrics, planes, scenarios
 from .cluster import Cluster
 from .verdict import FAILING, Verdict, judge
 
-BUSY = 0.4  # No scenario starts while a controller takes more seconds than this to react.
+FEW, BUSY = 40, 0.6  # Beyond a few, no scenario starts while a controller takes more seconds than this to react.
 
 
 def parse() -> argparse.Namespace:
@@ -56,6 +57,7 @@ def main() -> int:
     logs = options.logs or Path(tempfile.mkdtemp(prefix="caravel-twin-logs-"))
     logs.mkdir(parents=True, exist_ok=True)
     print(f"{len(names)} scenarios, {len(seeds)} seeds from {seeds.start}, logs in {logs}", flush=True)
+    gc.set_threshold(100_000)  # Decoded JSON has no cycles.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     started: list[Future[Verdict]] = []
     with ThreadPoolExecutor(options.jobs) as pool, ExitStack() as stack:
@@ -64,7 +66,7 @@ def main() -> int:
             limit = 1 if scenarios.runs_alone(name) else options.jobs
             while running := sum(not future.done() for future in started):
                 time.sleep(0.3)
-                if running < limit and max(subject.latency, reference.latency) < BUSY:
+                if running < limit and (running < FEW or max(subject.latency, reference.latency) < BUSY):
                     break
             subject.check()
             reference.check()

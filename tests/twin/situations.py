@@ -24,6 +24,12 @@ def is_suspended(situation: Situation, name: str) -> bool:
     return bool(job and job["spec"]["suspend"])
 
 
+def counts_deleted_pods(situation: Situation, name: str) -> bool:
+    """The step deleted the Job, and only Kubernetes has counted more failures since."""
+    before, ours = situation.before.get("Job", name), situation.subject.get("Job", name)
+    return bool(before and ours and not is_deleting(before) and ours["status"].get("failed") == before["status"].get("failed"))
+
+
 def has_protected_pod(situation: Situation, name: str) -> bool:
     pods = situation.subject.select("Pod/")
     return is_suspended(situation, name) and any(PROTECTED in pod["metadata"]["labels"] and is_ready(pod) for pod in pods)
@@ -42,21 +48,34 @@ def has_pods(situation: Situation, _name: str) -> bool:
     return bool(situation.subject.select("Pod/"))
 
 
+def ordinals_of(stateful_set: Json) -> range:
+    start = stateful_set["spec"].get("ordinals", {}).get("start", 0)
+    return range(start, start + stateful_set["spec"]["replicas"])
+
+
 def follows_policy_early(situation: Situation, name: str) -> bool:
     """Caravel's claim has the owner that the policy asks for, while its pod is missing, or Kubernetes waits for that or an earlier one."""
     claim, owner = situation.subject.get("PersistentVolumeClaim", name), situation.reference.get("StatefulSet", "web")
     if not claim or not owner:
         return False
-    policy, start = owner["spec"]["persistentVolumeClaimRetentionPolicy"], owner["spec"].get("ordinals", {}).get("start", 0)
-    ordinal, ordinals = int(name.rpartition("-")[2]), range(start, start + owner["spec"]["replicas"])
+    policy = owner["spec"]["persistentVolumeClaimRetentionPolicy"]
+    ordinal, ordinals = int(name.rpartition("-")[2]), ordinals_of(owner)
     own_pod = situation.reference.get("Pod", f"web-{ordinal}")
     has_pod = bool(own_pod and "ownerReferences" in own_pod["metadata"])
     is_condemned = has_pod and ordinal not in ordinals
     expected = ["Pod"] if is_condemned and policy["whenScaled"] == "Delete" else ["StatefulSet"] * (policy["whenDeleted"] == "Delete")
     earlier = [situation.reference.get("Pod", f"web-{each}") for each in ordinals if is_condemned or each <= ordinal]
     is_blocked = any(not pod or not is_ready(pod) or is_deleting(pod) or "ownerReferences" not in pod["metadata"] for pod in earlier)
-    is_waiting = not has_pod or (is_blocked and owner["spec"]["podManagementPolicy"] == "OrderedReady")
+    is_waiting = not has_pod or has_taken_name(situation, name) or (is_blocked and owner["spec"]["podManagementPolicy"] == "OrderedReady")
     return is_waiting and [reference["kind"] for reference in claim["metadata"].get("ownerReferences", [])] == expected
+
+
+def has_taken_name(situation: Situation, _name: str) -> bool:
+    """A pod that a Parallel StatefulSet does not own has one of its names."""
+    owner = situation.reference.get("StatefulSet", "web")
+    if not owner or owner["spec"]["podManagementPolicy"] != "Parallel":
+        return False
+    return any(situation.reference.select(rf"Pod/web-{ordinal} \S*free") for ordinal in ordinals_of(owner))
 
 
 def is_stuck_on_old_template(situation: Situation, name: str) -> bool:
@@ -64,7 +83,7 @@ def is_stuck_on_old_template(situation: Situation, name: str) -> bool:
     if not pod or not owner or is_ready(pod) or owner["spec"]["updateStrategy"]["type"] != "RollingUpdate":
         return False
     spec = owner["spec"]
-    index = int(name.removeprefix("web-")) - spec.get("ordinals", {}).get("start", 0)
+    index = int(name.removeprefix("web-")) - ordinals_of(owner).start
     return image(pod) != image(spec["template"]) and index >= spec["updateStrategy"].get("rollingUpdate", {}).get("partition", 0)
 
 
@@ -90,10 +109,14 @@ def amount(quantity: object) -> float:
 def holds_size_above_target(situation: Situation, name: str) -> bool:
     """Kubernetes has scaled in while a metric is above its target, and Caravel has not."""
     before, ours, theirs = (view.get("StatefulSet", name) for view in (situation.before, situation.subject, situation.reference))
-    autoscaler = situation.subject.get("HorizontalPodAutoscaler", name)
-    if not (before and ours and theirs and autoscaler and theirs["spec"]["replicas"] < ours["spec"]["replicas"] <= before["spec"]["replicas"]):
+    if not (before and ours and theirs and theirs["spec"]["replicas"] < ours["spec"]["replicas"] <= before["spec"]["replicas"]):
         return False
-    return any(
+    return is_above_target(situation, name)
+
+
+def is_above_target(situation: Situation, name: str) -> bool:
+    autoscaler = situation.subject.get("HorizontalPodAutoscaler", name)
+    return autoscaler is not None and any(
         amount(status[source]["current"][key]) > amount(target)
         for spec, status in zip(autoscaler["spec"]["metrics"], autoscaler["status"].get("currentMetrics") or [], strict=False)
         for source in status.keys() - {"type"}
@@ -107,8 +130,20 @@ def is_scaled_during_rollout(situation: Situation, _name: str) -> bool:
     return bool(before and after and before["spec"]["replicas"] != after["spec"]["replicas"] and len(situation.before.select("ReplicaSet/")) > 1)
 
 
+def shows_no_net_progress(situation: Situation, name: str) -> bool:
+    before, after = (view.get("Deployment", name) for view in (situation.before, situation.reference))
+    if not before or not after:
+        return False
+    gain = {key: after["status"].get(key, 0) - before["status"].get(key, 0) for key in ("replicas", "updatedReplicas", "readyReplicas")}
+    return bool(gain["updatedReplicas"] <= min(0, gain["replicas"]) and gain["readyReplicas"] <= 0)
+
+
 def had_waiting_dependent(situation: Situation, name: str) -> bool:
-    dependents = (it["metadata"] for it in situation.before.objects if "foregroundDeletion" in it["metadata"].get("finalizers", []))
+    """The step reached the object through an owner, and a dependent that was already terminating still blocks it."""
+    middle = situation.before.get("ConfigMap", name)
+    if not middle or is_deleting(middle) or not middle["metadata"].get("ownerReferences"):
+        return False
+    dependents = (it["metadata"] for it in situation.before.objects if is_deleting(it) and situation.subject.get(it["kind"], it["metadata"]["name"]))
     return any(owner["name"] == name for meta in dependents for owner in meta.get("ownerReferences", []))
 
 

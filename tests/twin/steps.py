@@ -40,6 +40,12 @@ def await_new_leader(world: World) -> int:
     return 1
 
 
+def keep_one_pending(world: World) -> int:
+    """Several pending pods would race for room, each after its own back-off."""
+    return max(map(world.delete, world.view().select(r"Pod/.*\]$")[1:]), default=0)
+
+
+ONE_PENDING = Step("delete all unscheduled pods but the first", keep_one_pending)
 NEW_LEADER = Step("the leader changes", await_new_leader)
 TICK = Step("kubelets sync once", kubelet.sync)
 TICK_FRESH = Step("kubelets sync once, with pods ready since now", lambda world: kubelet.sync(world, ago=0))

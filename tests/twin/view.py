@@ -130,8 +130,13 @@ def ungrouped(it: Json) -> list[Json]:
 
 @lru_cache(maxsize=8192)
 def flatten(text: str) -> list[tuple[str, str]]:
-    it = json.loads(RANDOM.sub("*", text))
+    it = json.loads(text)
     return [(EXISTS, "yes"), *fields(it, "", it["metadata"].get("generation"))]
+
+
+@lru_cache(maxsize=8192)
+def masked(text: str) -> str:
+    return RANDOM.sub("*", text)
 
 
 def fields(value: Any, at: str, generation: int | None) -> Iterator[tuple[str, str]]:
@@ -150,4 +155,4 @@ def fields(value: Any, at: str, generation: int | None) -> Iterator[tuple[str, s
     elif at.endswith("observedGeneration"):
         yield at, "current" if value == generation else "behind"
     elif value is not None:
-        yield at, str(value)
+        yield at, masked(str(value))

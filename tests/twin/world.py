@@ -9,6 +9,7 @@ from .cluster import GLOBAL, LABEL, PROTECTED, VERSIONS, WATCHED, Cluster, Json,
 from .view import View, is_ready
 
 AUTOSCALER_PERIOD = 2  # Seconds.
+COSTLY = ("Node", "PersistentVolume", "PersistentVolumeClaim", "HorizontalPodAutoscaler", "ResourceQuota")  # Even when nothing changes.
 
 
 def is_unseen(it: Json) -> bool:
@@ -76,13 +77,18 @@ class World:
 
     def wake(self) -> None:
         """Kubernetes leaves these kinds stale after some changes, until they change themselves."""
-        for it in self.objects("PodDisruptionBudget", "DaemonSet", "StatefulSet", "Deployment", "CronJob"):
+        for it in self.objects("PodDisruptionBudget", "DaemonSet", "StatefulSet", "Deployment", "ReplicaSet", "CronJob"):
             self.patch(it, {"metadata": {"labels": {"wake": secrets.token_hex(2)}}})
         for it in self.objects("Service"):  # Its labels would be copied.
             self.patch(it, {"metadata": {"annotations": {"wake": secrets.token_hex(2)}}})
 
     def __exit__(self, *_: object) -> None:
-        """Deletes the objects, owners first. The namespace stays: deleting it costs Kubernetes more than most scenarios."""
+        """Deleting costs a fifth of a scenario, and its namespace more than all of it. So objects stay unless some would cause work."""
+        if self.objects(*COSTLY) or self.view().select(r"Pod/.*\]$|Pod/web-\d \S*free"):  # Unscheduled, or in a StatefulSet's way.
+            self.remove()
+        del self.cluster.mirrors[self.namespace]
+
+    def remove(self) -> None:
         for owned_too in (False, True, True):
             for it in self.view().objects:
                 meta = it["metadata"]
@@ -91,4 +97,3 @@ class World:
                         self.patch(it, {"metadata": {"finalizers": None, "labels": {PROTECTED: None}}})
                     self.delete(it, gracePeriodSeconds=0, propagationPolicy="Background")
             time.sleep(1)
-        del self.cluster.mirrors[self.namespace]

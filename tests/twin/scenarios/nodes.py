@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from random import Random, randrange
 
 from ..cluster import Json
-from ..steps import FINISH, TICK, Step, create, delete, edit, end, node_dies, node_reports, ready, taint
+from ..steps import FINISH, ONE_PENDING, TICK, Step, create, delete, edit, end, node_dies, node_reports, ready, taint
 from .parts import HOST, OWN_NODES, PRIORITIES, RACK, WEB, make, node, one, pdb, pod, requests, some, template, toleration, walk, workload
 
 FAILURES = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"]
@@ -41,6 +41,7 @@ def placement(rng: Random) -> Iterator[Step]:
             f"p{number}", rng.choice(["web", "web", "db"]), container, affinity=affinity, priorityClassName=f"twin-{9 - number}",
             nodeSelector=OWN_NODES | ({RACK: "r1"} if rng.random() < 0.15 else {}), **some(rng, 0.6, topologySpreadConstraints=[spread()]),
         ))
+        yield ONE_PENDING
         yield from walk(rng, number % 2, lambda n: [
             TICK, delete("Pod/p1"),  # With two terminating pods, a pending one would race with the second removal.
             delete("Pod/", n, gracePeriodSeconds=0), end(0, n), edit("Pod/", "metadata.labels.app", "db", n),

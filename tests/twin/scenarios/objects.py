@@ -48,10 +48,14 @@ def budget(rng: Random) -> Iterator[Step]:
 
 
 def quota(rng: Random) -> Iterator[Step]:
+    def name() -> str:
+        """Never taken: Kubernetes charges a quota for a create that then fails."""
+        return f"n{rng.randrange(10**6)}"
+
     def consumer(n: int) -> Json:
         helper = {"name": "init", "image": "v1"} | requests(rng.randint(1, 3)) | some(rng, restartPolicy="Always")
         extras = some(rng, 0.3, activeDeadlineSeconds=3000, priorityClassName="twin-1", initContainers=[helper])
-        return pod(f"p{rng.randrange(10**6)}", "web", requests(rng.randint(1, 2)) if n % 4 else None, **extras)
+        return pod(name(), "web", requests(rng.randint(1, 2)) if n % 4 else None, **extras)
 
     limits = {"pods": "3", "count/pods": "4", "requests.cpu": "6", "memory": "7Gi", "services": "2", "services.nodeports": "2"}
     limits |= {"requests.storage": "4Gi", "$NS.storageclass.storage.k8s.io/persistentvolumeclaims": "1", "count/replicasets.apps": "1"}
@@ -61,9 +65,9 @@ def quota(rng: Random) -> Iterator[Step]:
     yield create(make("ResourceQuota", "all", hard=some(rng, 0.7, **limits)), scoped)
     yield from walk(rng, 14, lambda n: [
         *[create(consumer(n))] * 5, TICK, TICK, end(n % 2, n), *[delete("Pod/|Service/|Persistent|Replica", n)] * 2,
-        create(make("Service", f"s{n}", type=one(rng, "ClusterIP", "NodePort"), ports=[{"name": f"p{p}", "port": 80 + p} for p in range(1 + n % 2)])),
+        create(make("Service", name(), type=one(rng, "ClusterIP", "NodePort"), ports=[{"name": f"p{p}", "port": 80 + p} for p in range(1 + n % 2)])),
         edit("Service/", "spec.type", one(rng, "ClusterIP", "NodePort"), n), edit("Pod/", "spec.activeDeadlineSeconds", 2000, n),
-        create(claim(f"c{n}", 1 + n % 3)), create(workload("ReplicaSet", replicas=0) | {"metadata": {"name": f"r{n}"}}),
+        create(claim(name(), 1 + n % 3)), create(workload("ReplicaSet", replicas=0) | {"metadata": {"name": name()}}),
         edit("ResourceQuota/", "spec.hard.pods", str(n % 5), n),
         create(make("LimitRange", limits=[{"type": "Container", "default": {"cpu": "2", "memory": "2Gi"}}])),
     ])

@@ -48,6 +48,7 @@ STORIES: dict[str, list[Step]] = {
     "deployment-born-paused": [*start("Deployment", paused=True), edit("Deployment/", "spec.replicas", 2), edit("Deployment/", "spec.paused", False)],
     "deployment-set-released": [*start("Deployment"), edit("ReplicaSet/", "metadata.labels.app", "other"), TICK],
     "deployment-set-deleted": [*start("Deployment"), delete("ReplicaSet/", policy="Foreground"), FINISH, delete("ReplicaSet/", policy="Orphan")],
+    "deployment-set-scaled": [*start("Deployment", template=template(nodeSelector={"no": "where"})), edit("ReplicaSet/", "spec.replicas", 3)],
     "deployment-adopts-set": [*start("ReplicaSet", replicas=2), *start("Deployment"), set_image("Deployment/", "v2"), FINISH],
     "replicaset-plain-owner": [*start("ReplicaSet"), own("Pod/", "ReplicaSet/", controller=False), delete("ReplicaSet/", policy="Orphan")],
     "replicaset-ended-pod": [*start("ReplicaSet"), end(1), edit("Pod/.*Failed", "metadata.labels.app", "other"), delete("ReplicaSet/"), TICK],

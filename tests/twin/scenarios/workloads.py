@@ -34,7 +34,7 @@ def deployment(rng: Random) -> Iterator[Step]:
         TICK, TICK, TICK, mishap(rng, n),
         *[set_image(it, rng.choice(IMAGES)), edit(it, "spec.replicas", rng.randint(0, 7))] * 2,
         edit(it, "spec.paused", n % 3 > 0),
-        rng.choice([edit(it, "spec.strategy", strategy()), edit("ReplicaSet/", "spec.replicas", n % 4, n)]),
+        edit(it, "spec.strategy", strategy()),
     ])
     yield from [edit(it, "spec.paused", False), TICK, *rng.choice([[FINISH], rebirth(rng, new)])]
 
