@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use caravel_api::{ObjectMetaExt, ObjectName};
+use caravel_api::{ObjectMetaExt, ObjectName, Selector};
 use caravel_store::{Index, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{
@@ -85,6 +85,8 @@ struct Stateful<'a> {
     /// What the template says now.
     update: Arc<ControllerRevision>,
     pods: BTreeMap<i64, Arc<Pod>>,
+    /// The highest ordinal in range whose pod has the current revision and is not terminating.
+    highest_current: Option<i64>,
     now: Timestamp,
 }
 
@@ -147,9 +149,11 @@ fn reconcile(
     let spec = &set.spec;
     let selector = set.selector();
     let ordinal = |pod: &Pod| member::ordinal(&set, pod.metadata.name());
-    let mut candidates = adoption::candidates::<Pod, _>(cluster, &*set, &selector);
-    candidates.retain(|pod| ordinal(pod).is_some());
-    let claimed = adoption::claim(candidates, &*set, &selector, |_| true);
+    let candidates = adoption::candidates::<Pod, _>(cluster, &*set, &selector);
+    let (members, misnamed): (Vec<_>, Vec<_>) = candidates
+        .into_iter()
+        .partition(|pod| ordinal(pod).is_some());
+    let claimed = adoption::claim(members, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
@@ -166,7 +170,11 @@ fn reconcile(
         old,
     } = match revision::sync(cluster, &*set, &wanted) {
         SetChange::Ready(revisions) => revisions,
-        _ if ends => return Ok(Plan::nothing()),
+        // The revisions may be deleted before the pods. The status needs only their names.
+        _ if ends => Revisions {
+            current: placeholder(before.update_revision.clone()),
+            old: vec![placeholder(before.current_revision.clone())],
+        },
         SetChange::First(actions) => return Ok(Plan::of(actions)),
         SetChange::Collision => {
             let collision_count = Some(before.collision_count.unwrap_or(0) + 1);
@@ -180,7 +188,7 @@ fn reconcile(
     let is_current = |revision: &&Arc<ControllerRevision>| {
         revision.metadata.name.is_some() && revision.metadata.name == before.current_revision
     };
-    let stateful = Stateful {
+    let mut stateful = Stateful {
         cluster,
         set: &set,
         shared: set.clone(),
@@ -192,10 +200,20 @@ fn reconcile(
             .into_iter()
             .filter_map(|pod| Some((ordinal(&pod)?, pod)))
             .collect(),
+        highest_current: None,
         now: context.now,
     };
+    stateful.highest_current = stateful
+        .pods
+        .range(stateful.range())
+        .rfind(|(_, pod)| !is_going(pod) && is_of(pod, &stateful.current))
+        .map(|(ordinal, _)| *ordinal);
     let mut plan = Plan::nothing();
     plan.tried = backoff::REPLICAS.recall(context);
+    if !ends {
+        plan.isolate(adoption::claim(misnamed, &*set, &Selector::nothing(), |_| false).actions);
+        plan.isolate(history(&stateful, &old));
+    }
     if !ends && manage::decide(&stateful, &mut plan)? {
         rollout::decide(&stateful, &mut plan);
     }
@@ -206,10 +224,13 @@ fn reconcile(
             !context.last.refused.is_empty(),
         );
     }
-    if !ends {
-        plan.actions.extend(history(&stateful, &old));
-    }
     Ok(plan)
+}
+
+fn placeholder(name: Option<String>) -> Arc<ControllerRevision> {
+    let mut revision = ControllerRevision::default();
+    revision.metadata.name = name;
+    Arc::new(revision)
 }
 
 /// Forgets the oldest revisions that neither the set nor a pod has, beyond what the set wants to remember.

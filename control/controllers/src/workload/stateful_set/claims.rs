@@ -51,7 +51,18 @@ pub fn prepare(
         let pod = stateful.pods.get(&ordinal);
         let is_stale =
             deletes(stateful).scaled && refers(&found, &ClaimOwner::pod(stateful, ordinal));
-        if found.metadata.deletion_timestamp.is_some() || (pod.is_none() && is_stale) {
+        if pod.is_none() && is_stale {
+            return Ok(Claims::Going);
+        }
+        if found.metadata.deletion_timestamp.is_some() {
+            if pod.is_none() {
+                let message = format!(
+                    "Create Pod {} in StatefulSet {} failed error: pvc {name} is being deleted",
+                    member::name(stateful.set, ordinal),
+                    stateful.set.metadata.name()
+                );
+                plan.push(warning(stateful, "FailedCreate", message));
+            }
             return Ok(Claims::Going);
         }
     }
@@ -65,19 +76,34 @@ pub fn prepare(
         let owner = owner(stateful, ordinal).map(|owner| owner.reference);
         plan.push(Action::create_later(move || {
             let about = format!(
-                "create Claim {name} Pod {} in StatefulSet {}",
+                "Pod {} in StatefulSet {}",
                 member::name(&set, ordinal),
                 set.metadata.name()
             );
             let note = Note {
                 about: reference(&*set),
-                done: ("SuccessfulCreate", format!("{about} success")),
-                failed: ("FailedCreate", format!("{about} failed error: {{error}}")),
+                done: (
+                    "SuccessfulCreate",
+                    format!("Create Claim {name} {about} success"),
+                ),
+                failed: (
+                    "FailedCreate",
+                    format!("Create Claim {name} for {about} failed error: {{error}}"),
+                ),
             };
             Action::create(&new(&set, template, name.clone(), owner.clone())).noted(note)
         }));
     }
     Ok(Claims::Coming)
+}
+
+fn warning(stateful: &Stateful<'_>, reason: &str, message: String) -> Action {
+    Action::Emit(EventRecord::warning(
+        reference(stateful.set),
+        IDENTITY,
+        reason,
+        message,
+    ))
 }
 
 fn get(
@@ -210,14 +236,17 @@ pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<
             Some(who) => who.reference.uid != owner.uid,
             None => owner.controller == Some(true),
         };
-        if !keeps && owners.iter().any(is_strange) {
-            plan.push(Action::Emit(EventRecord::warning(
-                reference(&*found),
-                IDENTITY,
-                "ConflictingController",
-                format!("PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, the retention policy is ignored for this claim"),
-            )));
-            continue;
+        let conflicts = !keeps && owners.iter().any(is_strange);
+        if conflicts {
+            let message = format!(
+                "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, the retention policy is ignored for this claim"
+            );
+            plan.push(warning(stateful, "ConflictingController", message));
+            // Without our reference, a claim whose other owner is gone would be collected.
+            let is_stale = |owner| is_strange(owner) && ours.iter().any(|who| who.is(owner));
+            if owners.iter().any(is_stale) {
+                continue;
+            }
         }
         let is_ours =
             |owner: &OwnerReference| ours.iter().any(|who| who.reference.uid == owner.uid);
@@ -226,7 +255,7 @@ pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<
             .filter(|owner| !is_ours(owner))
             .cloned()
             .collect();
-        new.extend(wanted.clone());
+        new.extend(wanted.clone().filter(|_| !conflicts));
         let same = new.len() == owners.len() && new.iter().all(|owner| owners.contains(owner));
         if !same {
             plan.push(Action::update_later(found, move |claim| {

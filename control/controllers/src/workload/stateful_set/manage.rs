@@ -2,7 +2,7 @@
 //!
 //! Follows `processReplica` and `processCondemned` of `pkg/controller/statefulset/stateful_set_control.go`.
 
-use caravel_api::ObjectMetaExt;
+use caravel_api::{Kind, ObjectMetaExt};
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
@@ -32,7 +32,12 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
         }
         let Some(pod) = stateful.pods.get(&ordinal) else {
             if claims::prepare(stateful, ordinal, &mut room, plan)? == Claims::Ready {
-                plan.push(create(stateful, ordinal));
+                if is_name_taken(stateful, ordinal) {
+                    // The refusal is reported and retried, and stops no other pod.
+                    plan.isolate([create(stateful, ordinal)]);
+                } else {
+                    plan.push(create(stateful, ordinal));
+                }
             }
             room = room.saturating_sub(1);
             if ordered {
@@ -99,12 +104,18 @@ fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodab
     Ok(true)
 }
 
+fn is_name_taken(stateful: &Stateful<'_>, ordinal: i64) -> bool {
+    let name = member::name(stateful.set, ordinal);
+    let key = Pod::resource_type().key(stateful.set.metadata.namespace(), &name);
+    stateful.cluster.entry(&key).is_some()
+}
+
 fn create(stateful: &Stateful<'_>, ordinal: i64) -> Action {
     let set = stateful.shared.clone();
     let revision = member::revision_for(stateful, ordinal).clone();
     Action::create_later(move || {
         let pod = member::pod(&set, &revision, ordinal);
-        let note = note(&set, "create", &pod, ("SuccessfulCreate", "FailedCreate"));
+        let note = note(&set, "Create", &pod, ("SuccessfulCreate", "FailedCreate"));
         Action::create(&pod).noted(note)
     })
 }
@@ -112,7 +123,7 @@ fn create(stateful: &Stateful<'_>, ordinal: i64) -> Action {
 pub fn delete(stateful: &Stateful<'_>, pod: &Pod) -> Action {
     let note = note(
         stateful.set,
-        "delete",
+        "Delete",
         pod,
         ("SuccessfulDelete", "FailedDelete"),
     );

@@ -32,18 +32,15 @@ pub fn ordinal(set: &StatefulSet, pod: &str) -> Option<i64> {
 pub fn revision_for<'a>(stateful: &'a Stateful<'_>, ordinal: i64) -> &'a Arc<ControllerRevision> {
     let strategy = stateful.spec.update_strategy.as_ref();
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
-    let kept = match rolling {
-        Some(rolling) => rolling.partition.unwrap_or(0),
-        // Nobody said how far the update is to go: it goes as far as it has come.
-        None if stateful.rolling().is_some() => {
-            let status = stateful.set.status.as_ref();
-            status
-                .and_then(|status| status.current_replicas)
-                .unwrap_or(0)
+    let keeps_current = match rolling {
+        Some(rolling) => {
+            ordinal < stateful.range().start + i64::from(rolling.partition.unwrap_or(0))
         }
-        None => 0,
+        // Without a partition, the update goes as far as it has come. Upstream reads that from `status.currentReplicas`,
+        // which here may still count the pod that was just deleted.
+        None => stateful.rolling().is_some() && Some(ordinal) < stateful.highest_current,
     };
-    if ordinal < stateful.range().start + i64::from(kept) {
+    if keeps_current {
         &stateful.current
     } else {
         &stateful.update

@@ -6,7 +6,7 @@
 use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{Stateful, is_going, is_of, member};
+use super::{Stateful, is_going, is_of};
 use crate::workload::pods;
 
 /// A Ready condition that was last changed this soon after the pod's start has been false since then.
@@ -19,12 +19,7 @@ pub fn is_stuck(stateful: &Stateful<'_>, ordinal: i64, pod: &Pod) -> bool {
     };
     let range = stateful.range();
     let partition = range.start + i64::from(rolling.partition.unwrap_or(0));
-    if ordinal < partition
-        || is_going(pod)
-        || pods::is_ready(pod)
-        || is_of(pod, &stateful.update)
-        || is_of(pod, member::revision_for(stateful, ordinal))
-    {
+    if ordinal < partition || is_going(pod) || pods::is_ready(pod) || is_of(pod, &stateful.update) {
         return false;
     }
     let mut higher = stateful

@@ -8,8 +8,9 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::manage::delete;
-use super::{Stateful, is_going, is_of};
+use super::{Stateful, is_of, member};
 use crate::engine::action::Plan;
+use crate::workload::pods;
 use crate::workload::scaling::resolve;
 
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) {
@@ -29,7 +30,9 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) {
 
     let first = range.start + i64::from(rolling.partition.unwrap_or(0));
     let old = stateful.pods.range(first.min(range.end)..range.end).rev();
-    let old = old.filter(|(_, pod)| !is_of(pod, &stateful.update) && !is_going(pod));
+    let old = old.filter(|(_, pod)| !is_of(pod, &stateful.update) && pods::is_active(pod));
+    // A pod that would come back with the same revision would be replaced without end.
+    let old = old.filter(|(ordinal, pod)| !is_of(pod, member::revision_for(stateful, **ordinal)));
     let (well, broken): (Vec<&Arc<Pod>>, Vec<&Arc<Pod>>) = old
         .map(|(_, pod)| pod)
         .partition(|pod| stateful.is_well(pod));

@@ -216,7 +216,7 @@ async fn what_becomes_of_the_pods() {
         ),
         (
             "what serves nobody is replaced at once",
-            parallel,
+            "replicas: 3\n  podManagementPolicy: Parallel\n  updateStrategy: {rollingUpdate: {partition: 0}}",
             old("+--"),
             "delete s-2, delete s-1",
         ),
