@@ -160,7 +160,7 @@ fn reconcile(
     requeue_when_available(&daemon, &mut plan);
     let status = status(&daemon);
     if set.status.as_ref() != Some(&status) {
-        plan.push(with_status(&set, status));
+        plan.report(with_status(&set, status), !context.last.refused.is_empty());
     }
     Ok(plan)
 }

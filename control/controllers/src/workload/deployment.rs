@@ -323,6 +323,7 @@ fn reconcile(
     if let Some(first) = rollout.sync_revision() {
         return Ok(first);
     }
+    progress::note_found_set(&mut rollout, context);
     if paused || is_scaling(&rollout) {
         scaling::scale(&mut rollout);
         let mut plan = Plan::nothing();

@@ -35,7 +35,8 @@ pub fn annotation<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a str> {
 }
 
 pub fn number(set: &ReplicaSet, name: &str) -> Option<i32> {
-    annotation(&set.metadata, name)?.parse().ok()
+    let number = annotation(&set.metadata, name)?.parse().ok();
+    number.filter(|number| *number >= 0)
 }
 
 pub fn revision(set: &ReplicaSet) -> i64 {

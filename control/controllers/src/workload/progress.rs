@@ -198,17 +198,11 @@ pub fn write(rollout: &Rollout<'_>) -> Plan {
     Plan::of(vec![Action::update_status(&deployment)])
 }
 
-/// The status at the end of a step of a rollout (upstream's `syncRolloutStatus`).
-pub fn conclude(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>, plan: &mut Plan) {
-    let deployment = rollout.deployment;
-    let old = deployment.status.clone().unwrap_or_default();
-    let subject = match rollout.new_set() {
-        Some(set) => format!("ReplicaSet {:?}", set.metadata.name()),
-        None => format!("Deployment {:?}", deployment.metadata.name()),
-    };
+/// Adds the Progressing condition if the new set exists without one, as after an adoption.
+pub fn note_found_set(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) {
     if let (Some(set_found), true, None) = (
         rollout.new_set(),
-        has_deadline(deployment),
+        has_deadline(rollout.deployment),
         find(&rollout.status, "Progressing"),
     ) {
         let message = format!("Found new replica set {:?}", set_found.metadata.name());
@@ -223,6 +217,16 @@ pub fn conclude(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>, plan:
             ),
         );
     }
+}
+
+/// The status at the end of a step of a rollout (upstream's `syncRolloutStatus`).
+pub fn conclude(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>, plan: &mut Plan) {
+    let deployment = rollout.deployment;
+    let old = deployment.status.clone().unwrap_or_default();
+    let subject = match rollout.new_set() {
+        Some(set) => format!("ReplicaSet {:?}", set.metadata.name()),
+        None => format!("Deployment {:?}", deployment.metadata.name()),
+    };
     let mut status = calculate(rollout, context);
     let current = find(&rollout.status, "Progressing").cloned();
     if !has_deadline(deployment) {

@@ -60,7 +60,12 @@ pub fn keep<O: Kind>(
     write: impl Fn(ReplicaSetStatus) -> Option<Action>,
 ) -> Result<Plan, Undecodable> {
     let selector = set.selector();
-    let candidates = adoption::candidates::<Pod, _>(cluster, owner, &selector);
+    let mut candidates = adoption::candidates::<Pod, _>(cluster, owner, &selector);
+    // Only active pods are released.
+    candidates.retain(|pod| {
+        pods::is_active(pod)
+            || selector.matches(pod.metadata.labels.as_ref().unwrap_or(&Default::default()))
+    });
     let claimed = adoption::claim(candidates, owner, &selector, pods::is_active);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
@@ -336,6 +341,14 @@ status: {{phase: {phase}}}
                     pod("p2", "s1", "other", "Running"),
                 ],
                 "update pod a/p2\n",
+            ),
+            (
+                "unless it has terminated",
+                vec![
+                    pod("p1", "s1", "web", "Running"),
+                    pod("p2", "s1", "other", "Failed"),
+                ],
+                "create pod a/web-*\nstatus replicaset a/web\n",
             ),
             (
                 "another's pods are left alone",
