@@ -2,6 +2,8 @@
 
 pub mod adoption;
 pub mod backoff;
+#[cfg(test)]
+mod case_tests;
 pub mod daemon_set;
 pub mod deployment;
 pub mod history;

@@ -1,0 +1,223 @@
+//! Runs the tables in `case_tests/`: one workload controller reconciles a row's objects until nothing changes any more.
+//! `case_tests/common.txt` describes the format.
+
+use std::collections::BTreeMap;
+
+use caravel_api::{ApiError, KeyRange};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use super::{daemon_set, deployment, stateful_set};
+use crate::batch::job;
+use crate::engine::execution::Execution;
+use crate::testing::{cluster, name, now};
+use crate::{Action, Controller, Outcomes, ReconcileContext, Settings};
+
+const COMMON: &str = include_str!("case_tests/common.txt");
+const MAX_RECONCILES: usize = 12;
+
+/// The definitions of a table's words.
+struct Vocabulary<'a>(BTreeMap<&'a str, &'a str>);
+
+impl Vocabulary<'_> {
+    /// The fields that `text` gives to the object `name`: words, and then perhaps a YAML mapping.
+    fn fields(&self, name: &str, text: &str) -> Value {
+        let (words, yaml) = text.split_at(text.find('{').unwrap_or(text.len()));
+        let mut fields = json!({});
+        for word in words.split_whitespace() {
+            let mut parts = word.split(['=', '/']);
+            let definition = self.0.get(parts.next().unwrap());
+            let mut definition = definition.expect(word).replace("$0", name);
+            for (number, argument) in (1..).zip(parts) {
+                definition = definition.replace(&format!("${number}"), argument);
+            }
+            merge(&mut fields, self.fields(name, &definition));
+        }
+        for json in caravel_yaml::documents_to_json(yaml.as_bytes(), &|_| true).expect(yaml) {
+            merge(&mut fields, serde_json::from_slice(&json).unwrap());
+        }
+        fields
+    }
+}
+
+fn merge(into: &mut Value, more: Value) {
+    match (into, more) {
+        (Value::Object(into), Value::Object(more)) => {
+            for (key, value) in more {
+                merge(into.entry(key).or_insert(Value::Null), value);
+            }
+        }
+        (Value::Array(into), Value::Array(more)) => into.extend(more),
+        (into, more) => *into = more,
+    }
+}
+
+fn contains(actual: &Value, expected: &Value) -> bool {
+    match expected {
+        Value::Object(fields) => fields
+            .iter()
+            .all(|(key, field)| contains(&actual[key], field)),
+        Value::Array(items) => items.iter().all(|item| {
+            let mut candidates = actual.as_array().into_iter().flatten();
+            candidates.any(|candidate| contains(candidate, item))
+        }),
+        _ => actual == expected || (actual.is_null() && expected == 0),
+    }
+}
+
+/// The names in a column, each with its words.
+fn clauses(column: &str) -> impl Iterator<Item = (&str, &str)> {
+    let clauses = column.split(';').map(str::trim);
+    clauses.filter(|text| !text.is_empty()).flat_map(|text| {
+        let (names, words) = text.split_once(' ').expect(text);
+        names.split(',').map(move |name| (name, words))
+    })
+}
+
+/// Replaces a random or hashed name by one that a table can predict.
+fn renamed(action: Action, pods: &mut usize) -> Action {
+    let mut action = action.built();
+    match &mut action {
+        Action::Isolated(group) => {
+            *group = group.drain(..).map(|one| renamed(one, pods)).collect();
+        }
+        Action::Create { object, .. } if object["metadata"]["name"].is_null() => {
+            let pod = serde_json::from_value(object.clone()).unwrap();
+            let node = daemon_set::nodes::target(&pod).map(str::to_owned);
+            let index = job::member::index(&pod).map(|index| index.to_string());
+            *pods += 1;
+            let suffix = node.or(index).unwrap_or_else(|| format!("p{pods}"));
+            object["metadata"]["name"] = format!("w-{suffix}").into();
+        }
+        Action::Create { object, .. } if object["apiVersion"] == "apps/v1" => {
+            object["metadata"]["name"] = "w-new".into();
+        }
+        _ => {}
+    }
+    action
+}
+
+/// Returns the creations and deletions, and the resulting objects by name.
+async fn settle(
+    controller: &Controller,
+    mut objects: BTreeMap<&str, Value>,
+) -> (String, BTreeMap<String, Value>) {
+    let admission = objects.remove("admission").unwrap_or_default();
+    let refused = admission["refuses"].as_str().unwrap_or("nothing");
+    let (store, executor) = cluster(&Vec::from_iter(objects.values().map(Value::to_string))).await;
+    *executor.refuse.lock() = Some((refused.to_owned(), ApiError::bad_request("denied")));
+    let (events, mut records) = mpsc::channel(1000);
+    let execution = Execution {
+        executor: &*executor,
+        epoch: store.leadership().borrow().unwrap(),
+        identity: "test",
+        events: &events,
+    };
+    let mut last = Outcomes::default();
+    let mut pods = 0;
+    for _ in 0..MAX_RECONCILES {
+        let snapshot = store.snapshot();
+        let context = ReconcileContext {
+            last: &last,
+            now: now(),
+            settings: &Settings::default(),
+            since: now(),
+            seen: &|_| now(),
+        };
+        let plan = (controller.reconcile)(&snapshot.clone().into(), &name("a/w"), &context);
+        let plan = plan.unwrap();
+        let actions = plan.actions.into_iter().map(|one| renamed(one, &mut pods));
+        let mut outcomes = execution.plan(actions.collect()).await.outcomes;
+        outcomes.tried = plan.tried;
+        if store.snapshot().revision() != snapshot.revision()
+            || outcomes.refused.len() != last.refused.len()
+        {
+            last = outcomes;
+            continue;
+        }
+        let mut stored = BTreeMap::new();
+        for entry in snapshot.list(&KeyRange::all()) {
+            let object = serde_json::from_slice(&entry.json).unwrap();
+            stored.insert(entry.meta.name.clone(), object);
+        }
+        let events = std::iter::from_fn(|| records.try_recv().ok())
+            .map(|record| json!({"reason": record.reason, "message": record.message}));
+        let timer = plan.again_at.map(|at| at.as_second() - now().as_second());
+        let report = json!({"timer": timer, "events": Vec::from_iter(events)});
+        stored.insert("controller".to_owned(), report);
+        return (changes(&executor.log.lock(), refused), stored);
+    }
+    ("endless writes".to_owned(), BTreeMap::new())
+}
+
+fn changes(log: &[String], refused: &str) -> String {
+    let accepted = log.iter().filter(|line| !line.starts_with(refused));
+    let changes = accepted.filter_map(|line| {
+        let (_, name) = line.split_once('/')?;
+        match line.split_once(' ')?.0 {
+            "create" => Some(format!("+{name}")),
+            "delete" => Some(format!("-{name}")),
+            _ => None,
+        }
+    });
+    Vec::from_iter(changes).join(" ")
+}
+
+async fn run(controller: &Controller, table: &str) {
+    let mut vocabulary = Vocabulary(BTreeMap::new());
+    let mut failures = Vec::new();
+    let lines = COMMON.lines().chain(table.lines());
+    for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        if let Some((word, definition)) = line.split_once(" := ") {
+            vocabulary.0.insert(word, definition);
+            continue;
+        }
+        let columns = Vec::from_iter(line.split('|').map(str::trim));
+        let [story, given, expected_changes, expected] = columns[..] else {
+            panic!("not four columns: {line}");
+        };
+        let mut objects = BTreeMap::new();
+        for (name, words) in clauses(vocabulary.0["GIVEN"]).chain(clauses(given)) {
+            let object = objects.entry(name).or_insert(Value::Null);
+            merge(object, vocabulary.fields(name, words));
+        }
+        let (changes, stored) = settle(controller, objects).await;
+        if changes != expected_changes {
+            failures.push(format!("{story}: {changes:?}, not {expected_changes:?}"));
+            continue;
+        }
+        for (name, words) in clauses(expected) {
+            let object = stored.get(name).expect(line);
+            for word in words.split_whitespace() {
+                let fields = vocabulary.fields(name, word.trim_start_matches('!'));
+                if contains(object, &fields) == word.starts_with('!') {
+                    failures.push(format!("{story}: {name} is not {word}: {object}"));
+                }
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[tokio::test]
+async fn deployments() {
+    let table = include_str!("case_tests/deployment.txt");
+    run(&deployment::CONTROLLER, table).await;
+}
+
+#[tokio::test]
+async fn daemon_sets() {
+    let table = include_str!("case_tests/daemon_set.txt");
+    run(&daemon_set::CONTROLLER, table).await;
+}
+
+#[tokio::test]
+async fn stateful_sets() {
+    let table = include_str!("case_tests/stateful_set.txt");
+    run(&stateful_set::CONTROLLER, table).await;
+}
+
+#[tokio::test]
+async fn jobs() {
+    run(&job::CONTROLLER, include_str!("case_tests/job.txt")).await;
+}
