@@ -1,5 +1,5 @@
 //! Two rules for every controller in [`crate::CONTROLLERS`]: its work does not grow with unrelated objects, and it misses no change.
-//! `rule_tests` has three more.
+//! `rule_tests` and `staleness_tests` have four more.
 //!
 //! A new controller needs objects in `scale_tests/*.yaml` that make it act; `every_controller_is_exercised` fails until then.
 
@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::CONTROLLERS;
 
 mod rule_tests;
+mod staleness_tests;
 mod testing;
 
 use testing::Harness;

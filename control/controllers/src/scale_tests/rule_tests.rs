@@ -1,9 +1,12 @@
 //! Rules that every controller keeps in every reconcile, while users and nodes change the cluster at random.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{ApiError, Key};
+use caravel_auth::Attributes;
+use caravel_registry::certificates::x509::Request;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -11,10 +14,11 @@ use serde_json::{Value, json};
 
 use super::testing::{Harness, Reconcile, Rule, writes};
 use super::{SHARED, application, cluster, mutate, parse};
+use crate::certificates::Issuer;
 use crate::engine::action::{Batching, flattened};
 use crate::engine::outcomes::{Attempt, Verb};
 use crate::testing::{NOW, now};
-use crate::{Action, Outcomes, Plan};
+use crate::{Action, ApiService, CONTROLLERS, Outcomes, Plan, Server};
 
 /// Writes that later ones of their plan depend on, or that upstream also stops at, and why.
 const MAY_BLOCK: &[(&str, &str)] = &[
@@ -38,8 +42,16 @@ const MAY_BLOCK: &[(&str, &str)] = &[
         "persistentvolumeclaim-binder: Update persistentvolumes",
         "a claim names only a volume that is reserved for it",
     ),
+    (
+        "storage-version-migrator: UpdateStatus customresourcedefinitions",
+        "a migration has succeeded only once the old versions are dropped",
+    ),
 ];
 
+/// Controllers that write nothing but events.
+const ONLY_EVENTS: [&str; 1] = [crate::network::ingress_problems::CONTROLLER.name];
+
+const LIFECYCLE: &str = include_str!("lifecycle.yaml");
 const DAY: i64 = 86_400;
 const FOREIGN: &str = "example.com/foreign";
 /// Lists that several parties write, each with the field that identifies an entry.
@@ -98,8 +110,8 @@ async fn operate(harness: &Harness, random: &mut StdRng) {
     harness.edit(key, change).await;
 }
 
-/// Adds another party's entry to each shared list of a random object.
-async fn share(harness: &Harness, random: &mut StdRng) {
+/// Adds another party's entry to each shared list of an object.
+async fn share(harness: &Harness, key: &Key) {
     let owner = json!({"apiVersion": "example.com/v1", "kind": "Foreign", "name": "foreign", "uid": FOREIGN});
     let condition = json!({"type": FOREIGN, "status": "True", "reason": "", "message": "", "lastTransitionTime": NOW});
     let change = |object: &mut Value| {
@@ -121,15 +133,63 @@ async fn share(harness: &Harness, random: &mut StdRng) {
             }
         }
     };
-    harness
-        .edit(harness.keys().choose(random).unwrap(), change)
-        .await;
+    harness.edit(key, change).await;
+}
+
+struct FakeIssuer;
+
+impl Issuer for FakeIssuer {
+    fn sign(&self, _: &Request, _: &[String], _: Duration) -> Result<String, String> {
+        Ok("certificate".to_owned())
+    }
+
+    fn allows(&self, _: &Attributes<'_>) -> bool {
+        true
+    }
+}
+
+/// Checks `rule` while all objects are created, expire and terminate. Every controller must write in that time.
+pub async fn lifecycle(rule: Rule) -> BTreeMap<String, String> {
+    let mut harness = Harness::new().await;
+    harness.rule = Some(rule);
+    harness.settings.issuer = Some(Arc::new(FakeIssuer));
+    harness.settings.terminated_pod_threshold = 1;
+    let server = Server {
+        address: ([192, 0, 2, 250], 6443).into(),
+        silent: Some(Duration::ZERO),
+    };
+    harness.settings.api = Some(ApiService {
+        ip: [10, 43, 0, 1].into(),
+        servers: Arc::new(move || vec![server.clone()]),
+    });
+    for object in [parse(SHARED), application(1), parse(LIFECYCLE)].concat() {
+        harness.put(&object).await;
+    }
+    for seconds in [0, 2 * DAY] {
+        for key in harness.keys() {
+            share(&harness, &key).await;
+        }
+        harness.advance(seconds);
+        harness.settle().await;
+    }
+    for key in harness.keys() {
+        let terminate = |object: &mut Value| object["metadata"]["deletionTimestamp"] = NOW.into();
+        harness.edit(&key, terminate).await;
+    }
+    harness.settle().await;
+    let names = CONTROLLERS.iter().map(|controller| controller.name);
+    let idle = Vec::from_iter(names.filter(|name| !harness.writers.contains(name)));
+    assert_eq!(
+        idle, ONLY_EVENTS,
+        "add objects to scale_tests/*.yaml that make these controllers write"
+    );
+    harness.violations
 }
 
 async fn violations(rule: Rule) -> BTreeMap<String, String> {
     let seeds = std::env::var("CARAVEL_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     let originals = [parse(SHARED), application(1)].concat();
-    let mut found = BTreeMap::new();
+    let mut found = lifecycle(rule).await;
     for seed in 0..seeds {
         let random = &mut StdRng::seed_from_u64(seed);
         let mut harness = cluster([]).await;
@@ -139,7 +199,7 @@ async fn violations(rule: Rule) -> BTreeMap<String, String> {
         }
         for _ in 0..100 {
             harness.settle().await;
-            share(&harness, random).await;
+            share(&harness, harness.keys().choose(random).unwrap()).await;
             operate(&harness, random).await;
             if random.random_bool(0.3) {
                 mutate(&mut harness, &originals, random).await;
@@ -162,9 +222,9 @@ fn sets_its_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
     let Some(first) = first.filter(|plan| writes(plan.clone()).is_empty()) else {
         return Vec::new();
     };
-    let until_timer = first
-        .again_at
-        .map_or(DAY, |at| at.as_second() - now().as_second());
+    let until_timer = first.again_at.map_or(DAY, |at| {
+        at.as_second() - now().as_second() - reconcile.elapsed
+    });
     let seconds = (until_timer - 1).max(0);
     let waited = Duration::from_secs(seconds.unsigned_abs());
     let last = Outcomes {

@@ -1,10 +1,13 @@
-//! Runs all controllers step by step on one thread, at a fixed time, and counts what they read.
+//! Runs all controllers step by step on one thread, on a clock that only the test advances, and counts what they read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use caravel_api::{Key, KeyRange, ObjectName, Revision, kinds, time};
 use caravel_store::{Change, Entry, Expect, Snapshot, Store, Txn, visits};
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
 use serde_json::Value;
 
 use crate::engine::action::flattened;
@@ -29,7 +32,9 @@ type Item = (usize, ObjectName);
 pub struct Harness {
     store: Store,
     executor: Arc<FakeExecutor>,
-    settings: Settings,
+    pub settings: Settings,
+    /// Seconds since the start.
+    elapsed: i64,
     /// The state whose changes have been through the wakes.
     dispatched: Snapshot,
     woken: BTreeSet<Item>,
@@ -43,6 +48,8 @@ pub struct Harness {
     pub rule: Option<Rule>,
     /// What `rule` found, each with the first example.
     pub violations: BTreeMap<String, String>,
+    /// The controllers that have planned a write.
+    pub writers: BTreeSet<&'static str>,
 }
 
 /// Returns the ways in which a reconcile breaks a rule.
@@ -51,14 +58,36 @@ pub type Rule = fn(&Reconcile<'_>) -> Vec<String>;
 /// One reconcile, which a rule can repeat under other circumstances.
 pub struct Reconcile<'a> {
     pub cluster: &'a Cluster,
+    /// All stored objects, which a `Cluster` does not list.
+    pub snapshot: Snapshot,
+    pub elapsed: i64,
     controller: &'static Controller,
-    key: &'a ObjectName,
+    pub key: &'a ObjectName,
     settings: &'a Settings,
 }
 
 impl Reconcile<'_> {
+    pub fn with_cluster<'a>(&'a self, cluster: &'a Cluster) -> Reconcile<'a> {
+        Reconcile {
+            cluster,
+            snapshot: self.snapshot.clone(),
+            ..*self
+        }
+    }
+
     /// The plan `seconds` later, if no object has changed meanwhile.
     pub fn plan(&self, seconds: i64, last: &Outcomes) -> Option<Plan> {
+        let mut last = last.clone();
+        if self.elapsed > 0 {
+            for what in self.plan_at(self.elapsed, &Outcomes::default())?.waits {
+                *last.waited.entry(what).or_default() +=
+                    Duration::from_secs(self.elapsed.unsigned_abs());
+            }
+        }
+        self.plan_at(self.elapsed + seconds, &last)
+    }
+
+    fn plan_at(&self, seconds: i64, last: &Outcomes) -> Option<Plan> {
         let context = ReconcileContext {
             last,
             now: time::after(now(), seconds),
@@ -110,6 +139,8 @@ impl Harness {
             peak_visits: BTreeMap::new(),
             rule: None,
             violations: BTreeMap::new(),
+            writers: BTreeSet::new(),
+            elapsed: 0,
         }
     }
 
@@ -162,6 +193,24 @@ impl Harness {
             .any(|(at, _)| CONTROLLERS[*at].name == name)
     }
 
+    /// Advances the clock and wakes every key. Whatever a controller waits for, it has waited since the start.
+    pub fn advance(&mut self, seconds: i64) {
+        self.elapsed += seconds;
+        self.woken.extend(self.requeued.keys().cloned());
+    }
+
+    /// Reconciles woken keys in a random order, until one of them writes.
+    pub async fn step(&mut self, random: &mut StdRng) {
+        self.dispatch();
+        let cluster = Cluster::from(self.store.snapshot());
+        while self.dispatched.revision() == cluster.revision()
+            && let Some(item) = self.woken.iter().choose(random).cloned()
+        {
+            self.woken.remove(&item);
+            self.work(&cluster, item).await;
+        }
+    }
+
     /// Reconciles whatever is woken, until nothing is.
     pub async fn settle(&mut self) {
         self.dispatch();
@@ -206,6 +255,8 @@ impl Harness {
     fn prepare<'a>(&'a self, cluster: &'a Cluster, (at, key): &'a Item) -> Reconcile<'a> {
         Reconcile {
             cluster,
+            snapshot: self.store.snapshot(),
+            elapsed: self.elapsed,
             controller: &CONTROLLERS[*at],
             key,
             settings: &self.settings,
@@ -232,13 +283,16 @@ impl Harness {
         let before = self.store.snapshot().revision();
         let (plan, visited) = measured(|| self.reconcile(cluster, &item));
         self.note(item.0, visited);
-        let soon = time::after(now(), SOON_SECONDS);
+        let soon = time::after(now(), self.elapsed + SOON_SECONDS);
         let mut requeued = plan
             .as_ref()
             .is_none_or(|plan| plan.again_at.is_some_and(|at| at <= soon));
         let epoch = self.store.leadership().borrow().unwrap();
         let actions = plan.map(writes).unwrap_or_default();
         let wrote = !actions.is_empty();
+        if wrote {
+            self.writers.insert(CONTROLLERS[item.0].name);
+        }
         for action in actions {
             let action = with_name(action.built(), self.store.snapshot().revision());
             if self.executor.apply(epoch, "test", action).await.is_err() {

@@ -1,0 +1,216 @@
+//! No deletion rests on a status that is older than the controller's last write.
+//!
+//! A status is stale if its `observedGeneration` is behind. It is also stale while it counts pods that its controller has just deleted,
+//! which shows only when controllers run together.
+
+use std::collections::BTreeSet;
+
+use caravel_api::{Encoded, Key, KeyRange};
+use caravel_store::Snapshot;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+use serde_json::{Value, json};
+
+use super::parse;
+use super::rule_tests::lifecycle;
+use super::testing::{Harness, Reconcile, key_of, writes};
+use crate::testing::NOW;
+use crate::{Action, Cluster, Outcomes};
+
+const ROLLOUTS: &str = include_str!("rollouts.yaml");
+/// Pods with this image never become ready.
+const BROKEN: &str = "broken";
+
+/// The deletions and scale-downs that the reconcile plans in `cluster`.
+fn removals(reconcile: &Reconcile<'_>, cluster: &Cluster) -> BTreeSet<String> {
+    let plan = reconcile
+        .with_cluster(cluster)
+        .plan(0, &Outcomes::default());
+    let removal = |action: Action| match &action {
+        Action::Delete { .. } | Action::Discard { .. } => Some(action.to_string()),
+        Action::Update { object, .. } => {
+            let replicas = object["spec"]["replicas"].as_i64()?;
+            let stored = cluster.entry(&key_of(object))?;
+            let stored: Value = serde_json::from_slice(&stored.json).unwrap();
+            let shrinks = replicas < stored["spec"]["replicas"].as_i64()?;
+            shrinks.then(|| format!("{action} to {replicas}"))
+        }
+        _ => None,
+    };
+    let actions = plan.into_iter().flat_map(writes).map(Action::built);
+    actions.filter_map(removal).collect()
+}
+
+/// The cluster in which the `observedGeneration` of `only`, or of every object, is behind. Such a status reports either full health or none.
+fn outdated(snapshot: &Snapshot, only: Option<&Key>, is_healthy: bool) -> Cluster {
+    let objects = snapshot.list(&KeyRange::all()).map(|entry| {
+        let mut object: Value = serde_json::from_slice(&entry.json).unwrap();
+        if object["status"]["observedGeneration"].is_number()
+            && only.is_none_or(|key| *key == entry.key)
+        {
+            let replicas = object["spec"]["replicas"].as_i64().unwrap_or(1);
+            let count = json!(if is_healthy { replicas } else { 0 });
+            let status = object["status"].as_object_mut().unwrap();
+            // A count of zero is omitted.
+            for field in ["readyReplicas", "availableReplicas", "updatedReplicas"] {
+                status.insert(field.to_owned(), count.clone());
+            }
+            for field in status.values_mut().filter(|field| field.is_number()) {
+                *field = count.clone();
+            }
+            if !is_healthy {
+                status.remove("conditions");
+            }
+            status["observedGeneration"] = (entry.meta.generation - 1).into();
+        }
+        (entry.key.clone(), Encoded::new(object.to_string()).unwrap())
+    });
+    Snapshot::detached(objects).into()
+}
+
+fn trusts_a_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
+    if removals(reconcile, reconcile.cluster).is_empty() {
+        return Vec::new();
+    }
+    // Dependents are also outdated one by one, because a check of one status can hide a missing check of another.
+    let mut choices = vec![None];
+    for entry in reconcile.snapshot.list(&KeyRange::all()) {
+        let owner = entry.meta.controller();
+        if owner.is_some_and(|owner| owner.name == reconcile.key.name)
+            && String::from_utf8_lossy(&entry.json).contains("observedGeneration")
+        {
+            choices.push(Some(&entry.key));
+        }
+    }
+    let mut found = Vec::new();
+    for only in choices {
+        let [healthy, unhealthy] = [true, false].map(|is_healthy| {
+            removals(reconcile, &outdated(&reconcile.snapshot, only, is_healthy))
+        });
+        found.extend(healthy.symmetric_difference(&unhealthy).cloned());
+    }
+    found
+}
+
+#[tokio::test]
+async fn no_deletion_rests_on_a_stale_status() {
+    let mut found = lifecycle(trusts_a_stale_status).await;
+    let mut harness = Harness::new().await;
+    harness.rule = Some(trusts_a_stale_status);
+    start_workloads(&mut harness).await;
+    for workload in workloads() {
+        set_image(&harness, &workload, "v2").await;
+    }
+    finish_rollouts(&mut harness).await;
+    found.append(&mut harness.violations);
+    assert!(found.is_empty(), "check observedGeneration: {found:#?}");
+}
+
+fn workloads() -> Vec<Value> {
+    let mut objects = parse(ROLLOUTS);
+    objects.retain(|object| object["spec"]["template"].is_object());
+    objects
+}
+
+fn pods(harness: &Harness) -> Vec<Value> {
+    let keys = harness.keys().into_iter();
+    keys.filter(|key| key.as_str().contains("/pods/"))
+        .filter_map(|key| harness.stored(&key))
+        .collect()
+}
+
+fn is_ready(pod: &Value) -> bool {
+    pod["status"]["phase"] == "Running"
+}
+
+fn image(pod: &Value) -> &Value {
+    &pod["spec"]["containers"][0]["image"]
+}
+
+fn starting_pods(harness: &Harness) -> Vec<Value> {
+    let mut pods = pods(harness);
+    pods.retain(|pod| !is_ready(pod) && image(pod) != BROKEN);
+    pods
+}
+
+async fn start_pod(harness: &Harness, pod: &Value) {
+    let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": NOW});
+    let start =
+        |pod: &mut Value| pod["status"] = json!({"phase": "Running", "conditions": [ready]});
+    harness.edit(&key_of(pod), start).await;
+}
+
+async fn set_image(harness: &Harness, workload: &Value, image: &str) {
+    let change = |object: &mut Value| {
+        let generation = object["metadata"]["generation"].as_i64().unwrap();
+        object["metadata"]["generation"] = (generation + 1).into();
+        object["spec"]["template"]["spec"]["containers"][0]["image"] = image.into();
+    };
+    harness.edit(&key_of(workload), change).await;
+}
+
+async fn start_workloads(harness: &mut Harness) {
+    for object in parse(ROLLOUTS) {
+        harness.put(&object).await;
+    }
+    finish_rollouts(harness).await;
+}
+
+async fn finish_rollouts(harness: &mut Harness) {
+    for _ in 0..30 {
+        harness.settle().await;
+        let starting = starting_pods(harness);
+        if starting.is_empty() {
+            return;
+        }
+        for pod in &starting {
+            start_pod(harness, pod).await;
+        }
+    }
+    panic!("pods are replaced without end");
+}
+
+#[tokio::test]
+async fn rollouts_stay_available_in_any_order_of_controllers() {
+    let seeds = std::env::var("CARAVEL_SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
+    let workloads = workloads();
+    for seed in 0..seeds {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let mut harness = Harness::new().await;
+        start_workloads(&mut harness).await;
+        for step in 0..600 {
+            if step % 20 == 0 {
+                let image = ["v1", "v2", "v3", BROKEN].choose(random).unwrap();
+                set_image(&harness, workloads.choose(random).unwrap(), image).await;
+            }
+            if random.random_bool(0.2)
+                && let Some(pod) = starting_pods(&harness).choose(random)
+            {
+                start_pod(&harness, pod).await;
+            }
+            // No write of a controller makes a pod ready, so the count is lowest at the end of a plan.
+            harness.step(random).await;
+            let pods = pods(&harness);
+            for workload in &workloads {
+                let name = &workload["metadata"]["name"];
+                let minimum = workload["metadata"]["annotations"]["min-available"].as_str();
+                let ready = pods
+                    .iter()
+                    .filter(|pod| is_ready(pod) && pod["metadata"]["labels"]["app"] == *name)
+                    .count();
+                assert!(
+                    ready >= minimum.unwrap().parse().unwrap(),
+                    "seed {seed}, step {step}: {name} has {ready} ready pods"
+                );
+            }
+        }
+        for workload in &workloads {
+            set_image(&harness, workload, "last").await;
+        }
+        finish_rollouts(&mut harness).await;
+        for pod in pods(&harness) {
+            assert_eq!(image(&pod), "last", "seed {seed}: {}", key_of(&pod));
+        }
+    }
+}
