@@ -269,8 +269,12 @@ fn matches(list: &[String], value: &str) -> bool {
 }
 
 fn resource_matches(rule: &str, resource: &str, subresource: &str) -> bool {
+    // An access review may name `pods/status` as its resource.
+    if subresource.is_empty() && rule == resource {
+        return true;
+    }
     match rule.split_once('/') {
-        None => rule == "*" || (subresource.is_empty() && rule == resource),
+        None => rule == "*",
         Some(("*", sub)) => !subresource.is_empty() && sub == subresource,
         Some((main, sub)) => main == resource && sub == subresource,
     }
@@ -368,6 +372,24 @@ pub(crate) mod tests {
             ("/livez", "/livez", true),
         ] {
             assert_eq!(url_covers(rule, path), covers, "{rule} {path}");
+        }
+    }
+
+    #[test]
+    fn a_subresource_may_be_part_of_the_resource() {
+        for (rule, resource, subresource, expected) in [
+            ("a/status", "a/status", "", true),
+            ("a/status", "a", "status", true),
+            ("a/status", "a", "", false),
+            ("a", "a", "status", false),
+            ("a", "a/status", "", false),
+            ("*/status", "a/status", "", false),
+        ] {
+            assert_eq!(
+                resource_matches(rule, resource, subresource),
+                expected,
+                "{rule} {resource} {subresource}"
+            );
         }
     }
 }
