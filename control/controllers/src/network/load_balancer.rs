@@ -14,7 +14,7 @@ mod tests;
 
 use std::net::IpAddr;
 
-use caravel_api::ObjectName;
+use caravel_api::{Kind, ObjectName};
 use caravel_net::balancer::{self, CLASS, Mode};
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -101,6 +101,8 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let (settings, now) = (context.settings, context.now);
+    let crd = CustomResourceDefinition::resource_type().key("", metallb::POOL_CRD);
+    let has_crd = cluster.entry(&crd).is_some();
     let has_metallb = metallb::has_pool(cluster);
     let (mut plan, mut writes, mut requests) = (Plan::nothing(), Vec::new(), Vec::new());
     let mut foreign = Vec::new();
@@ -112,7 +114,9 @@ fn reconcile(
         let class = (service.spec.as_ref()).and_then(|it| it.load_balancer_class.as_deref());
         let is_ours = match class {
             Some(class) => class == CLASS,
-            None if status::is_of_metallb(&service) => !has_metallb,
+            None if status::is_of_metallb(&service) && !metallb::has_successor(entry) => {
+                !has_metallb
+            }
             None if status::is_foreign(&service) => false,
             None => !has_metallb || Mode::of(&service).is_some(),
         };
@@ -120,7 +124,7 @@ fn reconcile(
             balancer::is_balanced(&service) && service.metadata.deletion_timestamp.is_none();
         if !is_ours || !is_wanted || settings.load_balancer.is_none() {
             foreign.extend(balancer::addresses(&service));
-            let mut actions = status::release(&service);
+            let mut actions = status::release(&service, has_metallb);
             if has_metallb && class.is_none() && is_wanted && settings.load_balancer.is_some() {
                 actions.extend(status::left_to_metallb(&service, now));
             }
@@ -152,7 +156,8 @@ fn reconcile(
             .into_iter()
             .chain(on_nodes::assign(config, &nodes, has_ingress, &others));
         for (request, outcome) in from_pool.iter().chain(&others).zip(assigned) {
-            if let Some(at) = status::contested_until(&request.service).filter(|at| *at > now) {
+            let contested = status::contested_until(&request.service, &outcome, has_crd);
+            if let Some(at) = contested.filter(|at| *at > now) {
                 plan.again(at);
                 continue;
             }

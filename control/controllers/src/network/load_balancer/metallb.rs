@@ -4,7 +4,9 @@
 
 use caravel_api::Key;
 use caravel_api::storage::annotation;
+use caravel_store::Entry;
 use k8s_openapi::api::core::v1::Service;
+use serde_json::Value;
 
 use crate::cluster::Cluster;
 
@@ -33,4 +35,21 @@ pub(super) fn has_assigned(service: &Service) -> bool {
     ALLOCATED
         .iter()
         .any(|key| annotation(&service.metadata, key).is_some())
+}
+
+/// Whether a third controller wrote the Service's addresses, so that MetalLB's annotation is a leftover.
+pub(super) fn has_successor(service: &Entry) -> bool {
+    let object: Value = serde_json::from_slice(&service.json).unwrap_or_default();
+    let entries = object["metadata"]["managedFields"].as_array();
+    entries.into_iter().flatten().any(|entry| {
+        let manager = entry["manager"].as_str().unwrap_or_default();
+        let fields = &entry["fieldsV1"];
+        let annotations = &fields["f:metadata"]["f:annotations"];
+        let owns = |key: &&str| annotations[format!("f:{key}")].is_object();
+        // `controller` is the name of MetalLB's program.
+        let is_metallb = manager == "controller" || ALLOCATED.iter().any(owns);
+        let is_third =
+            !is_metallb && manager != "kube-controller-manager" && !manager.starts_with("kubectl");
+        is_third && fields["f:status"]["f:loadBalancer"]["f:ingress"].is_object()
+    })
 }

@@ -19,6 +19,8 @@ const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 const MANAGED: &str = "caravel.io/load-balancer-managed";
 /// Between two writes of addresses that something else keeps clearing.
 const CONTEST_SECONDS: i64 = 10;
+/// The same while MetalLB is installed and nodes have nothing new to learn.
+const METALLB_CONTEST_SECONDS: i64 = 300;
 
 fn describe(ingress: &[LoadBalancerIngress]) -> String {
     let each = ingress
@@ -63,12 +65,21 @@ pub(super) fn is_of_metallb(service: &Service) -> bool {
 }
 
 /// Until when a Service whose addresses were cleared is not written again. Nodes serve them meanwhile.
-pub(super) fn contested_until(service: &Service) -> Option<Timestamp> {
+pub(super) fn contested_until(
+    service: &Service,
+    outcome: &Outcome,
+    has_metallb_crd: bool,
+) -> Option<Timestamp> {
     let condition = balancer::condition(service).filter(|_| !is_as_written(service))?;
-    Some(time::after(
-        condition.last_transition_time.0,
-        CONTEST_SECONDS,
-    ))
+    let is_unchanged = balancer::ingress(service).is_empty()
+        && balancer::addresses(service).eq(outcome.addresses.iter().copied())
+        && balancer::granted_ports(service) == outcome.ports;
+    let seconds = if has_metallb_crd && is_unchanged {
+        METALLB_CONTEST_SECONDS
+    } else {
+        CONTEST_SECONDS
+    };
+    Some(time::after(condition.last_transition_time.0, seconds))
 }
 
 /// The Service without this controller's condition and finalizer, and with `ingress` if that is given.
@@ -93,11 +104,12 @@ fn stripped(service: &Service, ingress: Option<Vec<LoadBalancerIngress>>) -> Ser
 }
 
 /// Gives up a Service that this controller has managed.
-pub(super) fn release(service: &Service) -> Vec<Action> {
+pub(super) fn release(service: &Service, has_metallb: bool) -> Vec<Action> {
     if !is_managed(service) {
         return Vec::new();
     }
-    let new = stripped(service, (!is_foreign(service)).then(Vec::new));
+    let keeps_addresses = is_foreign(service) && (has_metallb || !is_as_written(service));
+    let new = stripped(service, (!keeps_addresses).then(Vec::new));
     let (reason, message) = ("DeletedLoadBalancer", "Deleted load balancer");
     let event = EventRecord::normal(reference(service), IDENTITY, reason, message);
     vec![Action::update_status(&new), Action::Emit(event)]

@@ -210,21 +210,39 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
         service["status"]["loadBalancer"] = json!({"ingress": [{"ip": ip}]});
         service
     };
+    let written_by = |mut service: Value, manager: &str| {
+        let fields = json!({"f:status": {"f:loadBalancer": {"f:ingress": {}}}});
+        service["metadata"]["managedFields"] = json!([{"manager": manager, "fieldsV1": fields}]);
+        service
+    };
     let [first, second, other] = ["192.0.2.10", "192.0.2.11", "192.0.2.77"];
     #[rustfmt::skip] // a table
     let cases = [
         // The Services; the writes while MetalLB has no pool; the writes while it has one.
         (vec![plain("a")], "a: 10", ""),
         (vec![held(first)], "", ""),
-        (vec![cleared(second, "2026-01-01T00:00:00Z")], "a: 11", "a: 11"),
+        (vec![cleared(second, "2025-01-01T00:00:00Z")], "a: 11", "a: 11"),
         (vec![cleared(first, crate::testing::NOW), plain("b")], "b: 11", ""),
         (vec![assigned(held(first), other)], "a: 10", "a: 77 metallb"),
         (vec![assigned(held(first), first)], "", "a: 10 metallb"),
         (vec![assigned(plain("a"), other)], "a: 10", ""),
         (vec![assigned(holding(plain("a"), "NodeAddresses", "192.0.2.1", ""), "192.0.2.1")], "a: 10", "a: 10"),
+        (vec![written_by(assigned(plain("a"), other), "controller")], "a: 10", ""),
+        (vec![written_by(assigned(plain("a"), other), "kube-vip")], "", ""),
         (vec![assigned(class("example.com/other"), other)], "", ""),
         (vec![class("caravel.io/load-balancer")], "a: 10", "a: 10"),
     ];
+    assert_eq!(
+        outcome(None, &[assigned(held(first), first)]).await,
+        "a: metallb"
+    );
+    let a_minute_ago = [crd.clone(), cleared(first, "2026-01-01T00:00:00Z")];
+    for (range, expected) in [
+        ("192.0.2.10-192.0.2.11", ""),
+        ("192.0.2.11-192.0.2.12", "a: 11"),
+    ] {
+        assert_eq!(outcome(Some(range), &a_minute_ago).await, expected);
+    }
     let metallb = [crd, pool];
     for (services, without_pool, with_pool) in cases {
         for (installed, expected) in [without_pool, without_pool, with_pool].iter().enumerate() {
