@@ -7,12 +7,13 @@ use super::settings::{self, AuthenticationSettings};
 use super::validation;
 use caravel_api::field::abbreviated;
 use caravel_auth::UserInfo;
+use caravel_auth::authority::DEFAULT_ISSUER;
 use parking_lot::RwLock;
 use std::sync::Arc;
 
 pub(crate) struct Authentication {
     pub settings: AuthenticationSettings,
-    /// The issuer of service account tokens, which is also the API's audience.
+    /// The issuer of service account tokens.
     own: String,
     providers: RwLock<Vec<Arc<Provider>>>,
 }
@@ -87,14 +88,46 @@ impl Authentication {
         &self,
         token: &str,
         audiences: &[String],
+        issuers: &[String],
     ) -> Option<Result<(UserInfo, Vec<String>), String>> {
         let user = self.authenticate(token).await?;
-        if user.is_ok() && !audiences.is_empty() && !audiences.contains(&self.own) {
-            return Some(Err(format!(
-                "oidc: an ID token is valid only for the audience {:?}",
-                self.own
-            )));
+        Some(user.and_then(|user| Ok((user, valid_audiences(audiences, issuers)?))))
+    }
+}
+
+/// The requested audiences that mean the API server, which are the service account issuers and the default one.
+fn valid_audiences(requested: &[String], issuers: &[String]) -> Result<Vec<String>, String> {
+    if requested.is_empty() {
+        return Ok(issuers.to_vec());
+    }
+    let mut valid = requested.to_vec();
+    valid.retain(|audience| audience.as_str() == DEFAULT_ISSUER || issuers.contains(audience));
+    if valid.is_empty() {
+        return Err(format!(
+            "oidc: an ID token is valid only for the audience {:?}",
+            issuers.join(",")
+        ));
+    }
+    Ok(valid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_token_is_valid_for_every_audience_of_the_api() {
+        let list = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
+        for (requested, expected) in [
+            ("", Some("a b")),
+            ("b c", Some("b")),
+            (DEFAULT_ISSUER, Some(DEFAULT_ISSUER)),
+            ("c", None),
+        ] {
+            assert_eq!(
+                valid_audiences(&list(requested), &list("a b")).ok(),
+                expected.map(list)
+            );
         }
-        Some(user.map(|user| (user, vec![self.own.clone()])))
     }
 }

@@ -101,7 +101,11 @@ pub(crate) async fn answer(
             {
                 Ok(found) => Ok((found.user, found.audiences)),
                 Err(error @ caravel_auth::AuthnError::Token(_)) => {
-                    let found = api.authentication.review(&token, &audiences).await;
+                    let issuers = api.authority.tokens().default_audiences().to_vec();
+                    let found = api
+                        .authentication
+                        .review(&token, &audiences, &issuers)
+                        .await;
                     found.unwrap_or_else(|| Err(error.to_string()))
                 }
                 Err(error) => Err(error.to_string()),
