@@ -16,7 +16,7 @@ from . import clock, fixtures, metrics, planes, scenarios
 from .cluster import Cluster
 from .verdict import FAILING, Verdict, judge
 
-FEW, BUSY = 40, 0.6  # Beyond a few, no scenario starts while a controller takes more seconds than this to react.
+FEW, BUSY = 30, 0.35  # Beyond a few, no scenario starts while a controller takes more seconds than this to react.
 
 
 def parse() -> argparse.Namespace:

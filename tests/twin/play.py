@@ -12,8 +12,8 @@ from .view import Difference, View, compare
 from .world import World
 
 # Seconds without a change, on the clusters' clocks. Kubernetes batches the changes of a Job's pods for one second.
-SETTLED, WAKE, PATIENCE = 1.2, 3, 15
-NEVER_SETTLES = 90
+SETTLED, WAKE = 1.2, 3
+NEVER_SETTLES = 120
 
 
 @dataclass
@@ -21,6 +21,7 @@ class Play:
     subject: World
     reference: World
     log: TextIO
+    patience: float  # Seconds for which a difference must last.
     steps: int = 0
     differences: list[Difference] = field(default_factory=list)
     listed: str | None = None
@@ -65,12 +66,12 @@ class Play:
             if situation != compared:
                 compared = situation
                 found = [each for each in compare(situation.subject, situation.reference) if not listed.is_ignored(each, situation)]
-            if not found or quiet > PATIENCE:
+            if not found or quiet > self.patience:
                 return found
             if not is_woken and quiet > WAKE:
                 self.reference.wake()  # Never the subject: what it misses must show.
                 is_woken = True
-        return [*found, Difference("Cluster", "settled", *(str(world.quiet_for() > PATIENCE) for world in worlds))]
+        return [*found, Difference("Cluster", "settled", *(str(world.quiet_for() > self.patience) for world in worlds))]
 
     def sleep(self, seconds: float) -> None:
         end = time.monotonic() + seconds

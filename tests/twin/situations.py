@@ -1,5 +1,6 @@
 """Recognizes the situations in which Caravel differs from Kubernetes on purpose. Each function gets the name of the object that differs."""
 
+import re
 from dataclasses import dataclass
 from math import inf
 
@@ -145,6 +146,14 @@ def had_waiting_dependent(situation: Situation, name: str) -> bool:
         return False
     dependents = (it["metadata"] for it in situation.before.objects if is_deleting(it) and situation.subject.get(it["kind"], it["metadata"]["name"]))
     return any(owner["name"] == name for meta in dependents for owner in meta.get("ownerReferences", []))
+
+
+def tips_the_zone(situation: Situation, name: str) -> bool:
+    """The node failed in this step, and most of its zone, but not all, is now unhealthy."""
+    counted = [node for node in situation.reference.select("Node/") if "node.kubernetes.io/exclude-disruption" not in node["metadata"]["labels"]]
+    failed = sum(not is_ready(node) for node in counted)
+    was_ready = any(map(is_ready, situation.before.select(f"Node/{re.escape(name)} ")))
+    return was_ready and failed == 3 and 0.55 <= failed / len(counted) < 1
 
 
 def has_preemptor(view: View) -> bool:

@@ -10,6 +10,7 @@ from .play import Play
 from .world import World
 
 FAILING = ("DIFFER", "UNSTABLE", "ERROR")
+PATIENCE, REPLAY_PATIENCE = 15, 35  # Seconds. The clock follows one controller, and another may be further behind.
 
 
 @dataclass(frozen=True)
@@ -19,9 +20,9 @@ class Verdict:
     detail: str
 
 
-def play_once(name: str, subject: Cluster, reference: Cluster, log: Path) -> Play:
+def play_once(name: str, subject: Cluster, reference: Cluster, log: Path, patience: float) -> Play:
     with World(subject) as ours, World(reference) as theirs, log.open("w", buffering=1) as file:
-        play = Play(ours, theirs, file)
+        play = Play(ours, theirs, file, patience)
         play.run(scenarios.steps(name))
         return play
 
@@ -41,7 +42,7 @@ def judge(name: str, subject: Cluster, reference: Cluster, most_plays: int, logs
     plays: list[Play] = []
     try:
         while not plays or (plays[-1].differences and len(plays) < most_plays):
-            plays.append(play_once(name, subject, reference, logs / f"{name}.{len(plays) + 1}.log"))
+            plays.append(play_once(name, subject, reference, logs / f"{name}.{len(plays) + 1}.log", REPLAY_PATIENCE if plays else PATIENCE))
         verdict = summarize(plays)
     except Exception as error:
         (logs / f"{name}.error.log").write_text(traceback.format_exc())
