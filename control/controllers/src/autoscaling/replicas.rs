@@ -13,8 +13,10 @@ use super::Tuning;
 use super::pods::{self, Sample, Samples};
 use crate::workload::pods::{is_ready, phase};
 
-/// The part of its target from which a pod counts as loaded.
+/// The part of the target below which differences between pods are noise.
 const LOADED: f64 = 0.5;
+/// A pod is idle below this part of the busiest pod's load.
+const IDLE: f64 = 0.25;
 
 /// How far from 1 a ratio may be before anything is done.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -48,7 +50,7 @@ pub struct Proposal {
     pub utilization: Option<i32>,
     /// The measured value divided by the target.
     pub ratio: f64,
-    /// The names of the pods that have at least [`LOADED`] of the target.
+    /// The names of the pods that scaling in should spare.
     pub loaded: Vec<String>,
 }
 
@@ -110,11 +112,11 @@ impl ReplicaCalculator<'_> {
             return Err(NO_PODS.to_owned());
         }
         // An idle pod uses memory too.
-        let is_loaded = |(pod, sample): &(&String, &Sample)| {
-            let alone = Samples::from([((*pod).clone(), (*sample).clone())]);
-            resource != "memory" && usage(&alone).is_ok_and(|usage| usage.ratio >= LOADED)
+        let loaded = if resource == "memory" {
+            Vec::new()
+        } else {
+            loaded_pods(&samples, &usage)
         };
-        let loaded = Vec::from_iter(samples.iter().filter(is_loaded).map(|(pod, _)| pod.clone()));
         let groups = pods::grouped(
             self.pods,
             &samples,
@@ -237,6 +239,22 @@ impl ReplicaCalculator<'_> {
             loaded: Vec::new(),
         }
     }
+}
+
+/// Under even load these are all pods or none, so that scaling in still spreads them over nodes.
+fn loaded_pods(
+    samples: &Samples,
+    usage: &impl Fn(&Samples) -> Result<Usage, String>,
+) -> Vec<String> {
+    let mut ratios: Vec<(String, f64)> = Vec::new();
+    for (pod, sample) in samples {
+        if let Ok(alone) = usage(&Samples::from([(pod.clone(), sample.clone())])) {
+            ratios.push((pod.clone(), alone.ratio));
+        }
+    }
+    let busiest = ratios.iter().map(|(_, ratio)| *ratio).fold(0.0, f64::max);
+    ratios.retain(|(_, ratio)| busiest >= LOADED && *ratio >= busiest * IDLE);
+    ratios.into_iter().map(|(pod, _)| pod).collect()
 }
 
 const NO_PODS: &str = "no pods returned by selector while calculating replica count";

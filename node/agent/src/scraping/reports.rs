@@ -64,6 +64,8 @@ impl Reports {
     /// Ends the leader's poll, unless nothing is left to report.
     pub fn add(&self, change: impl FnOnce(&mut Changes)) {
         self.pending.send_modify(|pending| {
+            // The leader also needs to learn that the last pod has become idle.
+            pending.has_news |= !pending.changes.busy.is_empty();
             change(&mut pending.changes);
             pending.changes.truncate();
             pending.has_news |= pending.changes != Changes::default();
@@ -113,5 +115,17 @@ mod tests {
         assert_eq!(start.elapsed(), LONGEST_POLL);
         assert!(timeout(WANTED, reports.wanted(true)).await.is_err());
         assert!(timeout(WANTED, reports.wanted(false)).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn busy_pods_are_repeated_and_their_end_is_news() {
+        let (reports, start) = (Reports::default(), Instant::now());
+        reports.add(|changes| changes.busy.push("192.0.2.1".to_owned()));
+        for is_first in [false, true] {
+            assert_eq!(reports.poll(poll(is_first)).await.busy.len(), 1);
+        }
+        reports.add(|changes| changes.busy.clear());
+        assert_eq!(reports.poll(poll(false)).await, Changes::default());
+        assert_eq!(start.elapsed(), Duration::ZERO);
     }
 }
