@@ -23,13 +23,16 @@ pub(crate) fn copy(from: &Value, to: &mut Value) {
 }
 
 /// Removes the annotation from a workload that has replicas again, so that it cannot cover a person's later scale to zero.
-pub(super) fn expire(resource_type: &ResourceType, object: &mut dyn Object) {
-    if annotation(object.meta(), AUTOSCALED_TO_ZERO).is_some()
-        && resource_type.subresource("scale").is_some()
-        && scale::of(resource_type, &object.to_value())
-            .is_ok_and(|scale| scale["spec"]["replicas"] != 0)
-    {
-        object.meta_mut().annotations.take_if(|annotations| {
+pub(super) fn expire(resource_type: &ResourceType, new: &mut dyn Object, old: &dyn Object) {
+    let is_stale = |object: &dyn Object| {
+        annotation(object.meta(), AUTOSCALED_TO_ZERO).is_some()
+            && resource_type.subresource("scale").is_some()
+            && scale::of(resource_type, &object.to_value())
+                .is_ok_and(|scale| scale["spec"]["replicas"] != 0)
+    };
+    // The old one may have been created with replicas from a sleeping workload's export.
+    if is_stale(&*new) || is_stale(old) {
+        new.meta_mut().annotations.take_if(|annotations| {
             annotations.remove(AUTOSCALED_TO_ZERO);
             annotations.is_empty()
         });

@@ -140,7 +140,7 @@ impl Writer<'_> {
         }
         match part {
             Part::Main => {
-                autoscaled::expire(resource_type, &mut *new);
+                autoscaled::expire(resource_type, &mut *new, &*old);
                 resource.prepare_update(&mut *new, &*old);
             }
             Part::Status => resource.prepare_status(&mut *new, &*old),
