@@ -186,7 +186,11 @@ impl Writer<'_> {
             }
             Box::pin(review.validate(None, Some(&*old))).await?;
         }
-        let grace = resource.grace(&*old, options.grace);
+        // Only the request can shorten a running grace period, not the object's own default.
+        let grace = match (options.grace, old.meta().deletion_grace_period_seconds) {
+            (None, Some(running)) => Grace::After(running),
+            (requested, _) => resource.grace(&*old, requested),
+        };
         let mut warnings = admission.warnings.clone();
         if options.propagation.is_none() && !resource.deletion_warning().is_empty() {
             warnings.push(resource.deletion_warning().to_owned());
