@@ -150,7 +150,17 @@ fn arrange(
     // Every slice gets all labels of the Service, so they are copied only when it is written.
     let labels = Arc::new(labels(service));
     let mut left: Vec<&Arc<EndpointSlice>> = existing.iter().collect();
-    let (mut creates, mut updates) = (Vec::new(), Vec::new());
+    let update =
+        |slice: &Arc<EndpointSlice>, ports: Vec<EndpointPort>, endpoints: Vec<Endpoint>| {
+            let labels = labels.clone();
+            Action::update_later(slice.clone(), move |slice| {
+                slice.metadata.labels = Some((*labels).clone());
+                slice.ports = Some(ports.clone());
+                slice.endpoints = Some(endpoints.clone());
+                annotate(slice, sleep);
+            })
+        };
+    let (mut missing, mut updates) = (Vec::new(), Vec::new());
     for (ports, endpoints) in wanted {
         let ports: Vec<EndpointPort> = ports.into_iter().map(slice_port).collect();
         let (here, others): (Vec<_>, Vec<_>) = left
@@ -188,12 +198,7 @@ fn arrange(
                 || annotation(&slice.metadata, SCALE_TO_ZERO) != sleep
                 || held != slice.endpoints.as_deref().unwrap_or_default()
             {
-                let labels = labels.clone();
-                updates.push(Action::update_later(slice.clone(), move |slice| {
-                    slice.metadata.labels = Some((*labels).clone());
-                    slice.endpoints = Some(held.clone());
-                    annotate(slice, sleep);
-                }));
+                updates.push(update(slice, ports.clone(), held));
             }
         }
         let chunks: Vec<Vec<Endpoint>> = if empty_needed {
@@ -201,18 +206,22 @@ fn arrange(
         } else {
             rest.chunks(MOST).map(<[Endpoint]>::to_vec).collect()
         };
-        creates.extend(chunks.into_iter().map(|chunk| {
-            let (service, ports) = (service.clone(), ports.clone());
-            Action::create_later(move || {
+        missing.extend(chunks.into_iter().map(|chunk| (ports.clone(), chunk)));
+    }
+    let mut creates = Vec::new();
+    for (ports, chunk) in missing {
+        // A surplus slice is reused. That saves a write, and works in a terminating namespace.
+        if let Some(surplus) = left.pop() {
+            updates.push(update(surplus, ports, chunk));
+        } else if service.metadata.deletion_timestamp.is_none() {
+            // Otherwise the garbage collector may be deleting the slices, and the Service may wait for that.
+            let service = service.clone();
+            creates.push(Action::create_later(move || {
                 let mut slice = slice(&service, family, ports.clone(), chunk.clone());
                 annotate(&mut slice, sleep);
                 Action::create(&slice)
-            })
-        }));
-    }
-    // The garbage collector may be deleting the slices, and the Service may wait for that.
-    if service.metadata.deletion_timestamp.is_some() {
-        creates.clear();
+            }));
+        }
     }
     let deletes = left.into_iter().map(|slice| Action::delete(&**slice));
     // New ones first, so that nothing is unreachable in between.
@@ -409,9 +418,9 @@ endpoints: {endpoints}
                 "delete endpointslice a/y\n",
             ),
             (
-                "the placeholder goes",
+                "the placeholder is filled",
                 vec![SERVICE.to_owned(), first.clone(), slice("x", "[]", "[]")],
-                "create endpointslice a/web-*\ndelete endpointslice a/x\n",
+                "update endpointslice a/x\n",
             ),
             (
                 "the pod's Node is deleted",
@@ -420,7 +429,7 @@ endpoints: {endpoints}
                     first.clone(),
                     slice("x", http, one),
                 ],
-                "create endpointslice a/web-*\ndelete endpointslice a/x\n",
+                "update endpointslice a/x\n",
             ),
             (
                 "a terminating Service loses endpoints, and gets no new slice",
@@ -431,12 +440,12 @@ endpoints: {endpoints}
                     ),
                     slice("x", http, one),
                 ],
-                "delete endpointslice a/x\n",
+                "update endpointslice a/x\n",
             ),
             (
                 "the last pod goes",
                 vec![SERVICE.to_owned(), slice("x", http, one)],
-                "create endpointslice a/web-*\ndelete endpointslice a/x\n",
+                "update endpointslice a/x\n",
             ),
         ] {
             assert_eq!(
