@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use caravel_api::{ApiError, Kind, ObjectName, ResourceTypeRef, time};
+use caravel_api::{ApiError, Kind, ObjectMetaExt, ObjectName, ResourceTypeRef, time};
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
@@ -30,6 +30,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const FINALIZER: &str = "kubernetes";
+const DELETION_FAILED: &str = "ContentDeletionFailed";
 /// Objects of each kind that one plan deletes.
 const BATCH: usize = 500;
 /// Upstream's pause before it begins. `kubectl delete -f` relies on it for a manifest that starts with its Namespace.
@@ -110,15 +111,13 @@ fn reconcile(
         .status
         .as_ref()
         .and_then(|status| status.conditions.as_ref());
-    let is_held = !finalizers.clone().all(holds)
-        || namespace
-            .metadata
-            .finalizers
-            .iter()
-            .flatten()
-            .next()
-            .is_some();
-    if (!content.is_empty() || failure.is_some() || is_held) && known != Some(&conditions) {
+    let mut others = namespace.metadata.finalizers.iter().flatten();
+    let is_held = others.next().is_some() || !finalizers.clone().all(holds);
+    let stays = !content.is_empty() || failure.is_some() || is_held;
+    // A refusal's text may differ each time, and writing it would start the next attempt at once.
+    let repeats_failure =
+        failure.is_some() && reported_failure_recently(cluster, &namespace, context);
+    if stays && known != Some(&conditions) && !repeats_failure {
         let mut object = (*namespace).clone();
         object.status.get_or_insert_default().conditions = Some(conditions);
         plan.isolate([Action::update_status(&object)]);
@@ -143,6 +142,23 @@ fn reconcile(
     // Already now, since a finalizer here may wait for an object there.
     plan.actions.extend(extensions);
     Ok(plan)
+}
+
+fn reported_failure_recently(
+    cluster: &Cluster,
+    namespace: &Namespace,
+    context: &ReconcileContext<'_>,
+) -> bool {
+    let entry = cluster.entry(&Namespace::resource_type().key("", namespace.metadata.name()));
+    let mut conditions = namespace
+        .status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .flatten();
+    conditions.any(|condition| condition.reason.as_deref() == Some(DELETION_FAILED))
+        && entry.is_some_and(|entry| {
+            context.now < time::after((context.seen)(entry.revision), PAUSE_SECONDS)
+        })
 }
 
 fn finalize(namespace: &Namespace, name: &str) -> Option<Action> {
@@ -222,7 +238,7 @@ fn conditions(
             Some(error) => (
                 "NamespaceDeletionContentFailure",
                 true,
-                "ContentDeletionFailed",
+                DELETION_FAILED,
                 format!("Failed to delete all resource types: {}", error.message),
             ),
         },
@@ -321,6 +337,13 @@ mod tests {
         let conditions = &object["status"]["conditions"];
         assert_eq!(conditions[2]["reason"], "ContentDeletionFailed");
         assert_eq!(conditions[5]["type"], "Foreign");
+
+        let reworded = object.to_string().replace("protected", "denied");
+        let snapshot = cluster(&[&reworded, MAP]).await.0.snapshot();
+        for (seconds, is_written) in [(4, false), (5, true)] {
+            let plan = decide_deferred(seconds, &last, &CONTROLLER, &snapshot, "a", settings);
+            assert_eq!(plan.to_string().contains("status"), is_written);
+        }
     }
 
     #[tokio::test]

@@ -125,6 +125,10 @@ impl Queue {
             }
             self.retries += 1;
             self.later(key, now + delay);
+            // The plan's timer does not depend on the refused write. One that has passed would defeat the back-off.
+            if let Some(at) = again.filter(|at| *at > now) {
+                self.later(key, at);
+            }
         }
         if self.dirty.remove(key) {
             self.add(key.clone());
@@ -211,6 +215,21 @@ mod tests {
 
     fn key(name: &str) -> ObjectName {
         ObjectName::cluster(name)
+    }
+
+    #[test]
+    fn a_refused_write_keeps_the_timer_of_its_plan() {
+        let now = Instant::now();
+        let half = FIRST_DELAY / 2;
+        for (timer, due) in [
+            (half, half),
+            (LONGEST_DELAY, FIRST_DELAY),
+            (Duration::ZERO, FIRST_DELAY),
+        ] {
+            let mut queue = Queue::default();
+            queue.done(&key("a"), false, Some(now + timer), now);
+            assert_eq!(queue.next_due(), Some(now + due));
+        }
     }
 
     #[test]
