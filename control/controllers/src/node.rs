@@ -19,6 +19,7 @@ use caravel_store::Entry;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cluster::Cluster;
+pub(crate) use zone_rate_limit::zone_of;
 
 /// The service account of the node health controller.
 const IDENTITY: &str = "node-controller";

@@ -215,11 +215,7 @@ impl Metrics {
     }
 
     fn evictions_in_zone(&self, labels: &Value) -> IntCounter {
-        let keys = [
-            "topology.kubernetes.io/region",
-            "topology.kubernetes.io/zone",
-        ];
-        let parts = keys.map(|key| labels[key].as_str().unwrap_or_default());
+        let parts = crate::node::zone_of(|key| labels[key].as_str());
         // Upstream's zone key.
         let zone = parts.join(":\0:");
         let mut zones = self.zones.lock();

@@ -12,7 +12,10 @@ use crate::engine::action::Plan;
 use crate::engine::controller::ReconcileContext;
 use crate::node::health::{LEASES, condition};
 
-/// The time after which the node counts as unreachable. Keeps the timer of the status heartbeat running in `plan`.
+const HAS_LEASE: &str = "has a Lease";
+const LOST_LEASE: &str = "lost its Lease";
+
+/// The time after which the node counts as unreachable. Keeps its timers running in `plan`.
 pub(super) fn deadline(
     cluster: &Cluster,
     node: &Node,
@@ -25,21 +28,32 @@ pub(super) fn deadline(
             .entry(&key)
             .map(|entry| (context.seen)(entry.revision))
     };
+    let waited = &context.last.waited;
+    let mut started = |timer: &str| {
+        plan.waits.insert(timer.to_owned());
+        let elapsed = waited.get(timer).copied().unwrap_or_default();
+        time::after(context.now, -elapsed.as_secs().cast_signed())
+    };
     // The oldest revision counts as seen when nodes could last begin to write, as after an election.
-    let renewed = seen(Lease::resource_type().key(LEASES, name))
-        .unwrap_or_else(|| (context.seen)(Revision(0)));
-    let changed = seen(Node::resource_type().key("", name)).unwrap_or(context.now);
+    let writable = (context.seen)(Revision(0));
+    let renewed = match seen(Lease::resource_type().key(LEASES, name)) {
+        Some(renewed) => {
+            started(HAS_LEASE);
+            renewed
+        }
+        // The node creates it again with its next heartbeat.
+        None if waited.contains_key(HAS_LEASE) || waited.contains_key(LOST_LEASE) => {
+            started(LOST_LEASE).max(writable)
+        }
+        None => writable,
+    };
 
+    let changed = seen(Node::resource_type().key("", name)).unwrap_or(context.now);
     let stamp = condition(node, "Ready")
         .and_then(|ready| ready.last_heartbeat_time.as_ref())
-        .or(node.metadata.creation_timestamp.as_ref());
-    let timer = format!(
-        "status after {}",
-        stamp.map_or(0, |stamp| stamp.0.as_second())
-    );
-    let unchanged = context.last.waited.get(&timer).copied().unwrap_or_default();
-    plan.waits.insert(timer);
-    let reported = changed.min(time::after(context.now, -unchanged.as_secs().cast_signed()));
+        .or(node.metadata.creation_timestamp.as_ref())
+        .map_or(0, |stamp| stamp.0.as_second());
+    let reported = changed.min(started(&format!("status of {stamp}")));
 
     time::after(renewed.max(reported), context.settings.node_grace_seconds)
 }

@@ -9,6 +9,8 @@ use super::{health, taint_eviction};
 use crate::testing::{NOW, cluster, decide, decide_deferred, name, now};
 use crate::{Action, Controller, Outcomes, Plan, ReconcileContext, Settings};
 
+const LEASE: &str = "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: m, namespace: kube-node-lease}}";
+
 /// Words such as `Ready=False`, `not-ready:NoExecute` and `example.com/label=value`.
 fn node(name: &str, words: &str) -> String {
     let (mut labels, mut taints, mut conditions) = (json!({}), Vec::new(), Vec::new());
@@ -75,7 +77,7 @@ async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
     for (story, stamp, reported, changed, renewed, expected) in cases {
         let conditions =
             stamp.map(|at| json!([{"type": "Ready", "status": "True", "lastHeartbeatTime": at}]));
-        let lease = renewed.map(|_| "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: m, namespace: kube-node-lease}}");
+        let lease = renewed.map(|_| LEASE);
         let (store, executor) = cluster(lease.as_slice()).await;
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m"}, "status": {"conditions": conditions}});
         let node_revision = executor.put(&node).await.unwrap();
@@ -104,6 +106,30 @@ async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
             expected,
             "{story}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_node_has_the_grace_period_to_replace_a_deleted_lease() {
+    let node = node("m", "Ready=True");
+    let mut plan = second_plan(
+        0,
+        &health::CONTROLLER,
+        "m",
+        &[node.clone(), LEASE.to_owned()],
+    )
+    .await;
+    let snapshot = cluster(&[node]).await.0.snapshot();
+    for (seconds, is_alive) in [(900, true), (50, true), (51, false)] {
+        plan = decide_deferred(
+            900,
+            &after(seconds, plan),
+            &health::CONTROLLER,
+            &snapshot,
+            "m",
+            &Settings::default(),
+        );
+        assert_eq!(plan.actions.is_empty(), is_alive, "{seconds} s");
     }
 }
 

@@ -69,22 +69,19 @@ impl Zone {
     }
 }
 
-/// The region and the zone.
-fn zone(node: &Node) -> (String, String) {
-    let label = |names: [&str; 2]| {
-        let labels = node.metadata.labels.as_ref();
-        labels
-            .and_then(|labels| names.iter().find_map(|name| labels.get(*name)))
-            .cloned()
-            .unwrap_or_default()
-    };
-    (label(REGION), label(ZONE))
+/// The region and the zone, from a node's labels.
+pub fn zone_of<'a>(label: impl Fn(&str) -> Option<&'a str>) -> [&'a str; 2] {
+    [REGION, ZONE].map(|keys| keys.into_iter().find_map(&label).unwrap_or_default())
+}
+
+fn zone(node: &Node) -> [String; 2] {
+    zone_of(|key| Some(node.metadata.labels.as_ref()?.get(key)?.as_str())).map(str::to_owned)
 }
 
 /// The health of every zone.
 #[derive(Clone, Default)]
 pub struct Zones {
-    zones: OrdMap<(String, String), Zone>,
+    zones: OrdMap<[String; 2], Zone>,
     ready: usize,
 }
 
