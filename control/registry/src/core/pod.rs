@@ -87,6 +87,7 @@ impl Strategy for Pod {
 
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
+        label_keys::keep_merged(self, old);
         if let (Some(new), Some(old)) = (&mut self.spec, &old.spec) {
             new.ephemeral_containers
                 .clone_from(&old.ephemeral_containers);

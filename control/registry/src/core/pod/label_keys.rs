@@ -3,9 +3,11 @@
 //!
 //! Follows `applyMatchLabelKeysAndMismatchLabelKeys` of `pkg/registry/core/pod/strategy.go`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, WeightedPodAffinityTerm};
+use k8s_openapi::api::core::v1::{
+    Pod, PodAffinityTerm, TopologySpreadConstraint, WeightedPodAffinityTerm,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
 
 const MAX_LABEL_VALUE: usize = 63;
@@ -14,14 +16,7 @@ const MAX_LABEL_VALUE: usize = 63;
 pub fn apply(pod: &mut Pod) {
     let labels = pod.metadata.labels.clone().unwrap_or_default();
     let Some(spec) = &mut pod.spec else { return };
-    for spread in spec.topology_spread_constraints.iter_mut().flatten() {
-        merge(
-            &mut spread.label_selector,
-            &spread.match_label_keys,
-            "In",
-            &labels,
-        );
-    }
+    spread(&mut spec.topology_spread_constraints, &labels);
     let Some(affinity) = &mut spec.affinity else {
         return;
     };
@@ -37,6 +32,33 @@ pub fn apply(pod: &mut Pod) {
             &mut rules.required_during_scheduling_ignored_during_execution,
             &mut rules.preferred_during_scheduling_ignored_during_execution,
             &labels,
+        );
+    }
+}
+
+/// Lets an update repeat the spread constraints that the pod was created with. Releases up to 0.4 did not merge them, and accepted that.
+pub fn keep_merged(new: &mut Pod, old: &Pod) {
+    let (Some(new), Some(stored), Some(labels)) = (&mut new.spec, &old.spec, &old.metadata.labels)
+    else {
+        return;
+    };
+    let mut merged = new.topology_spread_constraints.clone();
+    spread(&mut merged, labels);
+    if merged == stored.topology_spread_constraints {
+        new.topology_spread_constraints = merged;
+    }
+}
+
+fn spread(
+    constraints: &mut Option<Vec<TopologySpreadConstraint>>,
+    labels: &BTreeMap<String, String>,
+) {
+    for constraint in constraints.iter_mut().flatten() {
+        merge(
+            &mut constraint.label_selector,
+            &constraint.match_label_keys,
+            "In",
+            labels,
         );
     }
 }
@@ -63,9 +85,22 @@ fn merge(
 ) {
     // Without a selector no pod matches, whatever the keys.
     let Some(selector) = selector else { return };
+    // An exported pod has the requirements already.
+    let is_merged = |rule: &&LabelSelectorRequirement| {
+        rule.operator == operator && rule.values.iter().flatten().eq(labels.get(&rule.key))
+    };
+    let merged = selector
+        .match_expressions
+        .iter()
+        .flatten()
+        .filter(is_merged);
     // Validation comes later. Until then a repeated key or an overlong value must not multiply the pod.
-    let mut seen = std::collections::BTreeSet::new();
-    for key in keys.iter().flatten().filter(|key| seen.insert(*key)) {
+    let mut seen = BTreeSet::from_iter(merged.map(|rule| rule.key.clone()));
+    for key in keys
+        .iter()
+        .flatten()
+        .filter(|key| seen.insert((*key).clone()))
+    {
         let Some(value) = labels
             .get(key)
             .filter(|value| value.len() <= MAX_LABEL_VALUE)
@@ -100,7 +135,13 @@ mod tests {
             }},
         }))
         .unwrap();
+        let mut manifest = pod.clone();
         apply(&mut pod);
+        apply(&mut pod);
+        keep_merged(&mut manifest, &pod);
+        let [repeated, stored] =
+            [manifest, pod.clone()].map(|pod| pod.spec.unwrap().topology_spread_constraints);
+        assert_eq!(repeated, stored);
         let pod = serde_json::to_value(pod).unwrap();
         let want = json!([
             {"key": "version", "operator": "In", "values": ["2"]},
