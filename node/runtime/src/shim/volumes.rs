@@ -1,4 +1,4 @@
-//! What libcontainer leaves undone of a container's mounts: mounts over `/dev`, and each mount's propagation.
+//! What libcontainer leaves undone of a container's mounts: mounts over `/dev` with their propagation, and devices outside it.
 #![allow(unsafe_code)]
 
 use std::fs::File;
