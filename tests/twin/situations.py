@@ -156,6 +156,19 @@ def tips_the_zone(situation: Situation, name: str) -> bool:
     return was_ready and failed == 3 and 0.55 <= failed / len(counted) < 1
 
 
+def took_reserved_volume(situation: Situation, name: str) -> bool:
+    """Caravel bound the volume that was reserved for the claim, and Kubernetes one with fewer access modes."""
+    claims = ((view, view.get("PersistentVolumeClaim", name)) for view in (situation.subject, situation.reference))
+    ours, theirs = (claim and view.get("PersistentVolume", claim["spec"].get("volumeName", "")) for view, claim in claims)
+    if not ours or not theirs or "pv.kubernetes.io/bound-by-controller" in ours["metadata"].get("annotations", {}):
+        return False
+    return len(theirs["spec"]["accessModes"]) < len(ours["spec"]["accessModes"])
+
+
+def has_protected_history(situation: Situation, _name: str) -> bool:
+    return any(PROTECTED in it["metadata"]["labels"] and not it["spec"]["replicas"] for it in situation.reference.select("ReplicaSet/"))
+
+
 def has_preemptor(view: View) -> bool:
     return any("nominatedNodeName" in pod["status"] for pod in view.select("Pod/"))
 
