@@ -68,7 +68,7 @@ impl ApiServer {
             authenticator: Authenticator::new(config.authority.clone())?,
             authentication: Authentication::new(
                 config.authentication,
-                config.authority.tokens().issuer(),
+                config.authority.tokens().default_audiences(),
             )
             .map_err(AuthenticationError::Invalid)?,
             sign_in: Default::default(),

@@ -13,16 +13,22 @@ use std::sync::Arc;
 
 pub(crate) struct Authentication {
     pub settings: AuthenticationSettings,
-    /// The issuer of service account tokens.
-    own: String,
+    /// The issuers of service account tokens.
+    own: Vec<String>,
     providers: RwLock<Vec<Arc<Provider>>>,
 }
 
 impl Authentication {
-    pub(crate) fn new(settings: AuthenticationSettings, own: &str) -> Result<Self, String> {
+    pub(crate) fn new(
+        settings: AuthenticationSettings,
+        issuers: &[String],
+    ) -> Result<Self, String> {
+        let mut own = issuers.to_vec();
+        own.push(DEFAULT_ISSUER.to_owned());
+        own.dedup();
         let this = Self {
             settings,
-            own: own.to_owned(),
+            own,
             providers: RwLock::default(),
         };
         this.apply(&this.settings.config)?;
@@ -71,7 +77,8 @@ impl Authentication {
         if self.providers.read().is_empty() {
             return None;
         }
-        let token = Token::parse(token).filter(|token| token.issuer() != self.own)?;
+        let token =
+            Token::parse(token).filter(|token| self.own.iter().all(|own| own != token.issuer()))?;
         let algorithms = &self.settings.algorithms;
         let user = match self.provider(token.issuer()) {
             Some(provider) => provider.authenticate(&token, algorithms).await,
@@ -114,6 +121,20 @@ fn valid_audiences(requested: &[String], issuers: &[String]) -> Result<Vec<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reload_refuses_every_issuer_that_a_start_would() {
+        let issuers = ["https://a", "https://b"].map(str::to_owned);
+        let authentication =
+            Authentication::new(AuthenticationSettings::default(), &issuers).unwrap();
+        for url in ["https://b", DEFAULT_ISSUER] {
+            let file = format!(
+                "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\njwt: [{{issuer: {{url: '{url}'}}}}]"
+            );
+            let error = authentication.reload(file.as_bytes()).unwrap_err();
+            assert!(error.contains("disallowed issuers"), "{error}");
+        }
+    }
 
     #[test]
     fn an_id_token_is_valid_for_every_audience_of_the_api() {

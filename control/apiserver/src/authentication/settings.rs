@@ -80,7 +80,8 @@ impl AuthenticationSettings {
         algorithms: Vec<&'static str>,
         file: Option<ConfigFile>,
     ) -> Result<Self, AuthenticationError> {
-        validation::compile(&config, DEFAULT_ISSUER).map_err(AuthenticationError::Invalid)?;
+        validation::compile(&config, &[DEFAULT_ISSUER.to_owned()])
+            .map_err(AuthenticationError::Invalid)?;
         Ok(Self {
             config,
             file,

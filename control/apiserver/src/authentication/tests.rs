@@ -33,7 +33,7 @@ fn with(mut base: Value, changes: Value) -> Value {
 /// The user as `NAME UID GROUPS EXTRA`, or the error.
 fn mapped(config: &Configuration, changes: Value) -> String {
     let claims = json!({"sub": "1", "email": "j@x", "roles": "a,,b", "exp": 900, "iat": 300, "k.io": {"ns": "n"}});
-    match compile(config, "own").unwrap()[0].user(&with(claims, changes)) {
+    match compile(config, &[]).unwrap()[0].user(&with(claims, changes)) {
         Ok(it) => format!(
             "{} {} {} {:?}",
             it.name,
@@ -89,7 +89,7 @@ fn invalid_configurations() {
         (users("{expression: user.name == ''}"), "compilation failed"),
     ];
     for (text, expected) in cases {
-        let error = config(&text).and_then(|it| compile(&it, "https://own"));
+        let error = config(&text).and_then(|it| compile(&it, &["https://own".to_owned()]));
         let error = error.unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
     }

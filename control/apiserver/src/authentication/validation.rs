@@ -15,8 +15,8 @@ const NEITHER: &str = "claim or expression is required";
 const ONLY_WITH_CLAIM: &str = "may not be specified when expression is set";
 const UNVERIFIED_EMAIL: &str = "claims.email_verified must be used in claimMappings.username.expression or claimMappings.extra[*].valueExpression or claimValidationRules[*].expression when claims.email is used in claimMappings.username.expression";
 
-/// The mapping of each issuer, in order. `own` is the issuer of service account tokens.
-pub(crate) fn compile(config: &Configuration, own: &str) -> Result<Vec<Mapping>, String> {
+/// The mapping of each issuer, in order. `own` are the issuers of service account tokens.
+pub(crate) fn compile(config: &Configuration, own: &[String]) -> Result<Vec<Mapping>, String> {
     let (mut found, root) = (ErrorList(FieldErrors::new()), Path::new("jwt"));
     if config.jwt.len() > MAX_ISSUERS {
         return Err(FieldError::too_many(&root, config.jwt.len(), MAX_ISSUERS).to_string());
@@ -102,11 +102,12 @@ impl ErrorList {
         }
     }
 
-    fn issuer(&mut self, issuer: &Issuer, own: &str, at: &Path) {
+    fn issuer(&mut self, issuer: &Issuer, own: &[String], at: &Path) {
         let (url, discovery) = (&issuer.url, &issuer.discovery_url);
         if url.is_empty() {
             self.required(&at.child("url"), "");
-        } else if url == own {
+        } else if own.iter().any(|own| own == url) {
+            let own = own.join(" ");
             let why = format!("URL must not overlap with disallowed issuers: [{own}]");
             self.invalid(&at.child("url"), url, &why);
         } else {
