@@ -2,10 +2,17 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Batch } from "../src/actions/bulk";
 import type { Live } from "../src/api/live";
-import { pathOf, PODS, type Resource, titleOf } from "../src/api/resources";
+import { byKind, pathOf, PODS, type Resource, titleOf } from "../src/api/resources";
 import { progressOf } from "../src/rollout";
 import { fieldsOf, select, type Sort } from "../src/widgets/fields";
 import { podsOf } from "../src/workload";
+
+test("a kind of the group extensions is found in its current group", () => {
+  const deployments = { group: "apps", kind: "Deployment" } as Resource;
+  const catalog = new Map([["deployments.apps", deployments]]);
+  assert.equal(byKind(catalog, "extensions/v1beta1", "Deployment"), deployments);
+  assert.equal(byKind(catalog, "v1", "Deployment"), undefined);
+});
 
 test("a name is one segment of a path", () => {
   for (const name of ["..", ".", "a/b", "a?b#c", "%2e%2e"]) {

@@ -2,7 +2,7 @@
 
 import { asApiError, request, sleep } from "../api/client";
 import { discover } from "../api/discovery";
-import { byKind, type Catalog, type KubeObject, pathOf } from "../api/resources";
+import { byKind, type Catalog, groupOf, type KubeObject, pathOf } from "../api/resources";
 import type { Manifest } from "../yaml/documents";
 
 /** How often discovery is repeated for a kind whose CRD was just created. */
@@ -56,7 +56,7 @@ export async function create(manifest: Manifest, earlier: Outcome[], settings: S
       return outcome("Not checked", "Its namespace does not exist yet.");
     // It is not aborted, since a retry must know whether the object exists.
     const created = await request<KubeObject>(
-      pathOf({ ...resource, version: apiVersion.split("/").pop() ?? "" }, namespace),
+      pathOf({ ...resource, group: groupOf(apiVersion), version: apiVersion.split("/").pop() ?? "" }, namespace),
       {
         method: "POST",
         contentType: "application/yaml",

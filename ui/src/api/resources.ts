@@ -25,9 +25,14 @@ export interface Resource {
 
 export type Catalog = ReadonlyMap<string, Resource>;
 
+export const groupOf = (apiVersion: string): string => apiVersion.slice(0, Math.max(apiVersion.indexOf("/"), 0));
+
+/** The groups that list a group's objects. The kinds of `extensions` have moved. */
+export const listedIn = (group: string): string[] => (group === "extensions" ? ["apps", "networking.k8s.io"] : [group]);
+
 export function byKind(catalog: Catalog, apiVersion: string, kind: string): Resource | undefined {
-  const group = apiVersion.includes("/") ? apiVersion.split("/")[0] : "";
-  return [...catalog.values()].find((it) => it.group === group && it.kind === kind);
+  const groups = listedIn(groupOf(apiVersion));
+  return [...catalog.values()].find((it) => groups.includes(it.group) && it.kind === kind);
 }
 
 export type Location = Pick<Resource, "group" | "version" | "plural">;

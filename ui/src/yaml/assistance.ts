@@ -6,7 +6,7 @@ import type { Extension, Text } from "@codemirror/state";
 import { EditorView } from "@codemirror/view";
 import { load, YAMLException } from "js-yaml";
 import { request } from "../api/client";
-import { type Catalog, segment } from "../api/resources";
+import { type Catalog, listedIn, segment } from "../api/resources";
 import { cellText } from "../format";
 import { type Document, documentsOf, fieldsIn, isBlank, typeOf, typingAt } from "./outline";
 import { ITEM, KindSchema, kindsOf, type Schemas } from "./schema";
@@ -30,7 +30,7 @@ const loaded = new Map<string, Promise<Schemas>>();
 /** Empty if the server has none, and then the editor works without help. */
 function schemasOf(apiVersion: string, catalog: Catalog): Promise<Schemas> {
   const [group = "", version] = apiVersion.split("/");
-  const isServed = version ? [...catalog.values()].some((it) => it.group === group) : group === "v1";
+  const isServed = version ? [...catalog.values()].some((it) => listedIn(group).includes(it.group)) : group === "v1";
   if (!isServed) return Promise.resolve({});
   const path = version ? `apis/${segment(group)}/${segment(version)}` : "api/v1";
   let schemas = loaded.get(path);
