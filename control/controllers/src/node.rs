@@ -1,6 +1,7 @@
 //! Node controllers: health, taint eviction, pod garbage collection and pod CIDR allocation.
 
 pub mod cidr;
+pub(crate) mod fields;
 pub mod health;
 mod heartbeat;
 #[cfg(test)]
@@ -19,7 +20,6 @@ use caravel_store::Entry;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cluster::Cluster;
-pub(crate) use zone_rate_limit::zone_of;
 
 /// The service account of the node health controller.
 const IDENTITY: &str = "node-controller";

@@ -215,7 +215,7 @@ impl Metrics {
     }
 
     fn evictions_in_zone(&self, labels: &Value) -> IntCounter {
-        let parts = crate::node::zone_of(|key| labels[key].as_str());
+        let parts = crate::node::fields::zone_of(|key| labels[key].as_str());
         // Upstream's zone key.
         let zone = parts.join(":\0:");
         let mut zones = self.zones.lock();

@@ -14,6 +14,7 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
+pub use crate::node::fields::{LEASES, NOT_READY, UNREACHABLE, condition, executes};
 use crate::node::zone_rate_limit::{Pods, Zones};
 use crate::node::{IDENTITY, heartbeat, unready_pods};
 
@@ -25,9 +26,6 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-pub const LEASES: &str = "kube-node-lease";
-pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
-pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// Conditions that the node itself reports, in upstream's order.
 const CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 /// (taint, condition and its status that bring it)
@@ -137,22 +135,6 @@ fn given_up(
     leave
 }
 
-/// Since when a node's pods have been driven away because it is not ready.
-pub fn executes(node: &Node) -> Option<Timestamp> {
-    let taints = node
-        .spec
-        .iter()
-        .flat_map(|spec| spec.taints.iter().flatten());
-    let ours = taints.filter(|taint| {
-        taint.effect == "NoExecute" && matches!(taint.key.as_str(), NOT_READY | UNREACHABLE)
-    });
-    ours.map(|taint| {
-        let added = taint.time_added.as_ref();
-        added.map_or(Timestamp::UNIX_EPOCH, |time| time.0)
-    })
-    .max()
-}
-
 /// A node that is new has not become unready: its condition is as old as itself.
 fn was_ready(node: &Node) -> bool {
     let since = condition(node, "Ready").and_then(|ready| ready.last_transition_time.as_ref());
@@ -160,15 +142,6 @@ fn was_ready(node: &Node) -> bool {
         (Some(since), Some(created)) => since.0 > time::after(created.0, 1),
         _ => true,
     }
-}
-
-pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
-    node.status
-        .as_ref()?
-        .conditions
-        .iter()
-        .flatten()
-        .find(|condition| condition.type_ == kind)
 }
 
 /// The node with every condition Unknown; nothing where that is known already.

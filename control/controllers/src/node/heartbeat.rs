@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::Node;
 use crate::cluster::Cluster;
 use crate::engine::action::Plan;
 use crate::engine::controller::ReconcileContext;
-use crate::node::health::{LEASES, condition};
+use crate::node::fields::{LEASES, condition};
 
 const HAS_LEASE: &str = "has a Lease";
 const LOST_LEASE: &str = "lost its Lease";

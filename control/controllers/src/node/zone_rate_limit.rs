@@ -14,7 +14,7 @@ use imbl::{OrdMap, OrdSet};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 
-use crate::node::health::{condition, executes};
+use crate::node::fields::{condition, executes, zone_of};
 
 /// `--node-eviction-rate` 0.1 and `--secondary-node-eviction-rate` 0.01, as seconds between two nodes.
 const PACE: i64 = 10;
@@ -24,15 +24,6 @@ const MOSTLY: usize = 55;
 /// `--large-cluster-size-threshold`
 const LARGE: usize = 50;
 const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
-/// The deprecated label takes precedence.
-const REGION: [&str; 2] = [
-    "failure-domain.beta.kubernetes.io/region",
-    "topology.kubernetes.io/region",
-];
-const ZONE: [&str; 2] = [
-    "failure-domain.beta.kubernetes.io/zone",
-    "topology.kubernetes.io/zone",
-];
 
 /// What becomes of the pods of a node that is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,11 +58,6 @@ impl Zone {
             (true, false) => None,
         }
     }
-}
-
-/// The region and the zone, from a node's labels.
-pub fn zone_of<'a>(label: impl Fn(&str) -> Option<&'a str>) -> [&'a str; 2] {
-    [REGION, ZONE].map(|keys| keys.into_iter().find_map(&label).unwrap_or_default())
 }
 
 fn zone(node: &Node) -> [String; 2] {
@@ -175,7 +161,7 @@ mod tests {
             });
             let ready = if state == "+" { "True" } else { "Unknown" };
             let node = json!({
-                "metadata": {"name": name, "labels": {ZONE[1]: &name[..1]}},
+                "metadata": {"name": name, "labels": {"topology.kubernetes.io/zone": &name[..1]}},
                 "spec": {"taints": since},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]},
             });
