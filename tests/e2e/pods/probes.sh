@@ -18,6 +18,10 @@ pod probed 'command: [sh, -c, "while :; do sleep 1; done"], readinessProbe: {per
     "echo >> /probes; (setsid sleep 777 &); sleep 777 | cat; true"]}}'
 pod redirected 'startupProbe: {httpGet: {port: 81}, periodSeconds: 1, failureThreshold: 60}, command: [sh, -c,
     "while :; do printf \"HTTP/1.0 302 Found\\r\\nLocation: http://elsewhere.invalid/\\r\\n\\r\\nmoved\" | nc -l -p 81; done"]'
+# The probe stops the container, whose hook outlasts the grace period and answers the stop signal.
+pod overdue 'command: [sh, -c, "mkfifo /signal; trap \"echo > /signal\" TERM; touch /up; while :; do sleep 9 & wait; done"],
+    livenessProbe: {exec: {command: [test, "!", -e, /up]}, periodSeconds: 1, timeoutSeconds: 30, failureThreshold: 1, terminationGracePeriodSeconds: 4},
+    lifecycle: {preStop: {exec: {command: [sh, -c, "read line < /signal; sleep 0.3; echo hook lives > /proc/1/fd/1"]}}}'
 
 mkdir "$work/h2"
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=probed -keyout "$work/h2/key" -out "$work/h2/cert" 2> /dev/null
@@ -41,3 +45,5 @@ eventually 60 k exec probed -- sh -c '[ "$(wc -l < /probes)" -ge 5 ]'
 processes=$(k exec probed -- ps -o args)
 (($(grep -c '^sleep 777' <<< "$processes" || true) <= 4)) || die 'timed-out probes leave processes behind'
 ok 'a timed-out probe is killed with its children'
+eventually 90 shows 'hook lives' k logs overdue --previous
+ok 'a preStop hook runs on beside the stop signal'

@@ -42,15 +42,18 @@ pub(crate) async fn stop(
         .as_ref()
         .and_then(|c| c.lifecycle.as_ref())
         .and_then(|l| l.pre_stop.as_ref());
-    if let (Some(hook), Some(container)) = (hook, &order.container)
-        && *deadline.borrow() > begun
-    {
-        let run = handler::run(context, &order.id, container, order.ip, hook);
-        tokio::pin!(run);
+    // A hook that outlasts the grace period runs on beside the stop signal. Dropping it would kill its process.
+    let mut running = (hook.zip(order.container.as_ref()))
+        .filter(|_| *deadline.borrow() > begun)
+        .map(|(hook, container)| {
+            let run = handler::run(context, &order.id, container, order.ip, hook);
+            (container, Box::pin(run))
+        });
+    if let Some((container, run)) = &mut running {
         loop {
             let until = *deadline.borrow_and_update();
             tokio::select! {
-                result = &mut run => {
+                result = &mut *run => {
                     if let Err(message) = result {
                         context.events.container(&order.pod, &container.name, Kind::Warning, "FailedPreStopHook", format!("PreStopHook failed: {message}"));
                     }
