@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::conditions;
 use super::failure_policy::{self, Verdict};
+use super::member::is_dismissed;
 use super::success_policy;
 use super::tally::Tally;
 use super::work::Work;
@@ -74,7 +75,11 @@ fn said(work: &Work<'_>) -> Option<End> {
 
 fn by_failure_policy(work: &Work<'_>) -> Option<End> {
     let policy = work.spec.pod_failure_policy.as_ref()?;
-    let mut failed = work.pods.iter().filter(|pod| work.has_failed(pod));
+    // The exit code of a pod that the Job itself has stopped says nothing about its work.
+    let mut failed = work
+        .pods
+        .iter()
+        .filter(|pod| work.has_failed(pod) && !is_dismissed(pod));
     failed.find_map(|pod| match failure_policy::judge(Some(policy), pod) {
         Verdict::FailsJob(message) => Some(End::failure("PodFailurePolicy", message)),
         _ => None,
