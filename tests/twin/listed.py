@@ -34,12 +34,13 @@ IGNORED = [
     Rule("progress-reason", r"Deployment/.*Progressing.reason: (NewReplicaSetAvailable|ReplicaSetUpdated| <> ){3}", situations.is_between_recreations),
     Rule("terminating-revision", r"ControllerRevision/.* exists: - <> yes|StatefulSet/.* status.(current|updated)\w+: .*", situations.has_terminating_set),
     Rule("refused-ready-pod", r"Job/.* status.ready: 1 <> 0", situations.has_protected_pod),
-    Rule("autoscaler-generation", r"HorizontalPodAutoscaler/.* status\S*observedGeneration: current <> -"),
+    Rule("autoscaler-generation", r"HorizontalPodAutoscaler/.* status(\S*observedGeneration: current|.conditions.ScalingLimited.observedGeneration: behind) <> -"),
     Rule("scaled-to-zero-condition", r"HorizontalPodAutoscaler/.* status.conditions.ScaledToZero.\w+: (False|NotScaledToZero|behind|\*) <> -"),
     Rule("namespace-conditions", r"Namespace/.*ContentFailure.\w+: (False <> True|ContentDeleted <> ContentDeletionFailed)", situations.has_pods),
     Rule("namespace-conditions", r"Namespace/.*(Content|Finalizers)Remaining.\w+: (True <> False|Some\w+Remain <> \w+)", situations.has_pods),
     Rule("dismissed-pod", r"Pod/.*\.caravel.io/job-dismissed: .* <> -"),
     Rule("evicted-daemon", r"Pod/\S+ \[deleting.* on node\(.*DisruptionTarget.observedGeneration: (current|behind|[ |<>])+"),
+    Rule("failed-budget", r"PodDisruptionBudget/.* status.(desiredHealthy|expectedPods): .*", situations.lost_its_workload),
     Rule("node-ttl", r"Node/.* metadata.annotations.node.alpha.kubernetes.io/ttl: - <> .*"),
     Rule("trigger-time", r"Endpoint(s|Slice)/.* metadata.annotations.endpoints.kubernetes.io/last-change-trigger-time: - <> .*"),
     Rule("quota-unknown-kind", r"ResourceQuota/.* status.used.count/widgets.twin.test: 0 <> -"),
@@ -87,12 +88,13 @@ def is_ignored(difference: Difference, situation: Situation) -> bool:
 
 
 def explain(found: list[Difference], situation: Situation) -> str | None:
-    """The name of the rule that accounts for all of the differences."""
-    for rule in ACCEPTED:
-        others = [difference for difference in found if not rule.matches(difference, situation)]
-        if others != found and all(rule.effects and re.match(rule.effects, str(difference)) for difference in others):
-            return rule.name
-    return None
+    """The names of the rules that together account for all of the differences."""
+    rules = [rule for rule in ACCEPTED if any(rule.matches(difference, situation) for difference in found)]
+
+    def is_explained(difference: Difference) -> bool:
+        return any(rule.matches(difference, situation) or (rule.effects and re.match(rule.effects, str(difference))) for rule in rules)
+
+    return ", ".join(rule.name for rule in rules) if rules and all(map(is_explained, found)) else None
 
 
 if __name__ == "__main__":

@@ -45,6 +45,13 @@ def has_terminating_set(situation: Situation, _name: str) -> bool:
     return bool(situation.subject.select(r"StatefulSet/\S+ \[deleting"))
 
 
+def lost_its_workload(situation: Situation, name: str) -> bool:
+    """Both budgets have stopped counting, because the Deployment and then its ReplicaSets were deleted."""
+    budgets = (view.get("PodDisruptionBudget", name) for view in (situation.subject, situation.reference))
+    have_failed = all(budget and budget["status"]["conditions"][0]["reason"] == "SyncFailed" for budget in budgets)
+    return have_failed and not situation.reference.select("(Deployment|ReplicaSet|StatefulSet|Job)/")
+
+
 def has_pods(situation: Situation, _name: str) -> bool:
     return bool(situation.subject.select("Pod/"))
 
@@ -67,7 +74,8 @@ def follows_policy_early(situation: Situation, name: str) -> bool:
     expected = ["Pod"] if is_condemned and policy["whenScaled"] == "Delete" else ["StatefulSet"] * (policy["whenDeleted"] == "Delete")
     earlier = [situation.reference.get("Pod", f"web-{each}") for each in ordinals if is_condemned or each <= ordinal]
     is_blocked = any(not pod or not is_ready(pod) or is_deleting(pod) or "ownerReferences" not in pod["metadata"] for pod in earlier)
-    is_waiting = not has_pod or has_taken_name(situation, name) or (is_blocked and owner["spec"]["podManagementPolicy"] == "OrderedReady")
+    lacks_claim = is_deleting(claim) and bool(own_pod and own_pod["status"]["phase"] == "Pending")
+    is_waiting = not has_pod or lacks_claim or has_taken_name(situation, name) or (is_blocked and owner["spec"]["podManagementPolicy"] == "OrderedReady")
     return is_waiting and [reference["kind"] for reference in claim["metadata"].get("ownerReferences", [])] == expected
 
 
