@@ -75,6 +75,7 @@ ACCEPTED = [
     Rule("deleted-job-pods", r"Job/\S+ \[deleting\S* status.failed: .*", situations.counts_deleted_pods, r"Job/\S+ \[deleting\S* status"),
     Rule("zone-threshold", r"Node/\S+ \[not-ready:NoExecute\S* exists: - <> yes", situations.tips_the_zone, "Node/.* exists: yes <> -|Pod/.* exists"),
     Rule("reserved-volume", r"PersistentVolumeClaim/.* spec.volumeName: .*", situations.took_reserved_volume, "PersistentVolume"),
+    Rule("cleared-claim", r"PersistentVolume/.* spec.claimRef.name: .*", situations.returned_to_its_claim, "PersistentVolumeClaim/|Pod/.* exists"),
     Rule("refused-history", r"Deployment/.* status.terminatingReplicas: 0 <> 1", situations.has_protected_history),
     Rule("transient-pod", r"Pod/\S+ \[deleting,\w+,Pending\].* exists: .*", situations.is_scaled_during_rollout, ".* status.terminatingReplicas"),
     Rule("shorter-toleration", DELETED + "yes <> -", situations.has_shorter_toleration, "Pod/.* exists: - <>"),

@@ -173,6 +173,15 @@ def took_reserved_volume(situation: Situation, name: str) -> bool:
     return len(theirs["spec"]["accessModes"]) < len(ours["spec"]["accessModes"])
 
 
+def returned_to_its_claim(situation: Situation, _name: str) -> bool:
+    """A claim that was bound before the step is still bound in Caravel, and Lost in Kubernetes."""
+    for claim in situation.before.select("PersistentVolumeClaim/"):
+        after = [view.get("PersistentVolumeClaim", claim["metadata"]["name"]) for view in (situation.subject, situation.reference)]
+        if [each and each["status"]["phase"] for each in (claim, *after)] == ["Bound", "Bound", "Lost"]:
+            return True
+    return False
+
+
 def has_protected_history(situation: Situation, _name: str) -> bool:
     return any(PROTECTED in it["metadata"]["labels"] and not it["spec"]["replicas"] for it in situation.reference.select("ReplicaSet/"))
 
