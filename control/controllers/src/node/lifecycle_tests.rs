@@ -214,9 +214,10 @@ async fn beta_labels_follow_the_stable_ones() {
 #[tokio::test]
 async fn a_pod_is_evicted_by_the_first_taint_that_it_no_longer_tolerates() {
     const TERMINATING: &str = "deletionTimestamp: 2026-01-01T00:00:00Z";
+    type Tolerated = &'static [Option<i64>];
     // The pod's node, its metadata, its seconds for the taints `a` and `b`, and the seconds that have passed.
     #[rustfmt::skip]
-    let cases: [(&str, &str, &[Option<i64>], u64, bool); _] = [
+    let cases: [(&str, &str, Tolerated, u64, bool); _] = [
         ("null", "", &[], 0, false),
         ("deleted", "", &[], 0, false),
         ("m", "", &[], 0, true),
