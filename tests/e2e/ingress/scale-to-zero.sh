@@ -84,14 +84,14 @@ ok "idle sites are scaled to zero by the metrics of a Service and of an HTTPRout
 
 autoscaled() { "$@" --output 'jsonpath={.metadata.annotations.caravel\.io/autoscaled-to-zero}'; }
 is "$(autoscaled kubectl get deployment web)" true
-is "$(autoscaled kubectl patch deployment web --dry-run=server --patch '{"spec": {"replicas": 1}}')" ''
+gives '' autoscaled kubectl patch deployment web --dry-run=server --patch '{"spec": {"replicas": 1}}'
 kubectl create -f - > /dev/null << END
 apiVersion: v1
 kind: ReplicationController
 metadata: {name: copy, annotations: {caravel.io/autoscaled-to-zero: 'true'}}
 spec: {template: {metadata: {labels: {app: copy}}, spec: {schedulerName: none, containers: [{name: web, image: 'busybox:1.36'}]}}}
 END
-is "$(autoscaled kubectl patch replicationcontroller copy --patch '{"spec": {"replicas": 0}}')" ''
+gives '' autoscaled kubectl patch replicationcontroller copy --patch '{"spec": {"replicas": 0}}'
 kubectl delete hpa web paused > /dev/null
 {
   site default web 0 "$service"
