@@ -193,7 +193,9 @@ fn places(cluster: &Cluster, set: &DaemonSet, mine: &[Arc<Pod>]) -> (Vec<NodePod
         let mut pods = by_node.remove(name.as_str()).unwrap_or_default();
         pods.sort_by_cached_key(|pod| {
             let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-            (!nodes::is_bound(pod), created, pod.metadata.name.clone())
+            // Of two pods from the same second, the one that serves stays.
+            let tie = (!pods::is_ready(pod), pod.metadata.name.clone());
+            (!nodes::is_bound(pod), created, tie)
         });
         places.push(NodePods {
             fitness: rules.judge(node),
