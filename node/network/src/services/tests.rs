@@ -68,7 +68,7 @@ fn balancer(reason: &str, ips: &[&str], more: Value) -> Value {
     service["spec"]["type"] = json!("LoadBalancer");
     let ingress = Vec::from_iter(ips.iter().map(|ip| json!({"ip": ip})));
     service["status"] = json!({"loadBalancer": {"ingress": ingress}, "conditions": [{"type": "caravel.io/LoadBalancer",
-        "status": "True", "reason": reason, "message": "Addresses: 192.0.2.1. Ports: TCP/80, TCP/81.", "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
+        "status": "True", "reason": reason, "message": format!("Addresses: {}. Ports: TCP/80, TCP/81.", ips.join(", ")), "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
     service
 }
 
