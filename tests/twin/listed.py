@@ -60,6 +60,10 @@ ACCEPTED = [
         "HorizontalPodAutoscaler/.*ScalingLimited.status",
     ),
     Rule(
+        "no-ready-pod", r"HorizontalPodAutoscaler/.*ScalingLimited.reason: DesiredWithinRange <> TooFewReplicas", situations.awaits_first_pod,
+        "HorizontalPodAutoscaler/.*ScalingLimited.status",
+    ),
+    Rule(
         "foreground-chain",
         r"\S+ \[deleting\S* metadata.ownerReferences: blockOwnerDeletion=True .* <> blockOwnerDeletion=False .*|ConfigMap/\S+ \[deleting\] exists: yes <> -",
         situations.had_waiting_dependent, r"\S+ \[deleting\S* (exists: yes <> -|metadata.finalizers: foregroundDeletion)",

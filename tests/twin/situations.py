@@ -134,6 +134,16 @@ def is_above_target(situation: Situation, name: str) -> bool:
     )
 
 
+def awaits_first_pod(situation: Situation, name: str) -> bool:
+    """No pod is ready, and a metric with a `Value` target is above zero."""
+    autoscaler = situation.subject.get("HorizontalPodAutoscaler", name)
+    return autoscaler is not None and not any(map(is_ready, situation.subject.select("Pod/"))) and any(
+        amount(status[source]["current"].get("value", 0)) > 0
+        for status in autoscaler["status"].get("currentMetrics") or []
+        for source in status.keys() - {"type"}
+    )
+
+
 def is_scaled_during_rollout(situation: Situation, _name: str) -> bool:
     before, after = (view.get("Deployment", "web") for view in (situation.before, situation.reference))
     return bool(before and after and before["spec"]["replicas"] != after["spec"]["replicas"] and len(situation.before.select("ReplicaSet/")) > 1)
