@@ -219,7 +219,9 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         _ => None,
     };
     if let Some(at) = single {
-        if history::number(&rollout.sets[at].object, history::DESIRED) == Some(wanted) {
+        if active.is_empty()
+            || history::number(&rollout.sets[at].object, history::DESIRED) == Some(wanted)
+        {
             rollout.scale(at, wanted);
         } else {
             // Otherwise the Deployment would count as scaling for ever, even if the size is right.

@@ -99,6 +99,20 @@ async fn a_rollout_goes_step_by_step() {
                  event Normal ScalingReplicaSet: Scaled up replica set two from 2 to 4\nstatus deployment a/web\n",
         ),
         (
+            "an empty set of a paused, empty Deployment keeps its annotations",
+            vec![
+                web(
+                    "v1",
+                    &[
+                        ("replicas: 4\n", "replicas: 0\n  paused: true\n"),
+                        ("600", "2147483647"),
+                    ],
+                ),
+                set("one", "v1", 0, 0, 1),
+            ],
+            "status deployment a/web\n",
+        ),
+        (
             "Recreate stops the old first",
             vec![
                 web("v2", &[("type: RollingUpdate", "type: Recreate")]),
