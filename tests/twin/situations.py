@@ -192,6 +192,21 @@ def returned_to_its_claim(situation: Situation, _name: str) -> bool:
     return False
 
 
+def revived_while_paused(situation: Situation, name: str) -> bool:
+    """A paused Deployment that keeps no history has scaled this empty ReplicaSet up."""
+    deployment = situation.subject.get("Deployment", "web")
+    if not deployment or not deployment["spec"].get("paused") or deployment["spec"]["revisionHistoryLimit"]:
+        return False
+    before, ours = (sum(it["spec"]["replicas"] for it in view.select(f"ReplicaSet/{re.escape(name)} ")) for view in (situation.before, situation.subject))
+    return bool(before == 0 < ours)
+
+
+def was_adopted(situation: Situation, name: str) -> bool:
+    """No controller created the pod, and none owned it before the step."""
+    before, pod = situation.before.get("Pod", name), situation.subject.get("Pod", name)
+    return bool(pod and "generateName" not in pod["metadata"] and not (before and before["metadata"].get("ownerReferences")))
+
+
 def has_protected_history(situation: Situation, _name: str) -> bool:
     return any(PROTECTED in it["metadata"]["labels"] and not it["spec"]["replicas"] for it in situation.reference.select("ReplicaSet/"))
 
