@@ -26,7 +26,7 @@ pub enum TlsError {
 
 /// The one crypto provider of the program.
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(caravel_tls::provider())
 }
 
 /// The time at which a server verifies certificates: that of its cluster, if its own clock is wrong.

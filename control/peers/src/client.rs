@@ -17,8 +17,8 @@ use caravel_rpc::peer::v1::{
 };
 use caravel_store::wire::{self, SnapshotHead, Wire};
 use caravel_store::{
-    Appended, Assembly, Batch, ForwardError, Identity, Image, LogId, Outcomes, Received, Target,
-    TransferError, Transport, TypeConfig,
+    AppendResponse, Appended, Assembly, Batch, ForwardError, Identity, Image, LogId, Outcomes,
+    Received, Target, TransferError, Transport, TypeConfig,
 };
 use caravel_threads::{DedicatedThread, blocking};
 use futures::stream::{self, BoxStream};
@@ -27,8 +27,8 @@ use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{RPCError, StreamingError};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,8 +40,6 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-/// A stream of appends must begin to be answered within this, however short a heartbeat is.
-const STREAM_WITHIN: Duration = Duration::from_secs(2);
 /// A write or a barrier that was handed to the leader.
 const FORWARD_WITHIN: Duration = Duration::from_secs(10);
 /// A question that a person waits for.
@@ -423,7 +421,7 @@ impl Transport for GrpcTransport {
         to: &Target,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
         self.ask(
             to,
             option.hard_ttl(),
@@ -445,23 +443,17 @@ impl Transport for GrpcTransport {
     async fn appends(
         &self,
         to: &Target,
-        mut requests: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
-        _: RPCOption,
+        requests: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
+        option: RPCOption,
     ) -> Result<Appended, RPCError<TypeConfig>> {
-        // Consensus waits between its attempts in this stream, and nowhere else: who connects before it asks for the first
-        // request tries a server that is gone thousands of times a second.
-        let Some(first) = requests.next().await else {
-            return Ok(stream::empty().boxed());
-        };
-        let requests = stream::iter([first]).chain(together(requests));
-        let frames = requests.map(|request| Frame {
+        let frames = together(requests).map(|request| Frame {
             body: wire::encode(&request),
             full: false,
         });
         let (mut client, caller, way) = self.client(to, Lane::Bulk).map_err(rpc)?;
         let mut request = Request::new(frames.boxed());
         caller.sign(&mut request);
-        let begun = timeout(STREAM_WITHIN, client.appends(request).boxed()).await;
+        let begun = timeout(option.hard_ttl(), client.appends(request).boxed()).await;
         let answers = begun
             .unwrap_or_else(|_| Err(self.late(&way)))
             .map_err(|status| {
@@ -475,7 +467,7 @@ impl Transport for GrpcTransport {
         let read = answers.into_inner().map(move |answer| {
             let frame = answer.map_err(rpc)?;
             heard.answer(id, frame.full);
-            wire::decode::<StreamAppendResult<TypeConfig>>(&frame.body)
+            wire::decode::<AppendResult<TypeConfig>>(&frame.body)
                 .map_err(|error| rpc(malformed(&error)))
         });
         Ok(read.boxed())

@@ -7,6 +7,7 @@
 
 use crate::PeerTls;
 use caravel_store::Target;
+use hyper_util::client::legacy::connect::HttpConnector;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +18,12 @@ use tonic::transport::{Channel, Endpoint};
 
 /// A connection that is not made by then is not made.
 pub(crate) const CONNECT: Duration = Duration::from_secs(2);
-/// A silent connection is asked this often whether it lives, and has as long to answer.
+/// A silent connection is pinged this often.
 pub(crate) const PING: Duration = Duration::from_secs(1);
-pub(crate) const PONG: Duration = Duration::from_secs(2);
+/// On a slow link, a ping waits long behind the data in the socket.
+pub(crate) const PONG: Duration = Duration::from_secs(30);
+/// A dead link shows sooner: the kernel closes a connection on which nothing was acknowledged for this long.
+pub(crate) const UNACKNOWLEDGED: Duration = Duration::from_secs(4);
 /// In flight towards one server.
 pub(crate) const WINDOW: u32 = 8 << 20;
 
@@ -94,12 +98,15 @@ fn connect(to: &Target, tls: &PeerTls) -> Result<Channel, Status> {
     let endpoint = tls
         .towards(to.id, endpoint)
         .map_err(|error| failed(&error))?
-        .connect_timeout(CONNECT)
-        .tcp_nodelay(true)
         .http2_keep_alive_interval(PING)
         .keep_alive_timeout(PONG)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(WINDOW);
-    Ok(endpoint.connect_lazy())
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(CONNECT));
+    tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+    Ok(endpoint.connect_with_connector_lazy(tcp))
 }

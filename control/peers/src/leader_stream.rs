@@ -17,8 +17,8 @@ use tokio::time::{sleep, timeout};
 /// A process that is ending closes one socket after the other.
 const LOOKS: usize = 5;
 const BETWEEN: Duration = Duration::from_millis(20);
-/// A neighbour that refuses does so at once.
-const WITHIN: Duration = Duration::from_millis(250);
+/// A refusal takes one round trip.
+const WITHIN: Duration = Duration::from_secs(1);
 
 /// What this server hears by.
 #[derive(Clone)]

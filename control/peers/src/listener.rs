@@ -2,7 +2,7 @@
 
 use crate::acceptor::{self, Acceptor};
 use crate::client::GrpcTransport;
-use crate::connections::{PING, PONG, WINDOW};
+use crate::connections::{PING, PONG, UNACKNOWLEDGED, WINDOW};
 use crate::incoming::{Incoming, KEEP};
 use crate::leader_stream::LeaderStreams;
 use crate::membership::Membership;
@@ -10,7 +10,9 @@ use crate::service::PeerService;
 use crate::tls::PeerTls;
 use caravel_auth::tls::TlsError;
 use caravel_store::Store;
+use socket2::SockRef;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -20,6 +22,9 @@ use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::{Request, Status};
+
+/// How long a stop waits for calls in progress.
+const DRAIN: Duration = Duration::from_secs(2);
 
 /// The running peer listener. It stops when dropped.
 pub struct PeerServer {
@@ -91,7 +96,7 @@ impl PeerServer {
             while self.tasks.join_next().await.is_some() {}
             self.looks.tasks.wait().await;
         };
-        if tokio::time::timeout(PONG, all).await.is_err() {
+        if tokio::time::timeout(DRAIN, all).await.is_err() {
             tracing::debug!("calls of other servers were cut off");
         }
     }
@@ -138,6 +143,10 @@ pub fn serve(
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "the peers' port cannot be served"),
         };
+        // Accepted sockets inherit it.
+        if let Err(error) = SockRef::from(&listener).set_tcp_user_timeout(Some(UNACKNOWLEDGED)) {
+            tracing::warn!(%error, "only pings will detect dead connections of peers");
+        }
         let connections = acceptor::connections(listener, acceptor);
         let served = router
             .serve_with_incoming_shutdown(connections, ended.cancelled_owned())

@@ -19,13 +19,13 @@ use crate::disk::io::simulated::{self, Latency};
 use crate::disk::io::{self as disk, IoHandle, Job, Writer};
 use crate::disk::open::{OpenError, Recovered, open, open_with_received};
 use crate::disk::repair::Received;
+use crate::raft::detector::Detector;
 use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, SharedState};
+use crate::replication::election;
 use crate::replication::members::Members;
-use crate::replication::peer::LastHeard;
 use crate::replication::propose::{self, Route, Waiting};
 use crate::replication::survey::Survey;
-use crate::replication::transfer_expiry;
 use crate::snapshot::Snapshot;
 use crate::txn::Epoch;
 
@@ -173,8 +173,8 @@ pub(crate) fn start_leadership(
 }
 
 /// Raft's clock stands still while this replica is the whole cluster: nobody waits for a heartbeat of it then, and those
-/// are most of what an idle server costs. It also stands still while Raft `is_blocked` on the disk.
-pub(crate) fn start_resting(owned: &Owned, raft: Raft, mut is_blocked: watch::Receiver<bool>) {
+/// are most of what an idle server costs.
+pub(crate) fn start_resting(owned: &Owned, raft: Raft) {
     let mut metrics = raft.server_metrics();
     owned.spawn(async move {
         loop {
@@ -188,15 +188,8 @@ pub(crate) fn start_resting(owned: &Owned, raft: Raft, mut is_blocked: watch::Re
                         .map(|(id, _)| *id)
                         .eq([server.id])
             };
-            // Ticks would fill the queue of a core that waits for its disk for minutes. It then blocks on that queue itself (ADR 69).
-            raft.runtime_config()
-                .tick(!alone && !*is_blocked.borrow_and_update());
-            let goes_on = tokio::select! {
-                biased;
-                changed = metrics.changed() => changed.is_ok(),
-                changed = is_blocked.changed() => changed.is_ok(),
-            };
-            if !goes_on {
+            raft.runtime_config().tick(!alone);
+            if metrics.changed().await.is_err() {
                 break;
             }
         }
@@ -205,7 +198,7 @@ pub(crate) fn start_resting(owned: &Owned, raft: Raft, mut is_blocked: watch::Re
 
 /// The state that the task which monitors the leader reads and updates.
 pub(crate) struct LeaderContact {
-    pub heard: Arc<LastHeard>,
+    pub detector: Arc<Detector>,
     pub contact: watch::Sender<bool>,
     pub leaders: Arc<AtomicU64>,
     /// Since when this replica leads, within a tick.
@@ -216,7 +209,7 @@ pub(crate) struct LeaderContact {
 pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, within: Duration) {
     owned.spawn(async move {
         let LeaderContact {
-            heard,
+            detector,
             contact,
             leaders,
             led,
@@ -250,7 +243,7 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
             let silent = match leads {
                 true if alone => Duration::ZERO,
                 true => answered.unwrap_or_else(|| begun.elapsed()),
-                false => heard.since().unwrap_or_else(|| begun.elapsed()),
+                false => detector.leader_silence().unwrap_or_else(|| begun.elapsed()),
             };
             let is = silent < within;
             if contact.send_if_modified(|was| std::mem::replace(was, is) != is) {
@@ -374,11 +367,15 @@ pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
     });
 }
 
-/// The membership of `raft`, with the task that lets its leadership transfers expire.
+pub(crate) fn start_elections(owned: &Owned, raft: Raft, detector: Arc<Detector>) {
+    owned.spawn(election::run(raft, detector));
+}
+
+/// The membership of `raft`, with the task that completes interrupted changes.
 pub(crate) fn start_members(owned: &Owned, raft: Raft) -> Members {
-    let (transfers, begun) = watch::channel(None);
-    owned.spawn(transfer_expiry::run(raft.clone(), begun));
-    Members { raft, transfers }
+    let members = Members { raft };
+    owned.spawn(members.clone().complete_changes());
+    members
 }
 
 /// A leader whose disk is full lets another lead, if one can. Now and then only: the other's may be full, too.

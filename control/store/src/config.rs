@@ -116,6 +116,13 @@ impl Timing {
     /// Milliseconds between heartbeats, and the least after which a silent leader is replaced, where nothing else is said.
     pub const HEARTBEAT_MS: u64 = 65;
     pub const ELECTION_MS: u64 = 330;
+    /// The most that a peer's distance adds to its timeout.
+    pub(crate) const MAX_ALLOWANCE: Duration = Duration::from_secs(3);
+
+    /// How long a heartbeat or a vote may take: longer than any peer may be silent.
+    pub(crate) fn deadline(&self) -> Duration {
+        self.election_min + self.election_max + Timing::MAX_ALLOWANCE
+    }
 
     /// A follower waits the most for a leader that it had, and then a random part between the least and the most: 0.8 to 1 s by
     /// default, about what etcd's one time-out of 1 s comes to.

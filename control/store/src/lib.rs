@@ -40,7 +40,7 @@ pub use query::field::{Field, digest};
 pub use query::index::{Index, label_term, label_terms, required_terms};
 pub use query::view::View;
 pub use query::visits::visits;
-pub use raft::transport::{Appended, ForwardError, NoPeers, Target, Transport};
+pub use raft::transport::{AppendResponse, Appended, ForwardError, NoPeers, Target, Transport};
 pub use raft::{Batch, Command, LogId, Outcomes, Proposal, Refusal, TypeConfig, Vote};
 pub use replication::level::{Level, LevelError, Raise, RaiseError};
 pub use replication::members::{MemberError, Members, Replica};

@@ -3,10 +3,10 @@
 //! A log entry carries a batch of proposals, so that many writers share one entry and one flush. Whether a proposal
 //! happened is decided at apply, on every replica alike.
 
+pub(crate) mod detector;
 pub(crate) mod link;
 pub(crate) mod log;
 pub(crate) mod machine;
-pub(crate) mod read_index;
 pub(crate) mod rollback;
 #[cfg(test)]
 mod suite;
@@ -40,6 +40,9 @@ pub(crate) type Membership = StoredMembershipOf<TypeConfig>;
 pub(crate) type LogEntry = openraft::alias::EntryOf<TypeConfig>;
 /// Whom a replica follows, or has promised to.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
+
+/// No server has this ID.
+pub(crate) const NOBODY: u64 = 0;
 
 /// One transaction on its way through the log.
 #[derive(Clone, Debug)]
@@ -98,15 +101,15 @@ pub(crate) fn raft_config(config: &StoreConfig) -> Result<Config, openraft::Conf
     Config {
         cluster_name: "caravel".into(),
         heartbeat_interval: millis(config.timing.heartbeat),
-        election_timeout_min: millis(config.timing.election_min),
-        election_timeout_max: millis(config.timing.election_max),
+        // openraft's timers are fixed, so they suit the greatest distance. The failure detector acts before them (ADR 72).
+        election_timeout_min: millis(config.timing.election_min + config.timing.election_max),
+        election_timeout_max: millis(config.timing.deadline()),
         install_snapshot_timeout: millis(config.timing.snapshot),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.limits.snapshot_every),
         max_in_snapshot_log_to_keep: config.limits.log_entries,
         purge_batch_size: 512,
         enable_pre_vote: Some(true),
-        // A leader sends entries before its own disk has them. Killed and back under the same reign it would give their
-        // numbers to other entries, which no follower could tell apart.
+        // A restarted leader would campaign without a pre-vote, and could depose its successor.
         enable_leader_restore: Some(false),
         // A follower whose disk was rolled back gets its entries again. `RollbackGuard` restricts its vote until then.
         allow_log_reversion: Some(true),

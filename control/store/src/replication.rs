@@ -1,6 +1,7 @@
 //! Replication between servers: proposals, membership, feature levels, snapshot transfer and the wire format.
 
 pub(crate) mod digests;
+pub(crate) mod election;
 pub(crate) mod forwarded;
 pub(crate) mod level;
 pub(crate) mod members;
@@ -10,4 +11,3 @@ pub(crate) mod required_level;
 pub(crate) mod splice;
 pub(crate) mod survey;
 pub(crate) mod transfer;
-pub(crate) mod transfer_expiry;

@@ -28,16 +28,15 @@ use crate::disk::open::{OpenError, Recovered, open};
 use crate::disk::record::Identity;
 use crate::disk::repair::Received;
 use crate::latency::Durations;
-use crate::raft::link::{Addresses, Factory};
+use crate::raft::detector::Detector;
+use crate::raft::link::Factory;
 use crate::raft::log::LogStore;
 use crate::raft::machine::{Machine, Raft, SharedState};
-use crate::raft::read_index::Confirmations;
 use crate::raft::rollback::RollbackGuard;
 use crate::raft::transport::{NoPeers, Transport};
 use crate::raft::{Proposal, raft_config};
 use crate::replication::level::Halt;
 use crate::replication::members::{Members, founders};
-use crate::replication::peer::LastHeard;
 use crate::replication::propose::{Route, Waiting};
 use crate::replication::survey::{self, Survey};
 use crate::snapshot::Snapshot;
@@ -84,9 +83,8 @@ struct Inner {
     encryptor: Arc<Encryptor>,
     transport: Arc<dyn Transport>,
     rounds: read::Rounds,
-    confirmations: Arc<Confirmations>,
     leadership: watch::Sender<Option<Epoch>>,
-    heard: Arc<LastHeard>,
+    detector: Arc<Detector>,
     contact: watch::Sender<bool>,
     leaders: Arc<AtomicU64>,
     led: Arc<Mutex<Option<Instant>>>,
@@ -207,15 +205,13 @@ impl Store {
         let machine = Machine::new(served.clone(), applied, membership, io.clone(), &config);
         let settings =
             raft_config(&config).map_err(|error| OpenError::Config(error.to_string()))?;
-        let addresses = Addresses::default();
         let survey_lifetime = config.timing.election_max * survey::ELECTIONS;
         let guard = Arc::new(RollbackGuard::new(survey_lifetime));
-        let confirmations = Arc::new(Confirmations::default());
+        let detector = Arc::new(Detector::new(identity.node, config.timing));
         let network = Factory {
             transport: transport.clone(),
-            addresses: addresses.clone(),
             guard: guard.clone(),
-            confirmations: confirmations.clone(),
+            detector: detector.clone(),
         };
         let raft = Raft::new(
             identity.node,
@@ -226,7 +222,7 @@ impl Store {
         )
         .await
         .map_err(|error| OpenError::Raft(error.to_string()))?;
-        addresses.get_or_init(|| raft.metrics());
+        detector.metrics.get_or_init(|| raft.metrics());
         let survey = Survey {
             raft: raft.clone(),
             transport: transport.clone(),
@@ -234,18 +230,19 @@ impl Store {
         };
         background::start_survey(&tasks, survey).await;
         let leadership = watch::Sender::new(None);
-        let (heard, contact) = (Arc::new(LastHeard::default()), watch::Sender::new(true));
+        let contact = watch::Sender::new(true);
         let leaders = Arc::new(AtomicU64::new(0));
         let led: Arc<Mutex<Option<Instant>>> = Arc::default();
         let seen = background::LeaderContact {
-            heard: heard.clone(),
+            detector: detector.clone(),
             contact: contact.clone(),
             leaders: leaders.clone(),
             led: led.clone(),
         };
         background::start_contact(&tasks, raft.clone(), seen, config.timing.contact);
         background::start_leadership(&tasks, &raft, &served, leadership.clone());
-        background::start_resting(&tasks, raft.clone(), log.is_blocked.subscribe());
+        background::start_resting(&tasks, raft.clone());
+        background::start_elections(&tasks, raft.clone(), detector.clone());
         background::start_view_maintenance(&tasks, &served);
         background::start_housekeeping(
             &tasks,
@@ -265,6 +262,7 @@ impl Store {
             raft: raft.clone(),
             transport: transport.clone(),
             served: served.clone(),
+            detector: detector.clone(),
             leader_within: config.timing.leader_within,
         };
         let proposer = background::start_proposer(&tasks, route, &config);
@@ -282,9 +280,8 @@ impl Store {
             encryptor,
             transport,
             rounds: read::Rounds::default(),
-            confirmations,
             leadership,
-            heard,
+            detector,
             contact,
             leaders,
             led,
@@ -522,11 +519,10 @@ impl Store {
         let inner = &*self.inner;
         crate::Peer::new(
             inner.raft.clone(),
-            inner.heard.clone(),
+            inner.detector.clone(),
             inner.alarm.clone(),
             inner.halt.clone(),
             inner.guard.clone(),
-            inner.confirmations.clone(),
         )
     }
 

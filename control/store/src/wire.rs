@@ -6,13 +6,13 @@
 use caravel_api::{Key, Revision};
 use openraft::alias::{SnapshotMetaOf, VoteOf};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
 use crate::disk::record::{self, In, Out, RecordError};
-use crate::raft::{Batch, LogId, Outcomes, Refusal, TypeConfig};
+use crate::raft::transport::AppendResponse;
+use crate::raft::{Batch, LogId, NOBODY, Outcomes, Refusal, TypeConfig, Vote};
 use crate::replication::required_level;
 use crate::txn::Committed;
 
@@ -74,7 +74,7 @@ impl Wire for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-impl Wire for AppendEntriesResponse<TypeConfig> {
+impl Wire for AppendResponse {
     fn put(&self, out: &mut Out) {
         match self {
             Self::Success => out.u8(0),
@@ -101,18 +101,18 @@ impl Wire for AppendEntriesResponse<TypeConfig> {
     }
 }
 
-impl Wire for StreamAppendResult<TypeConfig> {
+impl Wire for AppendResult<TypeConfig> {
     fn put(&self, out: &mut Out) {
         match self {
             Ok(id) => {
                 out.u8(0);
                 out.some_log_id(id);
             }
-            Err(StreamAppendError::Conflict(id)) => {
+            Err(AppendError::Conflict { log_id, hint: _ }) => {
                 out.u8(1);
-                out.log_id(id);
+                out.log_id(log_id);
             }
-            Err(StreamAppendError::HigherVote(vote)) => {
+            Err(AppendError::HigherVote(vote)) => {
                 out.u8(2);
                 out.vote(vote);
             }
@@ -122,8 +122,11 @@ impl Wire for StreamAppendResult<TypeConfig> {
     fn take(input: &mut In<'_>) -> Result<Self, RecordError> {
         Ok(match input.u8()? {
             0 => Ok(input.some_log_id()?),
-            1 => Err(StreamAppendError::Conflict(input.log_id()?)),
-            2 => Err(StreamAppendError::HigherVote(input.vote()?)),
+            1 => Err(AppendError::Conflict {
+                log_id: input.log_id()?,
+                hint: None,
+            }),
+            2 => Err(AppendError::HigherVote(input.vote()?)),
             _ => return Err(RecordError::Malformed),
         })
     }
@@ -133,14 +136,17 @@ impl Wire for VoteRequest<TypeConfig> {
     fn put(&self, out: &mut Out) {
         out.vote(&self.vote);
         out.some_log_id(&self.last_log_id);
-        out.u8(self.leadership_transfer.into());
+        out.u8(self.leadership_transfer_from.is_some().into());
     }
 
     fn take(input: &mut In<'_>) -> Result<Self, RecordError> {
+        let vote = input.vote()?;
+        // The message does not name the leader that began a transfer, but it led the previous term.
+        let from = Vote::new_committed(vote.leader_id.term.saturating_sub(1), NOBODY);
         Ok(Self {
-            vote: input.vote()?,
+            vote,
             last_log_id: input.some_log_id()?,
-            leadership_transfer: input.u8()? != 0,
+            leadership_transfer_from: (input.u8()? != 0).then_some(from),
         })
     }
 }
@@ -400,23 +406,29 @@ mod tests {
         assert_eq!(again.entries.len(), 2);
         assert_eq!(again.prev_log_id, Some(id(3)));
         for (answer, length) in [
-            (AppendEntriesResponse::Success, 2),
-            (AppendEntriesResponse::PartialSuccess(Some(id(1))), 27),
-            (AppendEntriesResponse::Conflict, 2),
-            (AppendEntriesResponse::HigherVote(vote(6, false)), 19),
+            (AppendResponse::Success, 2),
+            (AppendResponse::PartialSuccess(Some(id(1))), 27),
+            (AppendResponse::Conflict, 2),
+            (AppendResponse::HigherVote(vote(6, false)), 19),
         ] {
             assert_eq!(pinned(&answer, length), answer);
         }
-        let streamed: [(StreamAppendResult<TypeConfig>, usize); 3] = [
+        let streamed: [(AppendResult<TypeConfig>, usize); 3] = [
             (Ok(Some(id(1))), 27),
-            (Err(StreamAppendError::Conflict(id(2))), 26),
-            (Err(StreamAppendError::HigherVote(vote(9, true))), 19),
+            (
+                Err(AppendError::Conflict {
+                    log_id: id(2),
+                    hint: None,
+                }),
+                26,
+            ),
+            (Err(AppendError::HigherVote(vote(9, true))), 19),
         ];
         for (answer, length) in streamed {
             assert_eq!(pinned(&answer, length), answer);
         }
         let mut asked = VoteRequest::new(vote(8, false), Some(id(2)));
-        asked.leadership_transfer = true;
+        asked.leadership_transfer_from = Some(Vote::new_committed(7, NOBODY));
         assert_eq!(pinned(&asked, 44), asked);
         let given = VoteResponse::new(vote(8, false), None, true);
         assert_eq!(pinned(&given, 20), given);

@@ -331,7 +331,8 @@ pub struct ServerArgs {
         value_name = "DURATION"
     )]
     pub heartbeat_interval: u64,
-    /// Base election timeout. A bare number is milliseconds. A follower starts an election after 2.5 to 3 times this without a heartbeat.
+    /// Base election timeout. A bare number is milliseconds. A follower starts an election after 2.5 to 3 times this without a heartbeat,
+    /// and up to 3 s later if the leader is distant.
     #[arg(
         long,
         env = "CARAVEL_ELECTION_TIMEOUT",

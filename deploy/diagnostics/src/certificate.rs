@@ -193,7 +193,7 @@ async fn show(
     for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
         roots.add(certificate?)?;
     }
-    let config = rustls::ClientConfig::builder()
+    let config = caravel_tls::client()
         .with_root_certificates(roots)
         .with_no_client_auth();
     let stream = tokio::net::TcpStream::connect(address).await?;

@@ -151,7 +151,7 @@ fn record(name: &Name, data: &Data) -> Option<Record> {
         Data::Cname(target) => RData::CNAME(CNAME(absolute(target)?)),
         Data::Ptr(target) => RData::PTR(PTR(absolute(target)?)),
         Data::Srv { port, target } => RData::SRV(SRV::new(0, 100, *port, absolute(target)?)),
-        Data::Txt(text) => RData::TXT(TXT::new(vec![text.clone()])),
+        Data::Txt(text) => RData::TXT(TXT::try_from(text.clone()).ok()?),
     };
     Some(Record::from_rdata(name.clone(), TTL, data))
 }

@@ -57,7 +57,7 @@ impl BackendTls {
                 ca: None,
                 ..policy.clone()
             },
-            algorithms: rustls::crypto::ring::default_provider().signature_verification_algorithms,
+            algorithms: caravel_tls::provider().signature_verification_algorithms,
         };
         Self {
             id: hash(policy),
@@ -76,8 +76,7 @@ impl BackendTls {
                     hostname: std::net::Ipv4Addr::UNSPECIFIED.to_string(),
                     ..config::BackendTls::default()
                 },
-                algorithms: rustls::crypto::ring::default_provider()
-                    .signature_verification_algorithms,
+                algorithms: caravel_tls::provider().signature_verification_algorithms,
             }),
             certificate: None,
         });
@@ -97,7 +96,7 @@ impl BackendTls {
         socket: Socket,
         protocol: Option<&[u8]>,
     ) -> Result<TlsStream<Socket>, BoxError> {
-        let builder = ClientConfig::builder().dangerous();
+        let builder = caravel_tls::client().dangerous();
         let builder = builder.with_custom_certificate_verifier(self.verifier.clone());
         let mut config = match self.certificate.clone() {
             Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),

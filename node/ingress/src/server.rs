@@ -116,7 +116,7 @@ impl Server {
             certificates: certificates.clone(),
             fallback: fallback.map_err(anyhow::Error::msg)?.key.into(),
         };
-        let mut tls = rustls::ServerConfig::builder()
+        let mut tls = caravel_tls::server()
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(resolver));
         tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

@@ -73,7 +73,7 @@ impl LocalServer {
         params.not_before = rcgen::date_time_ymd(1970, 1, 1);
         params.not_after = rcgen::date_time_ymd(9999, 1, 1);
         let certificate = params.self_signed(&key)?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(caravel_tls::provider());
         let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?

@@ -63,7 +63,7 @@ pub struct Config {
 
 /// Makes ring the process's TLS provider; calling it again does no harm.
 pub fn install_crypto() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = caravel_tls::provider().install_default();
 }
 
 /// A client of the first server that accepts a connection.

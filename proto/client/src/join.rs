@@ -252,7 +252,7 @@ async fn join_at<A>(
 }
 
 fn pinned(ca_hash: &str, shown: ClientCertificate<'_>) -> Result<TlsConnector, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(caravel_tls::provider());
     let config = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .expect("ring serves TLS 1.2 and 1.3")

@@ -114,7 +114,7 @@ async fn tunnel(proxy: &Url, target: &Uri) -> io::Result<Box<dyn Stream>> {
     };
     let proxy = Matcher::builder()
         .all(proxy.to_string())
-        .build()
+        .build_lossy()
         .intercept(target);
     let proxy = proxy.ok_or_else(|| failed("unsupported scheme"))?;
     let tls = Tls::default().config().map_err(io::Error::other)?;

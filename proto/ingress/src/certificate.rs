@@ -41,7 +41,7 @@ pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, String> {
     let expires = Timestamp::from_second(leaf.validity().not_after.timestamp());
     let key = PrivateKeyDer::from_pem_slice(key)
         .map_err(|_| "tls.key is not an unencrypted PEM private key")?;
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = caravel_tls::provider();
     let key = provider.key_provider.load_private_key(key);
     let key =
         key.map_err(|_| "tls.key must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519")?;

@@ -1,4 +1,5 @@
 //! The client side of TLS inside the cluster: to servers, nodes and pods. Requests that leave the cluster use `caravel-http`.
+//! It also chooses the cryptography for both.
 
 mod unverified;
 mod verifier;
@@ -6,8 +7,9 @@ mod verifier;
 use std::io;
 use std::sync::Arc;
 
-use rustls::ClientConfig;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ConfigBuilder, ServerConfig, WantsVerifier};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -15,6 +17,31 @@ pub use unverified::AnyCertificate;
 pub use verifier::{Presented, verifier};
 
 pub type Stream = tokio_rustls::client::TlsStream<TcpStream>;
+
+/// The cryptography of all TLS connections.
+#[must_use]
+#[allow(deprecated)] // ring has no post-quantum key exchange: docs/status.md.
+pub fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+/// A client's configuration, with TLS 1.2 and 1.3.
+#[must_use]
+pub fn client() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    let builder = ClientConfig::builder_with_provider(provider().into());
+    builder
+        .with_safe_default_protocol_versions()
+        .expect("ring supports both versions")
+}
+
+/// A server's configuration, with TLS 1.2 and 1.3.
+#[must_use]
+pub fn server() -> ConfigBuilder<ServerConfig, WantsVerifier> {
+    let builder = ServerConfig::builder_with_provider(provider().into());
+    builder
+        .with_safe_default_protocol_versions()
+        .expect("ring supports both versions")
+}
 
 /// Connects to `host`, a name or an IP address, which is also the server name. The caller sets the deadline.
 ///

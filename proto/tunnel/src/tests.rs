@@ -22,13 +22,13 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = caravel_tls::provider().install_default();
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let mut roots = rustls::RootCertStore::empty();
         let ca = params.self_signed(&key).unwrap();
         roots.add(ca.der().clone()).unwrap();
-        let tls = rustls::ClientConfig::builder().with_root_certificates(roots);
+        let tls = caravel_tls::client().with_root_certificates(roots);
         Self {
             issuer: Issuer::new(params, key),
             dialer: Dialer::new(Arc::new(tls.with_no_client_auth())),
@@ -41,7 +41,7 @@ impl Cluster {
         let key = KeyPair::generate().unwrap();
         let chain = vec![params.signed_by(&key, &self.issuer).unwrap().der().clone()];
         let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-        let tls = rustls::ServerConfig::builder().with_no_client_auth();
+        let tls = caravel_tls::server().with_no_client_auth();
         let tls = Arc::new(tls.with_single_cert(chain, key).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -41,7 +41,7 @@ impl Endpoint {
         roots.add(CertificateDer::from_pem_file(dir.join("ca.crt"))?)?;
         let certificate = CertificateDer::from_pem_file(dir.join("admin.crt"))?;
         let key = PrivateKeyDer::from_pem_file(dir.join("admin.key"))?;
-        let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
+        let builder = caravel_tls::client().with_root_certificates(roots);
         let mut config = builder.with_client_auth_cert(vec![certificate], key)?;
         config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
         Ok(Arc::new(config).into())

@@ -21,9 +21,7 @@ async fn main() -> Result<()> {
     let namespace = std::env::args()
         .nth(1)
         .context("usage: kube-rs-client NAMESPACE")?;
-    rustls::crypto::ring::default_provider()
-        .install_default()
-        .ok();
+    caravel_tls::provider().install_default().ok();
     let client = Client::try_default()
         .await
         .context("no cluster: is KUBECONFIG set?")?;

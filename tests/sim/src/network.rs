@@ -12,8 +12,8 @@ use async_trait::async_trait;
 use caravel_store::simulation::Payload;
 use caravel_store::wire::{self, SnapshotHead, Wire};
 use caravel_store::{
-    Appended, Assembly, Batch, ForwardError, Image, LogId, Outcomes, Peer, Target, Transport,
-    TypeConfig, Vote,
+    AppendResponse, Appended, Assembly, Batch, ForwardError, Image, LogId, Outcomes, Peer, Target,
+    Transport, TypeConfig, Vote,
 };
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -22,13 +22,13 @@ use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{RPCError, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::world::World;
@@ -42,7 +42,11 @@ const KEEPALIVE: Duration = Duration::from_secs(2);
 /// Between two tries of a stalled message.
 const STALL_POLL: Duration = Duration::from_millis(20);
 /// Requests of a stream under way.
-const PIPELINE: usize = 16;
+const PIPELINE: usize = 128;
+/// TCP's shortest retransmission timeout.
+const RETRANSMIT: Duration = Duration::from_millis(200);
+/// The share of packets that a long link loses.
+const LOSS: f64 = 0.02;
 
 /// The weather.
 #[derive(Clone, Debug)]
@@ -67,6 +71,8 @@ impl Weather {
 pub struct Network {
     pub weather: Weather,
     pub streams: bool,
+    /// The round trip to each distant replica.
+    pub distant: BTreeMap<u64, Duration>,
     /// Replicas whose incoming messages wait, and those whose outgoing messages do.
     pub stalled_to: BTreeSet<u64>,
     pub stalled_from: BTreeSet<u64>,
@@ -85,6 +91,7 @@ impl Network {
         Network {
             weather: Weather::FAIR,
             streams,
+            distant: BTreeMap::new(),
             stalled_to: BTreeSet::new(),
             stalled_from: BTreeSet::new(),
             rng,
@@ -129,6 +136,18 @@ impl Network {
         Duration::from_micros(micros + more)
     }
 
+    /// When a message that is sent now has covered the distance: with jitter, and after up to two retransmissions.
+    fn arrival(&mut self, from: u64, to: u64) -> Instant {
+        let Some(&round_trip) = self.distant.get(&from).max(self.distant.get(&to)) else {
+            return Instant::now();
+        };
+        let losses = [1, 2]
+            .into_iter()
+            .take_while(|_| self.rng.random_bool(LOSS));
+        let retransmissions = (round_trip + RETRANSMIT) * losses.sum::<u32>();
+        Instant::now() + round_trip.mul_f64(self.rng.random_range(0.4..0.6)) + retransmissions
+    }
+
     fn fate(&mut self) -> Fate {
         if self.rng.random_range(0..1000) < self.weather.lost {
             return Fate::Lost;
@@ -146,6 +165,15 @@ async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
     while world.network().is_stalled(from, to) {
         sleep(STALL_POLL).await;
     }
+}
+
+/// The receiving end of a stream. Each message comes at its time, and holds up those behind it.
+fn in_order<T: Send + 'static>(messages: mpsc::Receiver<(Instant, T)>) -> BoxStream<'static, T> {
+    let arrive = |(at, message)| async move {
+        sleep_until(at).await;
+        message
+    };
+    ReceiverStream::new(messages).then(arrive).boxed()
 }
 
 /// Why there is no answer.
@@ -205,7 +233,8 @@ impl Way {
         let (delay, second) = match fate {
             Fate::Lost => {
                 world.count(|totals| totals.lost += 1);
-                sleep(within).await;
+                // Raft's own requests are lost with their connection, which is reset.
+                sleep(if again { RETRANSMIT } else { within }).await;
                 return Err(Silence::Unknown);
             }
             Fate::After(delay, second) => (delay, second.filter(|_| again)),
@@ -216,7 +245,8 @@ impl Way {
         for (delay, reply) in deliveries {
             let (world, bytes, answer) = (world.clone(), bytes.clone(), answer.clone());
             tokio::spawn(async move {
-                travel(&world, from, to, delay).await;
+                let distance = world.network().arrival(from, to) - Instant::now();
+                travel(&world, from, to, delay + distance).await;
                 if !world.network().open(from, to) {
                     return world.count(|totals| totals.lost += 1);
                 }
@@ -243,7 +273,8 @@ impl Way {
                     Fate::After(delay, _) => delay,
                 };
                 let answer = answer.map(|answer| wire::encode(&answer));
-                travel(&world, to, from, delay).await;
+                let distance = world.network().arrival(to, from) - Instant::now();
+                travel(&world, to, from, delay + distance).await;
                 if world.network().open(to, from) {
                     drop(reply.map(|reply| reply.send(answer)));
                 }
@@ -259,19 +290,19 @@ impl Way {
     }
 
     /// Carries one message of a stream; false if the stream breaks.
-    async fn carry(world: &World, from: u64, to: u64, patience: Duration) -> bool {
+    async fn carry(world: &World, from: u64, to: u64) -> bool {
         let fate = world.network().fate();
         world.count(|totals| totals.messages += 1);
         let delay = match fate {
             // What is lost is sent again, and holds up what follows.
-            Fate::Lost => Duration::from_millis(200),
+            Fate::Lost => RETRANSMIT,
             Fate::After(delay, _) => delay,
         };
         travel(world, from, to, delay).await;
         if world.network().open(from, to) {
             return true;
         }
-        sleep(patience).await;
+        sleep(RETRANSMIT).await;
         false
     }
 }
@@ -298,7 +329,7 @@ impl Transport for Way {
         to: &Target,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
         let (id, world) = (to.id, self.world.clone());
         let handle = move |peer: Peer, request: AppendEntriesRequest<TypeConfig>| {
             let world = world.clone();
@@ -306,11 +337,11 @@ impl Transport for Way {
                 let (vote, last) = (request.vote, appended(&request));
                 let answer = peer.append(request).await.map_err(stopped)?;
                 match &answer {
-                    AppendEntriesResponse::Success => world.promised_log(id, vote, last),
-                    AppendEntriesResponse::PartialSuccess(last) => {
+                    AppendResponse::Success => world.promised_log(id, vote, last),
+                    AppendResponse::PartialSuccess(last) => {
                         world.promised_log(id, vote, *last);
                     }
-                    AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => {}
+                    AppendResponse::Conflict | AppendResponse::HigherVote(_) => {}
                 }
                 Ok(answer)
             }
@@ -323,7 +354,7 @@ impl Transport for Way {
         &self,
         to: &Target,
         mut requests: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<Appended, RPCError<TypeConfig>> {
         let (world, from, life, id) = (self.world.clone(), self.from, self.life, to.id);
         if !world.lives(from, life) {
@@ -335,7 +366,6 @@ impl Transport for Way {
             sleep(REFUSED).await;
             return Err(Unanswered::from(Silence::Refused).into());
         };
-        let patience = option.hard_ttl();
         let (arriving, arrived) = mpsc::channel(PIPELINE);
         let (answering, answered) = mpsc::channel(PIPELINE);
         let (out, failing) = (world.clone(), answering.clone());
@@ -345,12 +375,12 @@ impl Transport for Way {
             while let Some(request) = requests.next().await {
                 let bytes = wire::encode(&request);
                 let carried = out.lives(from, life)
-                    && Way::carry(&out, from, id, patience).await
+                    && Way::carry(&out, from, id).await
                     && out.lives(id, there);
                 if !carried {
                     out.trace(format_args!("{from}>{id} appends break"));
                     let broken = RPCError::from(Unanswered::from(Silence::Unknown));
-                    drop(failing.send(Err(broken)).await);
+                    drop(failing.send((Instant::now(), Err(broken))).await);
                     return;
                 }
                 out.trace(format_args!("{from}>{id} appends {}", bytes.len()));
@@ -358,19 +388,20 @@ impl Transport for Way {
                     return out.fail("an append cannot be read back".into());
                 };
                 *under.lock() = Some(request.vote);
-                if arriving.send(request).await.is_err() {
+                let at = out.network().arrival(from, id);
+                if arriving.send((at, request)).await.is_err() {
                     out.trace(format_args!("{from}>{id} appends unwanted"));
                     return;
                 }
             }
         });
         tokio::spawn(async move {
-            let mut answers = std::pin::pin!(peer.appends(ReceiverStream::new(arrived)));
+            let mut answers = std::pin::pin!(peer.appends(in_order(arrived)));
             loop {
                 let next = timeout(KEEPALIVE, answers.next()).await;
                 let broken = RPCError::from(Unanswered::from(Silence::Unknown));
                 if !world.lives(id, there) {
-                    let _ = answering.send(Err(broken)).await;
+                    let _ = answering.send((Instant::now(), Err(broken))).await;
                     return;
                 }
                 let answer = match next {
@@ -381,30 +412,31 @@ impl Transport for Way {
                 };
                 world.step();
                 let Ok(answer) = answer else {
-                    let _ = answering.send(Err(broken)).await;
+                    let _ = answering.send((Instant::now(), Err(broken))).await;
                     return;
                 };
                 if let (Ok(last), Some(vote)) = (&answer, *votes.lock()) {
                     world.promised_log(id, vote, *last);
                 }
                 let bytes = wire::encode(&answer);
-                if !Way::carry(&world, id, from, patience).await || !world.lives(from, life) {
+                if !Way::carry(&world, id, from).await || !world.lives(from, life) {
                     world.trace(format_args!("{id}>{from} appends' answers break"));
-                    let _ = answering.send(Err(broken)).await;
+                    let _ = answering.send((Instant::now(), Err(broken))).await;
                     return;
                 }
-                let Ok(answer) = wire::decode::<StreamAppendResult<TypeConfig>>(&bytes) else {
+                let Ok(answer) = wire::decode::<AppendResult<TypeConfig>>(&bytes) else {
                     return world.fail("an answer cannot be read back".into());
                 };
                 world.trace(format_args!("{id}>{from} answer {answer:?}"));
-                if answering.send(Ok(answer)).await.is_err() {
+                let at = world.network().arrival(id, from);
+                if answering.send((at, Ok(answer))).await.is_err() {
                     world.trace(format_args!("{id}>{from} answer unwanted"));
                     return;
                 }
             }
             world.trace(format_args!("{id}>{from} answers end"));
         });
-        Ok(ReceiverStream::new(answered).boxed())
+        Ok(in_order(answered))
     }
 
     async fn vote(

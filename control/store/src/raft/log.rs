@@ -12,7 +12,7 @@ use std::sync::Arc;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use super::{Command, LogEntry, LogId, TypeConfig, Vote};
 use crate::disk::io::{IoHandle, Job};
@@ -122,8 +122,6 @@ pub(crate) fn is_consecutive(entries: &[LogEntry], first: u64) -> bool {
 #[derive(Clone)]
 pub(crate) struct LogStore {
     pub tail: Arc<Mutex<Tail>>,
-    /// True while openraft's core waits for the disk, and so handles no events.
-    pub is_blocked: watch::Sender<bool>,
     io: IoHandle,
     /// What is above it never gets into this log.
     supports: Level,
@@ -133,18 +131,9 @@ impl LogStore {
     pub fn new(tail: Tail, io: IoHandle, supports: Level) -> Self {
         LogStore {
             tail: Arc::new(Mutex::new(tail)),
-            is_blocked: watch::Sender::new(false),
             io,
             supports,
         }
-    }
-
-    /// A write that openraft's core waits for.
-    async fn write(&self, done: impl Future<Output = io::Result<()>>) -> io::Result<()> {
-        self.is_blocked.send_replace(true);
-        let result = done.await;
-        self.is_blocked.send_replace(false);
-        result
     }
 
     async fn read(&self, from: u64, to: u64) -> io::Result<Vec<LogEntry>> {
@@ -241,7 +230,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             }
             until
         };
-        // The first ones may be purged by now. openraft would send the rest as if they began at `start`; none is a heartbeat.
+        // The caller takes the result to begin at `start`, which may be purged.
         let entries = self.read(start, end).await?;
         Ok(match is_consecutive(&entries, start) {
             true => entries,
@@ -271,8 +260,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.tail.lock().vote = Some(vote);
             return self.io.send(Job::Vote(vote, oneshot::channel().0));
         }
-        self.write(self.io.ask(|reply| Job::Vote(vote, reply)))
-            .await?;
+        self.io.ask(|reply| Job::Vote(vote, reply)).await?;
         self.tail.lock().vote = Some(vote);
         Ok(())
     }
@@ -319,13 +307,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             tail.truncate(from);
             tail.last = tail.last.min(last_log_id);
         }
-        self.write(self.io.ask(|reply| Job::Truncate { from, reply }))
-            .await
+        self.io.ask(|reply| Job::Truncate { from, reply }).await
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
         self.tail.lock().purge(up_to);
-        self.write(self.io.ask(|reply| Job::Purge { up_to, reply }))
-            .await
+        self.io.ask(|reply| Job::Purge { up_to, reply }).await
     }
 }

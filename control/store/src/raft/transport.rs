@@ -12,11 +12,11 @@ use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{RPCError, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-use super::{Batch, LogId, Outcomes, TypeConfig};
+use super::{Batch, LogId, Outcomes, TypeConfig, Vote};
 use crate::state::Image;
 
 /// Why another replica did not do what it was asked.
@@ -40,9 +40,41 @@ pub struct Target {
     pub address: String,
 }
 
+/// The response to a single append, in the form that all releases send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AppendResponse {
+    Success,
+    /// The log matches only up to this entry.
+    PartialSuccess(Option<LogId>),
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl AppendResponse {
+    /// The result of a request for the entries after `previous`, up to `last`.
+    pub fn into_result(
+        self,
+        previous: Option<LogId>,
+        last: Option<LogId>,
+    ) -> AppendResult<TypeConfig> {
+        match self {
+            Self::Success => Ok(last),
+            Self::PartialSuccess(matched) => Ok(matched),
+            Self::Conflict => previous.map_or(Ok(None), |log_id| {
+                Err(AppendError::Conflict { log_id, hint: None })
+            }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        }
+    }
+}
+
+/// A request that changes nothing, to which every release responds with its vote and log: a pre-vote for term 0.
+pub(crate) fn probe(from: u64) -> VoteRequest<TypeConfig> {
+    VoteRequest::new(Vote::new(0, from), None)
+}
+
 /// Answers to a stream of appends, in its order and at most one for each; ends where the appends end.
-pub type Appended =
-    BoxStream<'static, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+pub type Appended = BoxStream<'static, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// Sends to other replicas. Each call ends within `option.hard_ttl()`, or the transport's own deadline.
 #[async_trait]
@@ -52,7 +84,7 @@ pub trait Transport: Send + Sync + 'static {
         to: &Target,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>>;
+    ) -> Result<AppendResponse, RPCError<TypeConfig>>;
     /// Many appends without waiting for the answer to each. False: this transport sends them one by one.
     fn streams(&self) -> bool {
         false
@@ -120,7 +152,7 @@ impl Transport for NoPeers {
         to: &Target,
         _: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
         Err(nobody(to))
     }
     async fn vote(

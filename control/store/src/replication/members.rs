@@ -12,12 +12,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
 use openraft::{BasicNode, ChangeMembers, RaftMetrics};
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::raft::machine::Raft;
 use crate::raft::transport::Target;
-use crate::raft::{LogId, TypeConfig, Vote};
+use crate::raft::{LogId, TypeConfig};
 use crate::replication::level::Level;
 use crate::replication::propose::target;
 
@@ -27,6 +26,8 @@ const NEARLY: u64 = 256;
 const SILENT: Duration = Duration::from_secs(3);
 /// Until an agreed change shows in the list of members.
 const TOLD: Duration = Duration::from_secs(5);
+/// A joint configuration that lasts this long was abandoned.
+const ABANDONED: Duration = Duration::from_secs(5);
 
 type Changed =
     Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
@@ -102,8 +103,6 @@ pub enum MemberError {
 #[derive(Clone)]
 pub struct Members {
     pub(crate) raft: Raft,
-    /// The vote under which this replica last began a leadership transfer.
-    pub(crate) transfers: watch::Sender<Option<Vote>>,
 }
 
 impl Members {
@@ -241,6 +240,30 @@ impl Members {
             .await
     }
 
+    /// Completes changes whose caller or leader failed between their two steps. Until then, the cluster needs a majority of both the
+    /// old and the new voters. Returns when Raft stops.
+    pub(crate) async fn complete_changes(self) {
+        let mut metrics = self.raft.server_metrics();
+        loop {
+            let is_joint = metrics
+                .borrow_and_update()
+                .membership_config
+                .get_joint_config()
+                .len()
+                > 1;
+            tokio::select! {
+                biased;
+                changed = metrics.changed() => if changed.is_err() { return },
+                () = sleep(ABANDONED), if is_joint => {
+                    let unchanged = ChangeMembers::AddVoterIds(BTreeSet::new());
+                    if self.raft.change_membership(unchanged, false).await.is_ok() {
+                        tracing::info!("completed an interrupted membership change");
+                    }
+                }
+            }
+        }
+    }
+
     /// Runs a check that needs living voters. A new leader has not heard from all of them yet, so it waits for their first answers
     /// before it refuses.
     async fn check<T>(
@@ -281,12 +304,9 @@ impl Members {
             return Ok(me);
         }
         let mut metrics = self.raft.metrics();
-        let leading = metrics.borrow_watched().vote;
-        if leading.leader_id.node_id != me {
+        if !self.raft.is_leader() {
             return Err(MemberError::NotLeader(self.leader()));
         }
-        // The transfer expires even if the caller gives up.
-        self.transfers.send_replace(Some(leading));
         self.raft
             .trigger()
             .transfer_leader(to)
@@ -354,7 +374,7 @@ fn agreed(outcome: Changed) -> Result<LogId, MemberError> {
             Err(MemberError::NotLeader(target(&leader)))
         }
         Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
-            ChangeMembershipError::InProgress(_),
+            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
         ))) => Err(MemberError::Busy),
         Err(other) => Err(MemberError::Unsettled(other.to_string())),
     }

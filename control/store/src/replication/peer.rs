@@ -15,20 +15,21 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RPCError, RaftError, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, LogIdOptionExt as _};
+use openraft::{AnyError, LogIdOptionExt as _, ReadPolicy};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::disk::disk_space::Alarm;
+use crate::raft::detector::Detector;
 use crate::raft::log::is_consecutive;
 use crate::raft::machine::Raft;
-use crate::raft::read_index::Confirmations;
 use crate::raft::rollback::RollbackGuard;
-use crate::raft::transport::{ForwardError, Target, Transport};
-use crate::raft::{Batch, Command, LogId, Outcomes, TypeConfig};
+use crate::raft::transport::{AppendResponse, ForwardError, Target, Transport};
+use crate::raft::{Batch, Command, LogId, Outcomes, TypeConfig, Vote};
+use crate::replication::election::campaign;
 use crate::replication::level::Halt;
 use crate::state::Image;
 use crate::wire::SnapshotHead;
@@ -42,44 +43,26 @@ type Fatal = openraft::errors::Fatal<TypeConfig>;
 #[derive(Clone)]
 pub struct Peer {
     raft: Raft,
-    heard: Arc<LastHeard>,
+    detector: Arc<Detector>,
     alarm: Option<Alarm>,
     halt: Halt,
     guard: Arc<RollbackGuard>,
-    confirmations: Arc<Confirmations>,
-}
-
-/// When a leader was last heard, by any of its messages.
-#[derive(Default)]
-pub(crate) struct LastHeard(Mutex<Option<Instant>>);
-
-impl LastHeard {
-    fn now(&self) {
-        *self.0.lock() = Some(Instant::now());
-    }
-
-    /// Since then; `None` if never.
-    pub fn since(&self) -> Option<Duration> {
-        self.0.lock().map(|at| at.elapsed())
-    }
 }
 
 impl Peer {
     pub(crate) fn new(
         raft: Raft,
-        heard: Arc<LastHeard>,
+        detector: Arc<Detector>,
         alarm: Option<Alarm>,
         halt: Halt,
         guard: Arc<RollbackGuard>,
-        confirmations: Arc<Confirmations>,
     ) -> Self {
         Peer {
             raft,
-            heard,
+            detector,
             alarm,
             halt,
             guard,
-            confirmations,
         }
     }
 
@@ -99,32 +82,35 @@ impl Peer {
     pub async fn append(
         &self,
         mut request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Fatal> {
+    ) -> Result<AppendResponse, Fatal> {
         self.guard.record_committed(request.leader_commit);
         self.guard.opened().await;
-        let (previous, is_whole) = (request.prev_log_id, has_no_gap(&request));
+        if request.entries.is_empty() {
+            self.detector
+                .record_heartbeat(request.vote.leader_id.node_id);
+        }
+        let is_whole = has_no_gap(&request);
         if !is_whole {
             request.entries.clear();
         }
         let answer = self.raft.append_entries(request).await;
-        // A leader of the past is told of a newer one; it is not what this replica follows.
-        if !matches!(answer, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_)) {
-            self.heard.now();
-        }
-        match answer.map_err(RaftError::unwrap_fatal)? {
-            AppendEntriesResponse::Success if !is_whole => {
-                Ok(AppendEntriesResponse::PartialSuccess(previous))
-            }
-            answer => Ok(answer),
-        }
+        let response = match answer.map_err(RaftError::unwrap_fatal)? {
+            Ok(_) if is_whole => AppendResponse::Success,
+            Ok(matched) => AppendResponse::PartialSuccess(matched),
+            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            // The sender is a deposed leader.
+            Err(AppendError::HigherVote(vote)) => return Ok(AppendResponse::HigherVote(vote)),
+        };
+        self.detector.record_leader();
+        Ok(response)
     }
 
     /// Many appends in order; an answer to each, in that order. Ends with the appends, at the first refusal, or before a gap.
     pub fn appends(
         &self,
         requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
-    ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, Fatal>> + Send + 'static {
-        let heard = self.heard.clone();
+    ) -> impl Stream<Item = Result<AppendResult<TypeConfig>, Fatal>> + Send + 'static {
+        let detector = self.detector.clone();
         let guard = self.guard.clone();
         let requests = requests.take_while(|request| ready(has_no_gap(request)));
         let requests = requests.then(move |request| {
@@ -136,39 +122,45 @@ impl Peer {
             }
         });
         self.raft.stream_append(requests).inspect(move |answer| {
-            if !matches!(answer, Ok(Err(StreamAppendError::HigherVote(_))) | Err(_)) {
-                heard.now();
+            if !matches!(answer, Ok(Err(AppendError::HigherVote(_))) | Err(_)) {
+                detector.record_leader();
             }
         })
     }
 
     pub async fn vote(
         &self,
-        request: VoteRequest<TypeConfig>,
+        mut request: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, Fatal> {
-        if !self.guard.allows(request.last_log_id) {
-            // A refusal carries this replica's vote and log, which a pre-vote returns without changing them.
-            let response = self.pre_vote(request).await?;
-            return Ok(VoteResponse {
-                vote_granted: false,
-                ..response
-            });
+        let response = self.pre_vote(request.clone()).await?;
+        if !response.vote_granted {
+            return Ok(response);
         }
+        // This skips openraft's lease, which outlasts the failure detector's timeout. It still checks the log and the term.
+        request.leadership_transfer_from = Some(response.vote);
         self.raft
             .vote(request)
             .await
             .map_err(RaftError::unwrap_fatal)
     }
 
+    /// Whether this replica would grant the vote.
     pub async fn pre_vote(
         &self,
         request: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, Fatal> {
-        let is_allowed = self.guard.allows(request.last_log_id);
-        let response = self.raft.pre_vote(request).await;
-        let mut response = response.map_err(RaftError::unwrap_fatal)?;
-        response.vote_granted &= is_allowed;
-        Ok(response)
+        let own = self.raft.pre_vote(request.clone()).await;
+        let own = own.map_err(RaftError::unwrap_fatal)?;
+        let is_own_leader = |from: Vote| from.leader_id.term == own.vote.leader_id.term;
+        let is_transfer = request.leadership_transfer_from.is_some_and(is_own_leader);
+        let vote_granted = (is_transfer || !self.detector.has_leader(own.vote))
+            && request.vote >= own.vote
+            && request.last_log_id >= own.last_log_id
+            && self.guard.allows(request.last_log_id);
+        Ok(VoteResponse {
+            vote_granted,
+            ..own
+        })
     }
 
     pub async fn snapshot(
@@ -179,7 +171,7 @@ impl Peer {
         self.guard.record_committed(snapshot.meta.last_log_id);
         self.guard.opened().await;
         let answer = self.raft.install_full_snapshot(vote, snapshot).await;
-        self.heard.now();
+        self.detector.record_leader();
         answer
     }
 
@@ -217,8 +209,7 @@ impl Peer {
 
     /// The process of `leader` is known to have ended: whoever follows it need not wait until it was silent for long.
     ///
-    /// Harmless where one errs: others, and a leader that lives, refuse the pre-vote that this asks for. But one that erred no
-    /// longer vouches for this leader against others. Safe in any case, as every election is.
+    /// Harmless where one errs: others, and a leader that lives, refuse the pre-vote that this asks for.
     pub async fn leader_ended(&self, leader: u64) {
         let begun = Instant::now();
         let term = self.raft.metrics().borrow_watched().current_term;
@@ -231,19 +222,16 @@ impl Peer {
             let follows = metrics.current_leader == Some(leader) && metrics.current_term == term;
             // What it had said already may be heard a little later.
             let speaks = |ago| ago + pause < begun.elapsed();
-            if !follows || self.heard.since().is_some_and(speaks) {
+            if !follows || self.detector.leader_silence().is_some_and(speaks) {
                 return;
             }
             let Some(rank) = rank else {
                 return;
             };
             // From now on this replica believes whoever else asks.
-            let request = TransferLeaderRequest::new(metrics.vote, leader, None);
-            if self.raft.handle_transfer_leader(request).await.is_err() {
-                return;
-            }
+            self.detector.record_leader_exit();
             // One after the other, lest each votes for itself. Who lacks entries is refused, and the next one's turn comes.
-            if round % voters.len() == rank && self.raft.trigger().elect(true).await.is_err() {
+            if round % voters.len() == rank && campaign(&self.raft, metrics.vote).await.is_err() {
                 return;
             }
             sleep(pause).await;
@@ -254,6 +242,9 @@ impl Peer {
     pub async fn propose(&self, batch: Batch) -> Result<Outcomes, ForwardError> {
         if let Some(why) = self.alarm.as_ref().and_then(|it| it.refusal(&self.raft)) {
             return Err(ForwardError::Full(why));
+        }
+        if !self.detector.has_quorum() {
+            return Err(ForwardError::Nothing);
         }
         match self.raft.client_write(Command::Batch(batch)).await {
             Ok(response) => Ok(response.data),
@@ -271,12 +262,14 @@ impl Peer {
 
     /// How far a replica must have applied for a read begun now to be current.
     pub async fn read_index(&self) -> Result<Option<LogId>, ForwardError> {
-        let index = self.confirmations.read_index(&self.raft).await;
-        index.map(Some).map_err(|_| ForwardError::Nothing)
+        let index = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
+        index
+            .map(|read| Some(*read.read_log_id().log_id()))
+            .map_err(|_| ForwardError::Nothing)
     }
 }
 
-/// A leader of 0.3.0 or earlier may skip entries that it has purged meanwhile, and openraft does not check (ADR 69).
+/// A leader of 0.3.0 or earlier may skip entries that it has purged meanwhile, and openraft does not check.
 fn has_no_gap(request: &AppendEntriesRequest<TypeConfig>) -> bool {
     let is_whole = is_consecutive(&request.entries, request.prev_log_id.next_index());
     if !is_whole {
@@ -382,7 +375,7 @@ impl Transport for Connection {
         to: &Target,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
         Ok(self
             .call(
                 to,

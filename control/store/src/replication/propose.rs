@@ -11,10 +11,11 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
+use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, RaftError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::raft::detector::Detector;
 use crate::raft::machine::{Raft, SharedState};
 use crate::raft::transport::{ForwardError, Target, Transport};
 use crate::raft::{Batch, Command, Outcomes, Proposal, Refusal, TypeConfig};
@@ -23,6 +24,9 @@ use crate::txn::{CommitError, Committed, Epoch};
 
 /// Entries under way at once. While they are, what comes next gathers.
 const DEPTH: usize = 3;
+/// Between distant servers it would gather for a third of a round trip. So it waits this long at most, up to `MAX_DEPTH` entries.
+const GATHER: Duration = Duration::from_millis(10);
+const MAX_DEPTH: usize = 32;
 /// A write that found no leader looks for one again after this.
 const AGAIN: Duration = Duration::from_millis(25);
 /// Transactions in one entry.
@@ -43,6 +47,7 @@ pub(crate) struct Route {
     pub raft: Raft,
     pub transport: Arc<dyn Transport>,
     pub served: Arc<SharedState>,
+    pub detector: Arc<Detector>,
     /// How long a leader is waited for, and then for the log to tell what a silent one did.
     pub leader_within: Duration,
 }
@@ -51,14 +56,23 @@ pub(crate) struct Route {
 pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Receiver<Waiting>) {
     let mut under_way = FuturesUnordered::new();
     let mut taken = Vec::new();
+    let mut proposed = Instant::now();
     loop {
+        let depth = under_way.len();
+        let next = async {
+            if depth >= DEPTH {
+                sleep_until(proposed + GATHER).await;
+            }
+            queue.recv_many(&mut taken, TOGETHER).await
+        };
         tokio::select! {
             biased;
             Some(()) = under_way.next() => {}
-            count = queue.recv_many(&mut taken, TOGETHER), if under_way.len() < DEPTH => {
+            count = next, if depth < MAX_DEPTH => {
                 if count == 0 {
                     break;
                 }
+                proposed = Instant::now();
                 for entry in split(&mut taken, entry_bytes) {
                     under_way.push(one_entry(route.clone(), entry));
                 }
@@ -95,6 +109,13 @@ async fn one_entry(route: Route, entry: Vec<Waiting>) {
     let deadline = Instant::now() + route.leader_within;
     let mut left = entry;
     loop {
+        // In the log of a leader without a quorum, the outcome would be unknown.
+        while !route.detector.has_quorum() && route.raft.is_leader() {
+            if Instant::now() >= deadline {
+                return answer(left, Err(CommitError::NoQuorum));
+            }
+            sleep(AGAIN).await;
+        }
         let proposals = left
             .iter()
             .map(|waiting| waiting.proposal.clone())
@@ -102,6 +123,11 @@ async fn one_entry(route: Route, entry: Vec<Waiting>) {
         let batch = Batch(Arc::new(proposals));
         let result = match route.raft.client_write(Command::Batch(batch)).await {
             Ok(response) => Ok(response.data),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader)))
+                if leader.reason == ForwardReason::LeaseExpired =>
+            {
+                Err(CommitError::NoQuorum)
+            }
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader))) => {
                 if sabotage::on(Sabotage::ForwardLoop) {
                     left.iter_mut().for_each(|one| one.proposal.epoch = None);

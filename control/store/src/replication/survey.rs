@@ -1,6 +1,4 @@
 //! At each start, asks the other voters for their votes and logs, which a rolled-back disk has forgotten (ADR 51).
-//!
-//! The request is a pre-vote for term 0: it changes nothing, and every release responds with both values.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +10,11 @@ use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::raft::machine::Raft;
 use crate::raft::rollback::RollbackGuard;
-use crate::raft::transport::{Target, Transport};
+use crate::raft::transport::{Target, Transport, probe};
 use crate::raft::{LogId, Vote};
 
 /// How long a start waits for a voter that does not respond.
 const GRACE: Duration = Duration::from_secs(2);
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_millis(100);
 /// How many election timeouts the voter with the longest log has to get elected.
 pub(crate) const ELECTIONS: u32 = 20;
@@ -60,10 +57,10 @@ impl Survey {
 
     async fn query(&self, voter: &Target) {
         let response = loop {
-            let request = VoteRequest::new(Vote::new(0, *self.raft.node_id()), None);
+            let request = probe(*self.raft.node_id());
             match self
                 .transport
-                .pre_vote(voter, request, RPCOption::new(REQUEST_TIMEOUT))
+                .pre_vote(voter, request, RPCOption::new(GRACE))
                 .await
             {
                 Ok(response) => break response,
@@ -80,20 +77,24 @@ impl Survey {
             committed: false,
             ..seen
         };
-        let is_newer = self
-            .raft
-            .with_raft_state(move |state| vote > *state.vote_ref());
-        if !is_newer.await.unwrap_or(false) {
-            return;
-        }
-        let request = VoteRequest {
-            vote,
-            // These two skip the checks of the log and of the lease.
-            last_log_id: Some(LogId::new(vote.leader_id, u64::MAX)),
-            leadership_transfer: true,
-        };
-        if let Err(error) = self.raft.vote(request).await {
-            tracing::debug!(%error, "another server's term was not adopted");
+        // Another voter's response may change the own vote in between, and the request is then refused.
+        while let Ok(own) = self.raft.with_raft_state(|state| *state.vote_ref()).await
+            && vote > own
+        {
+            let request = VoteRequest {
+                vote,
+                // These two skip the checks of the log and of the lease.
+                last_log_id: Some(LogId::new(vote.leader_id, u64::MAX)),
+                leadership_transfer_from: Some(own),
+            };
+            if !self
+                .raft
+                .vote(request)
+                .await
+                .is_ok_and(|response| response.vote != own)
+            {
+                return;
+            }
         }
     }
 }

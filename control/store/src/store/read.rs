@@ -5,14 +5,14 @@
 
 use super::{Inner, Store};
 use crate::raft::LogId;
-use crate::raft::read_index::Unconfirmed;
-use crate::replication::propose::succeeded;
+use crate::replication::propose::{succeeded, target};
 use crate::sabotage::{self, Sabotage};
 use crate::snapshot::Snapshot;
 use caravel_api::Revision;
 use futures::FutureExt as _;
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::{ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,17 +187,19 @@ impl Store {
             raft,
             transport,
             served,
-            confirmations,
             ..
         } = &*self.inner;
-        let index: Option<LogId> = match confirmations.read_index(raft).await {
-            Ok(index) => Some(index),
-            Err(Unconfirmed::NoQuorum) => return Err(NoQuorum),
-            Err(Unconfirmed::Follows(leader)) => tokio::select! {
-                biased;
-                index = transport.read_index(&leader) => index.map_err(|_| NoQuorum)?,
-                () = succeeded(raft, leader.id) => return Err(NoQuorum),
-            },
+        let index: Option<LogId> = match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+            Ok(read) => Some(*read.read_log_id().log_id()),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(leader))) => {
+                let leader = target(&leader).ok_or(NoQuorum)?;
+                tokio::select! {
+                    biased;
+                    index = transport.read_index(&leader) => index.map_err(|_| NoQuorum)?,
+                    () = succeeded(raft, leader.id) => return Err(NoQuorum),
+                }
+            }
+            Err(_) => return Err(NoQuorum),
         };
         let mut applied = served.applied.subscribe();
         applied

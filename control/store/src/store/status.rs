@@ -1,5 +1,6 @@
 //! What a person or a metric wants to know of one replica. Read from memory; never waits.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Store;
 use crate::disk::disk_space::{Alarm, DiskUsage};
+use crate::disk::io::IoHandle;
 use crate::entry;
 use crate::latency::Counted;
 use crate::replication::level::Level;
@@ -53,6 +55,10 @@ pub struct Status {
     /// Why writes are refused here while this replica leads: its disk is full.
     pub full: Option<String>,
     pub disk: DiskUsage,
+    /// How long the current write to the disk has taken so far.
+    pub disk_busy: Duration,
+    /// On the leader, the round trip to each distant replica.
+    pub distant: BTreeMap<u64, Duration>,
 }
 
 impl Store {
@@ -100,6 +106,14 @@ impl Store {
             purged: metrics.purged.map_or(0, |purged| purged.index),
             healthy: metrics.running_state.is_ok() && !self.inner.halt.is_halted(),
             full: self.inner.alarm.as_ref().and_then(Alarm::text),
+            disk_busy: match &self.inner.io {
+                IoHandle::Thread(jobs) => jobs.busy_for(),
+                IoHandle::Inline(_) | IoHandle::Task(_) => Duration::ZERO,
+            },
+            distant: match metrics.state {
+                ServerState::Leader => self.inner.detector.distant(),
+                _ => BTreeMap::new(),
+            },
             disk: self
                 .inner
                 .alarm

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use caravel_store::{
-    Appended, Batch, Expect, ForwardError, Image, LogId, Outcomes, Target, Transport, TypeConfig,
-    Vote,
+    AppendResponse, Appended, Batch, Expect, ForwardError, Image, LogId, Outcomes, Target,
+    Transport, TypeConfig, Vote,
 };
 use futures::StreamExt as _;
 use futures::channel::mpsc;
@@ -16,8 +16,8 @@ use openraft::alias::SnapshotOf;
 use openraft::errors::{RPCError, StreamingError};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -53,7 +53,7 @@ impl Transport for Pipelined {
                 let previous = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id);
                 if let Ok(answer) = inner.append(&target, request, option.clone()).await {
-                    let answer = answer.into_stream_result(previous, last.or(previous));
+                    let answer = answer.into_result(previous, last.or(previous));
                     drop(sender.unbounded_send(Ok(answer)));
                 }
             }
@@ -74,7 +74,7 @@ impl Transport for Pipelined {
         to: &Target,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
         self.inner.append(to, request, option).await
     }
 

@@ -228,9 +228,12 @@ async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silenc
     let written = cluster.commit(old, put("a", Expect::Any)).await;
     cluster.all_reach(written).await;
 
-    // One errs: the others vouch for the leader.
+    // Each errs in turn: the other vouches for the leader, also after its own error.
     let epoch = *cluster.stores[&old].leadership().borrow();
-    cluster.stores[&others[0]].peer().leader_ended(old).await;
+    for id in [others[1], others[0]] {
+        cluster.stores[&id].peer().leader_ended(old).await;
+        sleep(Duration::from_secs(1)).await;
+    }
     assert_eq!(*cluster.stores[&old].leadership().borrow(), epoch);
     cluster.commit(others[0], put("a", Expect::Any)).await;
 

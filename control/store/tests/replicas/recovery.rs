@@ -1,14 +1,14 @@
-//! States that openraft does not leave by itself, and messages that it does not check (ADR 69).
+//! States that Raft must leave by itself, and messages that openraft does not check.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use caravel_store::simulation::Disk;
-use caravel_store::{Expect, LogId, NoPeers, Store, StoreConfig, TypeConfig, Vote};
+use caravel_store::{AppendResponse, Expect, LogId, NoPeers, Store, StoreConfig, TypeConfig, Vote};
 use futures::{StreamExt as _, stream};
 use openraft::entry::RaftEntry;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{Cluster, in_memory, put};
@@ -41,7 +41,7 @@ async fn a_follower_takes_no_entries_with_a_gap() {
     let peer = store.peer();
     for (previous, entries) in [(None, &[1, 2][..]), (None, &[0, 2])] {
         let answer = peer.append(append(previous, entries)).await.unwrap();
-        assert_eq!(answer, AppendEntriesResponse::PartialSuccess(None));
+        assert_eq!(answer, AppendResponse::PartialSuccess(None));
     }
     let requests = [append(None, &[0, 1]), append(Some(1), &[5, 6])];
     let answers: Vec<_> = peer.appends(stream::iter(requests)).collect().await;
@@ -65,7 +65,7 @@ async fn a_replica_goes_on_when_its_disk_returns_after_an_hour() {
     is_stalled.store(true, Ordering::Relaxed);
     let (peer, begun) = (store.peer(), Instant::now());
     let answer = timeout(STALL * 2, peer.append(append(None, &[0]))).await;
-    assert_eq!(answer, Ok(Ok(AppendEntriesResponse::Success)));
+    assert_eq!(answer, Ok(Ok(AppendResponse::Success)));
     assert!(begun.elapsed() >= STALL, "the disk did not stall");
 }
 
@@ -98,4 +98,22 @@ async fn a_leadership_transfer_that_nobody_can_take_expires() {
     cluster.stores.insert(successor, store);
     let written = cluster.commit(leader, put("b", Expect::Any)).await;
     cluster.all_reach(written).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_membership_change_whose_caller_gave_up_is_completed() {
+    let cluster = Cluster::new(in_memory).await;
+    let leader = cluster.leader(None).await;
+    sleep(Duration::from_secs(1)).await;
+    let store = &cluster.stores[&leader];
+    // The first of its two steps cannot be committed yet.
+    cluster.links.isolate(leader);
+    let members = store.members();
+    let removal = members.remove(leader % 3 + 1);
+    assert!(timeout(Duration::from_millis(10), removal).await.is_err());
+    cluster.links.heal();
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(store.status().voters.len(), 3);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(store.status().voters.len(), 2);
 }

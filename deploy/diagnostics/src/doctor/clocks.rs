@@ -83,7 +83,7 @@ async fn check(Machine { role, name, url }: Machine) -> Option<Finding> {
 
 async fn date(url: &str) -> Option<Timestamp> {
     let uri: http::Uri = url.parse().ok()?;
-    let config = rustls::ClientConfig::builder();
+    let config = caravel_tls::client();
     let verifier = caravel_tls::AnyCertificate(config.crypto_provider().clone());
     let config = config
         .dangerous()

@@ -41,7 +41,7 @@ impl Client {
         let chain = CertificateDer::pem_slice_iter(cert.as_bytes()).collect::<Result<_, _>>();
         let chain = chain.context("read the client certificate")?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).context("read the client key")?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(caravel_tls::provider());
         let tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

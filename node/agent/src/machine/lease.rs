@@ -150,7 +150,7 @@ mod tests {
             .unwrap();
         let key = rustls::pki_types::PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes());
         let chain = caravel_auth::certificate::parse_pem(&issued.cert_pem);
-        let tls = rustls::ServerConfig::builder().with_no_client_auth();
+        let tls = caravel_tls::server().with_no_client_auth();
         let tls = Arc::new(tls.with_single_cert(chain, key.unwrap()).unwrap());
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let timeout = Some(Duration::from_secs(60));

@@ -101,7 +101,7 @@ async fn ask(
     token: Option<&str>,
     request: &str,
 ) -> std::io::Result<String> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(caravel_tls::provider());
     let mut roots = RootCertStore::empty();
     for ca in CertificateDer::pem_slice_iter(node.ca.as_bytes()) {
         roots.add(ca.unwrap()).unwrap();

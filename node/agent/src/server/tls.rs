@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 use super::Certificates;
 
 pub(super) fn acceptor(certificates: &Certificates<'_>) -> anyhow::Result<TlsAcceptor> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(caravel_tls::provider());
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(certificates.client_ca.as_bytes()) {
         roots

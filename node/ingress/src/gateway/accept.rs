@@ -168,11 +168,16 @@ impl Frontend {
         let is_https = listener.mode == Mode::Https;
         let build = || {
             let builder = match self.port.client_ca.as_ref().filter(|_| is_https) {
-                None => ServerConfig::builder().with_no_client_auth(),
+                None => caravel_tls::server().with_no_client_auth(),
                 Some(pem) => {
                     let roots = caravel_ingress_rules::certificate::roots(pem);
-                    let verifier = WebPkiClientVerifier::builder(roots.into()).build().ok()?;
-                    ServerConfig::builder().with_client_cert_verifier(verifier)
+                    let verifier = WebPkiClientVerifier::builder_with_provider(
+                        roots.into(),
+                        caravel_tls::provider().into(),
+                    )
+                    .build()
+                    .ok()?;
+                    caravel_tls::server().with_client_cert_verifier(verifier)
                 }
             };
             let mut config = builder.with_cert_resolver(Arc::new(Resolver {

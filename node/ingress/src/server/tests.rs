@@ -96,7 +96,7 @@ async fn start(
         settings: Settings::of(&from_value(class).unwrap()).0,
     });
     let current = Current::new(Some(state.clone()));
-    _ = rustls::crypto::ring::default_provider().install_default();
+    _ = caravel_tls::provider().install_default();
     let mut server = Server::new(current, Loaded::default()).unwrap();
     server.clients = clients;
     server.shared = Arc::new(Shared {

@@ -43,7 +43,7 @@ impl Fixture {
         install_crypto();
         let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        let tls = rustls::ServerConfig::builder()
+        let tls = caravel_tls::server()
             .with_no_client_auth()
             .with_single_cert(vec![identity.cert.der().clone()], key);
         let acceptor = TlsAcceptor::from(Arc::new(tls.unwrap()));

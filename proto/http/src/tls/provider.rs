@@ -91,7 +91,7 @@ impl SignatureVerificationAlgorithm for Ecdsa {
 
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-        let mut provider = rustls::crypto::ring::default_provider();
+        let mut provider = caravel_tls::provider();
         provider.kx_groups.push(&super::secp521r1::Group);
         let algorithms = &mut provider.signature_verification_algorithms;
         let mut mapping = algorithms.mapping.to_vec();

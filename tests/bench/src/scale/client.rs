@@ -39,7 +39,7 @@ pub struct Target {
 pub fn tls(ca: &str, cert: &str, key: &str) -> Result<TlsConnector> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(parse_pem(ca));
-    let mut config = rustls::ClientConfig::builder()
+    let mut config = caravel_tls::client()
         .with_root_certificates(roots)
         .with_client_auth_cert(
             parse_pem(cert),

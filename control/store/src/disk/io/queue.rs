@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
@@ -20,6 +21,8 @@ struct Shared {
 struct State {
     jobs: VecDeque<Job>,
     asleep: SleepState,
+    /// When the thread began its current turn.
+    busy_since: Option<Instant>,
     /// No sender is left, or no receiver.
     closed: bool,
 }
@@ -47,6 +50,13 @@ pub(crate) fn queue() -> (Sender, Receiver) {
 }
 
 impl Sender {
+    /// How long the thread's current turn has taken so far.
+    pub fn busy_for(&self) -> Duration {
+        let state = self.0.state.lock();
+        let since = state.busy_since.filter(|_| !state.closed);
+        since.map(|since| since.elapsed()).unwrap_or_default()
+    }
+
     /// False: the receiver is gone, and so is the job.
     pub fn send(&self, job: Job) -> bool {
         let mut state = self.0.state.lock();
@@ -81,6 +91,7 @@ impl Receiver {
     /// Takes at most `limit` jobs, once there are some or the wait is over. `None`: there are none, and none will come.
     pub fn take(&self, wait: &Wait, limit: usize) -> Option<Vec<Job>> {
         let mut state = self.0.state.lock();
+        state.busy_since = None;
         if state.jobs.is_empty() && !state.closed {
             match wait {
                 Wait::ForJob => {
@@ -105,6 +116,7 @@ impl Receiver {
         if state.jobs.is_empty() && state.closed {
             return None;
         }
+        state.busy_since = Some(Instant::now());
         let count = state.jobs.len().min(limit);
         Some(state.jobs.drain(..count).collect())
     }
@@ -123,7 +135,6 @@ impl Drop for Receiver {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
 
     use tokio::sync::oneshot;
 

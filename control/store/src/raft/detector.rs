@@ -1,0 +1,227 @@
+//! The failure detector: whether a follower hears its leader, and whether a leader hears a quorum (ADR 72).
+//!
+//! A peer may be silent for the configured timeout plus a multiple of its measured round trip. The verdicts only delay messages and
+//! votes, so a wrong one cannot make Raft unsafe.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use openraft::RaftMetrics;
+use openraft::alias::WatchReceiverOf;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{TypeConfig, Vote};
+use crate::config::Timing;
+
+/// A peer's round trip is the median of this many samples, so that an outage does not count as distance.
+const SAMPLES: usize = 5;
+/// Round trips for a heartbeat that TCP has to retransmit twice.
+const ROUND_TRIPS: u32 = 6;
+/// A peer is distant if so many round trips in a row took this long. A busy peer is quick now and then.
+const DISTANT: (u32, Duration) = (20, Duration::from_millis(50));
+
+#[derive(Default)]
+struct PeerState {
+    round_trips: VecDeque<Duration>,
+    slow_in_a_row: u32,
+    responded: Option<Instant>,
+    heartbeat: Option<Instant>,
+}
+
+impl PeerState {
+    fn sample(&mut self, round_trip: Duration) {
+        let round_trip = round_trip.min(Timing::MAX_ALLOWANCE);
+        self.round_trips.truncate(SAMPLES - 1);
+        self.round_trips.push_front(round_trip);
+        self.slow_in_a_row = if round_trip < DISTANT.1 {
+            0
+        } else {
+            self.slow_in_a_row.saturating_add(1)
+        };
+    }
+
+    fn round_trip(&self) -> Duration {
+        let mut sorted = Vec::from_iter(self.round_trips.iter().copied());
+        sorted.sort_unstable();
+        sorted.get(sorted.len() / 2).copied().unwrap_or_default()
+    }
+}
+
+#[derive(Default)]
+struct State {
+    peers: BTreeMap<u64, PeerState>,
+    leader_heard: Option<Instant>,
+    leader_exited: bool,
+}
+
+pub(crate) struct Detector {
+    pub timing: Timing,
+    /// Holds the current membership. Set once Raft has started.
+    pub metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
+    me: u64,
+    state: Mutex<State>,
+}
+
+impl Detector {
+    pub fn new(me: u64, timing: Timing) -> Self {
+        Detector {
+            timing,
+            metrics: OnceLock::new(),
+            me,
+            state: Mutex::default(),
+        }
+    }
+
+    /// `peer` has responded. `sent` is the time of the request, if that was small enough to measure the distance.
+    pub fn record_response(&self, peer: u64, sent: Option<Instant>) {
+        let mut state = self.state.lock();
+        let peer = state.peers.entry(peer).or_default();
+        peer.responded = Some(Instant::now());
+        if let Some(sent) = sent {
+            peer.sample(sent.elapsed());
+        }
+    }
+
+    /// A leader has one heartbeat in flight for each follower, so those of a distant one arrive a round trip apart.
+    pub fn record_heartbeat(&self, leader: u64) {
+        let mut state = self.state.lock();
+        let peer = state.peers.entry(leader).or_default();
+        if let Some(previous) = peer.heartbeat.replace(Instant::now()) {
+            peer.sample(previous.elapsed().saturating_sub(self.timing.heartbeat));
+        }
+    }
+
+    /// This replica has accepted a leader's request.
+    pub fn record_leader(&self) {
+        let mut state = self.state.lock();
+        (state.leader_heard, state.leader_exited) = (Some(Instant::now()), false);
+    }
+
+    /// The leader counts as failed until its next request.
+    pub fn record_leader_exit(&self) {
+        self.state.lock().leader_exited = true;
+    }
+
+    /// The time since a leader's last request, if there was one.
+    pub fn leader_silence(&self) -> Option<Duration> {
+        self.state.lock().leader_heard.map(|at| at.elapsed())
+    }
+
+    pub fn round_trip(&self, peer: u64) -> Duration {
+        let state = self.state.lock();
+        state
+            .peers
+            .get(&peer)
+            .map(PeerState::round_trip)
+            .unwrap_or_default()
+    }
+
+    pub fn distant(&self) -> BTreeMap<u64, Duration> {
+        let state = self.state.lock();
+        let distant = state
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.slow_in_a_row >= DISTANT.0);
+        distant.map(|(id, peer)| (*id, peer.round_trip())).collect()
+    }
+
+    /// How long `peer` may be silent.
+    pub fn timeout(&self, peer: u64) -> Duration {
+        self.timing.election_max + Timing::MAX_ALLOWANCE.min(self.round_trip(peer) * ROUND_TRIPS)
+    }
+
+    fn is_recent(&self, peer: u64, at: Option<Instant>) -> bool {
+        // The first comparison spares nearly every call the median.
+        at.map(|at| at.elapsed())
+            .is_some_and(|age| age < self.timing.election_max || age < self.timeout(peer))
+    }
+
+    /// Whether `vote`, which is this replica's, names a leader that works.
+    pub fn has_leader(&self, vote: Vote) -> bool {
+        let leader = vote.leader_id.node_id;
+        if leader == self.me {
+            return vote.committed && self.has_quorum();
+        }
+        let state = self.state.lock();
+        let heard = state.leader_heard.filter(|_| !state.leader_exited);
+        drop(state);
+        vote.committed && self.is_recent(leader, heard)
+    }
+
+    /// Whether a quorum responds to this replica.
+    pub fn has_quorum(&self) -> bool {
+        self.metrics.get().is_none_or(|metrics| {
+            self.hears_majorities(
+                metrics
+                    .borrow_watched()
+                    .membership_config
+                    .get_joint_config(),
+            )
+        })
+    }
+
+    fn hears_majorities(&self, configs: &[BTreeSet<u64>]) -> bool {
+        let responded = |id| self.state.lock().peers.get(&id)?.responded;
+        let responds = |id: &&u64| **id == self.me || self.is_recent(**id, responded(**id));
+        configs
+            .iter()
+            .all(|voters| voters.iter().filter(responds).count() * 2 > voters.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::advance;
+
+    #[tokio::test(start_paused = true)]
+    async fn distance_lengthens_the_timeout_and_an_outage_does_not() {
+        // Milliseconds between heartbeats, and the resulting timeout.
+        for (gaps, timeout) in [
+            (&[][..], 495),
+            (&[65, 65, 65], 495),
+            (&[65, 65, 9000, 65, 9000], 495),
+            (&[65, 65, 65, 65, 300, 300, 300], 1905),
+            (&[300, 300, 300, 65, 65, 65], 495),
+            (&[9000; 5], 3495),
+        ] {
+            let detector = Detector::new(1, Timing::default());
+            detector.record_heartbeat(2);
+            for gap in gaps {
+                advance(Duration::from_millis(*gap)).await;
+                detector.record_heartbeat(2);
+            }
+            assert_eq!(detector.timeout(2).as_millis(), timeout, "{gaps:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_quorum_is_a_majority_of_each_voter_set() {
+        let (three, joint) = (&[&[1, 2, 3][..]][..], &[&[1, 2, 3][..], &[1, 4, 5]][..]);
+        for (configs, responding, expected) in [
+            (&[&[1][..]][..], &[][..], true),
+            (three, &[], false),
+            (three, &[2], true),
+            (three, &[4], false),
+            (joint, &[2, 3], false),
+            (joint, &[2, 5], true),
+            (&[&[2, 3]], &[2], false),
+        ] {
+            let detector = Detector::new(1, Timing::default());
+            (2..=5).for_each(|id| detector.record_response(id, None));
+            advance(Duration::from_secs(1)).await;
+            responding
+                .iter()
+                .for_each(|id| detector.record_response(*id, None));
+            let sets = Vec::from_iter(configs.iter().map(|ids| ids.iter().copied().collect()));
+            assert_eq!(
+                detector.hears_majorities(&sets),
+                expected,
+                "{configs:?} {responding:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The election timer, which follows the failure detector (ADR 72).
+
+use std::sync::Arc;
+
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::errors::Fatal;
+use openraft::raft::TransferLeaderRequest;
+use tokio::time::sleep;
+
+use crate::raft::detector::Detector;
+use crate::raft::machine::Raft;
+use crate::raft::{NOBODY, TypeConfig, Vote};
+
+/// Campaigns whenever this replica has been without a leader for an election timeout. Returns when Raft stops.
+pub(crate) async fn run(raft: Raft, detector: Arc<Detector>) {
+    let mut metrics = raft.server_metrics();
+    loop {
+        let server = metrics.borrow_and_update().clone();
+        let timer = async {
+            let timing = detector.timing;
+            let random = rand::random_range(timing.election_min..=timing.election_max);
+            // An election in progress needs a round trip for the votes, and one for the first heartbeat.
+            let voters = server.membership_config.voter_ids();
+            let farthest = voters.map(|id| detector.round_trip(id)).max();
+            sleep(random + farthest.unwrap_or_default() * 2).await;
+            let leader = server.vote.leader_id.node_id;
+            while let Some(silence) = detector.leader_silence()
+                && let left = (detector.timeout(leader) + random).saturating_sub(silence)
+                && !left.is_zero()
+            {
+                sleep(left).await;
+            }
+            campaign(&raft, server.vote).await
+        };
+        let is_running = tokio::select! {
+            biased;
+            changed = metrics.changed() => changed.is_ok(),
+            result = timer, if server.state != ServerState::Leader => result.is_ok(),
+        };
+        if !is_running {
+            return;
+        }
+    }
+}
+
+/// Requests pre-votes, unless this replica's vote is no longer `vote`.
+pub(crate) async fn campaign(raft: &Raft, vote: Vote) -> Result<(), Fatal<TypeConfig>> {
+    // The metrics lag while a slow disk stores a newer vote.
+    if raft.with_raft_state(|state| *state.vote_ref()).await? != vote {
+        return Ok(());
+    }
+    // This ends openraft's lease on the leader. Only the target of a transfer can refuse it.
+    let transfer = TransferLeaderRequest::new(vote, NOBODY, None);
+    let _ = raft.handle_transfer_leader(transfer).await?;
+    raft.trigger().elect(true).await
+}
