@@ -53,6 +53,11 @@ pub enum Fault {
         late: Duration,
         lasts: Duration,
     },
+    /// One machine is far from the others, or all are from each other.
+    Distance {
+        round_trip: Duration,
+        lasts: Duration,
+    },
     SlowDisk {
         times: u32,
         lasts: Duration,
@@ -84,7 +89,7 @@ pub fn plan(random: &mut StdRng, seconds: u64) -> Vec<(Duration, Fault)> {
         let which = if !must.is_empty() && random.random_bool(0.4) {
             must.remove(random.random_range(0..must.len()))
         } else {
-            random.random_range(0..14)
+            random.random_range(0..15)
         };
         plan.push((at, fault(random, which)));
         at += Duration::from_millis(random.random_range(600..2_900));
@@ -130,6 +135,10 @@ fn fault(random: &mut StdRng, which: u32) -> Fault {
         11 => Fault::Resize,
         12 => Fault::Stall {
             lasts: time(1_500, 3_000),
+        },
+        14 => Fault::Distance {
+            round_trip: time(20, 600),
+            lasts,
         },
         13 if random.random_bool(0.5) => Fault::SlowDisk {
             times: random.random_range(10..100),

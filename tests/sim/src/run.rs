@@ -1,5 +1,6 @@
 //! One seed, from the first start to the last check.
 
+mod liveness;
 mod recovery;
 mod stall;
 
@@ -122,6 +123,9 @@ async fn whole(world: World, seconds: u64) {
     }
     while others.join_next().await.is_some() {}
     let mut tries = 0;
+    last_write(&world, &mut tries).await;
+    let live = Box::pin(liveness::check(&world, &mut random, next, &mut tries)).await;
+    world.require(live.map_err(|error| format!("liveness: {error:#}")));
     last_write(&world, &mut tries).await;
     recovery::roll_back(&world, &mut random, &mut tries).await;
     settle(&world).await;
@@ -271,6 +275,13 @@ fn happen(
                 here.network().weather = Weather::FAIR;
             });
         }
+        Fault::Distance { round_trip, lasts } => {
+            move_apart(world, random, round_trip);
+            effects.spawn(async move {
+                sleep(lasts).await;
+                here.network().distant.clear();
+            });
+        }
         Fault::SlowDisk { times, lasts } => {
             if let Some(id) = any(random, &running) {
                 world.slow_disk(id, times);
@@ -316,6 +327,16 @@ fn apart(world: &World, few: &[u64], all: &[u64]) {
             network.cut(*other, *one);
         }
     }
+}
+
+/// Moves one machine away from the others, or all from each other.
+fn move_apart(world: &World, random: &mut StdRng, round_trip: Duration) {
+    let mut distant = world.all();
+    if random.random_bool(0.5) {
+        distant = Vec::from_iter(any(random, &distant));
+    }
+    world.trace(format_args!("{distant:?} are {round_trip:?} away"));
+    world.network().distant = distant.into_iter().map(|id| (id, round_trip)).collect();
 }
 
 async fn heal(world: World, lasts: Duration) {
@@ -434,6 +455,7 @@ where
 async fn settle(world: &World) {
     world.trace(format_args!("everything is whole again"));
     world.disarm();
+    world.network().distant.clear();
     world.network().heal();
     world.network().weather = Weather::FAIR;
     for id in world.all() {

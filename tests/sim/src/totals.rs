@@ -50,6 +50,8 @@ totals! {
     crashes,
     rollbacks,
     resets,
+    /// Frozen graphs of links on which a connected majority served.
+    frozen_graphs,
     elections,
     log_truncations,
     snapshot_installs,
