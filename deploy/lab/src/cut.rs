@@ -2,10 +2,11 @@
 //!
 //! A cut is an element of a set in a table of its own in the receiving host's network namespace: what comes from that
 //! address is dropped before anything else sees it, also of connections that are open. The kernel's set is the only
-//! record, so that there is nothing to disagree with it, and it goes with the namespace. Only what is addressed to the host
-//! itself is dropped: pods' packets that pass through are not.
+//! record, so that there is nothing to disagree with it, and it goes with the namespace. Pods' packets between two
+//! hosts of one segment have other IP addresses, and are recognized by the sender's MAC address.
 
 use crate::layout::Layout;
+use crate::links::mac_address;
 use crate::record::{Host, Record, ipv6};
 use anyhow::Context as _;
 use serde::Serialize;
@@ -41,9 +42,11 @@ pub fn heal(layout: &Layout, from: &Host, to: &Host) -> anyhow::Result<()> {
     let address = from.source();
     // Added first, because what is not there cannot be deleted.
     let rules = format!(
-        "{}delete element inet {TABLE} {SET} {{ {address} }}\ndelete element inet {TABLE} {SET}6 {{ {} }}\n",
+        "{}delete element inet {TABLE} {SET} {{ {address} }}\ndelete element inet {TABLE} {SET}6 {{ {} }}\n\
+         delete element inet {TABLE} {SET}_mac {{ {} }}\n",
         silencing(address),
-        ipv6(address)
+        ipv6(address),
+        mac_address(address)
     );
     change(layout, to, &rules)
 }
@@ -88,14 +91,18 @@ fn silencing(from: Ipv4Addr) -> String {
     format!(
         "add table inet {TABLE}\n\
          add set inet {TABLE} {SET} {{ type ipv4_addr; counter; }}\n\
-         add chain inet {TABLE} input {{ type filter hook input priority -300; }}\n\
-         flush chain inet {TABLE} input\n\
-         add rule inet {TABLE} input ip saddr @{SET} drop\n\
+         add chain inet {TABLE} prerouting {{ type filter hook prerouting priority -300; }}\n\
+         flush chain inet {TABLE} prerouting\n\
+         add rule inet {TABLE} prerouting ip saddr @{SET} drop\n\
          add element inet {TABLE} {SET} {{ {from} }}\n\
          add set inet {TABLE} {SET}6 {{ type ipv6_addr; }}\n\
-         add rule inet {TABLE} input ip6 saddr @{SET}6 drop\n\
-         add element inet {TABLE} {SET}6 {{ {} }}\n",
-        ipv6(from)
+         add rule inet {TABLE} prerouting ip6 saddr @{SET}6 drop\n\
+         add element inet {TABLE} {SET}6 {{ {} }}\n\
+         add set inet {TABLE} {SET}_mac {{ type ether_addr; }}\n\
+         add rule inet {TABLE} prerouting ether saddr @{SET}_mac drop\n\
+         add element inet {TABLE} {SET}_mac {{ {} }}\n",
+        ipv6(from),
+        mac_address(from)
     )
 }
 
@@ -117,7 +124,12 @@ fn silenced(listed: &Value) -> Vec<(Ipv4Addr, u64)> {
 
 /// Runs nft in the network namespace of a host, with `commands` to read; what it prints. Never with `-j` and commands that
 /// are not JSON: nft then does nothing and calls that a success.
-fn nft(layout: &Layout, host: &str, args: &[&str], commands: &str) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn nft(
+    layout: &Layout,
+    host: &str,
+    args: &[&str],
+    commands: &str,
+) -> anyhow::Result<Vec<u8>> {
     let pin = layout.pin(host, "net");
     let mut child = Command::new("nsenter")
         .arg(format!("--net={}", pin.display()))

@@ -134,7 +134,7 @@ pub fn start_balancer(layout: &Layout) -> anyhow::Result<()> {
     spawn(layout, BALANCER, command)
 }
 
-fn spawn(layout: &Layout, name: &str, mut command: Command) -> anyhow::Result<()> {
+pub(crate) fn spawn(layout: &Layout, name: &str, mut command: Command) -> anyhow::Result<()> {
     let log = layout.log(name);
     if let Some(dir) = log.parent() {
         fs::create_dir_all(dir)?;

@@ -11,6 +11,7 @@ pub mod cgroups;
 pub mod cni;
 pub mod cut;
 pub mod daemon;
+pub mod delay;
 pub mod down;
 pub mod enter;
 pub mod environment;

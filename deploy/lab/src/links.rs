@@ -230,17 +230,17 @@ pub fn remove(layout: &Layout) -> anyhow::Result<()> {
     nft(&format!("table ip {table}\ndelete table ip {table}\n"))
 }
 
-fn mac_address(address: Ipv4Addr) -> String {
+pub(crate) fn mac_address(address: Ipv4Addr) -> String {
     let [a, b, c, d] = address.octets();
     format!("02:cb:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
-fn ip(batch: &str, command: Command) -> anyhow::Result<()> {
+pub(crate) fn ip(batch: &str, command: Command) -> anyhow::Result<()> {
     let mut command = command;
     feed(command.args(["-batch", "-"]), batch).context("configure the lab's links")
 }
 
-fn nft(rules: &str) -> anyhow::Result<()> {
+pub(crate) fn nft(rules: &str) -> anyhow::Result<()> {
     feed(Command::new("nft").args(["-f", "-"]), rules).context("configure the lab's packet rules")
 }
 

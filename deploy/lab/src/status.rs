@@ -2,6 +2,7 @@
 
 use crate::cut::{self, Cut};
 use crate::daemon;
+use crate::delay::{self, Delay};
 use crate::layout::Layout;
 use crate::process::Process;
 use crate::record::{Record, Role};
@@ -18,6 +19,7 @@ pub struct Status {
     pub hosts: Vec<HostStatus>,
     /// Between which hosts packets are dropped.
     pub cuts: Vec<Cut>,
+    pub delays: Vec<Delay>,
 }
 
 #[derive(Debug, Serialize)]
@@ -53,6 +55,7 @@ pub async fn status(layout: &Layout) -> anyhow::Result<Status> {
     Ok(Status {
         hosts: hosts.collect(),
         cuts: cut::cuts(layout, &record)?,
+        delays: delay::all(layout, &record),
     })
 }
 
@@ -116,6 +119,12 @@ impl Status {
             text.push_str(&format!(
                 "cut: {} -> {} ({} packets dropped)\n",
                 cut.from, cut.to, cut.dropped
+            ));
+        }
+        for delay in &self.delays {
+            text.push_str(&format!(
+                "delay: {} -> {} (round trip {} ms, jitter {} ms, loss {}%)\n",
+                delay.from, delay.to, delay.round_trip_ms, delay.jitter_ms, delay.loss_percent
             ));
         }
         text

@@ -127,7 +127,7 @@ pub enum LabCommand {
         /// Name of the host, such as node-1 or server-1.
         host: String,
     },
-    /// Partition two hosts: drop all packets between them, including those of open connections.
+    /// Partition two hosts: drop all packets between them, including those of open connections and of their pods.
     Cut {
         #[command(flatten)]
         dir: LabDir,
@@ -139,7 +139,35 @@ pub enum LabCommand {
         #[arg(long)]
         one_way: bool,
     },
-    /// Remove the partition between two hosts, or all partitions.
+    /// Add latency, jitter and packet loss between two hosts, and between their pods.
+    Delay {
+        #[command(flatten)]
+        dir: LabDir,
+        /// Name of the first host.
+        a: String,
+        /// Name of the second host.
+        b: String,
+        /// Round-trip time, such as 300ms.
+        #[arg(value_parser = crate::cli::duration::milliseconds)]
+        round_trip: u64,
+        /// A round trip takes up to this much more or less.
+        #[arg(long, default_value_t = 0, value_parser = crate::cli::duration::milliseconds, value_name = "DURATION")]
+        jitter: u64,
+        /// Percentage of packets to drop in each direction.
+        #[arg(long, default_value_t = 0.0, value_name = "PERCENT")]
+        loss: f64,
+    },
+    /// Delay the packets from one host to another (started by `lab delay`).
+    #[command(hide = true)]
+    Relay {
+        #[command(flatten)]
+        dir: LabDir,
+        /// Name of this host.
+        from: String,
+        /// Name of the other host.
+        to: String,
+    },
+    /// Remove the partition and the delay between two hosts, or all of them.
     Heal {
         #[command(flatten)]
         dir: LabDir,

@@ -4,6 +4,7 @@ use crate::cli::{IpFamily, LabCni, LabCommand, LabDir, LabImageCommand, Output};
 use crate::commands::progress::Progress;
 use anyhow::Context as _;
 use caravel_lab::cni::Cni;
+use caravel_lab::delay::{self, Delay};
 use caravel_lab::features::{Families, Features};
 use caravel_lab::{Layout, Record, UpOptions, cut, daemon, down, enter, environment, status, up};
 use std::os::unix::process::ExitStatusExt as _;
@@ -116,18 +117,48 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
                 cut::cut(&layout, b, a)?;
             }
         }
+        LabCommand::Delay {
+            dir,
+            a,
+            b,
+            round_trip,
+            jitter,
+            loss,
+        } => {
+            let layout = layout(&dir)?;
+            let record = Record::load(&layout)?;
+            for (from, to) in [(a.clone(), b.clone()), (b, a)] {
+                let delay = Delay {
+                    from,
+                    to,
+                    round_trip_ms: round_trip,
+                    jitter_ms: jitter,
+                    loss_percent: loss,
+                };
+                delay::set(&layout, &record, &delay)?;
+            }
+        }
+        LabCommand::Relay { dir, from, to } => {
+            let layout = layout(&dir)?;
+            tokio::task::spawn_blocking(move || delay::relay(&layout, &from, &to)).await??;
+        }
         LabCommand::Heal { dir, pair } => {
             let layout = layout(&dir)?;
             let record = Record::load(&layout)?;
             match &pair[..] {
                 [a, b] => {
                     let (a, b) = (record.host(a)?, record.host(b)?);
-                    cut::heal(&layout, a, b)?;
-                    cut::heal(&layout, b, a)?;
+                    for (from, to) in [(a, b), (b, a)] {
+                        cut::heal(&layout, from, to)?;
+                        delay::remove(&layout, from, to)?;
+                    }
                 }
                 _ => {
                     for host in &record.hosts {
                         cut::heal_all(&layout, host)?;
+                        for other in &record.hosts {
+                            delay::remove(&layout, host, other)?;
+                        }
                     }
                 }
             }

@@ -1,0 +1,174 @@
+//! Distance between two hosts of a lab: latency, jitter and packet loss.
+//!
+//! Not every kernel has netem. So nftables diverts what a host sends to the other into a TAP device, and a relay process on that host
+//! writes each frame back later. Both end when the host reboots.
+
+use crate::layout::Layout;
+use crate::process::Process;
+use crate::record::{Host, Record, Role, ipv6};
+use crate::{cut, daemon, enter, links, spawn};
+use anyhow::Context as _;
+use nix::sys::signal::Signal;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Arc, mpsc};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+const MAX_ROUND_TRIP_MS: u64 = 10_000;
+/// Frames in flight. Further ones are dropped.
+const QUEUE: usize = 16_384;
+/// Marks a frame that has passed the relay.
+const RELAYED: u32 = 0xde1a;
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// One direction of a long link. It has half of the round trip and of the jitter.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Delay {
+    pub from: String,
+    pub to: String,
+    pub round_trip_ms: u64,
+    pub jitter_ms: u64,
+    pub loss_percent: f64,
+}
+
+/// The name of the relay, and of its table.
+fn name(from: &str, to: &str) -> String {
+    format!("delay-{from}-{to}")
+}
+
+fn file(layout: &Layout, from: &str, to: &str) -> PathBuf {
+    layout.host(from).join(format!("delay-{to}.json"))
+}
+
+/// Applies `delay`, in place of any earlier one between its hosts.
+pub fn set(layout: &Layout, record: &Record, delay: &Delay) -> anyhow::Result<()> {
+    let (from, to) = (record.host(&delay.from)?, record.host(&delay.to)?);
+    anyhow::ensure!(from != to, "name two different hosts");
+    anyhow::ensure!(
+        from.role != Role::Router && to.role != Role::Router,
+        "name two servers or nodes, not a router"
+    );
+    anyhow::ensure!(
+        delay.round_trip_ms <= MAX_ROUND_TRIP_MS,
+        "the round trip can be at most {MAX_ROUND_TRIP_MS} ms"
+    );
+    anyhow::ensure!(
+        delay.jitter_ms <= delay.round_trip_ms,
+        "--jitter cannot exceed the round trip"
+    );
+    anyhow::ensure!(
+        (0.0..=100.0).contains(&delay.loss_percent),
+        "--loss must be between 0 and 100"
+    );
+    remove(layout, from, to)?;
+    let (name, file) = (
+        name(&from.name, &to.name),
+        file(layout, &from.name, &to.name),
+    );
+    let mut command = enter::command(layout, &from.name, daemon::program()?.as_os_str())?;
+    command
+        .args(["lab", "relay", &from.name, &to.name, "--dir"])
+        .arg(layout.dir());
+    std::fs::write(&file, serde_json::to_vec(delay)?)
+        .with_context(|| format!("write {}", file.display()))?;
+    daemon::spawn(layout, &name, command)?;
+    let deadline = Instant::now() + TIMEOUT;
+    while cut::nft(layout, &from.name, &["list", "table", "netdev", &name], "").is_err() {
+        if Process::load(&layout.pid_file(&name)).is_none() || Instant::now() > deadline {
+            remove(layout, from, to)?;
+            anyhow::bail!(
+                "cannot delay packets, which needs Linux 5.17 or later: {}",
+                daemon::show_tail(&layout.log(&name))
+            );
+        }
+        sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
+/// Removes the delay of one direction, if it has one.
+pub fn remove(layout: &Layout, from: &Host, to: &Host) -> anyhow::Result<()> {
+    let (name, file) = (
+        name(&from.name, &to.name),
+        file(layout, &from.name, &to.name),
+    );
+    if !file.exists() {
+        return Ok(());
+    }
+    let rules = format!("add table netdev {name}\ndelete table netdev {name}\n");
+    cut::nft(layout, &from.name, &["-f", "-"], &rules)?;
+    if let Some(relay) = Process::load(&layout.pid_file(&name)) {
+        relay.end(Signal::SIGKILL, TIMEOUT)?;
+    }
+    std::fs::remove_file(&file).with_context(|| format!("remove {}", file.display()))
+}
+
+fn load(layout: &Layout, from: &str, to: &str) -> anyhow::Result<Delay> {
+    Ok(serde_json::from_slice(&std::fs::read(file(
+        layout, from, to,
+    ))?)?)
+}
+
+/// The delays in effect.
+pub fn all(layout: &Layout, record: &Record) -> Vec<Delay> {
+    let names = || record.hosts.iter().map(|host| &host.name);
+    names()
+        .flat_map(|from| names().filter_map(move |to| load(layout, from, to).ok()))
+        .filter(|delay| Process::load(&layout.pid_file(&name(&delay.from, &delay.to))).is_some())
+        .collect()
+}
+
+/// The relay process, on host `from`. It keeps the order of frames, and returns only with an error.
+pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
+    let (record, delay) = (Record::load(layout)?, load(layout, from, to)?);
+    let link = format!("delay{}", record.index(to));
+    let builder = tun_rs::DeviceBuilder::new()
+        .name(&link)
+        .layer(tun_rs::Layer::L2);
+    let tap = Arc::new(
+        builder
+            .inherit_enable_state()
+            .build_sync()
+            .context("create a TAP device")?,
+    );
+    // Without an address, the device sends nothing of its own. A kernel without IPv6 lacks the file.
+    let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "1");
+    links::ip(
+        &format!("link set {link} txqueuelen {QUEUE} up\n"),
+        Command::new("ip"),
+    )?;
+    let (table, address) = (name(from, to), record.host(to)?.source());
+    let (address6, mac) = (ipv6(address), links::mac_address(address));
+    links::nft(&format!(
+        "table netdev {table} {{
+           chain divert {{
+             type filter hook egress device eth0 priority 0; meta mark {RELAYED} accept
+             ether daddr {mac} fwd to {link}; ip daddr {address} fwd to {link}; ip6 daddr {address6} fwd to {link}
+           }}
+           chain relayed {{ type filter hook ingress device {link} priority 0; meta mark set {RELAYED} fwd to eth0; }}
+         }}\n"
+    ))?;
+
+    let (queue, frames) = mpsc::sync_channel::<(Instant, Vec<u8>)>(QUEUE);
+    let out = tap.clone();
+    spawn::thread(move || {
+        for (due, frame) in frames {
+            sleep(due.saturating_duration_since(Instant::now()));
+            // A frame that cannot be sent is lost, as on a real link.
+            let _ = out.send(&frame);
+        }
+    })?;
+    let round_trips = delay.round_trip_ms - delay.jitter_ms..=delay.round_trip_ms + delay.jitter_ms;
+    let mut buffer = vec![0; 1 << 16];
+    loop {
+        let length = tap.recv(&mut buffer)?;
+        if !rand::random_bool(delay.loss_percent / 100.0) {
+            let round_trip = Duration::from_millis(rand::random_range(round_trips.clone()));
+            // So is one that finds the queue full.
+            let _ = queue.try_send((Instant::now() + round_trip / 2, buffer[..length].to_vec()));
+        }
+    }
+}
