@@ -132,6 +132,8 @@ impl ClusterService {
             full: seen.full.clone(),
             leader: seen.leader.filter(|_| in_touch).unwrap_or(0),
             flush: self.flushes.mean(&seen.flushes),
+            disk_busy: seen.disk_busy,
+            distant: seen.distant.clone(),
             disk_bytes,
             disk_free,
             next_key: agreed

@@ -5,6 +5,7 @@ use caravel_rpc::cluster::v1::alarm::Kind;
 use caravel_rpc::cluster::v1::member::Role;
 use caravel_rpc::cluster::v1::{Alarm, Member, Replication, SavedSnapshot};
 use caravel_store::Replica;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A server that lacks more entries than this is far behind.
@@ -13,6 +14,8 @@ const FAR: u64 = 10_000;
 const SILENT: Duration = Duration::from_secs(3);
 /// A disk whose flushes take this long on average holds everybody up.
 const SLOW: Duration = Duration::from_millis(100);
+/// A disk that takes this long for one write hangs.
+const HUNG: Duration = Duration::from_secs(10);
 /// A file system with less than this left, or less than one part in [`PART`], is nearly full.
 const LITTLE: u64 = 1 << 30;
 const PART: u64 = 50;
@@ -40,6 +43,9 @@ pub(crate) struct LocalStatus {
     pub leader: u64,
     /// The mean of recent flushes, if there were enough of them.
     pub flush: Option<Duration>,
+    pub disk_busy: Duration,
+    /// On the leader, the round trip to each distant server.
+    pub distant: BTreeMap<u64, Duration>,
     pub disk_bytes: u64,
     pub disk_free: u64,
     /// The encrypting key that is being handed round.
@@ -106,6 +112,11 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
         );
         raise(Kind::DiskSlow, own.id, message);
     }
+    if own.disk_busy >= HUNG {
+        let (id, seconds) = (own.id, own.disk_busy.as_secs());
+        let message = format!("server {id}: a write to its disk has not finished for {seconds} s");
+        raise(Kind::DiskHung, id, message);
+    }
     if let Some(why) = &own.full {
         raise(
             Kind::DiskNearlyFull,
@@ -135,6 +146,11 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
         } else if let Some(lag) = member.lag.filter(|lag| *lag > FAR) {
             let message = format!("server {id} ({name}) is {lag} log entries behind the leader");
             raise(Kind::MemberLags, id, message);
+        } else if let Some(round_trip) = own.distant.get(&id).filter(|_| silent.is_some()) {
+            let millis = round_trip.as_millis();
+            let message =
+                format!("a round trip from the leader to server {id} ({name}) takes {millis} ms");
+            raise(Kind::MemberDistant, id, message);
         }
         if member.role() == Role::Learner {
             let message = format!("server {id} ({name}) is still a learner");
@@ -219,6 +235,8 @@ mod tests {
             flush: Some(Duration::from_millis(210)),
             disk_free: 100 << 20,
             next_key: Some(2),
+            disk_busy: Duration::from_secs(30),
+            distant: BTreeMap::from([(1, Duration::from_millis(80))]),
             ..healthy()
         };
         let said = alarms(&members, &own);
@@ -236,6 +254,8 @@ mod tests {
             (Kind::MemberWithoutVote, "server 3 (s3) is still a learner"),
             (Kind::EvenVoters, "2 voters"),
             (Kind::DiskSlow, "takes 210 ms"),
+            (Kind::DiskHung, "has not finished for 30 s"),
+            (Kind::MemberDistant, "to server 1 (s1) takes 80 ms"),
             (Kind::DiskNearlyFull, "100 MiB are free"),
         ] {
             assert!(

@@ -270,6 +270,16 @@ fn servers(facts: &Facts, found: &mut Findings) {
                 "disk-slow",
                 "every write waits for this disk: move the server's data to a faster disk that nothing else uses heavily",
             ),
+            Kind::DiskHung => (
+                Severity::Problem,
+                "disk-hung",
+                "check the disk of --server-data-dir and the kernel's log. If the cluster has a quorum without this server, stop it meanwhile",
+            ),
+            Kind::MemberDistant => (
+                Severity::Notice,
+                "server-distant",
+                "the cluster works, but requests wait for a majority: keep the leader and most servers close together if you can",
+            ),
             Kind::DiskNearlyFull => (
                 Severity::Problem,
                 "disk-nearly-full",
