@@ -142,7 +142,7 @@ impl Order {
         let hosts = Vec::from_iter(self.tokens.iter().map(|it| it.host.clone()));
         let mut parameters = CertificateParams::new(hosts).map_err(unsigned)?;
         parameters.distinguished_name = DistinguishedName::new();
-        let key = KeyPair::generate().map_err(unsigned)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(unsigned)?;
         let request = parameters.serialize_request(&key).map_err(unsigned)?;
         self.order.finalize_csr(request.der()).await?;
         let chain = self.order.poll_certificate(&POLLING).await?;

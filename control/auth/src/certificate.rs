@@ -92,7 +92,8 @@ impl std::fmt::Debug for Ca {
 
 impl Ca {
     pub fn create(name: &str, now: SystemTime) -> Result<Self, CertificateError> {
-        let key = KeyPair::generate().map_err(while_("make an authority's key"))?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .map_err(while_("make an authority's key"))?;
         let cert = ca_params(name, now)
             .self_signed(&key)
             .map_err(while_("sign an authority's certificate"))?;
@@ -162,7 +163,8 @@ impl Ca {
         now: SystemTime,
         ttl: Duration,
     ) -> Result<Issued, CertificateError> {
-        let key = KeyPair::generate().map_err(while_("make a key"))?;
+        let key =
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(while_("make a key"))?;
         let cert = params(profile, NotBefore::Epoch, now, ttl)?
             .signed_by(&key, &self.issuer)
             .map_err(while_("sign a certificate"))?;
@@ -197,7 +199,8 @@ impl Ca {
 
 /// A new key and a request for it: what a joining node sends.
 pub fn signing_request(name: &str) -> Result<(String, String), CertificateError> {
-    let key = KeyPair::generate().map_err(while_("make a key"))?;
+    let key =
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(while_("make a key"))?;
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(name, None);
     let request = params

@@ -138,7 +138,8 @@ impl std::fmt::Debug for Tokens {
 
 impl Tokens {
     pub fn create(issuer: &str) -> Result<Self, TokenError> {
-        let key = rcgen::KeyPair::generate().map_err(|e| TokenError::Key(e.to_string()))?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .map_err(|e| TokenError::Key(e.to_string()))?;
         Self::load(&key.serialize_pem(), issuer)
     }
 

@@ -246,7 +246,7 @@ fn samples() -> Vec<(&'static str, &'static str, Value)> {
 
 /// Kinds whose samples need keys or certificates.
 fn certificate_samples() -> Vec<(&'static str, &'static str, Value)> {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::default();
     let request = params.serialize_request(&key).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

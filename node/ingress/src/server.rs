@@ -104,7 +104,7 @@ impl Server {
     }
 
     pub fn new(current: Current, certificates: Loaded) -> anyhow::Result<Self> {
-        let key = rcgen::KeyPair::generate()?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = rcgen::CertificateParams::new(["ingress.invalid".to_owned()])?;
         let subject = &mut params.distinguished_name;
         subject.push(rcgen::DnType::CommonName, DEFAULT_SUBJECT);

@@ -68,7 +68,7 @@ impl LocalServer {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
         let listener = listener.context("listen on a loopback port")?;
         listener.set_nonblocking(true)?;
-        let key = rcgen::KeyPair::generate()?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = rcgen::CertificateParams::new([Ipv4Addr::LOCALHOST.to_string()])?;
         params.not_before = rcgen::date_time_ymd(1970, 1, 1);
         params.not_after = rcgen::date_time_ymd(9999, 1, 1);

@@ -23,7 +23,10 @@ struct Cluster {
 impl Cluster {
     fn new() -> Self {
         let _ = caravel_tls::provider().install_default();
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let (mut params, key) = (
+            CertificateParams::default(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let mut roots = rustls::RootCertStore::empty();
         let ca = params.self_signed(&key).unwrap();
@@ -38,7 +41,7 @@ impl Cluster {
     async fn api(&self, name: &'static str) -> SocketAddr {
         let mut params = CertificateParams::new([name.into(), "127.0.0.1".into()]).unwrap();
         (params.distinguished_name).push(DnType::CommonName, format!("system:node:{name}"));
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let chain = vec![params.signed_by(&key, &self.issuer).unwrap().der().clone()];
         let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
         let tls = caravel_tls::server().with_no_client_auth();

@@ -85,7 +85,10 @@ impl State {
         };
         (request.params.not_before, request.params.not_after) = (at(now), at(now + 90 * DAY));
         request.params.use_authority_key_identifier_extension = true;
-        let issuer = Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
+        let issuer = Issuer::new(
+            CertificateParams::default(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         self.certificates
             .insert(host.to_owned(), request.signed_by(&issuer).unwrap().pem());
     }

@@ -153,7 +153,7 @@ mod tests {
         ];
         let approved = Approved {
             subject: &encoded(SEQUENCE, &[&names.concat()]),
-            public_key: &rcgen::KeyPair::generate()
+            public_key: &rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
                 .unwrap()
                 .subject_public_key_info(),
             dns_names: &[],

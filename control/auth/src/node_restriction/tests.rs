@@ -195,7 +195,8 @@ fn csr(signer: &str, name: &str) -> Value {
     parameters
         .distinguished_name
         .push(rcgen::DnType::CommonName, name);
-    let request = parameters.serialize_request(&rcgen::KeyPair::generate().unwrap());
+    let request = parameters
+        .serialize_request(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let pem = k8s_openapi::ByteString(request.unwrap().pem().unwrap().into_bytes());
     json!({"/spec/signerName": signer, "/spec/request": pem})
 }

@@ -158,7 +158,9 @@ mod tests {
         params
             .distinguished_name
             .push(DnType::OrganizationName, "system:nodes");
-        let request = params.serialize_request(&rcgen::KeyPair::generate().unwrap());
+        let request = params.serialize_request(
+            &rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         let pem = ByteString(request.unwrap().pem().unwrap().into());
         let settings = Settings {
             issuer: Some(std::sync::Arc::new(Fake)),

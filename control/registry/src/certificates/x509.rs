@@ -168,7 +168,7 @@ pub(super) mod tests {
         let params = CertificateParams::new(["a.example.com".to_owned(), "192.0.2.1".to_owned()]);
         params
             .unwrap()
-            .serialize_request(&KeyPair::generate().unwrap())
+            .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
             .unwrap()
     }
 
@@ -178,7 +178,7 @@ pub(super) mod tests {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         }
         params
-            .self_signed(&KeyPair::generate().unwrap())
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
             .unwrap()
             .pem()
     }

@@ -129,7 +129,7 @@ fn broken_credentials_are_explained_without_secrets() {
 #[test]
 fn a_certificate_plugin_runs_once() {
     let dir = tempfile::tempdir().unwrap();
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let cert = rcgen::CertificateParams::default()
         .self_signed(&key)
         .unwrap();

@@ -155,7 +155,7 @@ async fn secrets_beyond_the_limit_are_reported() {
 fn an_expired_certificate_is_reported() {
     let mut params = rcgen::CertificateParams::default();
     params.not_after = rcgen::date_time_ymd(2020, 1, 1);
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let pem = [
         ("tls.crt", params.self_signed(&key).unwrap().pem()),
         ("tls.key", key.serialize_pem()),
