@@ -165,7 +165,7 @@ fn object_piece(key: &Key, at: u32) -> Vec<u8> {
 
 /// Objects in order, each with how many pieces it has, until `each` says that it has enough.
 fn each_object(
-    rows: sled::Iter,
+    rows: impl Iterator<Item = tree::Row>,
     each: &mut dyn FnMut(Key, Vec<u8>, u32) -> io::Result<bool>,
 ) -> io::Result<()> {
     let mut joiner = Joiner::new();
@@ -362,7 +362,7 @@ impl Backend for SledBackend {
         };
         let State { tree, pieces } = state;
         caught(|| {
-            each_object(tree.range([OBJECT]..), &mut |key, record, count| {
+            each_object(tree.scan([OBJECT]..), &mut |key, record, count| {
                 if count > 1 {
                     pieces.insert(key.clone(), count);
                 }
@@ -381,14 +381,12 @@ impl Backend for SledBackend {
         let Some(state) = self.states.get(&generation) else {
             return Ok(Vec::new());
         };
-        let rows = match after {
-            None => state.tree.range([OBJECT]..),
+        let start = match after {
+            None => Bound::Included(vec![OBJECT]),
             // Behind its last piece.
-            Some(key) => state.tree.range((
-                Bound::Excluded(object_piece(key, u32::MAX)),
-                Bound::Unbounded,
-            )),
+            Some(key) => Bound::Excluded(object_piece(key, u32::MAX)),
         };
+        let rows = state.tree.scan((start, Bound::Unbounded));
         let (mut some, mut size) = (Vec::new(), 0);
         caught(|| {
             each_object(rows, &mut |key, record, _| {

@@ -249,7 +249,7 @@ impl Log {
         each: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut joiner = Joiner::new();
-        for row in self.tree.range(from.to_be_bytes()..to.to_be_bytes()) {
+        for row in self.tree.scan(from.to_be_bytes()..to.to_be_bytes()) {
             let (key, value) = row.map_err(failed)?;
             let index = index_of(&key)?;
             let whole = if key.len() == 8 {

@@ -10,6 +10,26 @@ use sled::{Batch, Db, IVec, Iter};
 
 use super::{caught, failed};
 
+/// A scan accesses a row's page once more for every so many bytes of the row.
+const BYTES_PER_ACCESS: usize = 512;
+
+pub type Row = sled::Result<(IVec, IVec)>;
+
+/// Scans without filling the memory. Each of the 256 shards of sled's cache evicts only at every 64th access, and sled's iterator
+/// accesses a page once. A plain scan therefore keeps up to 16,384 pages, or 500 MiB, whatever the cache's capacity.
+fn scan<K: AsRef<[u8]>>(
+    tree: &sled::Tree,
+    range: impl RangeBounds<K>,
+) -> impl Iterator<Item = Row> {
+    tree.range(range).map(|row| {
+        let (key, value) = row?;
+        for _ in 0..value.len() / BYTES_PER_ACCESS {
+            tree.get(&key)?;
+        }
+        Ok((key, value))
+    })
+}
+
 pub struct Tree {
     live: sled::Tree,
     mirror: Option<Mirror>,
@@ -43,6 +63,11 @@ impl Tree {
 
     pub fn range<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Iter {
         self.live.range(range)
+    }
+
+    /// As `range`, for reading many rows.
+    pub fn scan<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> impl Iterator<Item = Row> {
+        scan(&self.live, range)
     }
 
     pub fn insert(&mut self, key: impl AsRef<[u8]>, value: impl Into<IVec>) -> io::Result<()> {
@@ -91,7 +116,7 @@ impl Tree {
             return Ok(0);
         };
         let mut copied = 0;
-        for row in self.live.range((from, Bound::Unbounded)) {
+        for row in scan(&self.live, (from, Bound::Unbounded)) {
             let (key, value) = row.map_err(failed)?;
             if key > last {
                 break;
