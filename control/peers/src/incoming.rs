@@ -2,7 +2,7 @@
 //!
 //! One at a time: a newer transfer drops an older one. What nobody continued within [`KEEP`] is let go.
 
-use caravel_store::{Assembly, Image, TransferError};
+use caravel_store::{Assembly, Image, Snapshot, TransferError};
 use caravel_threads::blocking;
 use parking_lot::Mutex;
 use std::time::Duration;
@@ -45,13 +45,13 @@ impl Incoming {
             .map_or(0, |transfer| transfer.frames)
     }
 
-    /// Takes up a transfer at frame `from`.
-    pub fn begin(&self, id: &[u8], from: u64) -> Result<Transfer, PartError> {
+    /// Takes up a transfer at frame `from`. A new one shares unchanged objects with `current`.
+    pub fn begin(&self, id: &[u8], from: u64, current: &Snapshot) -> Result<Transfer, PartError> {
         let known = self.0.lock().take().filter(|transfer| transfer.id == id);
         let transfer = known.unwrap_or_else(|| Transfer {
             id: id.to_vec(),
             frames: 0,
-            assembly: Assembly::new(),
+            assembly: Assembly::sharing(current),
             touched: Instant::now(),
         });
         if transfer.frames != from {
@@ -106,24 +106,25 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_broken_transfer_goes_on_where_it_stopped_but_not_for_ever() {
         let incoming = Incoming::default();
+        let empty = Snapshot::detached([]);
         assert_eq!(incoming.arrived(b"a"), 0);
         assert!(matches!(
-            incoming.begin(b"a", 3),
+            incoming.begin(b"a", 3, &empty),
             Err(PartError::Gap { asked: 3, have: 0 })
         ));
-        let mut transfer = incoming.begin(b"a", 0).unwrap();
+        let mut transfer = incoming.begin(b"a", 0, &empty).unwrap();
         assert!(transfer.push(&[0; 20]).is_err(), "no frame of a snapshot");
-        let mut transfer = incoming.begin(b"a", 0).unwrap();
+        let mut transfer = incoming.begin(b"a", 0, &empty).unwrap();
         transfer.frames = 4;
         incoming.keep(transfer);
         assert_eq!(incoming.arrived(b"a"), 4);
         assert_eq!(incoming.arrived(b"b"), 0);
-        let transfer = incoming.begin(b"a", 4).unwrap();
+        let transfer = incoming.begin(b"a", 4, &empty).unwrap();
         assert!(matches!(
             transfer.finish(9),
             Err(PartError::Short { sent: 9, have: 4 })
         ));
-        let transfer = incoming.begin(b"c", 0).unwrap();
+        let transfer = incoming.begin(b"c", 0, &empty).unwrap();
         incoming.keep(transfer);
         tokio::time::advance(KEEP * 2).await;
         incoming.expire();

@@ -248,10 +248,12 @@ impl PeerRpc for PeerService {
         };
         let head = followed(&self.peer, &begin.head);
         let head: SnapshotHead = head.map_err(|error| malformed(&error))?;
+        let current = self.membership.store().snapshot();
         let transfer = self
             .incoming
-            .begin(&begin.transfer, begin.from)
+            .begin(&begin.transfer, begin.from, &current)
             .map_err(refused)?;
+        drop(current);
         tracing::info!(from_frame = begin.from, "receiving a snapshot");
         let image = self.receive(transfer, parts).await?;
         let snapshot = SnapshotOf::<TypeConfig, Image> {

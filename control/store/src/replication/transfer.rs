@@ -12,6 +12,7 @@ use caravel_api::{Encoded, Key, Revision};
 
 use crate::entry::Entry;
 use crate::replication::level::Level;
+use crate::snapshot::Snapshot;
 use crate::state::{Image, State};
 
 /// First in the first frame, with the version of the layout.
@@ -96,12 +97,21 @@ fn frame(body: &[u8]) -> Bytes {
 pub struct Assembly {
     bytes: BytesMut,
     state: State,
+    known: Arc<State>,
     head: Option<(Revision, u64)>,
 }
 
 impl Assembly {
     pub fn new() -> Self {
         Assembly::default()
+    }
+
+    /// Objects that `known` already has are shared with it, so a replica needs memory only for those that changed.
+    pub fn sharing(known: &Snapshot) -> Self {
+        Assembly {
+            known: known.shared(),
+            ..Assembly::default()
+        }
     }
 
     /// More bytes, in order.
@@ -174,12 +184,13 @@ impl Assembly {
                 .split_first_chunk::<8>()
                 .ok_or(TransferError::Damaged)?;
             rest = after;
-            let object = Encoded::new(text(&mut rest)?)?;
-            self.state.load(Arc::new(Entry::stamped(
-                Key::from(key),
-                Revision(u64::from_be_bytes(*revision)),
-                object,
-            )));
+            let key = Key::from(key);
+            let revision = Revision(u64::from_be_bytes(*revision));
+            let json = text(&mut rest)?;
+            self.state.load(match self.known.get(&key) {
+                Some(known) if known.revision == revision && known.json == json => known.clone(),
+                _ => Arc::new(Entry::stamped(key, revision, Encoded::new(json)?)),
+            });
         }
         Ok(())
     }
@@ -277,6 +288,32 @@ mod tests {
             Assembly::new().push(&newer),
             Err(TransferError::Version)
         ));
+    }
+
+    #[test]
+    fn a_received_snapshot_shares_only_identical_objects() {
+        let image = sample(10, 100);
+        // The second has the same keys and revisions, but other content.
+        for (known, expected) in [
+            (sample(6, 100), 6),
+            (sample(6, 99), 0),
+            (sample(12, 100), 10),
+        ] {
+            let mut assembly = Assembly::sharing(&Snapshot::new(known.0.clone()));
+            image
+                .frames()
+                .try_for_each(|frame| assembly.push(&frame))
+                .unwrap();
+            let received = assembly.finish().unwrap();
+            assert_eq!(contents(&received), contents(&image));
+            let is_shared = |entry: &&Arc<Entry>| {
+                known
+                    .0
+                    .get(&entry.key)
+                    .is_some_and(|own| Arc::ptr_eq(own, entry))
+            };
+            assert_eq!(received.0.after(None).filter(is_shared).count(), expected);
+        }
     }
 
     #[test]
