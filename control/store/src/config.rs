@@ -1,10 +1,12 @@
 //! What a store is opened with, and its limits. Every limit of the store is named here.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::replication::digests::Digests;
 use crate::replication::level::Level;
+use crate::stubs::Stubs;
 use crate::watch::RingLimits;
 
 /// Where a store keeps what must survive a restart.
@@ -41,6 +43,8 @@ pub struct StoreConfig {
     pub supports: Level,
     /// Where to write down each state, in tests.
     pub digests: Option<Digests>,
+    /// The objects that are not loaded. Only `Survivor` can set it.
+    pub stubs: Option<Arc<Stubs>>,
 }
 
 impl StoreConfig {
@@ -73,6 +77,7 @@ impl StoreConfig {
             rings: RingLimits::default(),
             supports: Level::HIGHEST,
             digests: None,
+            stubs: None,
         }
     }
 

@@ -23,7 +23,9 @@ pub mod simulation;
 mod snapshot;
 mod state;
 mod store;
+mod stubs;
 mod txn;
+pub mod usage;
 mod watch;
 pub mod wire;
 

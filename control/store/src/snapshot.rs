@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use crate::entry::{Entry, Undecodable};
 use crate::state::{State, single_kind};
 use crate::txn::Txn;
+use crate::usage::Usage;
 use crate::{query::view, query::visits};
 
 mod indexed;
@@ -80,6 +81,10 @@ impl Snapshot {
 
     pub fn revision(&self) -> Revision {
         self.state.revision()
+    }
+
+    pub fn usage(&self) -> &Usage {
+        self.state.usage()
     }
 
     pub fn entry(&self, key: &Key) -> Option<Arc<Entry>> {

@@ -17,7 +17,9 @@ use crate::event::Event;
 use crate::query::view::Views;
 use crate::replication::level::Level;
 use crate::replication::splice::Splice;
+use crate::stubs::Stubs;
 use crate::txn::{Change, Committed, Conflict, Expect, Txn};
+use crate::usage::Usage;
 
 pub(crate) mod redo;
 
@@ -36,6 +38,8 @@ pub struct State {
     bytes: u64,
     /// Of their parsed metadata.
     meta_bytes: usize,
+    usage: Usage,
+    stubs: Option<Arc<Stubs>>,
     pub(crate) catalogs: Arc<Catalogs>,
     pub(crate) views: Arc<Views>,
 }
@@ -91,6 +95,15 @@ impl State {
     /// Bytes of all objects as JSON.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    pub(crate) fn usage(&self) -> &Usage {
+        &self.usage
+    }
+
+    /// Applies to the objects that are inserted from now on.
+    pub(crate) fn set_stubs(&mut self, stubs: Option<Arc<Stubs>>) {
+        self.stubs = stubs;
     }
 
     pub fn get(&self, key: &Key) -> Option<&Arc<Entry>> {
@@ -244,11 +257,17 @@ impl State {
         });
         let made = splices.map(|(key, splice)| {
             self.get(key)
-                .and_then(|old| splice.onto(&old.json))
-                .and_then(|json| Encoded::new(json).ok())
+                .and_then(|old| self.apply_splice(old, splice))
                 .ok_or_else(|| NotDone::Differs(key.clone()))
         });
         made.collect()
+    }
+
+    fn apply_splice(&self, old: &Entry, splice: &Splice) -> Option<Encoded> {
+        match &self.stubs {
+            Some(stubs) if stubs.covers(&old.key) => Some(old.encoded()),
+            _ => Encoded::new(splice.onto(&old.json)?).ok(),
+        }
     }
 
     /// The same as `txn`, with updates told as what they change, where that is much less.
@@ -299,9 +318,13 @@ impl State {
 
     /// Takes out a whole range, before anybody has seen this state.
     pub(crate) fn forget(&mut self, range: &KeyRange) {
+        self.forget_where(|entry| range.contains(&entry.key));
+    }
+
+    pub(crate) fn forget_where(&mut self, matches: impl Fn(&Entry) -> bool) {
         let keys: Vec<Key> = self
             .after(None)
-            .filter(|entry| range.contains(&entry.key))
+            .filter(|entry| matches(entry))
             .map(|entry| entry.key.clone())
             .collect();
         for key in keys {
@@ -314,7 +337,10 @@ impl State {
         self.revision = revision;
     }
 
-    fn insert(&mut self, entry: Arc<Entry>) -> Option<Arc<Entry>> {
+    fn insert(&mut self, mut entry: Arc<Entry>) -> Option<Arc<Entry>> {
+        if let Some(stubs) = &self.stubs {
+            entry = stubs.replace(entry);
+        }
         let prefix = entry.key.kind_prefix();
         let previous = match self.kinds.get_mut(prefix) {
             Some(objects) => objects.insert(entry.key.clone(), entry.clone()),
@@ -332,10 +358,12 @@ impl State {
             Some(previous) => {
                 self.bytes -= previous.json.len() as u64;
                 self.meta_bytes -= meta_size(&previous.meta);
+                self.usage.replace(previous, &entry);
                 self.reindex(previous, &entry);
             }
             None => {
                 self.count += 1;
+                self.usage.add(&entry);
                 self.index(&entry);
             }
         }
@@ -345,6 +373,7 @@ impl State {
     fn remove(&mut self, key: &Key) -> Option<Arc<Entry>> {
         let previous = self.kinds.get_mut(key.kind_prefix())?.remove(key)?;
         self.count -= 1;
+        self.usage.remove(&previous);
         self.bytes -= previous.json.len() as u64;
         self.meta_bytes -= meta_size(&previous.meta);
         self.unindex(&previous);

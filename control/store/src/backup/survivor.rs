@@ -6,14 +6,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use caravel_api::{Key, KeyRange};
 use openraft::EntryPayload;
 
 use super::{Backup, BackupError, BackupHead};
 use crate::config::StoreConfig;
 use crate::disk::io::open_log_entry;
 use crate::disk::open::{OpenError, Recovered, is_begun, open};
+use crate::entry::Entry;
 use crate::raft::machine::replay;
 use crate::state::Image;
+use crate::stubs::Stubs;
 
 /// The contents of one replica's disk.
 pub struct Survivor {
@@ -32,6 +35,38 @@ impl Survivor {
             return Err(BackupError::Empty(config.dir.clone()));
         }
         Self::of(open(config)?, config)
+    }
+
+    /// As [`Survivor::read`], but the objects in `ranges` are left out, and never held in memory together. Returns their keys
+    /// and footprints.
+    ///
+    /// # Errors
+    /// As [`Survivor::read`].
+    pub fn read_without(
+        config: &StoreConfig,
+        ranges: Vec<KeyRange>,
+    ) -> Result<(Self, Vec<(Key, u64)>), BackupError> {
+        let stubs = Arc::new(Stubs::new(ranges));
+        let mut survivor = Self::read(&StoreConfig {
+            stubs: Some(stubs.clone()),
+            ..config.clone()
+        })?;
+        let state = Arc::make_mut(&mut survivor.backup.image.0);
+        state.set_stubs(None);
+        let left_out = state
+            .after(None)
+            .filter(|entry| stubs.covers(&entry.key))
+            .map(|stub| (stub.key.clone(), Stubs::footprint(stub)))
+            .collect();
+        survivor.remove(|entry| stubs.covers(&entry.key));
+        Ok((survivor, left_out))
+    }
+
+    /// Removes objects from the backup. The disk does not change.
+    pub fn remove(&mut self, matches: impl Fn(&Entry) -> bool) {
+        let state = Arc::make_mut(&mut self.backup.image.0);
+        state.forget_where(matches);
+        self.backup.head.objects = state.count() as u64;
     }
 
     pub(crate) fn of(found: Recovered, config: &StoreConfig) -> Result<Self, BackupError> {

@@ -382,7 +382,7 @@ fn open_backend(
             &encryptor,
             generation,
             (applied, redo),
-            config.supports,
+            config,
             &mut old,
         ),
         Err(cause) => Err(io::Error::new(cause.kind(), cause.to_string())),

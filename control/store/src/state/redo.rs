@@ -74,9 +74,8 @@ impl State {
             Change::Splice { key, at, splice } => (key, *at, splice),
         };
         match self.get(key) {
-            Some(old) if old.revision == at => splice
-                .onto(&old.json)
-                .and_then(|json| Encoded::new(json).ok())
+            Some(old) if old.revision == at => self
+                .apply_splice(old, splice)
                 .map(Some)
                 .ok_or_else(|| NotDone::Differs(key.clone())),
             Some(old) if old.revision <= self.revision => Err(NotDone::Differs(key.clone())),

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 
 use super::invalid;
+use crate::config::StoreConfig;
 use crate::disk::backend::Backend;
 use crate::disk::encryption::Encryptor;
 use crate::disk::io::reencrypt::OldRecords;
 use crate::disk::io::{Redone, open_log_entry};
 use crate::disk::record::{self, Redo};
 use crate::raft::{Command, LogId};
-use crate::replication::level::{self, Level};
+use crate::replication::level;
 use crate::state::State;
 use crate::state::redo::Skipped;
 
@@ -43,13 +44,14 @@ pub(super) fn load_state(
     encryptor: &Encryptor,
     generation: u64,
     (applied, redo): (&record::Applied, Option<Redo>),
-    supports: Level,
+    config: &StoreConfig,
     old: &mut OldRecords,
 ) -> io::Result<(State, Redone)> {
     let redo = redo.filter(|redo| redo.until.log_id > applied.log_id);
     let end = redo.as_ref().map_or(applied, |redo| &redo.until);
-    level::holdable(end.level, supports)?;
+    level::holdable(end.level, config.supports)?;
     let mut state = State::default();
+    state.set_stubs(config.stubs.clone());
     state.raise(end.level);
     backend.scan_state(generation, &mut |key, encrypted| {
         let name = key.clone();

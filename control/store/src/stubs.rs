@@ -1,0 +1,107 @@
+//! Replaces objects with stubs while a stopped server's data is read, which may be larger than the memory.
+//!
+//! A stub has its object's key and revision, so the log replays with the same conflicts. Stubs are never served or written.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use caravel_api::{Encoded, Key, KeyRange, Meta};
+
+use crate::entry::Entry;
+
+/// The keys whose objects are not loaded.
+#[derive(Debug)]
+pub struct Stubs {
+    ranges: Vec<KeyRange>,
+    /// All stubs share it, which also tells them from objects.
+    meta: Arc<Meta>,
+}
+
+impl Stubs {
+    pub(crate) fn new(ranges: Vec<KeyRange>) -> Self {
+        Self {
+            ranges,
+            meta: Arc::default(),
+        }
+    }
+
+    pub(crate) fn covers(&self, key: &Key) -> bool {
+        self.ranges.iter().any(|range| range.contains(key))
+    }
+
+    /// Returns a stub for a covered object. In place of JSON, it holds the object's footprint.
+    pub(crate) fn replace(&self, entry: Arc<Entry>) -> Arc<Entry> {
+        if !self.covers(&entry.key) || Arc::ptr_eq(&entry.meta, &self.meta) {
+            return entry;
+        }
+        let json = Bytes::copy_from_slice(&entry.footprint().to_be_bytes());
+        let stub = Encoded {
+            slot: json.len()..json.len(),
+            json,
+            meta: self.meta.clone(),
+        };
+        Arc::new(Entry::stamped(entry.key.clone(), entry.revision, stub))
+    }
+
+    /// The footprint of a stub's object when it was last written whole.
+    pub(crate) fn footprint(stub: &Entry) -> u64 {
+        stub.json
+            .first_chunk()
+            .copied()
+            .map_or(0, u64::from_be_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::State;
+    use crate::txn::{Change, Expect, Txn};
+    use caravel_api::Revision;
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    #[test]
+    fn a_log_has_the_same_outcomes_over_stubs() {
+        let mut random = StdRng::seed_from_u64(1);
+        let keys = ["stub", "kept"].map(|name| Key::from(format!("/registry/core/pods/a/{name}")));
+        let mut whole = State::default();
+        let mut stubbed = State::default();
+        stubbed.set_stubs(Some(Arc::new(Stubs::new(vec![KeyRange::one(&keys[0])]))));
+        let mut splices = 0;
+        for round in 0..300 {
+            let changes = keys.clone().map(|key| {
+                let json = format!(r#"{{"metadata":{{}},"a":"{round:03}","b":"{:500}"}}"#, "");
+                let object = Encoded::new(json).unwrap();
+                let expect = whole
+                    .get(&key)
+                    .map_or(Expect::Absent, |old| Expect::At(old.revision));
+                match random.random_range(0..6) {
+                    0 => Change::Delete { key, expect },
+                    1 => Change::Check {
+                        key,
+                        expect: Expect::At(Revision(1)),
+                    },
+                    _ => Change::Put {
+                        key,
+                        expect,
+                        object,
+                    },
+                }
+            });
+            let txn = whole.splice(Txn::new().with_all(changes));
+            splices += usize::from(matches!(txn.changes[0], Change::Splice { .. }));
+            assert_eq!(
+                stubbed.apply(&txn, &mut Vec::new()),
+                whole.apply(&txn, &mut Vec::new())
+            );
+            assert_eq!(
+                stubbed.get(&keys[0]).map(|stub| Stubs::footprint(stub)),
+                whole.get(&keys[0]).map(|entry| entry.footprint())
+            );
+            let kept = |state: &State| state.get(&keys[1]).map(|entry| entry.json.clone());
+            assert_eq!(kept(&stubbed), kept(&whole));
+        }
+        assert!(splices > 50);
+    }
+}

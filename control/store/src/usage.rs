@@ -1,0 +1,181 @@
+//! Estimates the memory of stored objects, in all and by namespace (ADR 73).
+//!
+//! Like an index, it is derived from the objects. Applying an entry never depends on it, so releases may estimate differently.
+
+use std::sync::Arc;
+
+use caravel_api::{Encoded, Key, Meta};
+use imbl::OrdMap;
+
+use crate::entry::{Entry, meta_size};
+
+/// An entry, its parsed metadata, and its places in the maps and indexes.
+const OVERHEAD: usize = 1024;
+/// Marking an object as deleted is never refused, so the mark is charged in advance.
+const DELETION_MARK: usize = 256;
+/// A Lease is charged at least this much JSON, so that neither a renewal nor a new holder is growth.
+const MIN_LEASE: usize = 2048;
+/// The prefix of the keys of Leases.
+pub const LEASES: &str = "/registry/coordination.k8s.io/leases/";
+
+/// The bytes that `object` is charged when it is stored at `key`.
+pub fn footprint(key: &Key, object: &Encoded) -> u64 {
+    estimate(key, object.json.len() - object.slot.len(), &object.meta)
+}
+
+impl Entry {
+    /// The bytes that this object is charged.
+    pub fn footprint(&self) -> u64 {
+        estimate(&self.key, self.json.len() - self.slot().len(), &self.meta)
+    }
+}
+
+/// `json` leaves out the resource version, whose length a writer does not choose.
+fn estimate(key: &Key, json: usize, meta: &Meta) -> u64 {
+    let min_json = if key.starts_with(LEASES) {
+        MIN_LEASE
+    } else {
+        0
+    };
+    let mark = if meta.is_terminating() {
+        0
+    } else {
+        DELETION_MARK
+    };
+    (json.max(min_json) + OVERHEAD + mark + 2 * key.len() + meta_size(meta) + copied_text(meta))
+        as u64
+}
+
+/// The strings of the parsed metadata. An index has another copy of the labels and of the node's name.
+fn copied_text(meta: &Meta) -> usize {
+    let labels = meta
+        .labels
+        .iter()
+        .map(|(key, value)| 2 * (key.len() + value.len()));
+    let owners = meta.owners.iter().map(|owner| {
+        owner.api_version.len() + owner.kind.len() + owner.name.len() + owner.uid.len()
+    });
+    let finalizers = meta.finalizers.iter().map(String::len);
+    let node = meta.node.iter().map(|name| 2 * name.len());
+    labels.chain(owners).chain(finalizers).chain(node).sum()
+}
+
+/// Sums of footprints. Cluster-scoped objects are in the namespace `""`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    total: u64,
+    namespaces: OrdMap<Arc<str>, u64>,
+}
+
+impl Usage {
+    pub fn total(&self) -> u64 {
+        self.total
+    }
+
+    pub fn of(&self, namespace: &str) -> u64 {
+        self.namespaces.get(namespace).copied().unwrap_or(0)
+    }
+
+    /// Reads every namespace's sum.
+    pub fn largest(&self) -> Option<(&str, u64)> {
+        let sums = self
+            .namespaces
+            .iter()
+            .map(|(name, bytes)| (&**name, *bytes));
+        sums.max_by_key(|(_, bytes)| *bytes)
+    }
+
+    pub(crate) fn add(&mut self, entry: &Entry) {
+        self.adjust(&entry.meta.namespace, 0, entry.footprint());
+    }
+
+    pub(crate) fn remove(&mut self, entry: &Entry) {
+        self.adjust(&entry.meta.namespace, entry.footprint(), 0);
+    }
+
+    pub(crate) fn replace(&mut self, old: &Entry, new: &Entry) {
+        if old.meta.namespace == new.meta.namespace {
+            self.adjust(&new.meta.namespace, old.footprint(), new.footprint());
+        } else {
+            self.remove(old);
+            self.add(new);
+        }
+    }
+
+    fn adjust(&mut self, namespace: &str, old: u64, new: u64) {
+        if old == new {
+            return;
+        }
+        self.total = self.total + new - old;
+        match self.namespaces.get_mut(namespace) {
+            Some(sum) if *sum + new > old => *sum = *sum + new - old,
+            Some(_) => _ = self.namespaces.remove(namespace),
+            None => _ = self.namespaces.insert(namespace.into(), new),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::State;
+    use crate::txn::{Change, Expect, Txn};
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+    use serde_json::json;
+
+    #[test]
+    fn the_sums_are_those_of_the_stored_objects() {
+        let mut random = StdRng::seed_from_u64(1);
+        let mut state = State::default();
+        for _ in 0..500 {
+            let key = Key::from(format!("/registry/core/pods/{}", random.random_range(0..4)));
+            let namespace = ["", "a", "b"][random.random_range(0..3)];
+            let text = "x".repeat(random.random_range(0..3));
+            let json = json!({"metadata": {"namespace": namespace, "labels": {"a": text}}});
+            let object = Encoded::new(json.to_string()).unwrap();
+            let expect = Expect::Any;
+            let change = if random.random_bool(0.4) {
+                Change::Delete { key, expect }
+            } else {
+                Change::Put {
+                    key,
+                    expect,
+                    object,
+                }
+            };
+            state
+                .apply(&Txn::new().with(change), &mut Vec::new())
+                .unwrap();
+            let mut expected = Usage::default();
+            for entry in state.after(None) {
+                let bytes = footprint(&entry.key, &entry.encoded());
+                expected.total += bytes;
+                *expected
+                    .namespaces
+                    .entry(entry.meta.namespace.as_str().into())
+                    .or_default() += bytes;
+            }
+            assert_eq!(*state.usage(), expected);
+        }
+    }
+
+    #[test]
+    fn text_is_charged_for_each_copy_in_memory() {
+        let text = "x".repeat(100_000);
+        for (json, copies) in [
+            (json!({"metadata": {"resourceVersion": text}}), 0),
+            (json!({"metadata": {}, "data": text}), 1),
+            (
+                json!({"metadata": {"ownerReferences": [{"name": text}]}}),
+                2,
+            ),
+            (json!({"metadata": {"finalizers": [text]}}), 2),
+            (json!({"metadata": {"labels": {"a": text}}}), 3),
+            (json!({"metadata": {}, "spec": {"nodeName": text}}), 3),
+        ] {
+            let bytes = footprint(&Key::from(LEASES), &Encoded::new(json.to_string()).unwrap());
+            assert_eq!(bytes / 100_000, copies);
+        }
+    }
+}
