@@ -91,6 +91,7 @@ impl ApiServer {
             streams: Streams::new(caravel_threads::cores()),
             log_searches: Default::default(),
             write_queue: Default::default(),
+            datastore_quota: Default::default(),
             advertise: config.advertise,
             authority: config.authority,
             store: config.store,

@@ -11,6 +11,7 @@ mod authentication;
 mod config;
 mod connection;
 mod conversion;
+pub mod datastore_quota;
 mod encoding;
 mod endpoints;
 mod filters;

@@ -10,6 +10,7 @@ use crate::config::AdmissionSettings;
 use crate::connection::inbox::Inbox;
 use crate::connection::outbox::Outbox;
 use crate::connection::streams::Streams;
+use crate::datastore_quota::DatastoreQuota;
 use crate::endpoints::documents::Documents;
 use crate::endpoints::pages::Pages;
 use crate::filters::audit;
@@ -66,6 +67,7 @@ pub struct ApiServer {
     pub(crate) turns: Keyed<String, tokio::sync::Mutex<()>>,
     pub(crate) wanted_secrets: crate::endpoints::certificate_feed::WantedSecrets,
     pub(crate) write_queue: WriteQueue,
+    pub datastore_quota: DatastoreQuota,
     pub(crate) ending: CancellationToken,
 }
 

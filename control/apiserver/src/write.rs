@@ -20,6 +20,7 @@ mod zero_values;
 pub(crate) use update::{Current, Edited, Part};
 
 use crate::conversion;
+use crate::datastore_quota::Author;
 use crate::request::context::Annotations;
 use crate::request::holder::Holder;
 use crate::request::options::WriteOptions;
@@ -87,9 +88,12 @@ impl Writer<'_> {
     /// Proposes a transaction, or asks whether it would do for a dry run.
     pub(crate) async fn propose(&self, txn: Txn) -> Result<Proposed, ApiError> {
         let store = &self.api.store;
+        let author = Author::of(self.user, self.epoch.is_some(), self.annotations.is_some());
+        let quota = &self.api.datastore_quota;
         if self.options.dry_run {
             return Ok(match store.check(&txn) {
                 Ok(()) => {
+                    quota.reserve(&txn, author, || store.snapshot())?;
                     let revision = store.snapshot().revision();
                     let revisions = vec![revision; txn.changes.len()];
                     Proposed::Done(Committed {
@@ -106,10 +110,21 @@ impl Writer<'_> {
             .write_queue
             .enter(write_queue::size(&txn), holder)
             .await;
+        let reservation = match quota.reserve(&txn, author, || store.snapshot()) {
+            Ok(reservation) => reservation,
+            // A client that creates an existing object must still get AlreadyExists.
+            Err(refusal) => {
+                let conflict = store.check(&txn).err().ok_or(refusal)?;
+                return Ok(Proposed::Conflict(conflict.key, conflict.revision));
+            }
+        };
         let outcome = match self.epoch {
             Some(epoch) => store.commit_under(epoch, txn).await,
             None => store.commit(txn).await,
         };
+        if let Ok(committed) = &outcome {
+            reservation.keep_until(committed.revision);
+        }
         // The leader answers before a follower has applied the write. A flood would leave this one ever further behind, and every
         // consistent read here waits for that.
         if let (Some(_), Ok(committed)) = (&turn, &outcome) {

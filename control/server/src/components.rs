@@ -2,6 +2,7 @@
 
 use crate::backups;
 use crate::config::ServerConfig;
+use crate::datastore_quota::QuotaMonitor;
 use crate::executor::ApiExecutor;
 use crate::gathering::Gathering;
 use crate::kubeconfig::{self, Written};
@@ -151,6 +152,14 @@ impl Running {
             stop.run_until_cancelled(kubeconfig::follow(written, store, authority))
                 .await;
             Ok("kubeconfig")
+        });
+    }
+
+    pub(crate) fn datastore_quota(&mut self, monitor: QuotaMonitor) {
+        let stop = self.stop.clone();
+        self.tasks.spawn(async move {
+            stop.run_until_cancelled(monitor.run()).await;
+            Ok("monitor of the datastore quota")
         });
     }
 

@@ -79,6 +79,8 @@ pub struct ServerConfig {
     pub service_accounts: IssuerConfig,
     /// Terminated pods above this number are deleted; 0 keeps all.
     pub terminated_pod_threshold: usize,
+    /// Bytes of stored objects that this server can hold. `None` follows its memory.
+    pub datastore_quota: Option<u64>,
     /// Whether the built-in Ingress controller is enabled.
     pub ingress: bool,
     /// The nodes that serve Ingresses (`--ingress-node-selector`).
@@ -207,6 +209,7 @@ impl Default for ServerConfig {
             service_accounts: IssuerConfig::default(),
             terminated_pod_threshold: caravel_controllers::Settings::default()
                 .terminated_pod_threshold,
+            datastore_quota: None,
             ingress: true,
             ingress_nodes: Selector::everything(),
             acme: None,

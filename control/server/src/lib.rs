@@ -11,6 +11,7 @@ mod components;
 mod config;
 mod contact;
 mod datastore;
+mod datastore_quota;
 mod enrollment;
 mod event;
 mod executor;
@@ -29,6 +30,7 @@ pub mod reset;
 mod rotation;
 pub mod settings;
 mod start;
+pub mod stored_objects;
 #[cfg(test)]
 mod tests;
 mod ui;

@@ -9,6 +9,7 @@ use crate::bootstrap;
 use crate::cluster::ClusterService;
 use crate::components::Running;
 use crate::config::ServerConfig;
+use crate::datastore_quota::QuotaMonitor;
 use crate::executor::ApiExecutor;
 use crate::gathering::{self, Gathering};
 use crate::join::JoinService;
@@ -118,6 +119,7 @@ async fn serve(
     registry.register(settings.metrics.families.clone())?;
     let scheduling = Arc::<caravel_scheduler::Metrics>::default();
     registry.register(scheduling.families.clone())?;
+    let quota = QuotaMonitor::new(api.clone(), config, &registry)?;
     // Nothing below fails: what runs ends in its own order.
     let mut running = Running::new(shutdown.child_token());
     let executor = Arc::new(ApiExecutor { api: api.clone() });
@@ -153,6 +155,7 @@ async fn serve(
     running.quorum(store, quorum.transport());
     running.rotation(quorum.membership.clone());
     running.level(quorum.membership.clone());
+    running.datastore_quota(quota);
     running.api(api, door, tls);
     tracing::info!(listen = %config.listen, took = ?started.elapsed(), "the server is up");
     let _serving = crate::preflight::Serving::begin(&quorum.store, config);

@@ -2,6 +2,7 @@
 //!
 //! The seed fixes the faults, not the order in which tasks run. `CARAVEL_SEEDS=100` plays more of them.
 mod cluster;
+mod datastore;
 mod faulty_executor;
 mod nodes;
 mod overload;

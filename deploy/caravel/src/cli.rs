@@ -7,6 +7,7 @@ pub(crate) mod autoscaler;
 mod certificate;
 pub(crate) mod cluster_wide;
 pub mod cni;
+mod datastore;
 mod doctor;
 pub(crate) mod duration;
 pub(crate) mod eviction;
@@ -25,6 +26,7 @@ mod ui;
 mod upgrade;
 
 pub use certificate::CertificateCommand;
+pub use datastore::DatastoreCommand;
 pub use doctor::DoctorArgs;
 pub use install::{InstallArgs, Part, UninstallArgs};
 pub use kubeconfig::{AdminArgs, KubeconfigArgs};
@@ -107,6 +109,9 @@ pub enum Command {
     /// Back up and restore the cluster's state.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
+    /// List and delete the objects of a stopped server, also if they do not fit in its memory.
+    #[command(subcommand)]
+    Datastore(DatastoreCommand),
     /// Manage the servers of the cluster (Raft members).
     #[command(subcommand)]
     Member(MemberCommand),
@@ -373,6 +378,9 @@ pub struct ServerArgs {
         default_value_t = 12_500
     )]
     pub terminated_pod_gc_threshold: usize,
+    /// Memory that stored objects may take, such as 2Gi. The smallest quota of all voters applies. Default: a quarter of this server's memory.
+    #[arg(long, env = "CARAVEL_DATASTORE_QUOTA", value_name = "SIZE", value_parser = datastore::quota)]
+    pub datastore_quota: Option<u64>,
     /// Built-in components to turn off.
     #[arg(long, env = "CARAVEL_DISABLE", value_delimiter = ',')]
     pub disable: Vec<Component>,

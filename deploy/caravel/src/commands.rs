@@ -5,6 +5,7 @@ pub(crate) mod check;
 pub(crate) mod cluster_reset;
 pub(crate) mod cni_plugin;
 pub(crate) mod data_directory;
+pub(crate) mod datastore;
 pub(crate) mod doctor;
 pub(crate) mod explain_pending;
 pub(crate) mod image;

@@ -234,8 +234,8 @@ fn is_named(arg: &Arg, name: &str) -> bool {
     (arg.get_long_and_visible_aliases()).is_some_and(|names| names.contains(&name))
 }
 
-/// The position of a command that reads the file, and the daemon whose keys it takes. `snapshot restore` takes a server's: it
-/// must write where that server reads. The other `snapshot` commands take their own keys, and only with `--s3`, since only root
+/// The position of a command that reads the file, and the daemon whose keys it takes. `snapshot restore` and `datastore` take a
+/// server's: they must write where that server reads. The other `snapshot` commands take their own keys, and only with `--s3`, since only root
 /// can read the file. A daemon's name anywhere else (`lab up`, `--role server`) is only a word.
 fn configured<'a>(words: &[&str], cli: &'a Command) -> Option<(usize, &'a Command)> {
     let mut commands = positionals(words, cli).into_iter();
@@ -249,6 +249,7 @@ fn configured<'a>(words: &[&str], cli: &'a Command) -> Option<(usize, &'a Comman
             }
             _ => return None,
         },
+        "datastore" => (commands.next().filter(|at| words[*at] != "help")?, "server"),
         name if DAEMONS.contains(&name) => (first, name),
         _ => return None,
     };

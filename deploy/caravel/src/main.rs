@@ -172,6 +172,7 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
         Command::Snapshot(command) => commands::snapshot::run(command)
             .await
             .map(|()| ExitCode::SUCCESS),
+        Command::Datastore(command) => commands::datastore::run(command).await,
         Command::Token(command) => commands::token::run(command)
             .await
             .map(|()| ExitCode::SUCCESS),

@@ -1,6 +1,6 @@
 //! Divides a server's memory among the pools and caches that its clients can fill (ADR 47, `docs/reference/limits.md`).
 //!
-//! The rest is for the stored objects, Raft and the allocator. Until the memory is set, each pool has its own maximum.
+//! The rest is for Raft, the controllers and the allocator. Until the memory is set, each pool has its own maximum.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -24,6 +24,8 @@ pub const SESSIONS: Budget = Budget(4);
 pub const WATCH_HISTORY: Budget = Budget(5);
 pub const DECODED_OBJECTS: Budget = Budget(4);
 pub const REGULAR_EXPRESSIONS: Budget = Budget(3);
+/// The default of `datastore-quota`.
+pub const STORED_OBJECTS: Budget = Budget(25);
 
 /// Sets the bytes that this process may use. Pools follow from their next use on.
 pub fn set_total(bytes: usize) {

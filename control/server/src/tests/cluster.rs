@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 pub(super) struct Cluster {
     pub store: Store,
     pub executor: Arc<FaultyExecutor>,
+    pub api: Arc<ApiServer>,
     pub admin: Internal,
     controllers: JoinSet<()>,
 }
@@ -58,6 +59,7 @@ impl Cluster {
             .unwrap();
         let mut cluster = Self {
             store,
+            api: api.clone(),
             admin: api.internal(UserInfo::apiserver(), None),
             executor: Arc::new(FaultyExecutor::new(ApiExecutor { api }, seed)),
             controllers: JoinSet::new(),

@@ -98,6 +98,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
             jwks_uri: args.service_account_jwks_uri,
         },
         terminated_pod_threshold: args.terminated_pod_gc_threshold,
+        datastore_quota: args.datastore_quota,
         ingress: !args.disable.contains(&crate::cli::Component::Ingress),
         ingress_nodes: args.ingress_node_selector.unwrap_or_default(),
         ..ServerConfig::default()

@@ -1,0 +1,96 @@
+//! Finds how much a transaction adds to the datastore, and how much the cluster needs it.
+
+use super::limit::Priority;
+use caravel_api::{Key, Meta};
+use caravel_auth::UserInfo;
+use caravel_store::usage::{LEASES, footprint};
+use caravel_store::{Change, Snapshot, Txn};
+
+/// A new Lease, a join token, a certificate request, or an edit such as scaling adds less than this.
+const SMALL: u64 = 8 << 10;
+const EVENTS: &str = "/registry/core/events/";
+const RESOURCE_QUOTAS: &str = "/registry/core/resourcequotas/";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Author {
+    /// A server writes its built-in objects, without which it does not start.
+    Server,
+    /// A built-in controller or the scheduler.
+    Controller,
+    Node,
+    Client,
+}
+
+impl Author {
+    pub(crate) fn of(user: &UserInfo, has_epoch: bool, is_request: bool) -> Self {
+        if has_epoch {
+            Self::Controller
+        } else if user.as_node().is_some() {
+            Self::Node
+        } else if !is_request && *user == UserInfo::apiserver() {
+            Self::Server
+        } else {
+            Self::Client
+        }
+    }
+}
+
+pub(super) struct Growth {
+    pub namespace: String,
+    pub bytes: u64,
+    pub priority: Priority,
+}
+
+impl Growth {
+    /// `None` for a write that always passes. The first change is the object itself; allocations and quota statuses follow it.
+    pub(super) fn of(txn: &Txn, author: Author, snapshot: &Snapshot) -> Option<Self> {
+        let Change::Put { key, object, .. } = txn.changes.first()? else {
+            return None;
+        };
+        let old = snapshot.entry(key);
+        let begins_deletion = object.meta.is_terminating()
+            && old.as_ref().is_some_and(|old| !old.meta.is_terminating());
+        if begins_deletion || author == Author::Server {
+            return None;
+        }
+        let bytes = txn
+            .changes
+            .iter()
+            .map(|change| added(change, snapshot))
+            .sum();
+        (bytes > 0).then(|| Self {
+            namespace: object.meta.namespace.clone(),
+            bytes,
+            priority: priority(author, key, &object.meta, old.is_some(), bytes),
+        })
+    }
+}
+
+fn added(change: &Change, snapshot: &Snapshot) -> u64 {
+    let Change::Put { key, object, .. } = change else {
+        return 0;
+    };
+    let old = snapshot.entry(key).map_or(0, |old| old.footprint());
+    footprint(key, object).saturating_sub(old)
+}
+
+fn priority(author: Author, key: &Key, meta: &Meta, is_update: bool, bytes: u64) -> Priority {
+    let is_system = matches!(&*meta.namespace, "kube-system" | "kube-node-lease");
+    let is_cluster_scoped = meta.namespace.is_empty();
+    match (author, key.kind_prefix()) {
+        (_, EVENTS) => Priority::Ordinary,
+        (Author::Node, _) => Priority::System,
+        (Author::Controller, _)
+            if is_system || meta.is_terminating() || (is_cluster_scoped && is_update) =>
+        {
+            Priority::System
+        }
+        (Author::Controller, _) => Priority::Healing,
+        _ if bytes > SMALL => Priority::Ordinary,
+        (_, RESOURCE_QUOTAS) => Priority::System,
+        _ if is_system => Priority::System,
+        (_, LEASES) => Priority::Healing,
+        _ if is_update || is_cluster_scoped => Priority::Healing,
+        _ => Priority::Ordinary,
+    }
+}

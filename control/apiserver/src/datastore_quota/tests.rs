@@ -1,0 +1,124 @@
+//! Tables for the quota's decisions, and writes in flight.
+
+use super::limit::Priority::{self, Healing, Ordinary, System};
+use super::*;
+use caravel_api::{Encoded, Key};
+use serde_json::json;
+
+const MB: usize = 1_000_000;
+const LIMIT: Limit = Limit {
+    bytes: 10_000_000,
+    baseline: 0,
+    servers: 1,
+};
+
+/// `place` is GROUP/RESOURCE, and the namespace if there is one.
+fn object(place: &str, bytes: usize, is_terminating: bool) -> (Key, Encoded) {
+    let key = Key::from(format!("/registry/{place}/name"));
+    let mut json =
+        json!({"metadata": {"namespace": key.object().namespace}, "data": "x".repeat(bytes)});
+    if is_terminating {
+        json["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+    }
+    (key, Encoded::new(json.to_string()).unwrap())
+}
+
+fn write(place: &str, bytes: usize) -> Txn {
+    let (key, object) = object(place, bytes, false);
+    Txn::create(key, object)
+}
+
+#[test]
+fn only_growth_is_judged_and_large_objects_of_clients_get_no_priority() {
+    use Author::{Client, Controller, Node, Server};
+    let lease = "coordination.k8s.io/leases/a";
+    // The old and the new object: their bytes, and whether they are terminating.
+    #[rustfmt::skip]
+    let cases = [
+        (Client, "core/secrets/a", None, (0, false), Some(Ordinary)),
+        (Client, "core/secrets/a", Some((MB, false)), (MB, false), None),
+        (Client, "core/secrets/a", Some((0, false)), (100, false), Some(Healing)),
+        (Client, "core/secrets/a", Some((0, false)), (MB, false), Some(Ordinary)),
+        (Client, "core/pods/a", Some((0, false)), (500, true), None),
+        (Client, "core/pods/a", Some((0, true)), (MB, true), Some(Ordinary)),
+        (Client, "core/pods/a", None, (0, true), Some(Ordinary)),
+        (Client, lease, None, (500, false), Some(Healing)),
+        (Client, lease, Some((500, false)), (1500, false), None),
+        (Client, lease, Some((500, false)), (MB, false), Some(Ordinary)),
+        (Client, lease, None, (MB, false), Some(Ordinary)),
+        (Client, "core/resourcequotas/a", None, (500, false), Some(System)),
+        (Client, "core/secrets/kube-system", None, (500, false), Some(System)),
+        (Client, "core/secrets/kube-system", None, (MB, false), Some(Ordinary)),
+        (Client, "core/namespaces", None, (0, false), Some(Healing)),
+        (Controller, "core/pods/a", None, (20_000, false), Some(Healing)),
+        (Controller, "core/pods/a", Some((0, true)), (500, true), Some(System)),
+        (Controller, "core/nodes", Some((0, false)), (500, false), Some(System)),
+        (Controller, "core/events/kube-system", None, (0, false), Some(Ordinary)),
+        (Node, "core/events/a", None, (0, false), Some(Ordinary)),
+        (Node, "core/pods/a", Some((0, false)), (20_000, false), Some(System)),
+        (Server, "core/services/default", None, (500, false), None),
+    ];
+    for (author, place, old, new, expected) in cases {
+        let object = |(bytes, is_terminating)| object(place, bytes, is_terminating);
+        let (key, encoded) = object(new);
+        let snapshot = Snapshot::detached(old.map(object));
+        let growth = Growth::of(&Txn::create(key, encoded), author, &snapshot);
+        assert_eq!(
+            growth.map(|growth| growth.priority),
+            expected,
+            "{author:?} {place} {old:?} {new:?}"
+        );
+    }
+}
+
+#[test]
+fn the_largest_namespace_is_refused_first() {
+    // Percentages of the quota: the namespace, all objects, the baseline.
+    #[rustfmt::skip]
+    let cases: [(u64, u64, u64, &[Priority]); 9] = [
+        (80, 80, 0, &[Ordinary, Healing, System]),
+        (81, 81, 0, &[Healing, System]),
+        (60, 90, 0, &[Healing, System]),
+        (30, 90, 0, &[Ordinary, Healing, System]),
+        (95, 98, 0, &[System]),
+        (3, 98, 0, &[Ordinary, Healing, System]),
+        (1, 105, 0, &[]),
+        (210, 210, 200, &[Healing, System]),
+        (230, 230, 200, &[]),
+    ];
+    for (own, total, baseline, expected) in cases {
+        let limit = Limit {
+            bytes: 100,
+            baseline,
+            ..LIMIT
+        };
+        let mut allowed = vec![Ordinary, Healing, System];
+        allowed.retain(|priority| limit.allows(*priority, own, total));
+        assert_eq!(allowed, expected, "{own} {total} {baseline}");
+    }
+}
+
+#[test]
+fn concurrent_writers_cannot_pass_the_datastore_quota() {
+    let txn = write("core/secrets/a", MB);
+    for (servers, expected) in [(1, 7), (3, 3)] {
+        let quota = DatastoreQuota::default();
+        quota.set(Limit { servers, ..LIMIT });
+        let reserve = |txn| quota.reserve(txn, Author::Client, || Snapshot::detached([]));
+        let flood = || Vec::from_iter((0..20).filter_map(|_| reserve(&txn).ok()));
+        // These writes fail, and release their space.
+        assert_eq!(flood().len(), expected);
+        for reservation in flood() {
+            reservation.keep_until(Revision(1));
+        }
+        assert_eq!(reserve(&txn).err().map(|error| error.code), Some(429));
+        let small = write("core/secrets/b", 1000);
+        assert!(reserve(&small).is_ok());
+
+        let applied = Snapshot::detached([object("core/configmaps/a", 7 * MB, false)]);
+        let refused = quota.reserve(&txn, Author::Client, || applied.clone());
+        assert_eq!(refused.err().map(|error| error.code), Some(507));
+        let ledger = quota.0.lock();
+        assert_eq!((ledger.total, ledger.namespaces.len()), (0, 0));
+    }
+}

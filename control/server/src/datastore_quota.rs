@@ -1,0 +1,222 @@
+//! Publishes this server's datastore quota, applies that of the smallest voter, and warns before it is reached (ADR 73).
+
+use crate::config::ServerConfig;
+use anyhow::Result;
+use caravel_api::{Encoded, Key};
+use caravel_apiserver::ApiServer;
+use caravel_apiserver::datastore_quota::{Limit, REMEDY, objects_of};
+use caravel_exporter::Registry;
+use caravel_exporter::prometheus::Gauge;
+use caravel_exporter::warnings::Warning;
+use caravel_store::{Change, Expect, MAX_OBJECT, Snapshot, Txn};
+use caravel_threads::memory::STORED_OBJECTS;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::time::Duration;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Refusals begin at 80 % at the earliest.
+const WARN_PERCENT: u64 = 60;
+
+/// One server's quota. A server of release 0.4.0 has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Record {
+    bytes: u64,
+    /// See [`Limit::baseline`]. It is stored, or each restart would make more room.
+    baseline: u64,
+}
+
+impl Record {
+    fn key(server: u64) -> Key {
+        Key::from(format!("/registry/caravel/quotas/{server:020}"))
+    }
+
+    fn load(snapshot: &Snapshot, server: u64) -> Option<Self> {
+        serde_json::from_slice(&snapshot.entry(&Self::key(server))?.json).ok()
+    }
+
+    fn encode(self) -> Result<Encoded> {
+        let mut json = serde_json::to_value(self)?;
+        json["metadata"] = serde_json::json!({});
+        Ok(Encoded::new(json.to_string())?)
+    }
+
+    fn next(stored: Option<Self>, bytes: u64, used: u64) -> Self {
+        let baseline = match stored {
+            _ if used < bytes / 100 * WARN_PERCENT => 0,
+            Some(stored) if stored.bytes == bytes => stored.baseline,
+            _ => used,
+        };
+        Self { bytes, baseline }
+    }
+}
+
+/// The smallest of this server's quota and those of the other voters.
+fn smallest(own: Record, others: &[u64], snapshot: &Snapshot) -> Limit {
+    let records = others
+        .iter()
+        .filter_map(|server| Record::load(snapshot, *server));
+    let Record { bytes, baseline } = records.fold(own, Record::min);
+    Limit {
+        bytes,
+        baseline,
+        servers: 1 + others.len() as u64,
+    }
+}
+
+fn warning(limit: Limit, snapshot: &Snapshot) -> Option<Warning> {
+    let total = snapshot.usage().total();
+    let percent = limit.percent(total);
+    if percent < WARN_PERCENT {
+        return None;
+    }
+    let (namespace, own) = snapshot.usage().largest()?;
+    let message = format!(
+        "the datastore's quota of {} MiB is {percent} % used, and {} take the most, {} MiB",
+        limit.bytes >> 20,
+        objects_of(namespace),
+        own >> 20
+    );
+    Some(if limit.has_room(own, total, MAX_OBJECT as u64) {
+        Warning::notice(message, REMEDY)
+    } else {
+        Warning::problem(format!("{message}: new ones are refused"), REMEDY)
+    })
+}
+
+pub(crate) struct QuotaMonitor {
+    api: Arc<ApiServer>,
+    configured: Option<u64>,
+    quota: Gauge,
+    used: Gauge,
+    warning: Option<Warning>,
+}
+
+impl QuotaMonitor {
+    /// The quota applies when this returns.
+    pub fn new(api: Arc<ApiServer>, config: &ServerConfig, registry: &Registry) -> Result<Self> {
+        let gauge = |name: &str, help: &str| {
+            let gauge = Gauge::new(name, help)?;
+            registry.register(gauge.clone())?;
+            anyhow::Ok(gauge)
+        };
+        let mut monitor = Self {
+            api,
+            configured: config.datastore_quota,
+            quota: gauge(
+                "caravel_store_quota_bytes",
+                "The datastore quota of the smallest voter.",
+            )?,
+            used: gauge(
+                "caravel_store_quota_used_bytes",
+                "Estimated memory of all stored objects.",
+            )?,
+            warning: None,
+        };
+        monitor.apply();
+        Ok(monitor)
+    }
+
+    pub async fn run(mut self) {
+        loop {
+            if let Some(record) = self.apply()
+                && let Err(error) = self.publish(record).await
+            {
+                tracing::debug!(%error, "this server's datastore quota is not stored yet");
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// Returns this server's record if it differs from the stored one.
+    fn apply(&mut self) -> Option<Record> {
+        let store = self.api.store();
+        let snapshot = store.snapshot();
+        let server = store.identity().node;
+        let used = snapshot.usage().total();
+        // In whole MiB, since a machine's memory differs a little from boot to boot.
+        let default = (STORED_OBJECTS.bytes() as u64).next_multiple_of(1 << 20);
+        let stored = Record::load(&snapshot, server);
+        let own = Record::next(stored, self.configured.unwrap_or(default), used);
+        let mut others = store.status().voters;
+        others.retain(|voter| *voter != server);
+        let limit = smallest(own, &others, &snapshot);
+        self.api.datastore_quota.set(limit);
+        self.quota.set(limit.bytes as f64);
+        self.used.set(used as f64);
+        let previous = std::mem::replace(&mut self.warning, warning(limit, &snapshot));
+        if previous.is_none() && self.warning.is_some() {
+            tracing::warn!(
+                "the datastore's quota is {} % used: {REMEDY}",
+                limit.percent(used)
+            );
+        }
+        (stored != Some(own)).then_some(own)
+    }
+
+    async fn publish(&self, record: Record) -> Result<()> {
+        let store = self.api.store();
+        let put = Change::Put {
+            key: Record::key(store.identity().node),
+            expect: Expect::Any,
+            object: record.encode()?,
+        };
+        store.commit(Txn::new().with(put)).await?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(bytes: u64, baseline: u64) -> Record {
+        Record { bytes, baseline }
+    }
+
+    #[test]
+    fn the_smallest_voter_sets_the_datastore_quota() {
+        let fixture = include_str!("../../../tests/upgrade/formats/datastore-quota.json");
+        let snapshot = Snapshot::detached([
+            (
+                Key::from("/registry/caravel/quotas/00000000000000000002"),
+                Encoded::new(fixture).unwrap(),
+            ),
+            (Record::key(3), record(1 << 20, 0).encode().unwrap()),
+        ]);
+        // Server 4 has no record.
+        for (others, expected) in [
+            (&[4][..], (1024, 0, 2)),
+            (&[2, 4], (128, 200, 3)),
+            (&[2, 3], (1, 0, 3)),
+        ] {
+            let limit = smallest(record(1 << 30, 0), others, &snapshot);
+            assert_eq!(
+                (limit.bytes >> 20, limit.baseline >> 20, limit.servers),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_new_quota_raises_the_baseline() {
+        for (name, stored, used, baseline) in [
+            ("an upgrade", None, 200, 200),
+            ("less memory", Some(record(400, 0)), 200, 200),
+            ("a restart when full", Some(record(100, 0)), 95, 0),
+            (
+                "a restart above the quota",
+                Some(record(100, 200)),
+                215,
+                200,
+            ),
+            ("after deletions", Some(record(100, 200)), 50, 0),
+        ] {
+            assert_eq!(
+                Record::next(stored, 100, used),
+                record(100, baseline),
+                "{name}"
+            );
+        }
+    }
+}

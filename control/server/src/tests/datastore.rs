@@ -1,0 +1,132 @@
+//! A full datastore: what the API refuses, and deleting from a stopped server.
+
+use super::cluster::Cluster;
+use crate::config::ServerConfig;
+use crate::datastore::Datastore;
+use crate::datastore_quota::QuotaMonitor;
+use crate::stored_objects::{self, Selection};
+use caravel_api::{KeyRange, Kind as _};
+use caravel_apiserver::DeleteOptions;
+use caravel_auth::UserInfo;
+use caravel_exporter::{Registry, warnings};
+use caravel_store::{Store, Txn};
+use futures::FutureExt as _;
+use k8s_openapi::api::core::v1::{ConfigMap, Service};
+use serde_json::json;
+
+#[tokio::test]
+async fn a_full_namespace_is_refused_and_can_still_delete() {
+    let cluster = Cluster::start(0).await;
+    let monitor = |bytes| {
+        let config = ServerConfig {
+            datastore_quota: Some(bytes),
+            ..ServerConfig::default()
+        };
+        QuotaMonitor::new(cluster.api.clone(), &config, &Registry::new()).unwrap()
+    };
+    let admin = cluster
+        .api
+        .internal(UserInfo::new("admin", &["system:masters"]), None);
+    let create = async |namespace: &str, number: u32| {
+        let metadata = json!({"name": format!("c{number}"), "finalizers": ["example.com/held"]});
+        let object = json!({"metadata": metadata, "data": {"a": "x".repeat(100_000)}});
+        admin
+            .create(ConfigMap::resource_type(), namespace, object)
+            .boxed_local()
+            .await
+    };
+    monitor(2 << 20);
+    let mut stored = 0;
+    while create("default", stored).await.is_ok() {
+        stored += 1;
+        assert!(stored < 17);
+    }
+    let refusal = create("default", stored).await.unwrap_err();
+    assert_eq!(refusal.code, 507);
+    assert!(refusal.message.contains("namespace default"), "{refusal}");
+    assert_eq!(create("default", 0).await.unwrap_err().code, 409);
+    create("kube-public", 0).await.unwrap();
+
+    let _far_exceeded = monitor(1 << 19);
+    let names_it =
+        |entry: &warnings::Entry| entry.message.contains("namespace default take the most");
+    assert!(warnings::active().iter().any(names_it));
+    let resource = ConfigMap::resource_type();
+    admin
+        .delete(resource, "default", "c0", &DeleteOptions::default())
+        .boxed_local()
+        .await
+        .unwrap();
+    let release = json!({"metadata": {"finalizers": null}});
+    admin
+        .merge(resource, "default", "c0", "", &release)
+        .boxed_local()
+        .await
+        .unwrap();
+    assert!(
+        cluster
+            .store
+            .snapshot()
+            .entry(&resource.key("default", "c0"))
+            .is_none()
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_stopped_server_loses_only_the_selected_service_and_its_allocations() {
+    let cluster = Cluster::start(0).await;
+    for (name, number) in [("web", 1), ("web-2", 2)] {
+        let ports = json!([{"port": 80, "nodePort": 30_000 + number}]);
+        let spec =
+            json!({"type": "NodePort", "clusterIP": format!("10.43.1.{number}"), "ports": ports});
+        cluster
+            .create::<Service>(json!({"metadata": {"name": name}, "spec": spec}))
+            .await;
+    }
+    let before = cluster.store.snapshot();
+    cluster.stop().await;
+    let dir = tempfile::tempdir().unwrap();
+    let config = ServerConfig {
+        data_dir: dir.path().join("data"),
+        etc_dir: dir.path().join("etc"),
+        ..ServerConfig::default()
+    };
+    let on_disk = Datastore::lock(&config).unwrap().current();
+    let store = Store::open(on_disk.clone()).await.unwrap();
+    let entries = || before.list(&KeyRange::all());
+    let copies =
+        entries().flat_map(|entry| Txn::create(entry.key.clone(), entry.encoded()).changes);
+    store.commit(Txn::new().with_all(copies)).await.unwrap();
+    assert!(stored_objects::list(&config).is_err(), "it is running");
+    store.shutdown().await;
+
+    let delete = |resource: &str, namespace: Option<&str>, names: &[&str]| {
+        let selection = Selection {
+            resource: resource.to_owned(),
+            namespace: namespace.map(str::to_owned),
+            names: names.iter().map(ToString::to_string).collect(),
+        };
+        stored_objects::delete(&config, &selection, false)
+    };
+    for (resource, namespace, names, reason) in [
+        ("services", None, &[][..], "add --namespace"),
+        ("services", Some("def"), &[], "no object matches"),
+        ("services", Some("default"), &["web", "typo"], "not found"),
+        ("nodeports.caravel", None, &[], "no object matches"),
+    ] {
+        let error = delete(resource, namespace, names).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+    delete("services", Some("default"), &["web"]).unwrap();
+    let store = Store::open(on_disk).await.unwrap();
+    let after = store.snapshot();
+    let lost = entries().filter(|entry| {
+        after
+            .entry(&entry.key)
+            .is_none_or(|kept| kept.meta != entry.meta)
+    });
+    let lost = Vec::from_iter(lost.map(|entry| entry.key.object().name));
+    assert_eq!(lost, ["30001", "web", "10.43.1.1"]);
+    store.shutdown().await;
+}

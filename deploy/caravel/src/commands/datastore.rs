@@ -1,0 +1,99 @@
+//! `caravel datastore`: lists and deletes the objects of a stopped server.
+
+use crate::cli::{DatastoreCommand, ServerArgs};
+use caravel_server::ServerConfig;
+use caravel_server::stored_objects::{self, Selection, StoredObject};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+pub async fn run(command: DatastoreCommand) -> anyhow::Result<ExitCode> {
+    tokio::task::spawn_blocking(move || execute(command)).await??;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn execute(command: DatastoreCommand) -> anyhow::Result<()> {
+    match command {
+        DatastoreCommand::List {
+            resource,
+            namespace,
+            server,
+        } => {
+            let matches = |wanted: &Option<String>, found: &str| {
+                wanted.as_ref().is_none_or(|wanted| wanted == found)
+            };
+            let config = config(*server)?;
+            let objects = stored_objects::list(&config)?.filter(|object| {
+                matches(&resource, &object.resource) && matches(&namespace, &object.name.namespace)
+            });
+            print_table(objects, resource.is_some());
+        }
+        DatastoreCommand::Delete {
+            resource,
+            names,
+            namespace,
+            server,
+            ..
+        } => {
+            let may_reset = server.cluster_reset;
+            let selection = Selection {
+                resource,
+                namespace,
+                names,
+            };
+            let deleted = stored_objects::delete(&config(*server)?, &selection, may_reset)?;
+            println!(
+                "deleted {} {} ({} KiB)",
+                deleted.objects,
+                selection.resource,
+                deleted.bytes >> 10
+            );
+            if let Some(old) = deleted.old {
+                println!("the old datastore is now {}", old.display());
+            }
+            if may_reset {
+                println!(
+                    "start this server. For each other server, move its data directory away and run the command that `caravel member add` prints"
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+fn config(mut args: ServerArgs) -> anyhow::Result<ServerConfig> {
+    // The token file of the first start may be gone.
+    args.join.clear();
+    crate::daemons::server::config(args)
+}
+
+fn print_table(objects: impl Iterator<Item = StoredObject>, by_name: bool) {
+    let mut sums = BTreeMap::<_, (u64, usize)>::new();
+    for object in objects {
+        let subject = if by_name {
+            object.name.name
+        } else {
+            object.resource
+        };
+        let (bytes, count) = sums.entry((object.name.namespace, subject)).or_default();
+        *bytes += object.bytes;
+        *count += 1;
+    }
+    let mut rows = Vec::from_iter(sums);
+    rows.sort_by_key(|(_, sum)| Reverse(*sum));
+    let title = if by_name { "NAME" } else { "RESOURCE" };
+    println!("{:<10} {:<8} {:<24} {title}", "KIB", "OBJECTS", "NAMESPACE");
+    for ((namespace, subject), (bytes, count)) in rows {
+        let namespace = if namespace.is_empty() {
+            "<none>"
+        } else {
+            &namespace
+        };
+        // A tenant can put control characters into the names of some kinds.
+        println!(
+            "{:<10} {count:<8} {namespace:<24} {}",
+            bytes >> 10,
+            subject.escape_debug()
+        );
+    }
+}
