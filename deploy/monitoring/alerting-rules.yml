@@ -42,6 +42,11 @@ groups:
     for: 1m
     labels: {severity: critical}
     annotations: {summary: "The disk of server {{ $labels.instance }} is full."}
+  - alert: CaravelDatastoreNearlyFull
+    expr: caravel_store_quota_used_bytes / caravel_store_quota_bytes >= 0.6
+    for: 1m
+    labels: {severity: warning}
+    annotations: {summary: "Stored objects take {{ $value | humanizePercentage }} of the datastore quota. Run caravel doctor."}
   - alert: KubeNodeNotReady
     expr: kube_node_status_condition{condition="Ready",status="true"} == 0
     for: 5m

@@ -91,6 +91,13 @@ tests:
   - {expr: 'count(ALERTS{alertname="CaravelSlowCommits",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
 - interval: 1m
   input_series:
+  - {series: 'caravel_store_quota_bytes', values: 100+0x60}
+  - {series: 'caravel_store_quota_used_bytes', values: 59+0x19 61+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CaravelDatastoreNearlyFull"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelDatastoreNearlyFull",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
   - {series: 'caravel_store_disk_full', values: 0+0x19 1+0x40}
   promql_expr_test:
   - {expr: 'ALERTS{alertname="CaravelDiskFull"}', eval_time: 19m, exp_samples: []}

@@ -43,6 +43,7 @@ for name in apiserver_request_total apiserver_request_duration_seconds apiserver
   caravel_raft_term caravel_raft_leader_changes_total caravel_raft_append_duration_seconds \
   caravel_raft_commit_duration_seconds caravel_raft_replica_lag_entries caravel_raft_snapshot_index \
   caravel_store_object_bytes caravel_store_revision caravel_store_flush_duration_seconds \
+  caravel_store_quota_bytes caravel_store_quota_used_bytes \
   caravel_watch_watchers caravel_watch_delay_seconds caravel_sealing_key; do
   grep -q "^# TYPE $name " "$dir/text" || die "there is no $name"
 done
