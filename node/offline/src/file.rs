@@ -21,6 +21,8 @@ pub const KEY_FILE: &str = "/etc/caravel/offline-cache.key";
 const HEADER: &[u8] = b"caravel-offline-cache 1\n";
 const NONCE: usize = 24;
 const MAX_BYTES: usize = 128 << 20;
+/// What the owner leaves to the sections.
+pub(crate) const CAPACITY: usize = MAX_BYTES - 1024;
 
 /// Whose objects a cache holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,6 +9,7 @@ mod follow;
 mod recorder;
 mod routes;
 mod server;
+mod shares;
 mod snapshot;
 mod source;
 mod trim;

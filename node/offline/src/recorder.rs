@@ -14,8 +14,9 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::StreamMap;
 use tokio_util::sync::CancellationToken;
 
-use crate::file::{CacheFile, Owner};
+use crate::file::{CAPACITY, CacheFile, Owner};
 use crate::follow::{Changes, Clients};
+use crate::shares;
 use crate::snapshot::{Change, Effect, Snapshot};
 use crate::source::{ESSENTIAL, Source, wanted};
 
@@ -25,6 +26,8 @@ const SETTLE: Duration = Duration::from_secs(2);
 const WRITE_EVERY: Duration = Duration::from_secs(10);
 /// When a pod was removed or a NetworkPolicy changed: the file then allows what the cluster no longer does.
 const URGENT_EVERY: Duration = Duration::from_secs(2);
+/// Of namespaces that are left out.
+const MAX_WARNINGS: usize = 20;
 
 pub struct Recorder {
     pub file: CacheFile,
@@ -94,7 +97,7 @@ impl Recorder {
                     self.synced.send_replace(Some(state.snapshot.clone()));
                 }
                 if is_due {
-                    self.save(&owner, &state.snapshot, &mut failure);
+                    self.save(&owner, &state.content(), &mut failure);
                 }
                 true
             });
@@ -126,6 +129,7 @@ struct Recording {
     has_new_references: bool,
     schedule: Schedule,
     over_budget: std::collections::BTreeMap<String, Warning>,
+    left_out: Vec<Warning>,
 }
 
 impl Recording {
@@ -136,7 +140,21 @@ impl Recording {
             has_new_references: true,
             schedule: Schedule::default(),
             over_budget: Default::default(),
+            left_out: Vec::new(),
         }
+    }
+
+    /// What the file has room for. The rest stays in memory, so that a namespace returns when it shrinks.
+    fn content(&mut self) -> Snapshot {
+        let (content, left_out) = shares::fit(&self.snapshot, CAPACITY);
+        self.left_out.clear();
+        for namespace in left_out.into_iter().take(MAX_WARNINGS) {
+            let message =
+                format!("the offline cache is full, and leaves out the namespace {namespace}");
+            let remedy = "its pods will not start without a server: delete or shrink its Ingresses, Services, NetworkPolicies or pods";
+            self.left_out.push(Warning::problem(message, remedy));
+        }
+        content
     }
 
     fn apply(&mut self, source: Source, change: Change) {

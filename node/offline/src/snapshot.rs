@@ -119,7 +119,7 @@ pub(crate) fn core_path(resource: &str, namespace: &str, name: &str) -> String {
     format!("/api/v1/namespaces/{namespace}/{resource}/{name}")
 }
 
-fn namespace(path: &str) -> Option<&str> {
+pub(crate) fn namespace(path: &str) -> Option<&str> {
     path.strip_prefix("/api/v1/namespaces/")?.split('/').next()
 }
 
