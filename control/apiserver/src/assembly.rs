@@ -71,6 +71,7 @@ impl ApiServer {
                 config.authority.tokens().default_audiences(),
             )
             .map_err(AuthenticationError::Invalid)?,
+            machine_requests: Default::default(),
             sign_in: Default::default(),
             authorizer: Authorizer,
             schema: Schema::get(),

@@ -12,6 +12,7 @@ pub(crate) mod limit;
 mod mapping;
 mod provider;
 pub(crate) mod refresh;
+pub mod revocation;
 pub(crate) mod settings;
 pub(crate) mod sign_in;
 mod validation;

@@ -28,6 +28,7 @@ pub use aggregation::computed::{
 pub use aggregation::leader::{Leader, LeaderLocation};
 pub use authentication::jwks::KeySet;
 pub use authentication::jwt::Token as IdToken;
+pub use authentication::revocation;
 pub use authentication::settings::{AuthenticationError, AuthenticationSettings};
 pub use config::{AdmissionSettings, Config, ConfigError};
 pub use connection::body::{Body, BoxError, empty as empty_body, full as full_body};

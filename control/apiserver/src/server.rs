@@ -6,6 +6,7 @@ use crate::aggregation::computed::Groups;
 use crate::aggregation::leader::Leader;
 use crate::authentication::issuers::Authentication;
 use crate::authentication::limit::Limits;
+use crate::authentication::revocation::OpenRequests;
 use crate::config::AdmissionSettings;
 use crate::connection::inbox::Inbox;
 use crate::connection::outbox::Outbox;
@@ -34,6 +35,7 @@ pub struct ApiServer {
     pub(crate) authority: Arc<Authority>,
     pub(crate) authenticator: Authenticator,
     pub(crate) authentication: Authentication,
+    pub(crate) machine_requests: OpenRequests,
     pub(crate) sign_in: Limits,
     pub(crate) authorizer: Authorizer,
     pub(crate) schema: &'static Schema,
@@ -76,6 +78,7 @@ impl ApiServer {
     pub(crate) fn sweep(&self) -> usize {
         self.pages.expire();
         self.dialer.sweep();
+        self.machine_requests.sweep(&self.store.snapshot());
         while self.outbox.is_over(self.store.superseded()) && self.pages.forget_oldest() {}
         self.outbox.sweep(self.store.superseded())
     }

@@ -4,7 +4,9 @@
 //! `apiserver/pkg/authentication/request/{x509,bearertoken,headerrequest,websocket}` and the service-account validator.
 
 use crate::authority::Authority;
+use crate::certificate::UID_ATTRIBUTE;
 use crate::impersonation::unescape;
+use crate::revocation::{MACHINE_EXTRA, Machine, NODE_EXTRA};
 use crate::tls::TlsError;
 use crate::token::{Claims, TokenError};
 use crate::user::{AUTHENTICATED, UNAUTHENTICATED, UserInfo};
@@ -21,7 +23,6 @@ use std::time::{Duration, SystemTime};
 pub const UNAUTHORIZED: &str = "Unauthorized";
 /// Which certificate or token it was, for the audit log.
 const CREDENTIAL: &str = "authentication.kubernetes.io/credential-id";
-const NODE_EXTRA: &str = "authentication.kubernetes.io/node-name";
 
 /// Why a credential was refused. It is logged; the client is only told [`UNAUTHORIZED`].
 #[derive(Debug, thiserror::Error)]
@@ -286,12 +287,20 @@ pub fn certificate_user(leaf: &CertificateDer<'_>) -> Result<UserInfo, AuthnErro
         .collect();
     groups.push(AUTHENTICATED.to_owned());
     let print = hex::encode(Sha256::digest(leaf));
-    Ok(UserInfo {
+    let mut user = UserInfo {
         name: name.to_owned(),
         groups,
         extra: [(CREDENTIAL.to_owned(), vec![format!("X509SHA256={print}")])].into(),
         ..UserInfo::default()
-    })
+    };
+    if Machine::of(&user).is_some() {
+        let uid = cert.subject().iter_attributes().find(|attribute| {
+            let arcs = attribute.attr_type().iter();
+            arcs.is_some_and(|arcs| arcs.eq(UID_ATTRIBUTE))
+        });
+        user.uid.extend(uid.and_then(|uid| uid.as_str().ok()));
+    }
+    Ok(user)
 }
 
 /// `X-Remote-User` and its companions, believed only from our own proxy's certificate.
@@ -343,6 +352,9 @@ fn token_user(claims: &Claims) -> UserInfo {
     if let Some(node) = &k.node {
         extra(NODE_EXTRA, node.name.clone());
         extra("authentication.kubernetes.io/node-uid", node.uid.clone());
+    }
+    if !claims.machine_uid.is_empty() {
+        extra(MACHINE_EXTRA, claims.machine_uid.clone());
     }
     user
 }

@@ -9,6 +9,7 @@ mod lineage;
 use crate::certificate::{
     Approved, Ca, CertificateError, Issued, LEAF_VALIDITY, NotBefore, Profile,
 };
+use crate::revocation::Machine;
 use crate::tls::TlsError;
 use crate::token::{IssuerConfig, KeyRotation, TokenError, Tokens};
 use crate::{signing_time, user};
@@ -379,12 +380,13 @@ impl Authority {
     /// Signs a node's key as the client `system:node:<name>`.
     pub fn sign_node_client(
         &self,
-        node: &str,
+        machine: &Machine,
         csr_pem: &str,
         start: NotBefore,
     ) -> Result<String, CertificateError> {
-        let profile = Profile::Client {
-            name: format!("system:node:{node}"),
+        let profile = Profile::Machine {
+            name: format!("system:node:{}", machine.node),
+            uid: machine.uid.clone(),
             group: Some(user::NODES.into()),
         };
         self.sign(csr_pem, &profile, start)
@@ -394,11 +396,12 @@ impl Authority {
     pub fn sign_node_service(
         &self,
         service: user::NodeService,
-        node: &str,
+        machine: &Machine,
         csr_pem: &str,
     ) -> Result<String, CertificateError> {
-        let profile = Profile::Client {
-            name: service.user_name(node),
+        let profile = Profile::Machine {
+            name: service.user_name(&machine.node),
+            uid: machine.uid.clone(),
             group: Some(service.group.into()),
         };
         self.sign(csr_pem, &profile, NotBefore::Epoch)

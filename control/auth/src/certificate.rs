@@ -18,6 +18,8 @@ use std::time::{Duration, SystemTime};
 /// kubeadm's: ten years for authorities, one for what they sign.
 pub const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 pub const LEAF_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// The attribute of a subject in which Kubernetes expects the user's UID.
+pub(crate) const UID_ATTRIBUTE: [u64; 8] = [1, 3, 6, 1, 4, 1, 57683, 2];
 const SKEW: Duration = Duration::from_secs(300);
 
 #[derive(Debug, thiserror::Error)]
@@ -60,6 +62,12 @@ pub enum NotBefore {
 pub enum Profile {
     /// A user: CN = name, O = group.
     Client { name: String, group: Option<String> },
+    /// A node or one of its services, with its machine UID unless that is empty.
+    Machine {
+        name: String,
+        group: Option<String>,
+        uid: String,
+    },
     /// A server answering under these names and addresses.
     Server {
         name: String,
@@ -169,7 +177,9 @@ impl Ca {
             .signed_by(&key, &self.issuer)
             .map_err(while_("sign a certificate"))?;
         let key_pem = match profile {
-            Profile::Client { .. } => ec_private_key(&key).map_err(while_("encode a key"))?,
+            Profile::Client { .. } | Profile::Machine { .. } => {
+                ec_private_key(&key).map_err(while_("encode a key"))?
+            }
             Profile::Server { .. } | Profile::Peer { .. } => key.serialize_pem(),
         };
         Ok(Issued {
@@ -242,7 +252,9 @@ fn params(
     use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
     let none: (&[String], &[IpAddr]) = (&[], &[]);
     let (name, group, (dns, ips), uses) = match profile {
-        Profile::Client { name, group } => (name, group, none, vec![ClientAuth]),
+        Profile::Client { name, group } | Profile::Machine { name, group, .. } => {
+            (name, group, none, vec![ClientAuth])
+        }
         Profile::Server {
             name,
             group,
@@ -268,6 +280,12 @@ fn params(
     };
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(name, group.as_deref());
+    if let Profile::Machine { uid, .. } = profile
+        && !uid.is_empty()
+    {
+        let attribute = DnType::CustomDnType(UID_ATTRIBUTE.into());
+        params.distinguished_name.push(attribute, uid.as_str());
+    }
     for dns in dns {
         let invalid = |_| CertificateError::DnsName(dns.clone());
         let dns = dns.clone().try_into().map_err(invalid)?;

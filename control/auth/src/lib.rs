@@ -23,6 +23,7 @@ pub mod oidc;
 pub mod policy;
 pub mod rbac;
 pub mod review;
+pub mod revocation;
 pub mod signing_time;
 pub mod tls;
 pub mod token;

@@ -103,6 +103,13 @@ pub struct Claims {
     pub jti: String,
     #[serde(rename = "kubernetes.io")]
     pub kubernetes: PrivateClaims,
+    /// See [`crate::revocation`].
+    #[serde(
+        rename = "caravel.io/machine-uid",
+        default,
+        skip_serializing_if = "String::is_empty"
+    )]
+    pub machine_uid: String,
     #[serde(default)]
     pub nbf: u64,
     pub sub: String,
@@ -214,6 +221,16 @@ impl Tokens {
 
     /// Signs. `now` is seconds since 1970.
     pub fn issue(&self, spec: &TokenSpec, now: u64) -> Result<IssuedToken, TokenError> {
+        self.issue_for_machine(spec, String::new(), now)
+    }
+
+    /// Signs a token that carries the machine UID of the node that it is bound to.
+    pub fn issue_for_machine(
+        &self,
+        spec: &TokenSpec,
+        machine_uid: String,
+        now: u64,
+    ) -> Result<IssuedToken, TokenError> {
         let mut kubernetes = PrivateClaims {
             namespace: spec.namespace.clone(),
             node: None,
@@ -259,6 +276,7 @@ impl Tokens {
             iss: self.issuer().to_owned(),
             jti: random_uuid(),
             kubernetes,
+            machine_uid,
             nbf: now,
             sub: crate::user::service_account_name(&spec.namespace, &spec.service_account),
         };

@@ -376,6 +376,7 @@ impl PeerRpc for PeerService {
             level: status.level.0,
             trusted_cas: self.membership.transport().trusted_cas(),
             follows_token_key: true,
+            checks_revocations: true,
             clock_ms: unix_ms(caravel_api::clock::machine()),
             latest_ms: unix_ms(caravel_auth::signing_time::now()),
         }))

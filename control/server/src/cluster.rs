@@ -5,7 +5,9 @@ mod recent;
 mod tokens;
 mod view;
 
+use crate::join::revocation;
 use crate::{authority, last_backup, rotation};
+use caravel_auth::join::JoinToken;
 use caravel_peers::membership::{Membership, MembershipError};
 use caravel_peers::roster;
 use caravel_rpc::cluster::v1::cluster_server::{Cluster, ClusterServer};
@@ -14,11 +16,11 @@ use caravel_rpc::cluster::v1::{
     DeleteJoinTokenRequest, DeleteJoinTokenResponse, FinishCaRotationRequest,
     FinishCaRotationResponse, HealthRequest, HealthResponse, Latency, ListJoinTokensRequest,
     ListJoinTokensResponse, MemberSealing, MembersRequest, MembersResponse, PromoteMemberRequest,
-    PromoteMemberResponse, RemoveMemberRequest, RemoveMemberResponse, Replication, RotateCaRequest,
-    RotateCaResponse, RotateKeysRequest, RotateKeysResponse, RotateTokenKeyRequest,
-    RotateTokenKeyResponse, SaveSnapshotRequest, SaveSnapshotResponse, SealingRequest,
-    SealingResponse, SnapshotInfo, TransferLeadershipRequest, TransferLeadershipResponse,
-    WatchEventsRequest, WatchEventsResponse,
+    PromoteMemberResponse, RemoveMemberRequest, RemoveMemberResponse, Replication,
+    RevokeNodeRequest, RevokeNodeResponse, RotateCaRequest, RotateCaResponse, RotateKeysRequest,
+    RotateKeysResponse, RotateTokenKeyRequest, RotateTokenKeyResponse, SaveSnapshotRequest,
+    SaveSnapshotResponse, SealingRequest, SealingResponse, SnapshotInfo, TransferLeadershipRequest,
+    TransferLeadershipResponse, WatchEventsRequest, WatchEventsResponse,
 };
 use caravel_store::latency::Counted;
 use caravel_store::{BackupRefused, Store, Target};
@@ -50,6 +52,7 @@ pub(crate) struct ClusterService {
     data_dir: PathBuf,
     shared_flags: Vec<String>,
     shared_url: Option<String>,
+    server_token: Option<JoinToken>,
     flushes: Arc<Recent>,
     watches: Arc<Semaphore>,
     /// Watches end with the server.
@@ -68,6 +71,7 @@ impl ClusterService {
             data_dir: config.data_dir.clone(),
             shared_flags: config.shared_flags(),
             shared_url: config.shared_url(),
+            server_token: crate::node_token::configured(config),
             flushes: Arc::default(),
             watches: Arc::new(Semaphore::new(WATCHES)),
             stop,
@@ -427,6 +431,15 @@ impl Cluster for ClusterService {
     ) -> Result<Response<RotateTokenKeyResponse>, Status> {
         authority::token_key::rotate(&self.membership, request.into_inner()).await?;
         Ok(Response::new(RotateTokenKeyResponse {}))
+    }
+
+    async fn revoke_node(
+        &self,
+        request: Request<RevokeNodeRequest>,
+    ) -> Result<Response<RevokeNodeResponse>, Status> {
+        let token = self.server_token.as_ref();
+        let response = revocation::revoke(&self.membership, request.get_ref(), token).await?;
+        Ok(Response::new(response))
     }
 
     async fn ca_status(

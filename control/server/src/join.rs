@@ -8,13 +8,16 @@ mod in_use;
 pub(crate) mod issuer;
 pub(crate) mod refusals;
 mod renewal;
+pub(crate) mod revocation;
 
 use crate::settings::{self, Record, Values, joining};
 use caravel_api::{ObjectName, names, time};
 use caravel_apiserver::Peer as Connection;
+use caravel_apiserver::revocation::{check as check_revocation, machine_uid};
 use caravel_auth::authn::certificate_user;
 use caravel_auth::certificate::NotBefore;
 use caravel_auth::join::{SECRET_NAMESPACE, Scope, StoredToken, secret_name};
+use caravel_auth::revocation::Machine;
 use caravel_auth::validity::Validity;
 use caravel_auth::{Authority, UserInfo, user};
 use caravel_peers::roster;
@@ -23,7 +26,7 @@ use caravel_rpc::cluster::v1::{
     ClusterConfig, Peer, Settings, SignNodeRequest, SignNodeResponse, SignServerRequest,
     SignServerResponse,
 };
-use caravel_store::Store;
+use caravel_store::{Snapshot, Store};
 use claims::{Claim, InUse, Refusal};
 use k8s_openapi::api::core::v1::{Node, Secret};
 use refusals::Refusals;
@@ -73,11 +76,37 @@ impl JoinService {
         living.into_iter().map(|member| member.api_url).collect()
     }
 
-    /// The validity of the caller's certificate, if it is this node's and a trusted CA signed it. The handshake has proved the key.
-    fn presented(&self, connection: &Connection, node: &str) -> Option<Validity> {
+    /// The user and the validity of the caller's certificate, if it is this node's and a trusted CA signed it. The handshake has proved the key.
+    fn presented(&self, connection: &Connection, node: &str) -> Option<(UserInfo, Validity)> {
         let user = certificate_user(connection.certificates.first()?).ok()?;
         let validity = Validity::of_signed(&connection.certificates, &self.authority.ca_pem());
-        validity.filter(|_| is_node(&user, node))
+        is_node(&user, node).then_some(user).zip(validity)
+    }
+
+    /// The machine that gets the certificates. `renewing` is the user of its present one, if it sent no token.
+    async fn machine(
+        &self,
+        request: &SignNodeRequest,
+        renewing: Option<UserInfo>,
+    ) -> Result<Machine, Status> {
+        let node = request.node_name.clone();
+        if let Some(user) = renewing {
+            check_revocation(&self.store.snapshot(), &user).map_err(|revoked| {
+                Status::unauthenticated(format!("{revoked}: {}", Denial::Deleted.remedy()))
+            })?;
+            // Never the stored UID, which only a newer token may yield.
+            let uid = user.uid;
+            return Ok(Machine { node, uid });
+        }
+        let admitted = self.admit(&request.token_id, &request.token_secret, Scope::Node);
+        let Some(snapshot) = admitted.await? else {
+            tracing::warn!(%node, token = %request.token_id, "a join was refused: the token is unknown, wrong or expired");
+            return Err(Status::unauthenticated(
+                "the join token is unknown, wrong or expired",
+            ));
+        };
+        let uid = machine_uid(&snapshot, &node).unwrap_or_default();
+        Ok(Machine { node, uid })
     }
 
     fn may_renew(&self, name: &str, holder: &Holder<'_>) -> Result<(), Status> {
@@ -160,13 +189,28 @@ impl JoinService {
         }))
     }
 
-    fn admits(&self, id: &str, secret: &str, scope: Scope) -> bool {
+    /// A current snapshot in which the token is valid: a server that is cut off may have missed its deletion.
+    async fn admit(
+        &self,
+        id: &str,
+        secret: &str,
+        scope: Scope,
+    ) -> Result<Option<Snapshot>, Status> {
         let name = ObjectName::new(SECRET_NAMESPACE, secret_name(id));
-        let found = self.store.snapshot().get::<Secret>(&name).ok().flatten();
         let now = time::now().as_second().unsigned_abs();
-        found
-            .and_then(|kept| StoredToken::from_secret(&kept))
-            .is_some_and(|token| token.scope.covers(scope) && token.admits(secret, now))
+        let is_valid = |snapshot: &Snapshot| {
+            let found = snapshot.get::<Secret>(&name).ok().flatten();
+            found
+                .and_then(|kept| StoredToken::from_secret(&kept))
+                .is_some_and(|token| token.scope.covers(scope) && token.admits(secret, now))
+        };
+        // A wrong token costs the leader nothing.
+        if !is_valid(&self.store.snapshot()) {
+            return Ok(None);
+        }
+        let snapshot = self.store.fresh_snapshot().await;
+        let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Some(snapshot).filter(is_valid))
     }
 }
 
@@ -194,18 +238,16 @@ impl Join for JoinService {
         let connection = request.extensions().get::<Connection>();
         let from = connection.and_then(|c| c.address).map(|a| a.ip());
         let name = &request.get_ref().node_name;
-        let is_valid = caller.is_some_and(|caller| is_node(&caller, name));
-        let expired = connection
+        let caller = caller.filter(|caller| is_node(caller, name));
+        let is_valid = caller.is_some();
+        let (presented, expired) = connection
             .filter(|_| !is_valid)
-            .and_then(|connection| self.presented(connection, name));
+            .and_then(|connection| self.presented(connection, name))
+            .unzip();
         let request = request.into_inner();
-        let renews = request.token_id.is_empty() && (is_valid || expired.is_some());
-        if !renews && !self.admits(&request.token_id, &request.token_secret, Scope::Node) {
-            tracing::warn!(node = %request.node_name, token = %request.token_id, "a join was refused: the token is unknown, wrong or expired");
-            return Err(Status::unauthenticated(
-                "the join token is unknown, wrong or expired",
-            ));
-        }
+        let renewing = caller.or(presented).filter(|_| request.token_id.is_empty());
+        let renews = renewing.is_some();
+        let machine = self.machine(&request, renewing).await?;
         let node = &request.node_name;
         if let Some(fault) = names::dns_subdomain(node).into_iter().next() {
             return Err(Status::invalid_argument(format!(
@@ -252,7 +294,7 @@ impl Join for JoinService {
             "" => Ok(String::new()),
             csr => self
                 .authority
-                .sign_node_service(service, node, csr)
+                .sign_node_service(service, &machine, csr)
                 .map_err(unusable),
         };
         let start = if request.backdate {
@@ -266,7 +308,7 @@ impl Join for JoinService {
             ingress_certificate: sign_service(user::INGRESS_PROXY, &request.ingress_csr)?,
             client_certificate: self
                 .authority
-                .sign_node_client(node, &request.client_csr, start)
+                .sign_node_client(&machine, &request.client_csr, start)
                 .map_err(unusable)?,
             server_certificate: self
                 .authority
@@ -288,7 +330,8 @@ impl Join for JoinService {
         request: Request<SignServerRequest>,
     ) -> Result<Response<SignServerResponse>, Status> {
         let request = request.into_inner();
-        if !self.admits(&request.token_id, &request.token_secret, Scope::Server) {
+        let admitted = self.admit(&request.token_id, &request.token_secret, Scope::Server);
+        if admitted.await?.is_none() {
             tracing::warn!(server = %request.name, token = %request.token_id, "a server's join was refused: the token is unknown, wrong, expired or a node's");
             return Err(Status::unauthenticated(
                 "the join token is unknown, wrong, expired, or not made for servers (`caravel token create --role server`)",

@@ -6,6 +6,7 @@
 use crate::bootstrap::ensure;
 use crate::config::ServerConfig;
 use crate::enrollment::Enrollment;
+use crate::join::revocation;
 use crate::kubeconfig;
 use anyhow::{Context, Result};
 use caravel_api::{Kind as _, ObjectName, time};
@@ -33,7 +34,11 @@ pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<
     let path = config.node_token_path();
     // Earlier releases kept one here that never ended.
     tokens.forget(&config.data_dir.join("node-token")).await?;
-    if let Some(given) = &config.token {
+    if configured(config).is_some_and(|token| revocation::covers(&tokens.snapshot, &token)) {
+        tracing::warn!(
+            "server-token is ignored, since a revoked machine may know it: change it or remove it"
+        );
+    } else if let Some(given) = &config.token {
         let token = chosen(given, &api.ca_hash())?;
         if read(&path)?.as_ref() != Some(&token) {
             tokens.forget(&path).await?;
@@ -92,6 +97,11 @@ pub(crate) fn chosen(given: &str, ca_hash: &str) -> Result<JoinToken> {
         .parse()
         .ok()
         .context("--server-token: expected ID:SECRET")
+}
+
+/// The ID and the secret of `server-token`, with a placeholder for a missing CA hash.
+pub(crate) fn configured(config: &ServerConfig) -> Option<JoinToken> {
+    chosen(config.token.as_ref()?, &"0".repeat(64)).ok()
 }
 
 /// The tokens that the cluster knows.

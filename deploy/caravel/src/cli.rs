@@ -115,7 +115,7 @@ pub enum Command {
     /// Manage the servers of the cluster (Raft members).
     #[command(subcommand)]
     Member(MemberCommand),
-    /// List certificates, and rotate the CA, the service account token key or the encryption key.
+    /// List certificates, revoke a machine, and rotate the CA, the service account token key or the encryption key.
     #[command(subcommand)]
     Certificate(CertificateCommand),
     /// Open the web UI in a browser, signed in with a kubeconfig.

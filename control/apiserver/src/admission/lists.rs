@@ -68,6 +68,7 @@ const RESERVE: &[Rule] = &[
     namespace::lifecycle,
     definition::holds,
     service_account::holds,
+    node::not_revoked,
     legacy_token::make,
     allocate::admit,
     ingress_claims::record,

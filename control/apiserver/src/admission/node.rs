@@ -2,9 +2,11 @@
 //! Upstream: plugin/pkg/admission/{noderestriction,nodetaint}.
 
 use super::{Admission, New, Old, Operation};
+use crate::authentication::revocation;
 use caravel_api::ApiError;
 use caravel_auth::node_restriction;
 use caravel_registry::Object;
+use caravel_store::{Change, Expect};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Taint};
 
@@ -37,6 +39,25 @@ pub(super) fn restriction(
         old: old.map(Object::as_any),
     };
     node_restriction::admit(&change, &write.view()).map_err(|why| write.forbidden(why))
+}
+
+/// A registration that is in flight, or reaches a lagging server, must not bring back the Node of a revoked machine.
+pub(super) fn not_revoked(
+    write: &mut Admission<'_>,
+    _: &mut New<'_>,
+    _: Old<'_>,
+) -> Result<(), ApiError> {
+    if write.operation != Operation::Create || !write.is("", "nodes") {
+        return Ok(());
+    }
+    let machine = revocation::check(&write.snapshot, write.user);
+    if let Some(machine) = machine.map_err(|revoked| write.forbidden(revoked))? {
+        let key = caravel_auth::revocation::key(&machine.node);
+        let stored = write.snapshot.entry(&key);
+        let expect = stored.map_or(Expect::Absent, |entry| Expect::At(entry.revision));
+        write.changes.push(Change::Check { key, expect });
+    }
+    Ok(())
 }
 
 /// A node is not ready until it says so, and nothing is scheduled to it before.

@@ -1,5 +1,6 @@
 //! The pools of long-running requests, which take no seat in priority and fairness.
 
+use crate::authentication::revocation::Revocable;
 use crate::request::holder::Holder;
 use crate::request::retry_after::too_many_requests;
 use caravel_api::ApiError;
@@ -40,6 +41,7 @@ pub(crate) struct StreamSlot {
     pub holder: Holder,
     /// Cancelled when the slot is revoked.
     pub abort: CancellationToken,
+    _revocable: Option<Revocable>,
     _permit: Arc<Permit<Holder>>,
 }
 
@@ -75,6 +77,7 @@ impl Streams {
         Ok(Some(StreamSlot {
             holder,
             abort: abort.clone(),
+            _revocable: request.get().cloned(),
             _permit: Arc::new(permit.map_err(|_| too_many_requests(1))?),
         }))
     }

@@ -96,7 +96,7 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
         .await
         .unwrap_or_else(refused);
     response.extensions_mut().insert(context.holder());
-    response
+    context.keep_revocable(response)
 }
 
 /// Finds out who calls, and returns the largest message that the caller may send.

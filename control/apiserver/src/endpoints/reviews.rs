@@ -1,6 +1,7 @@
 //! Kinds that are asked and forgotten: who am I, who is this token, may somebody do this.
 //! Upstream: pkg/registry/{authentication,authorization}.
 
+use crate::authentication::revocation;
 use crate::connection::body::Body;
 use crate::endpoints::subresource::{decoded, shown};
 use crate::filters::views::View;
@@ -99,7 +100,9 @@ pub(crate) async fn answer(
                 .authenticator
                 .authenticate_token(&token, &audiences, &view)
             {
-                Ok(found) => Ok((found.user, found.audiences)),
+                Ok(found) => revocation::check(view.0, &found.user)
+                    .map(|_| (found.user, found.audiences))
+                    .map_err(|revoked| revoked.to_string()),
                 Err(error @ caravel_auth::AuthnError::Token(_)) => {
                     let issuers = api.authority.tokens().default_audiences().to_vec();
                     let found = api

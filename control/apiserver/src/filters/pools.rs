@@ -42,6 +42,9 @@ pub(crate) fn open_stream(
     } else {
         return Ok(None);
     };
+    if let Some(revocable) = &context.revocable {
+        request.extensions_mut().insert(revocable.clone());
+    }
     let slot = api
         .streams
         .open(kind, holder.clone(), request.extensions())?;

@@ -3,10 +3,11 @@
 //! No filter may hold a request past its deadline. Upstream: apiserver/pkg/server/config.go
 //! (`DefaultBuildHandlerChain`).
 
-use crate::authentication::sign_in;
+use crate::authentication::{revocation, sign_in};
 use crate::connection::body::{self, Body};
 use crate::connection::outbox::Seat;
 use crate::connection::peer::Peer;
+use crate::connection::streams::Abort;
 use crate::connection::unread::UnreadBody;
 use crate::encoding::respond;
 use crate::endpoints::grpc;
@@ -92,7 +93,7 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
         .answered(response, outcome, context.is_long_running())
         .await;
     unread.take(&mut response).await;
-    response
+    context.keep_revocable(response)
 }
 
 /// The list.
@@ -234,7 +235,26 @@ fn limit_uri(request: &Request<Body>) -> Result<(), ApiError> {
     }
 }
 
+/// After a failure, the user is anonymous.
 pub(crate) async fn authenticate(
+    api: &ApiServer,
+    context: &mut RequestContext,
+    extensions: &http::Extensions,
+) -> Result<(), ApiError> {
+    identify(api, context, extensions).await?;
+    let machine = revocation::check(&api.store.snapshot(), &context.user).map_err(|revoked| {
+        context.user = UserInfo::anonymous();
+        // A revoked machine retries many times a second, for as long as it runs.
+        tracing::debug!(%revoked, "unauthenticated");
+        ApiError::unauthorized()
+    })?;
+    if let Some((machine, Abort(abort))) = machine.zip(extensions.get::<Abort>()) {
+        context.revocable = Some(api.machine_requests.add(machine, abort.clone()));
+    }
+    Ok(())
+}
+
+async fn identify(
     api: &ApiServer,
     context: &mut RequestContext,
     extensions: &http::Extensions,

@@ -1,6 +1,7 @@
 //! The context of one request: its user, attributes and audit annotations.
 
-use crate::connection::body::Body;
+use crate::authentication::revocation::Revocable;
+use crate::connection::body::{self, Body};
 use crate::connection::peer::Peer;
 use crate::request::holder::Holder;
 use crate::request::info::RequestInfo;
@@ -8,7 +9,7 @@ use crate::request::negotiate::Accepted;
 use crate::request::query::Query;
 use caravel_auth::UserInfo;
 use caravel_store::{Epoch, Store};
-use http::{HeaderMap, HeaderValue, Request, header};
+use http::{HeaderMap, HeaderValue, Request, Response, header};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -58,6 +59,8 @@ pub(crate) struct RequestContext {
     pub query: Query,
     pub headers: HeaderMap,
     pub user: UserInfo,
+    /// Set for a machine's credential. Whatever outlives the handler must keep it.
+    pub revocable: Option<Revocable>,
     pub address: Option<IpAddr>,
     pub is_from_grpc: bool,
     /// A leader's request writes only under its reign.
@@ -87,12 +90,21 @@ impl RequestContext {
             accepted: Accepted::default(),
             headers: request.headers().clone(),
             user: UserInfo::anonymous(),
+            revocable: None,
             epoch: None,
             audit: HeaderValue::from_str(&id).unwrap_or(HeaderValue::from_static("")),
             info,
             query,
             created: OnceLock::new(),
             annotations: Annotations::default(),
+        }
+    }
+
+    /// Keeps the request revocable until its response has been sent.
+    pub(crate) fn keep_revocable(&mut self, response: Response<Body>) -> Response<Body> {
+        match self.revocable.take() {
+            Some(revocable) => response.map(|sent| body::keeping(sent, revocable)),
+            None => response,
         }
     }
 

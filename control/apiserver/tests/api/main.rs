@@ -15,6 +15,7 @@ mod metrics;
 mod policies;
 mod protobuf;
 mod requests;
+mod revocation;
 mod rights;
 mod served;
 mod server;

@@ -4,6 +4,7 @@ use super::Renewal;
 use super::clock::{Sample, sleep_unless_set, tls_remedy};
 use crate::joining::Identity;
 use caravel_api::clock::Reading;
+use caravel_auth::authn::certificate_user;
 use caravel_auth::validity::Validity;
 use caravel_exporter::warnings::Warning;
 use std::time::{Duration, Instant, SystemTime};
@@ -93,6 +94,7 @@ impl Renewal<'_> {
         anyhow::ensure!(
             self.has_moved(old)
                 || new.ca != old.ca
+                || machine_uid(&new) != machine_uid(old)
                 || outlasts(&new.client_cert, &old.client_cert)
                 || outlasts(&new.server_cert, &old.server_cert),
             "new ones would last no longer, so clocks differ; `caravel doctor` names the machine"
@@ -115,6 +117,12 @@ fn problem(
     let message = failure.or(cut_off)?;
     let remedy = tls_remedy(&message).unwrap_or(remedy);
     Some((message, remedy))
+}
+
+/// Changes when a revoked node joins again.
+fn machine_uid(identity: &Identity) -> Option<String> {
+    let chain = caravel_auth::certificate::parse_pem(&identity.client_cert);
+    Some(certificate_user(chain.first()?).ok()?.uid)
 }
 
 fn outlasts(new: &str, old: &str) -> bool {

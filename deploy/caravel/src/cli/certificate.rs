@@ -21,6 +21,16 @@ pub enum CertificateCommand {
         #[arg(long, short, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
+    /// Shut a lost machine out of the cluster. Revokes its certificates and its pods' tokens, and deletes its Node and all join tokens.
+    Revoke {
+        #[command(flatten)]
+        admin: AdminArgs,
+        /// Name of the machine's Node.
+        node: String,
+        /// Revoke the name even if no Node has it, as after `kubectl delete node`.
+        #[arg(long)]
+        force: bool,
+    },
     /// Rotate the cluster's CA without downtime. A new CA signs at once, and the old one stays trusted until --finish.
     RotateCa {
         #[command(flatten)]

@@ -1,6 +1,7 @@
 //! `caravel certificate`: lists the cluster's certificates with their expiry, and rotates the CA, the token key and the encryption keys.
 
 mod ca;
+mod revoke;
 mod token_key;
 
 use crate::cli::{CertificateCommand, Output};
@@ -29,6 +30,9 @@ pub async fn run(command: CertificateCommand) -> anyhow::Result<()> {
             }
         }
         CertificateCommand::Ca { admin, output } => ca::show(&admin, output).await?,
+        CertificateCommand::Revoke { admin, node, force } => {
+            revoke::run(&admin, &node, force).await?
+        }
         CertificateCommand::RotateCa {
             admin,
             finish,

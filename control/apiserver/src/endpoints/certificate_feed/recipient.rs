@@ -24,12 +24,12 @@ impl Recipient {
         let Some(class) = class.ok().flatten().filter(|class| is_built_in(class)) else {
             return Err(ApiError::not_found(IngressClass::resource_type(), CLASS));
         };
-        let node = snapshot.entry(&Node::resource_type().key("", &self.node));
+        let Some(node) = snapshot.entry(&Node::resource_type().key("", &self.node)) else {
+            let why = "only registered nodes get the keys of Ingresses";
+            return Err(ApiError::forbidden_because("", "nodes", &self.node, why));
+        };
         for selector in [&self.selector, &node_selector(&class)] {
-            let matches = node
-                .as_ref()
-                .is_some_and(|node| selector.matches(&node.meta.labels));
-            if !selector.is_empty() && !matches {
+            if !selector.is_empty() && !selector.matches(&node.meta.labels) {
                 let why = format!("only nodes that match {selector} get the keys of Ingresses");
                 return Err(ApiError::forbidden_because("", "nodes", &self.node, why));
             }

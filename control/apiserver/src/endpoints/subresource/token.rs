@@ -1,6 +1,7 @@
 //! serviceaccounts/token: a token of an account, bound to what it is for. Upstream: pkg/registry/core/serviceaccount/storage/token.go.
 
 use super::{decoded, same, shown};
+use crate::authentication::revocation;
 use crate::connection::body::Body;
 use crate::filters::views::View;
 use crate::request::context::RequestContext;
@@ -93,11 +94,27 @@ pub(crate) async fn token(
         ttl: seconds.unsigned_abs(),
         bound: bound(&snapshot, target, &request)?,
     };
+    let machine_uid = match &spec.bound {
+        // Never the stored UID: the node may have been revoked since it was authenticated.
+        _ if context.user.as_node().is_some() => Some(context.user.uid.clone()),
+        Some(
+            Bound::Pod {
+                node: Some((name, _)),
+                ..
+            }
+            | Bound::Node { name, .. },
+        ) => revocation::machine_uid(&snapshot, name),
+        _ => None,
+    };
     let now = time::now();
     let issued = api
         .authority
         .tokens()
-        .issue(&spec, now.as_second().unsigned_abs())
+        .issue_for_machine(
+            &spec,
+            machine_uid.unwrap_or_default(),
+            now.as_second().unsigned_abs(),
+        )
         .map_err(ApiError::internal)?;
     let answered = request.spec.get_or_insert_default();
     if answered.audiences.as_ref().is_none_or(Vec::is_empty) {

@@ -1,0 +1,57 @@
+//! Decides whether a credential belongs to a revoked machine (ADR 74). Pure.
+//!
+//! Revoking a node's name stores a random machine UID. From then on, a credential of that name is valid only if it carries
+//! this UID. A machine gets it by joining with a newer token, and passes it on to the credentials that it requests.
+
+use crate::user::{DNS_SERVER, INGRESS_PROXY, UserInfo};
+use caravel_api::Key;
+
+/// No kind is stored here, so no API request can read or remove a revocation.
+pub const PREFIX: &str = "/registry/caravel/revocations/";
+pub(crate) const NODE_EXTRA: &str = "authentication.kubernetes.io/node-name";
+pub(crate) const MACHINE_EXTRA: &str = "caravel.io/machine-uid";
+
+/// The key of a node's revocation, whose `metadata.uid` is the machine UID.
+pub fn key(node: &str) -> Key {
+    Key::from(format!("{PREFIX}{node}"))
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the credentials of node {0} were revoked")]
+pub struct Revoked(String);
+
+/// The machine that holds a credential.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Machine {
+    pub node: String,
+    /// Empty unless it joined after its name was revoked.
+    pub uid: String,
+}
+
+impl Machine {
+    /// For a node, its DNS server, its Ingress proxy, and a token that is bound to it or to one of its pods.
+    pub fn of(user: &UserInfo) -> Option<Self> {
+        let extra = |key: &str| user.extra.get(key)?.first().cloned();
+        let node = (user.as_node())
+            .or_else(|| user.as_node_service(DNS_SERVER))
+            .or_else(|| user.as_node_service(INGRESS_PROXY));
+        Some(match node {
+            Some(node) => Self {
+                node: node.to_owned(),
+                uid: user.uid.clone(),
+            },
+            None => Self {
+                node: extra(NODE_EXTRA)?,
+                uid: extra(MACHINE_EXTRA).unwrap_or_default(),
+            },
+        })
+    }
+
+    /// `required` is the UID in the revocation of its name, if there is one.
+    pub fn check(&self, required: Option<&str>) -> Result<(), Revoked> {
+        if required.is_some_and(|uid| uid != self.uid) {
+            return Err(Revoked(self.node.clone()));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,245 @@
+//! Revokes a machine: one transaction stores the revocation, and deletes its Node and every join token (ADR 74).
+//!
+//! The deletions bypass finalizers and webhooks, since the machine may control both.
+
+use caravel_api::{Encoded, KeyRange, Kind as _, generate, names};
+use caravel_auth::join::{self, JoinToken, SECRET_NAMESPACE, Scope, StoredToken, secret_name};
+use caravel_auth::revocation::{PREFIX, key};
+use caravel_peers::membership::Membership;
+use caravel_peers::roster;
+use caravel_rpc::cluster::v1::{RevokeNodeRequest, RevokeNodeResponse};
+use caravel_store::{Change, Entry, Expect, MAX_CHANGES, Replica, Snapshot, Target, Txn};
+use k8s_openapi::api::core::v1::{Node, Secret};
+use serde::Deserialize;
+use serde_json::json;
+use tonic::Status;
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    /// The hashes of the `server-token` settings, which a server would otherwise store again at its next start.
+    static_tokens: Vec<StoredToken>,
+}
+
+fn static_tokens(entry: &Entry) -> Vec<StoredToken> {
+    let record: Record = serde_json::from_slice(&entry.json).unwrap_or_default();
+    record.static_tokens
+}
+
+/// Whether this `server-token` was in use when a machine was revoked.
+pub(crate) fn covers(snapshot: &Snapshot, token: &JoinToken) -> bool {
+    let records = snapshot.list(&KeyRange::prefix(PREFIX));
+    let mut revoked = records.flat_map(|entry| static_tokens(entry));
+    revoked.any(|stored| stored.admits(&token.secret, 0))
+}
+
+/// `own_token` is this server's `server-token`.
+pub(crate) async fn revoke(
+    membership: &Membership,
+    request: &RevokeNodeRequest,
+    own_token: Option<&JoinToken>,
+) -> Result<RevokeNodeResponse, Status> {
+    let unreachable = check_servers(membership).await?;
+    let store = membership.store();
+    let snapshot = store.fresh_snapshot().await;
+    let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
+    let (txns, mut response) = caravel_threads::blocking(|| plan(&snapshot, request, own_token))?;
+    for txn in txns {
+        let committed = store.commit(txn).await;
+        committed.map_err(|error| Status::aborted(format!("{error}; run the command again")))?;
+    }
+    tracing::info!(node = request.name, "revoked a machine and all join tokens");
+    response.warnings.extend(unreachable);
+    Ok(response)
+}
+
+/// Returns a warning for each unreachable server: an outage must not keep a lost machine in the cluster.
+async fn check_servers(membership: &Membership) -> Result<Vec<String>, Status> {
+    let store = membership.store();
+    let mut warnings = Vec::new();
+    for Replica { id, address, .. } in store.members().list() {
+        if id == store.identity().node {
+            continue;
+        }
+        let target = Target { id, address };
+        match membership.transport().observe(&target).await {
+            Ok(seen) if seen.checks_revocations => {}
+            Ok(_) => {
+                return Err(Status::failed_precondition(format!(
+                    "server {id} runs a release that cannot revoke a machine: upgrade it first"
+                )));
+            }
+            Err(_) => warnings.push(format!(
+                "server {id} is unreachable. If it runs release 0.4.0 or earlier, upgrade it before it returns, or it will accept the machine"
+            )),
+        }
+    }
+    Ok(warnings)
+}
+
+fn plan(
+    snapshot: &Snapshot,
+    request: &RevokeNodeRequest,
+    own_token: Option<&JoinToken>,
+) -> Result<(Vec<Txn>, RevokeNodeResponse), Status> {
+    let name = &request.name;
+    if let Some(fault) = names::dns_subdomain(name).first() {
+        return Err(Status::invalid_argument(format!(
+            "node name {name:?}: {fault}"
+        )));
+    }
+    let was_server = was_server(snapshot, name)?;
+    let node = Node::resource_type().key("", name);
+    let earlier = snapshot.entry(&key(name));
+    let is_known = was_server || earlier.is_some() || snapshot.entry(&node).is_some();
+    if !is_known && !request.force {
+        return Err(Status::not_found(format!(
+            "there is no node {name:?}: check the name, and add --force if its Node was deleted"
+        )));
+    }
+
+    let secrets = snapshot.all::<Secret>(Some(SECRET_NAMESPACE)).flatten();
+    let mut tokens = Vec::from_iter(secrets.filter_map(|secret| StoredToken::from_secret(&secret)));
+    tokens.sort_by_key(|token| token.scope == Scope::Any);
+    let join_tokens = Vec::from_iter(tokens.iter().map(|token| token.id.clone()));
+    tokens.retain(|token| token.scope == Scope::Any);
+    // Its Secret may have been deleted already.
+    let own_token = own_token.filter(|token| !covers(snapshot, token));
+    tokens.extend(own_token.map(|token| join::store(token, Scope::Any, None, "")));
+    let mut warnings = Vec::new();
+    if !tokens.is_empty() {
+        warnings.push(
+            "server-token no longer admits machines: change it or remove it on every server"
+                .to_owned(),
+        );
+    }
+    if was_server {
+        warnings.push(format!(
+            "{name} was a server, so it has an administrator's certificate and all of the cluster's keys: rotate them, as \"After a leak\" in docs/operate/certificates.md describes"
+        ));
+    }
+
+    tokens.extend(earlier.iter().flat_map(|entry| static_tokens(entry)));
+    let record =
+        json!({"metadata": {"name": name, "uid": generate::uuid()}, "staticTokens": tokens});
+    let record = Change::Put {
+        key: key(name),
+        expect: earlier.map_or(Expect::Absent, |entry| Expect::At(entry.revision)),
+        object: Encoded::new(record.to_string())
+            .map_err(|error| Status::internal(error.to_string()))?,
+    };
+    let secret = |id: &String| Secret::resource_type().key(SECRET_NAMESPACE, &secret_name(id));
+    let deleted = join_tokens.iter().map(secret).chain([node]);
+    let deletions = deleted.map(|key| Change::Delete {
+        key,
+        expect: Expect::Any,
+    });
+    // Tokens that do not fit are deleted first: none may be left that yields the new UID.
+    let changes = Vec::from_iter(deletions.chain([record]));
+    let batches = changes.rchunks(MAX_CHANGES).rev();
+    let txns = batches.map(|batch| Txn::new().with_all(batch.iter().cloned()));
+    Ok((
+        txns.collect(),
+        RevokeNodeResponse {
+            join_tokens,
+            warnings,
+        },
+    ))
+}
+
+/// Fails if it still is one: a member receives every write, and can undo a revocation.
+fn was_server(snapshot: &Snapshot, name: &str) -> Result<bool, Status> {
+    let mut servers = roster::all(snapshot).map_err(|error| Status::internal(error.to_string()))?;
+    servers.retain(|server| server.name == name);
+    if servers
+        .iter()
+        .any(|server| !server.removed && server.incarnation != 0)
+    {
+        return Err(Status::failed_precondition(format!(
+            "{name} is a server: run `caravel member remove {name}` first"
+        )));
+    }
+    Ok(!servers.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_apiserver::revocation::machine_uid;
+    use caravel_peers::Member;
+    use caravel_store::Store;
+    use tonic::Code;
+
+    fn request(name: &str, force: bool) -> RevokeNodeRequest {
+        let name = name.to_owned();
+        RevokeNodeRequest { name, force }
+    }
+
+    fn token(id: &str) -> JoinToken {
+        JoinToken {
+            ca_hash: String::new(),
+            id: id.into(),
+            secret: format!("secret-{id}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_typo_and_a_member_of_the_quorum_are_refused() {
+        let store = Store::memory().await.unwrap();
+        for (id, name, removed) in [(1, "member", false), (2, "removed", true)] {
+            let member = Member {
+                id,
+                name: name.into(),
+                incarnation: id,
+                removed,
+                ..Member::default()
+            };
+            roster::write(&store, &member).await.unwrap();
+        }
+        for (name, force, warnings) in [
+            ("typo", false, Err(Code::NotFound)),
+            ("deleted", true, Ok(0)),
+            ("a/b", true, Err(Code::InvalidArgument)),
+            ("member", true, Err(Code::FailedPrecondition)),
+            ("removed", false, Ok(1)),
+        ] {
+            let planned = plan(&store.snapshot(), &request(name, force), None);
+            let found = planned.map(|(_, response)| response.warnings.len());
+            assert_eq!(found.map_err(|status| status.code()), warnings, "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn static_tokens_stay_revoked_when_a_revocation_is_repeated() {
+        let store = Store::memory().await.unwrap();
+        let ordinary = (0..MAX_CHANGES).map(|id| (id.to_string(), Scope::Node));
+        for (id, scope) in ordinary.chain([("stored".into(), Scope::Any)]) {
+            let secret = join::store(&token(&id), scope, None, "").to_secret();
+            let secret = Encoded::new(caravel_codec::to_vec(&secret.unwrap())).unwrap();
+            let key = Secret::resource_type().key(SECRET_NAMESPACE, &secret_name(&id));
+            store.commit(Txn::create(key, secret)).await.unwrap();
+        }
+        for deleted in [MAX_CHANGES + 1, 0] {
+            let before = store.snapshot();
+            let (txns, response) = plan(&before, &request("a", true), Some(&token("own"))).unwrap();
+            assert_eq!(response.join_tokens.len(), deleted);
+            for txn in txns {
+                store.commit(txn).await.unwrap();
+            }
+            let after = store.snapshot();
+            assert_ne!(machine_uid(&before, "a"), machine_uid(&after, "a"));
+            let covered = ["stored", "own", "new"].map(|id| covers(&after, &token(id)));
+            assert_eq!(covered, [true, true, false]);
+        }
+    }
+
+    #[test]
+    fn a_stored_revocation_is_read() {
+        let stored = include_str!("../../../../tests/upgrade/formats/revocation.json");
+        let key = caravel_api::Key::from("/registry/caravel/revocations/a");
+        let snapshot = Snapshot::detached([(key, Encoded::new(stored.trim().to_owned()).unwrap())]);
+        let uid = machine_uid(&snapshot, "a").unwrap();
+        assert_eq!(uid, "0f0e0d0c-1111-4222-8333-444444444444");
+        assert!(covers(&snapshot, &token("static")));
+    }
+}
