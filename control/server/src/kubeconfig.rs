@@ -9,7 +9,6 @@ use caravel_peers::roster;
 use caravel_store::Store;
 use std::fs;
 use std::io::Write;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -152,22 +151,21 @@ pub(crate) fn private(path: &Path, text: &str) -> std::io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
     }
-    let draft = path.with_extension("new");
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&draft)?;
-    file.set_permissions(fs::Permissions::from_mode(0o600))?;
+    // It has a new name and the mode 0600, and is deleted after any error.
+    let mut file = tempfile::Builder::new()
+        .prefix(".caravel-")
+        .suffix(".part")
+        .tempfile_in(path.with_file_name("."))?;
     file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(draft, path)
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::fs::MetadataExt as _;
 
     #[test]
     fn a_kubeconfig_that_somebody_changed_is_theirs() {
@@ -199,5 +197,15 @@ mod tests {
             .change(vec!["https://192.0.2.3:6443".into()])
             .unwrap();
         assert_eq!(read(), "theirs");
+    }
+
+    #[test]
+    fn only_the_named_file_is_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, neighbour] = ["config", "config.new"].map(|name| dir.path().join(name));
+        fs::write(&neighbour, "theirs").unwrap();
+        private(&path, "ours").unwrap();
+        assert_eq!(fs::read_to_string(neighbour).unwrap(), "theirs");
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
     }
 }

@@ -54,6 +54,11 @@ pub fn install_plugin(settings: &Settings, program: &Path, records: &Path) -> Re
         quoted(program),
         quoted(records)
     );
+    if path.exists() && !is_plugin(&path) {
+        return Err(failed("write", &path)(io::Error::from(
+            io::ErrorKind::AlreadyExists,
+        )));
+    }
     if fs::read(&path).is_ok_and(|old| old == script.as_bytes()) {
         return Ok(());
     }
@@ -62,21 +67,25 @@ pub fn install_plugin(settings: &Settings, program: &Path, records: &Path) -> Re
 
 pub fn uninstall(settings: &Settings) {
     let _ = fs::remove_file(settings.conf_dir.join(FILE));
-    // The directory may be one that also has the program itself.
-    let is_script = |path: &std::path::PathBuf| path.metadata().is_ok_and(|file| file.len() < 4096);
     if let Some(path) = settings
         .bin_dirs
         .first()
         .map(|directory| directory.join(NAME))
-        .filter(is_script)
+        .filter(|path| is_plugin(path))
     {
         let _ = fs::remove_file(path);
     }
 }
 
+/// The directory may also hold the program itself, or a script that wraps it.
+fn is_plugin(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.len() < 4096)
+        && fs::read_to_string(path).is_ok_and(|script| script.contains(&format!("' {COMMAND} '")))
+}
+
 fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let new = path.with_extension("new");
+    let new = path.with_file_name(".caravel-cni.part");
     fs::write(&new, text)?;
     fs::set_permissions(&new, fs::Permissions::from_mode(mode))?;
     fs::File::open(&new)?.sync_data()?;
@@ -140,5 +149,31 @@ pub fn respond(
             Ok((command == "ADD").then_some(found))
         }
         _ => Err(error(4, "unknown CNI_COMMAND")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_own_script_is_replaced_or_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        let settings = Settings {
+            conf_dir: path(""),
+            bin_dirs: vec![path("")],
+            netns_dir: path(""),
+            timeout: std::time::Duration::ZERO,
+        };
+        let install = |program| install_plugin(&settings, &path(program), &path("records"));
+        fs::write(path("caravel.new"), "theirs").unwrap();
+        install("a").and_then(|()| install("b")).unwrap();
+        uninstall(&settings);
+        assert!(!path(NAME).exists());
+        fs::rename(path("caravel.new"), path(NAME)).unwrap();
+        assert!(install("a").is_err());
+        uninstall(&settings);
+        assert_eq!(fs::read_to_string(path(NAME)).unwrap(), "theirs");
     }
 }

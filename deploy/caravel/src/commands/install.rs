@@ -14,8 +14,7 @@ use crate::{config_file, daemons::preflight};
 use anyhow::Context as _;
 use caravel_diagnostics::check;
 use std::fs;
-use std::io::Write as _;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use verify::{Expected, Listener, StartError};
@@ -330,33 +329,29 @@ fn perform(step: &InstallAction) -> anyhow::Result<()> {
 }
 
 /// After a power failure, `to` is the old file or the whole new one.
-fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
-    fs::File::open(from)?.sync_all()?;
-    fs::rename(from, to)?;
-    fs::File::open(to.with_file_name("."))?.sync_all()
+fn replace(to: &Path, mut content: impl std::io::Read, mode: u32) -> std::io::Result<()> {
+    let directory = to.with_file_name(".");
+    let mut file = tempfile::Builder::new()
+        .prefix(".caravel-")
+        .suffix(".part")
+        .tempfile_in(&directory)?;
+    std::io::copy(&mut content, file.as_file_mut())?;
+    file.as_file()
+        .set_permissions(fs::Permissions::from_mode(mode))?;
+    file.as_file().sync_all()?;
+    // Closed first: a program that is open for writing cannot be executed.
+    file.into_temp_path().persist(to)?;
+    fs::File::open(directory)?.sync_all()
 }
 
 fn take(step: &InstallAction) -> anyhow::Result<()> {
     match step {
-        InstallAction::Copy { from, to } => {
-            let part = to.with_extension("part");
-            fs::copy(from, &part)?;
-            fs::set_permissions(&part, fs::Permissions::from_mode(0o755))?;
-            rename_durably(&part, to)?;
-        }
+        InstallAction::Copy { from, to } => replace(to, fs::File::open(from)?, 0o755)?,
         InstallAction::Write { path, text, mode } => {
             if let Some(dir) = path.parent() {
                 fs::create_dir_all(dir)?;
             }
-            let part = path.with_extension("part");
-            let _ = fs::remove_file(&part);
-            let mut file = fs::OpenOptions::new()
-                .write(true)
-                .create_new(true)
-                .mode(*mode)
-                .open(&part)?;
-            file.write_all(text.as_bytes())?;
-            rename_durably(&part, path)?;
+            replace(path, text.as_bytes(), *mode)?;
         }
         InstallAction::Run(words) => {
             let status = std::process::Command::new(&words[0])
@@ -418,5 +413,28 @@ mod tests {
             let lines: Vec<String> = steps.iter().map(ToString::to_string).collect();
             assert_eq!(lines.join("; "), expected, "{story}");
         }
+    }
+
+    #[test]
+    fn a_step_writes_only_its_own_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let [neighbour, to, path] = ["a.part", "a", "a.yaml"].map(|name| dir.path().join(name));
+        fs::write(&neighbour, "theirs").unwrap();
+        let from = path.clone();
+        take(&InstallAction::Write {
+            path,
+            text: "ours".into(),
+            mode: 0o600,
+        })
+        .unwrap();
+        take(&InstallAction::Copy {
+            from,
+            to: to.clone(),
+        })
+        .unwrap();
+        assert_eq!(
+            [neighbour, to].map(|file| fs::read_to_string(file).unwrap()),
+            ["theirs", "ours"]
+        );
     }
 }

@@ -57,6 +57,7 @@ pub(super) const ETC: &[&str] = &[
     "keys/current",
     "keys/current.new",
     "keys/retired/store-*.key",
+    "keys/retired/store-*.new",
     "keys/store-*.key",
     "keys/store-*.new",
     "peer/ca.pem",
@@ -66,10 +67,8 @@ pub(super) const ETC: &[&str] = &[
     "peer/*.new",
     "join-token",
     "node-token",
-    "node-token.new",
     "kubeconfig.yaml",
-    "kubeconfig.new",
-    "config.part",
+    ".caravel-*.part",
     "config.yaml",
 ];
 
