@@ -9,6 +9,7 @@ pub mod executor;
 pub mod metrics;
 pub(crate) mod offload;
 pub mod outcomes;
+pub mod progress;
 pub mod queue;
 pub mod recorder;
 pub(crate) mod revision_clock;

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
+use caravel_controllers::engine::progress;
 use caravel_exporter::prometheus::{Gauge, Histogram, HistogramVec, IntCounter, IntCounterVec};
 use caravel_exporter::{Families, NO_LABELS, doubling};
 use tokio::time::Instant;
@@ -16,6 +17,7 @@ const MANY_ATTEMPTS: u32 = 15;
 
 pub struct Metrics {
     pub families: Families,
+    pub progress: Arc<progress::Progress>,
     pending: [Gauge; 4],
     incoming: IntCounterVec,
     attempts: IntCounterVec,
@@ -37,6 +39,7 @@ impl Default for Metrics {
             &["queue"],
         );
         Self {
+            progress: Arc::default(),
             pending: [ACTIVE, BACKOFF, UNSCHEDULABLE, "gated"]
                 .map(|queue| pending.with_label_values(&[queue])),
             incoming: families.counter(

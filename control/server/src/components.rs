@@ -197,6 +197,18 @@ impl Running {
         });
     }
 
+    /// Tries the leader's components during an upgrade, and stops the server if they fail.
+    pub(crate) fn trial(&mut self, membership: Membership, components: crate::trial::Components) {
+        if caravel_upgrade::trial::Trial::current().is_none() {
+            return;
+        }
+        let stop = self.stop.clone();
+        self.tasks.spawn(async move {
+            let failure = stop.run_until_cancelled(crate::trial::run(membership, components));
+            failure.await.map_or(Ok("trial"), Err)
+        });
+    }
+
     /// Runs the loop that follows CA rotations.
     pub(crate) fn ca(&mut self, follow: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();

@@ -33,6 +33,7 @@ mod start;
 pub mod stored_objects;
 #[cfg(test)]
 mod tests;
+mod trial;
 mod ui;
 
 pub use caravel_acme::{Config as AcmeConfig, ExternalAccount as AcmeExternalAccount};

@@ -123,6 +123,11 @@ async fn serve(
     // Nothing below fails: what runs ends in its own order.
     let mut running = Running::new(shutdown.child_token());
     let executor = Arc::new(ApiExecutor { api: api.clone() });
+    let leader_components = [
+        ("a controller", settings.metrics.progress.clone()),
+        ("the scheduler", scheduling.progress.clone()),
+    ];
+    running.trial(quorum.membership.clone(), leader_components);
     running.controllers(store.clone(), executor.clone(), settings, &authority);
     running.scheduler(store.clone(), executor.clone(), config, scheduling);
     running.autoscaler(

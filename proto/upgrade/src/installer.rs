@@ -152,6 +152,7 @@ impl Installer {
             sha256: self.running()?.to_string(),
             on_trial: Trial::current().is_some(),
             node_ready: readiness::is_node_ready(),
+            must_lead: self.must_lead(),
             upload: upload.clone(),
             rollback: rollback(),
             obstacle,
@@ -228,9 +229,17 @@ impl Installer {
         Ok(())
     }
 
+    fn must_lead(&self) -> bool {
+        Trial::current().is_some() && readiness::must_lead(self.settings.daemon)
+    }
+
     fn confirm(&self, checksum: &Checksum) -> Result<(), CallError> {
         if self.running()? != checksum {
             return Err(CallError::Refused("another program runs".to_owned()));
+        }
+        if self.must_lead() {
+            // The command of release 0.4.0 repeats the call, but would stop at a refusal.
+            return Ok(());
         }
         let confirmed = Trial::current().map_or(Ok(()), |trial| trial.confirm());
         confirmed.map_err(|errno| CallError::Io("signal the supervisor".to_owned(), errno.into()))

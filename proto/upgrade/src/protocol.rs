@@ -46,6 +46,9 @@ pub struct Status {
     pub on_trial: bool,
     /// This process has run a container, replaced the node's services and reported its node Ready.
     pub node_ready: bool,
+    /// A server on trial that has yet to work as the leader. It ignores [`Call::Confirm`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub must_lead: bool,
     pub upload: Option<Upload>,
     /// Why the last trial was rolled back.
     pub rollback: Option<String>,

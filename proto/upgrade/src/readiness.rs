@@ -1,12 +1,23 @@
-//! What a node's daemon has shown since it started. The Node's Ready condition outlives a daemon, so it cannot confirm a new one.
+//! What a daemon has shown since it started. The Node's Ready condition outlives a daemon, so it cannot confirm a new one.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+static HAS_LED: AtomicBool = AtomicBool::new(false);
 static RUNS_CONTAINERS: AtomicBool = AtomicBool::new(false);
 static REPORTED_READY: AtomicBool = AtomicBool::new(false);
 static STARTING: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+
+/// This server has been the leader, and has run the controllers and the scheduler.
+pub fn has_led() {
+    HAS_LED.store(true, Ordering::Relaxed);
+}
+
+/// Whether a daemon of this kind still has to call [`has_led`].
+pub(crate) fn must_lead(daemon: &str) -> bool {
+    daemon != "node" && !HAS_LED.load(Ordering::Relaxed)
+}
 
 /// The result of the last trial container.
 pub fn runs_containers(runs: bool) {

@@ -105,6 +105,7 @@ for host in "${hosts[@]}"; do
   cmp "$new" "$LAB/hosts/$host/bin/caravel"
   is "$(ls -A "$LAB/hosts/$host/bin")" caravel
 done
+for server in server-{1,2,3}; do shows 'has led the cluster on trial' cat "$LAB/logs/$server.log"; done
 only_new_services() { # NODE: DNS, the Ingress proxy and the API load balancer are replaced, and the old ones reaped
   local service
   for service in dns ingress balancer; do

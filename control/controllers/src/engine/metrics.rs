@@ -17,6 +17,7 @@ use serde_json::Value;
 
 use crate::engine::action::{Action, Batching};
 use crate::engine::executor::{Applied, Executor};
+use crate::engine::progress::Progress;
 
 /// Nodes choose their own zone labels. Evictions in further zones count as in no zone.
 const MAX_ZONES: usize = 256;
@@ -24,6 +25,7 @@ const MAX_ZONES: usize = 256;
 #[derive(Debug)]
 pub struct Metrics {
     pub families: Families,
+    pub progress: Arc<Progress>,
     job_syncs: IntCounterVec,
     job_sync_duration: HistogramVec,
     jobs_finished: IntCounterVec,
@@ -75,6 +77,7 @@ impl Default for Metrics {
                 .with_label_values(NO_LABELS),
             evictions,
             zones: Mutex::default(),
+            progress: Arc::default(),
             families,
         }
     }

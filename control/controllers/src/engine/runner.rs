@@ -117,6 +117,7 @@ pub async fn run_controllers(
         let ended = tokio::select! {
             () = cancel.cancelled() => true,
             changed = leadership.changed() => changed.is_err(),
+            never = settings.metrics.progress.watch(&mut tasks) => match never {},
         };
         tasks.shutdown().await;
         if ended {
@@ -215,6 +216,7 @@ async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox
             Some(worked) = workers.join_next(), if !workers.is_empty() => match worked {
                 Ok(worked) => {
                     metric.worked(worked.took);
+                    leader.settings.metrics.progress.record_run();
                     if !worked.last.is_empty() {
                         last.insert(worked.key.clone(), worked.last);
                     }
@@ -223,7 +225,10 @@ async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox
                     }
                     queue.done(&worked.key, worked.success, worked.again, Instant::now());
                 }
-                Err(error) => tracing::error!(controller = controller.name, %error, "a worker ended badly"),
+                Err(error) => {
+                    tracing::error!(controller = controller.name, %error, "a worker ended badly");
+                    leader.settings.metrics.progress.record_panic();
+                }
             },
             Ok(()) = clock_set.changed() => queue.wake_all(),
             () = sleep_until(due) => {}
@@ -245,6 +250,7 @@ async fn work(
     let before = leader.store.snapshot().revision();
     let plan = leader.offload.run(&key.namespace, decision).await.unwrap_or_else(|Panicked| {
         tracing::error!(controller = controller.name, %key, "the reconcile panicked; this is a bug");
+        leader.settings.metrics.progress.record_panic();
         None
     });
     let Some(plan) = plan else {

@@ -63,6 +63,7 @@ pub async fn run(
         let ended = tokio::select! {
             () = cancel.cancelled() => true,
             changed = leadership.changed() => changed.is_err(),
+            never = metrics.progress.watch(&mut leader_tasks) => match never {},
         };
         leader_tasks.shutdown().await;
         if ended {
@@ -87,6 +88,7 @@ async fn schedule(context: StepExecutor) {
         let mut scheduler = Scheduler::new(context.config.clone(), context.metrics.clone());
         match begin(&context, &mut scheduler).await {
             Ok(mut watches) => {
+                context.metrics.progress.record_run();
                 let mut writes = JoinSet::new();
                 // Tenants choose how long attempts and changes take.
                 let scheduling = work(&context, &mut scheduler, &mut watches, &mut writes);

@@ -29,7 +29,7 @@ fn next(status: &Status, checksum: &str, old: &str, working: Option<Duration>) -
         _ if status.sha256 != checksum && status.instance == old => Step::Start,
         _ if status.sha256 != checksum => Step::RolledBack,
         Some(_) if !status.on_trial => Step::Done,
-        Some(time) if time >= SETTLE => Step::Confirm,
+        Some(time) if time >= SETTLE && !status.must_lead => Step::Confirm,
         _ => Step::Wait,
     }
 }
@@ -76,7 +76,9 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
                 call(Call::Confirm(checksum.clone())).await
             }
             Step::Wait => {
-                if status.on_trial {
+                if status.must_lead {
+                    "on trial, until it has worked as the leader".clone_into(&mut state);
+                } else if status.on_trial {
                     state = problem.clone().unwrap_or_else(|| "on trial".to_owned());
                 }
                 complaint = problem;
@@ -178,6 +180,11 @@ mod tests {
                 ..Status::default()
             };
             assert_eq!(next(&status, "new", "first", working), expected);
+            let follower = Status {
+                must_lead: true,
+                ..status
+            };
+            assert_ne!(next(&follower, "new", "first", working), Step::Confirm);
         }
     }
 }

@@ -1,0 +1,93 @@
+//! Makes a server on trial the leader, so that its controllers and scheduler have run before the old program is replaced (ADR 76).
+
+use caravel_controllers::engine::progress::Progress;
+use caravel_peers::membership::Membership;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Without an interruption.
+const MIN_LEADERSHIP: Duration = Duration::from_secs(5);
+/// Between requests for the leadership, since each may pause the cluster's writes.
+const RETRY: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(100);
+
+/// What only the leader runs, by name.
+pub(crate) type Components = [(&'static str, Arc<Progress>); 2];
+
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    RequestLeadership,
+    Wait,
+    Pass,
+    Fail(&'static str),
+}
+
+fn next(led: Option<Duration>, components: &Components) -> Step {
+    if let Some((name, _)) = components
+        .iter()
+        .find(|(_, progress)| progress.has_panicked())
+    {
+        return Step::Fail(name);
+    }
+    let have_run = components.iter().all(|(_, progress)| progress.has_run());
+    match led {
+        None => Step::RequestLeadership,
+        Some(led) if led >= MIN_LEADERSHIP && have_run => Step::Pass,
+        Some(_) => Step::Wait,
+    }
+}
+
+/// Returns only if the trial has failed, with the reason.
+pub(crate) async fn run(membership: Membership, components: Components) -> String {
+    let store = membership.store();
+    let mut leadership = store.leadership();
+    let mut since = Instant::now();
+    let mut next_request = since;
+    let mut has_passed = false;
+    loop {
+        if leadership.has_changed().unwrap_or(true) {
+            since = Instant::now();
+        }
+        let led = leadership.borrow_and_update().map(|_| since.elapsed());
+        match next(led, &components) {
+            Step::Fail(name) => {
+                return format!(
+                    "{name} panicked on trial: see the server's log. If the old program has the same fault, upgrade by hand"
+                );
+            }
+            Step::Pass if !has_passed => {
+                tracing::info!("the new program has led the cluster on trial");
+                caravel_upgrade::readiness::has_led();
+                has_passed = true;
+            }
+            Step::RequestLeadership if !has_passed && Instant::now() >= next_request => {
+                if let Err(error) = membership.lead(Some(store.identity().node)).await {
+                    tracing::warn!(%error, "this server must become the leader to pass its trial");
+                }
+                next_request = Instant::now() + RETRY;
+            }
+            _ => {}
+        }
+        sleep(POLL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trial_passes_only_as_a_working_leader() {
+        let components: Components = ["a", "b"].map(|name| (name, Arc::default()));
+        for (_, progress) in &components {
+            assert_eq!(next(Some(MIN_LEADERSHIP), &components), Step::Wait);
+            progress.record_run();
+        }
+        assert_eq!(next(None, &components), Step::RequestLeadership);
+        assert_eq!(next(Some(MIN_LEADERSHIP / 2), &components), Step::Wait);
+        assert_eq!(next(Some(MIN_LEADERSHIP), &components), Step::Pass);
+        components[1].1.record_panic();
+        assert_eq!(next(Some(MIN_LEADERSHIP), &components), Step::Fail("b"));
+    }
+}
