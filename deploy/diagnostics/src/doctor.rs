@@ -13,6 +13,7 @@ mod findings;
 mod ingress_classes;
 mod network;
 mod node_remedies;
+mod orphaned_volumes;
 pub mod quorum;
 mod redact;
 mod tunnels;
@@ -82,6 +83,7 @@ async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> Vec<Finding> 
         findings.extend(Box::pin(warnings::findings(kubeconfig, facts)).await);
         findings.extend(Box::pin(tunnels::findings(kubeconfig, facts)).await);
         findings.extend(Box::pin(addresses::findings(kubeconfig, facts)).await);
+        findings.extend(Box::pin(orphaned_volumes::findings(kubeconfig, facts)).await);
         findings.extend(api_services::findings(kubeconfig).await);
         findings.extend(ingress_classes::findings(kubeconfig).await);
         findings.sort_by_key(|finding| finding.severity);

@@ -44,6 +44,7 @@ pub(crate) mod running;
 mod system_logs;
 mod tls;
 mod upgrade;
+mod volume_list;
 mod volumes;
 
 pub(crate) use access::Access;
@@ -196,6 +197,10 @@ async fn handle(
             "application/json",
             caravel_exporter::warnings::report().await,
         ),
+        ["debug", "volumes"] if read_only => {
+            let paths = volume_list::list(&state.places.volumes, query.all("nodePath")).await;
+            json(&paths.into())
+        }
         ["debug", "wireguard"] if read_only => {
             caravel_threads::blocking(|| state.introspection.wireguard())
         }

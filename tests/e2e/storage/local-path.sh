@@ -33,6 +33,11 @@ ready second
 lacks large on node-2 'ls /run/disk/volumes' || die "the deleted volume's directory is still there"
 ok "a class has its own directory; without overcommit a claim waits for space"
 
+on node-2 'mkdir /run/disk/volumes/pvc-1_default_lost'
+"$CARAVEL" doctor > "$LAB/doctor.txt" || true
+gives 'node-2 has volume data without a PersistentVolume: /run/disk/volumes/pvc-1_default_lost' sed -n 's/.*orphaned-volume *node //p' "$LAB/doctor.txt"
+ok "doctor names the directory that has no PersistentVolume, and no other"
+
 pod elsewhere 'persistentVolumeClaim: {claimName: only}' 'nodeSelector: {kubernetes.io/hostname: node-2}' | create
 eventually 30 shows 'the volume of claim only is on node-1' "$CARAVEL" explain-pending elsewhere
 kubectl delete pod/elsewhere > /dev/null

@@ -6,6 +6,7 @@ use caravel_client::{Kubeconfig, connect};
 use caravel_exporter::warnings::{self, MAX_ENTRIES, PATH, Report};
 use futures::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Limited};
+use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -33,26 +34,44 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
         }
     }
     if let Ok(client) = connect::connect(&kubeconfig.config()).await {
-        let mut requests = Vec::new();
-        for node in facts.nodes.iter().flatten() {
-            if node
-                .ready
-                .as_ref()
-                .is_some_and(|(status, ..)| status != "Unknown")
-            {
-                let path = format!("/api/v1/nodes/{}/proxy{PATH}", node.name);
-                requests.push(fetch(client.clone(), path, format!("node {}", node.name)));
-            }
-        }
-        let responses = stream::iter(requests)
-            .buffered(PARALLEL)
-            .take_until(tokio::time::sleep(ALL_NODES));
-        reports.extend(responses.collect::<Vec<_>>().await.into_iter().flatten());
+        reports.extend(from_nodes(&client, facts, PATH).await);
     }
     grouped(reports)
 }
 
-async fn fetch(client: kube::Client, path: String, daemon: String) -> Option<(String, Report)> {
+/// The JSON at `path` of each node that serves it in time, with `node NAME`.
+pub(super) async fn from_nodes<T: DeserializeOwned>(
+    client: &kube::Client,
+    facts: &Facts,
+    path: &str,
+) -> Vec<(String, T)> {
+    let mut requests = Vec::new();
+    for node in facts.nodes.iter().flatten() {
+        if node
+            .ready
+            .as_ref()
+            .is_some_and(|(status, ..)| status != "Unknown")
+        {
+            let path = format!("/api/v1/nodes/{}/proxy{path}", node.name);
+            requests.push(fetch(client.clone(), path, format!("node {}", node.name)));
+        }
+    }
+    let responses = stream::iter(requests)
+        .buffered(PARALLEL)
+        .take_until(tokio::time::sleep(ALL_NODES));
+    responses
+        .collect::<Vec<_>>()
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+async fn fetch<T: DeserializeOwned>(
+    client: kube::Client,
+    path: String,
+    daemon: String,
+) -> Option<(String, T)> {
     let exchange = async {
         let request = http::Request::get(path)
             .body(kube::client::Body::empty())
