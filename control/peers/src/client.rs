@@ -61,7 +61,7 @@ struct LocalIdentity {
 #[derive(Default)]
 pub struct GrpcTransport {
     me: Mutex<Option<Arc<LocalIdentity>>>,
-    connections: Connections,
+    pub(crate) connections: Connections,
     heard: Arc<PeerReports>,
     /// Runs the connections to and from peers. Without one, each runs where it is first used.
     runtime: Option<Handle>,
@@ -146,7 +146,7 @@ impl GrpcTransport {
         late()
     }
 
-    async fn call<Q, A, F>(
+    pub(crate) async fn call<Q, A, F>(
         &self,
         to: &Target,
         lane: Lane,
@@ -248,7 +248,7 @@ impl GrpcTransport {
             to,
             Lane::Prompt,
             OBSERVE_WITHIN,
-            ObserveRequest {},
+            ObserveRequest::default(),
             |mut client, request| async move { client.observe(request).await },
         )
         .await

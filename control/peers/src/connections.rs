@@ -6,6 +6,7 @@
 //! dropped, and the next call opens a new one.
 
 use crate::PeerTls;
+use crate::redirects::Redirects;
 use caravel_store::Target;
 use hyper_util::client::legacy::connect::HttpConnector;
 use parking_lot::Mutex;
@@ -51,15 +52,20 @@ impl Connection {
 }
 
 #[derive(Default)]
-pub(crate) struct Connections(Mutex<BTreeMap<(u64, Lane), Connection>>);
+pub(crate) struct Connections {
+    open: Mutex<BTreeMap<(u64, Lane), Connection>>,
+    pub redirects: Redirects,
+}
 
 impl Connections {
     pub fn clear(&self) {
-        self.0.lock().clear();
+        self.open.lock().clear();
     }
 
     pub fn to(&self, to: &Target, lane: Lane, tls: &PeerTls) -> Result<Connection, Status> {
-        let mut connections = self.0.lock();
+        let redirected = self.redirects.resolve(to, Instant::now());
+        let to = redirected.as_ref().unwrap_or(to);
+        let mut connections = self.open.lock();
         let known = connections.get(&(to.id, lane));
         if let Some(way) = known.filter(|way| way.address == to.address) {
             return Ok(way.clone());
@@ -79,7 +85,7 @@ impl Connections {
         if way.heard.lock().elapsed() < CONNECT {
             return;
         }
-        let mut connections = self.0.lock();
+        let mut connections = self.open.lock();
         if connections
             .get(&way.to)
             .is_some_and(|known| Arc::ptr_eq(&known.heard, &way.heard))

@@ -220,7 +220,7 @@ impl LocalMembership<'_> {
         roster::write(store, member)
             .await
             .map_err(|error| match error {
-                RosterError::Busy | RosterError::NoQuorum(_) => {
+                RosterError::Busy | RosterError::NoQuorum(_) | RosterError::Commit(_) => {
                     MembershipError::Unreached(error.to_string())
                 }
                 error => error.into(),

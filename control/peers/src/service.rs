@@ -13,8 +13,8 @@ use caravel_rpc::peer::v1::peer_server::{Peer as PeerRpc, PeerServer};
 use caravel_rpc::peer::v1::{
     AdmitRequest, AdmitResponse, ChangeRequest, ChangeResponse, Frame, HoldKeyRequest,
     HoldKeyResponse, KeysRequest, KeysResponse, ObserveRequest, ObserveResponse, ReadIndexRequest,
-    SnapshotPart, SnapshotProgressRequest, SnapshotProgressResponse, StateRequest,
-    observe_response, snapshot_part::Part,
+    RetiredKeysRequest, RetiredKeysResponse, SnapshotPart, SnapshotProgressRequest,
+    SnapshotProgressResponse, StateRequest, observe_response, snapshot_part::Part,
 };
 use caravel_store::wire::{self, SnapshotHead, Wire};
 use caravel_store::{
@@ -324,6 +324,16 @@ impl PeerRpc for PeerService {
         }))
     }
 
+    async fn retired_keys(
+        &self,
+        request: Request<RetiredKeysRequest>,
+    ) -> Result<Response<RetiredKeysResponse>, Status> {
+        self.check(&request)?;
+        crate::retired_keys::serve(self.membership.store())
+            .await
+            .map(Response::new)
+    }
+
     async fn hold_key(
         &self,
         request: Request<HoldKeyRequest>,
@@ -355,8 +365,10 @@ impl PeerRpc for PeerService {
         &self,
         request: Request<ObserveRequest>,
     ) -> Result<Response<ObserveResponse>, Status> {
-        self.check(&request)?;
+        let caller = self.check(&request)?;
         let store = self.membership.store();
+        let address = &request.get_ref().peer_address;
+        crate::discovery::announced(store, self.membership.transport(), caller.from, address);
         let (status, encryption) = (store.status(), store.encryption_status());
         let known = status.leads.then(|| store.members().list());
         let replicas = known.unwrap_or_default().into_iter();

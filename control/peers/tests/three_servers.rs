@@ -3,9 +3,11 @@
 use caravel_api::{Encoded, Key};
 use caravel_auth::Authority;
 use caravel_auth::authority::DEFAULT_ISSUER;
+use caravel_peers::discovery::Discovery;
 use caravel_peers::membership::Membership;
 use caravel_peers::{GrpcTransport, Member, PeerServer, PeerTls, roster, serve};
 use caravel_rpc::peer::v1::AdmitRequest;
+use caravel_store::keys::retired;
 use caravel_store::{Level, Store, StoreConfig, Target, Transport as _, Txn};
 use caravel_threads::DedicatedThread;
 use openraft::alias::SnapshotOf;
@@ -211,6 +213,12 @@ async fn leadership_is_handed_over_and_a_removed_server_is_told() {
     let to = servers[0].target();
     let again = servers[2].transport.admit(&to, servers[2].request()).await;
     assert!(again.unwrap_err().message().contains("was removed"));
+    let mut diskless = servers[2].store.identity();
+    diskless.incarnation = 0;
+    let transport = &servers[2].transport;
+    transport.speak_as(diskless, servers[2].tls.clone());
+    let keys = transport.keys(&to).await;
+    assert!(keys.unwrap_err().message().contains("was removed"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -233,6 +241,56 @@ async fn the_leader_follows_a_server_to_its_new_address() {
         moved.store.snapshot().revision().0 >= revision
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_that_have_all_moved_find_each_other() {
+    let authority = Authority::create(DEFAULT_ISSUER).unwrap();
+    let mut servers = three(&authority).await;
+    for moved in &mut servers {
+        moved.address = moved.address.replace("127.0.0.1", "127.0.0.2");
+        let listener = TcpListener::bind(&moved.address).await.unwrap();
+        let served = serve(listener, &moved.tls, &moved.store, moved.transport.clone()).unwrap();
+        std::mem::replace(&mut moved.served, served).stop().await;
+    }
+    // The founder has no `join`, and depends on the others' announcements.
+    let [second, third] = [&servers[1], &servers[2]].map(|server| Discovery {
+        store: &server.store,
+        transport: &server.transport,
+        own_address: &server.address,
+        hosts: vec!["127.0.0.2".into()],
+    });
+    let all_serve = async {
+        for server in &servers {
+            eventually("it has a quorum", async || {
+                server.store.fresh_snapshot().await.is_ok()
+            })
+            .await;
+        }
+    };
+    tokio::select! {
+        () = all_serve => {}
+        _ = futures::future::join(second.run(), third.run()) => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_collects_the_retired_keys_of_all_others() {
+    let authority = Authority::create(DEFAULT_ISSUER).unwrap();
+    let servers = three(&authority).await;
+    let Server {
+        store, transport, ..
+    } = &servers[2];
+    let mut expected = retired::all(store.keys_dir()).unwrap();
+    for (server, key) in servers.iter().zip([(7, [1; 32]), (7, [2; 32])]) {
+        retired::add(server.store.keys_dir(), &[key].into()).unwrap();
+        expected.insert(key);
+    }
+    let has_all = async || retired::all(store.keys_dir()).unwrap() == expected;
+    tokio::select! {
+        () = eventually("it has both keys", has_all) => {}
+        () = caravel_peers::retired_keys::follow(store, transport) => panic!("it returned"),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

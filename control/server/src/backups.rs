@@ -17,7 +17,6 @@ use caravel_store::backup::{self, Backup, BackupError, BackupHead};
 use caravel_store::keys::{self, KeyError, KeyRing};
 use std::fs;
 use std::io::{Read, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,20 +63,48 @@ pub fn list(dir: &Path) -> Result<Vec<BackupFile>> {
     Ok(found)
 }
 
-/// The files to delete so that `keep` remain, always including `newest`. Unreadable files are left alone.
+/// The files to delete so that `keep` of `newest`'s schedule remain, always including `newest`. A renamed file is not the schedule's.
 ///
-/// This cluster's are ordered by revision, since the clock may have been wrong. Those from before a restore are older.
+/// They are ordered by revision, since the clock may have been wrong.
 fn surplus<'a>(found: &'a [BackupFile], newest: &BackupHead, keep: usize) -> Vec<&'a Path> {
-    let mut readable: Vec<&BackupFile> = found.iter().filter(|one| one.head.is_some()).collect();
-    readable.sort_by_key(|one| {
-        let own = one.head.as_ref().filter(|it| it.cluster == newest.cluster);
-        own.map(|head| (head == newest, head.revision))
-    });
-    let gone = readable.len().saturating_sub(keep);
-    readable[..gone]
+    let mut own: Vec<(&BackupHead, &Path)> = found
         .iter()
-        .map(|one| one.path.as_path())
+        .filter_map(|file| Some((file.head.as_ref()?, file.path.as_path())))
+        .filter(|(head, path)| {
+            head.cluster == newest.cluster
+                && head.scheduled_by == newest.scheduled_by
+                && path.ends_with(file_name(head))
+        })
+        .collect();
+    own.sort_by_key(|(head, _)| (*head == newest, head.revision));
+    own.truncate(own.len().saturating_sub(keep));
+    own.into_iter().map(|(_, path)| path).collect()
+}
+
+/// The sizes of the files that look scheduled, but that no schedule of `cluster` deletes.
+fn unmanaged(found: &[BackupFile], cluster: &str) -> Vec<u64> {
+    let is_unmanaged = |file: &&BackupFile| {
+        file.head.as_ref().is_some_and(|head| {
+            (head.cluster != cluster || head.scheduled_by.is_none())
+                && file.path.ends_with(file_name(head))
+        })
+    };
+    found
+        .iter()
+        .filter(is_unmanaged)
+        .map(|file| file.bytes)
         .collect()
+}
+
+async fn unmanaged_notice(dir: PathBuf, cluster: &str) -> Option<Warning> {
+    let shown = dir.display().to_string();
+    let found = tokio::task::spawn_blocking(move || list(&dir)).await;
+    let sizes = unmanaged(&found.ok()?.ok()?, cluster);
+    let (count, mib) = (sizes.len(), sizes.iter().sum::<u64>().div_ceil(1 << 20));
+    let message =
+        format!("snapshot-retention does not apply to {count} snapshots ({mib} MiB) in {shown}");
+    let remedy = "they are manual, or from before an upgrade or a restore: delete or rename them. This is checked at each scheduled snapshot";
+    (count > 0).then(|| Warning::notice(message, remedy))
 }
 
 /// The name of a backup's file.
@@ -89,39 +116,28 @@ pub fn file_name(head: &BackupHead) -> String {
 /// Makes one now in `dir`; its head and path.
 async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, PathBuf)> {
     let created = caravel_api::time::now().as_second().unsigned_abs();
-    let (head, pieces) = store.backup(created).await?;
+    let (head, pieces) = store.backup(created, Some(store.identity().node)).await?;
     let (dir, name) = (dir.to_owned(), file_name(&head));
     let newest = head.clone();
     let saved = tokio::task::spawn_blocking(move || -> Result<PathBuf> {
         fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         remove_partial(&dir);
-        let (path, part) = (dir.join(&name), dir.join(format!("{name}.part")));
-        let written = || {
-            let mut out = fs::OpenOptions::new()
-                .create(true)
-                .truncate(true)
-                .write(true)
-                .mode(0o600)
-                .open(&part)?;
+        let path = dir.join(name);
+        let write = || {
+            // It has a new name and the mode 0600, and is deleted after any error.
+            let mut out = tempfile::Builder::new()
+                .prefix("caravel-")
+                .suffix(".snapshot.part")
+                .tempfile_in(&dir)?;
             for piece in pieces {
                 out.write_all(&piece)?;
             }
-            out.sync_all()?;
-            fs::rename(&part, &path)?;
+            out.as_file().sync_all()?;
+            out.persist(&path)?;
             fs::File::open(&dir)?.sync_all()
         };
-        if let Err(error) = written() {
-            // What was begun must not fill the disk.
-            let _ = fs::remove_file(&part);
-            return Err(error).with_context(|| format!("write {}", path.display()));
-        }
-        let mut automatic = list(&dir)?;
-        automatic.retain(|file| {
-            file.head
-                .as_ref()
-                .is_some_and(|head| file.path.ends_with(file_name(head)))
-        });
-        for old in surplus(&automatic, &newest, keep) {
+        write().with_context(|| format!("write {}", path.display()))?;
+        for old in surplus(&list(&dir)?, &newest, keep) {
             tracing::info!(path = %old.display(), "deleting a snapshot beyond snapshot-retention");
             fs::remove_file(old).with_context(|| format!("remove {}", old.display()))?;
         }
@@ -201,6 +217,7 @@ async fn keep_saving(
         if let Err(error) = last_backup::note(&store, &head).await {
             tracing::warn!("the snapshot was saved, but its time was not recorded: {error:#}");
         }
+        let _notice = unmanaged_notice(dir.clone(), &head.cluster).await;
         newest.send_replace(Some((head, path)));
         tokio::time::sleep(every).await;
     }
@@ -270,9 +287,10 @@ pub fn read(file: &Path, keys: &Path, told: &mut dyn FnMut(Stage)) -> Result<Bac
 
 /// Makes the keys in `from` this machine's, so that other backups of their cluster can be read here, too.
 fn adopt(from: &Path, own: &Path) -> Result<()> {
-    // Those that no record needs a running server puts aside again.
-    let ring = KeyRing::open_with_retired(from)?;
+    let ring = KeyRing::open(from, false)?;
     keys::take_over(own, &ring.bytes(), ring.current())
+        .and_then(|()| keys::retired::add(own, &keys::retired::all(from)?))
+        .map(drop)
         .with_context(|| format!("copy the keys in {} to {}", from.display(), own.display()))
 }
 
@@ -341,39 +359,43 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_newest_are_kept_and_what_is_unreadable_is_left() {
-        let found = |created: Option<u64>| BackupFile {
-            path: format!("/b/{created:?}").into(),
-            bytes: 1,
-            head: created.map(|created| BackupHead {
-                cluster: String::new(),
-                revision: 1,
-                objects: 1,
-                created,
-            }),
-        };
-        let all = [found(None), found(Some(1)), found(Some(2)), found(Some(3))];
-        let newest = all[3].head.as_ref().unwrap();
-        assert_eq!(surplus(&all, newest, 2), [Path::new("/b/Some(1)")]);
-        assert!(surplus(&all, newest, 3).is_empty());
-    }
-
-    #[test]
-    fn a_wrong_clock_does_not_decide_what_is_deleted() {
-        let all = [("c", 1, 30), ("c", 2, 40), ("old", 50, 99), ("c", 900, 20)];
-        let all = all.map(|(cluster, created, revision)| BackupFile {
-            path: revision.to_string().into(),
-            bytes: 1,
-            head: Some(BackupHead {
-                cluster: cluster.into(),
-                revision,
-                objects: 1,
-                created,
-            }),
+    fn retention_deletes_only_its_own_schedule_and_ignores_the_clock() {
+        let heads = [
+            ("c", Some(1), 1, 30),
+            ("c", Some(1), 2, 40),
+            ("c", Some(1), 900, 20),
+            ("c", None, 1, 1),
+            ("c", Some(2), 1, 2),
+            ("other", Some(1), 1, 3),
+        ];
+        let heads = heads.map(|(cluster, scheduled_by, created, revision)| BackupHead {
+            cluster: cluster.into(),
+            revision,
+            objects: 1,
+            created,
+            scheduled_by,
         });
-        let deleted = |newest: usize| surplus(&all, all[newest].head.as_ref().unwrap(), 1);
-        assert_eq!(deleted(1), ["99", "20", "30"].map(Path::new));
-        assert_eq!(deleted(3), ["99", "30", "40"].map(Path::new));
+        let file = |name: String, head| BackupFile {
+            path: name.into(),
+            bytes: 1,
+            head,
+        };
+        let mut all = Vec::from(heads.clone().map(|head| file(file_name(&head), Some(head))));
+        all.push(file("caravel-0-0.snapshot".into(), None));
+        assert_eq!(unmanaged(&all, "c").len(), 2);
+        for (newest, keep, deleted) in [
+            (1, 3, &[][..]),
+            (1, 2, &[2]),
+            (1, 1, &[2, 0]),
+            (2, 1, &[0, 1]),
+        ] {
+            let expected = Vec::from_iter(
+                deleted
+                    .iter()
+                    .map(|index: &usize| all[*index].path.as_path()),
+            );
+            assert_eq!(surplus(&all, &heads[newest], keep), expected);
+        }
     }
 
     #[tokio::test]
@@ -409,15 +431,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn retention_spares_a_snapshot_that_has_another_name() {
+    async fn retention_spares_renamed_and_manual_snapshots() {
         let dir = tempfile::tempdir().unwrap();
         let of = |name: &str| dir.path().join(name);
         let store = Store::open(StoreConfig::single(of("data"), of("keys")));
         let store = store.await.unwrap();
         let (_, first) = save(&store, dir.path(), 1).await.unwrap();
         fs::rename(first, of("before-upgrade.snapshot")).unwrap();
+        let (manual, pieces) = store.backup(7, None).await.unwrap();
+        fs::write(of(&file_name(&manual)), Vec::from_iter(pieces.flatten())).unwrap();
         save(&store, dir.path(), 1).await.unwrap();
-        assert_eq!(list(dir.path()).unwrap().len(), 2);
+        assert_eq!(list(dir.path()).unwrap().len(), 3);
         store.shutdown().await;
     }
 
@@ -458,5 +482,18 @@ mod tests {
         assert!(stages.windows(2).any(|two| two == turn), "{stages:?}");
         // The old cluster's other backups, too.
         read(&file, &config.etc_dir.join("keys"), &mut |_| ()).unwrap();
+
+        let revision = || {
+            let store = Datastore::lock(&config).unwrap().current();
+            backup::Survivor::read(&store).unwrap().backup.head.revision
+        };
+        let first = revision();
+        asked.replace = true;
+        restore(&config, asked, &mut |_| ()).unwrap();
+        assert_ne!(
+            revision(),
+            first,
+            "a second restore has revisions of its own"
+        );
     }
 }

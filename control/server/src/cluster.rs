@@ -297,7 +297,7 @@ impl Cluster for ClusterService {
         &self,
         _: Request<SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let saved = caravel_threads::offload(self.store().backup(now())).await;
+        let saved = caravel_threads::offload(self.store().backup(now(), None)).await;
         let (head, mut pieces) = saved.map_err(|error| match error {
             BackupRefused::NoQuorum(_) => Status::unavailable(error.to_string()),
             BackupRefused::Keys(_) => Status::internal(error.to_string()),

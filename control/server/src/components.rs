@@ -192,7 +192,10 @@ impl Running {
     pub(crate) fn rotation(&mut self, membership: Membership) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            stop.run_until_cancelled(rotation::follow(membership)).await;
+            let retired =
+                caravel_peers::retired_keys::follow(membership.store(), membership.transport());
+            let both = futures::future::join(rotation::follow(membership.clone()), retired);
+            stop.run_until_cancelled(Box::pin(both)).await;
             Ok("rotation of keys")
         });
     }

@@ -4,6 +4,8 @@
 //! whoever locks the directory next completes them. The old store is never deleted. If `db` is an empty mount point or symlink, the new
 //! store is written to `db/restore.part` instead, committed as `db/restore.committed`, and its files are then moved into `db`.
 
+mod revision;
+
 use crate::config::ServerConfig;
 use crate::enrollment::{self, Enrollment};
 use crate::rotation;
@@ -109,6 +111,10 @@ impl<'a> Datastore<'a> {
     fn write(&self, name: &str, mut backup: Backup, progress: &mut dyn FnMut(u64)) -> Result<()> {
         // Orders two restores of the same snapshot.
         backup.min_generation = u64::try_from(caravel_api::time::now().as_second()).unwrap_or(0);
+        backup.first_revision = Some(revision::first(
+            backup.head.revision,
+            caravel_api::clock::system(),
+        ));
         // The old cluster's members, and its pending key rotation.
         let left_out = [caravel_peers::roster::range(), rotation::range()];
         let store = self.store(name);

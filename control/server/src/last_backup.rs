@@ -56,6 +56,7 @@ mod tests {
         assert!(all(&store.snapshot()).is_empty());
         for created in [5, 9] {
             let head = BackupHead {
+                scheduled_by: None,
                 cluster: String::new(),
                 revision: created * 10,
                 objects: 1,

@@ -78,11 +78,12 @@ pub fn check_open_store() -> Result<()> {
         );
     }
     let (in_use, _) = open.store.keys();
+    KeyRing::open(&open.keys, false)?;
     // A rotation may retire a key meanwhile.
-    let on_disk = KeyRing::open_with_retired(&open.keys)?.bytes();
+    let on_disk = caravel_store::keys::retired::all(&open.keys)?;
     for (id, key) in in_use {
         ensure!(
-            on_disk.get(&id) == Some(&key),
+            on_disk.contains(&(id, key)),
             "encryption key {id} in {} is missing or was replaced. Restore that directory from a backup or another server",
             open.keys.display()
         );

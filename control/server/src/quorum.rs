@@ -3,6 +3,9 @@
 //! [`open`] decides which of these it is from what the machine remembers, and opens the store accordingly. Nothing here
 //! votes or counts votes; that is the store's.
 
+mod log_throttle;
+mod registration;
+
 use crate::authority::{self, renewal::PeerCertificate};
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
@@ -14,14 +17,12 @@ use caravel_auth::certificate;
 use caravel_auth::join::JoinToken;
 use caravel_client::{JoinTarget, join_server};
 use caravel_peers::membership::Membership;
-use caravel_peers::{
-    GrpcTransport, Member, PeerServer, PeerTls, PortCertificate, RosterError, roster,
-};
+use caravel_peers::{GrpcTransport, Member, PeerServer, PeerTls, PortCertificate, retired_keys};
 use caravel_rpc::cluster::v1::{Settings, SignServerRequest};
-use caravel_rpc::peer::v1::AdmitRequest;
-use caravel_store::{CommitError, Identity, Lost, OpenError, Store, StoreConfig, Target};
+use caravel_store::{Identity, Lost, OpenError, Store, StoreConfig, Target};
 use caravel_threads::DedicatedThread;
 use futures::FutureExt as _;
+use log_throttle::LogThrottle;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +30,6 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
 const AGAIN: Duration = Duration::from_secs(1);
-/// How often a server that waits says so.
-const SAY: Duration = Duration::from_secs(10);
 /// Neither the disk nor the files beside the keys tell what to show the other servers.
 const NO_TLS: &str = "the certificate for the other servers is lost: its files are not in the directory peer beside the keys. \
                       Put them back from a backup of the machine, or move the data directory away and join again with --join URL --token TOKEN";
@@ -123,23 +122,9 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     let me = member(config, &store);
     let peers = place.as_ref().map(|place| place.peers.clone());
     let peers = peers.unwrap_or_default();
-    let admission = Box::pin(take_part(&store, &transport, &me, &peers));
-    renewal.during(admission).await?;
-    loop {
-        renewal.during(majority(&store, &transport)).await?;
-        match roster::write(&store, &me).await {
-            Ok(()) => break,
-            // The majority was lost again meanwhile, or whoever led.
-            Err(error @ (RosterError::NoQuorum(_) | RosterError::Busy)) => {
-                tracing::warn!(%error, "this server cannot be registered yet");
-            }
-            Err(RosterError::Commit(error)) if !matches!(error, CommitError::TooLarge) => {
-                tracing::warn!(%error, "this server cannot be registered yet");
-                sleep(AGAIN).await;
-            }
-            Err(error) => return Err(error).context("register this server"),
-        }
-    }
+    let join = config.join.as_deref().unwrap_or_default();
+    let registration = Box::pin(registration::run(&store, &transport, &me, &peers, join));
+    renewal.during(registration).await?;
     // Before anything is dated. A server that is off must not delay the start for long.
     Box::pin(renewal.clocks().compare(AGAIN / 2)).await;
     // The replica is current now: the CA may have been rotated while this server was down.
@@ -381,8 +366,7 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<()> {
         incarnation: 0,
     };
     transport.speak_as(joining, tls.clone());
-    let (keys, current) = key_ring(transport, &place.peers).await?;
-    caravel_store::keys::take_over(&config.etc_dir.join("keys"), &keys, current)?;
+    copy_keys(transport, &place.peers, &config.etc_dir.join("keys")).await?;
     enrollment::save_tls(&config.etc_dir, &tls)?;
     if let Some(settings) = answer.settings {
         let cache = Cache {
@@ -396,10 +380,7 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<()> {
     Ok(())
 }
 
-async fn key_ring(
-    transport: &GrpcTransport,
-    peers: &[(u64, String)],
-) -> Result<(std::collections::BTreeMap<u32, [u8; 32]>, u32)> {
+async fn copy_keys(transport: &GrpcTransport, peers: &[(u64, String)], dir: &Path) -> Result<()> {
     let mut refused = Vec::new();
     for (id, address) in peers {
         let target = Target {
@@ -407,7 +388,12 @@ async fn key_ring(
             address: address.clone(),
         };
         match transport.keys(&target).await {
-            Ok(keys) => return Ok(keys),
+            Ok((keys, current)) => {
+                caravel_store::keys::take_over(dir, &keys, current)?;
+                // Already now, since that server may be removed as soon as this one votes. A failure is retried later.
+                retired_keys::fetch(transport, &target, dir).await;
+                return Ok(());
+            }
             Err(status) => refused.push(format!("{address}: {}", status.message())),
         }
     }
@@ -415,110 +401,6 @@ async fn key_ring(
         "no server sent the encryption keys: {}. Check that the peer port is open between the servers",
         refused.join("; ")
     )
-}
-
-/// Asks to be admitted, until this server has a vote.
-async fn take_part(
-    store: &Store,
-    transport: &GrpcTransport,
-    me: &Member,
-    peers: &[(u64, String)],
-) -> Result<()> {
-    let mut said = LogThrottle::new();
-    loop {
-        let known = store.members().list();
-        let own = known.iter().find(|member| member.id == me.id);
-        if own.is_some_and(|own| own.voter && own.address == me.peer_address) {
-            return Ok(());
-        }
-        if store.status().leads {
-            // Alone, at another address than before.
-            let moved = store.members().add(me.id, &me.peer_address).await;
-            moved.context("report this server's address to the cluster")?;
-            continue;
-        }
-        for target in targets(store, peers, me.id) {
-            let request = AdmitRequest {
-                id: me.id,
-                incarnation: me.incarnation,
-                name: me.name.clone(),
-                peer_address: me.peer_address.clone(),
-                api_url: me.api_url.clone(),
-                supports: me.supports,
-            };
-            match transport.admit(&target, request).await {
-                Ok(answer) if answer.voter => break,
-                Ok(_) => {
-                    tracing::info!("joined as a learner: catching up");
-                    break;
-                }
-                Err(status) if caravel_peers::refuses(&status) => {
-                    bail!("the cluster does not admit this server: {}", status.message())
-                }
-                Err(status) => said.now_and_then(|| {
-                    tracing::warn!(server = target.id, address = %target.address, reason = %status.message(), "not admitted yet: check that the other servers run, and that the peer port is open in both directions")
-                }),
-            }
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// Whom to ask: the members this replica knows, else those it was told of.
-fn targets(store: &Store, peers: &[(u64, String)], me: u64) -> Vec<Target> {
-    let known = store.members().list();
-    let members = known
-        .into_iter()
-        .map(|member| (member.id, member.address))
-        .chain(peers.iter().cloned())
-        .filter(|(id, _)| *id != me);
-    let mut targets: Vec<Target> = Vec::new();
-    for (id, address) in members {
-        if !targets.iter().any(|target| target.id == id) {
-            targets.push(Target { id, address });
-        }
-    }
-    targets
-}
-
-/// Waits until a majority confirms that this replica is current.
-async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
-    let mut said = LogThrottle::new();
-    let removed = transport.removed();
-    while store.fresh_snapshot().await.is_err() {
-        ensure!(
-            !*removed.borrow(),
-            "this server was removed from the cluster. Move its data directory away and join again as a new one"
-        );
-        let status = store.status();
-        ensure!(status.healthy, "the store has stopped");
-        said.now_and_then(|| {
-            tracing::warn!(
-                voters = ?status.voters,
-                leader = ?status.leader,
-                "waiting for a majority of the servers: start the others, and open the peer port to them. If another one was reset or \
-                 restored, move this one's data directory away and join again: until then, --join is ignored. If all others are permanently lost, stop this \
-                 one and run `caravel server --cluster-reset`"
-            );
-        });
-    }
-    Ok(())
-}
-
-/// Says something at once, and then only now and then.
-struct LogThrottle(Option<Instant>);
-
-impl LogThrottle {
-    fn new() -> Self {
-        Self(None)
-    }
-
-    fn now_and_then(&mut self, say: impl FnOnce()) {
-        if self.0.is_none_or(|last| last.elapsed() > SAY) {
-            self.0 = Some(Instant::now());
-            say();
-        }
-    }
 }
 
 #[cfg(test)]

@@ -8,10 +8,11 @@
 
 use anyhow::{Context as _, Result};
 use caravel_api::{Encoded, Key, KeyRange, Revision};
+use caravel_peers::discovery::others;
 use caravel_peers::membership::Membership;
 use caravel_store::keys::{fingerprint, random};
 use caravel_store::{
-    Change, CommitError, EncryptionStatus, Epoch, Expect, KeyError, Snapshot, Store, Target, Txn,
+    Change, CommitError, EncryptionStatus, Epoch, Expect, KeyError, Snapshot, Store, Txn,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -310,18 +311,6 @@ async fn replace(
     Ok(())
 }
 
-fn others(store: &Store) -> Vec<Target> {
-    let me = store.identity().node;
-    let members = store.members().list().into_iter();
-    members
-        .filter(|member| member.id != me)
-        .map(|member| Target {
-            id: member.id,
-            address: member.address,
-        })
-        .collect()
-}
-
 async fn hand_round(membership: &Membership, id: u32, key: [u8; 32]) -> Round {
     let mut round = Round::default();
     for target in others(membership.store()) {
@@ -528,7 +517,7 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(begin(&store).await.unwrap(), 2);
-        let (_, pieces) = store.backup(7).await.unwrap();
+        let (_, pieces) = store.backup(7, None).await.unwrap();
         let file = dir.path().join("one.snapshot");
         std::fs::write(&file, pieces.flatten().collect::<Vec<u8>>()).unwrap();
         // It goes on, and the key that encrypted the backup is put aside.

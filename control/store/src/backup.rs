@@ -16,12 +16,12 @@ use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 
 use crate::config::StoreConfig;
-use crate::disk::encryption::{EncryptionError, Encryptor};
+use crate::disk::encryption::{EncryptionError, Encryptor, key_of};
 use crate::disk::io::Job;
 use crate::disk::open::{OpenError, Recovered, is_begun, open};
 use crate::disk::record::Applied;
 use crate::generation;
-use crate::keys::{KeyError, KeyRing};
+use crate::keys::{KeyError, KeyRing, retired};
 use crate::raft::{LogId, Membership, Vote};
 use crate::replication::level::{self, LevelError};
 use crate::replication::transfer::{Assembly, TransferError};
@@ -35,7 +35,7 @@ const MAGIC: &[u8; 8] = b"CRVBACK\x01";
 const TREE: &str = "backup";
 /// No piece is longer: a frame of a transfer and its encrypt.
 const LONGEST: u32 = 5 << 20;
-/// How far a restored store's revisions lie above the backup's, at the least.
+/// How far a restored store's revisions lie above the backup's, unless the caller chooses them.
 pub const REVISIONS_APART: u64 = 1_000_000_000;
 
 /// What a backup says of itself without a key.
@@ -48,6 +48,9 @@ pub struct BackupHead {
     pub objects: u64,
     /// Seconds since 1970.
     pub created: u64,
+    /// The ID of the server whose schedule saved it. Only that server's retention deletes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scheduled_by: Option<u64>,
 }
 
 /// Why a backup cannot be used.
@@ -161,6 +164,8 @@ pub struct Backup {
     pub head: BackupHead,
     /// The lowest generation that the restored cluster may get. It is always above the backup's.
     pub min_generation: u64,
+    /// The revision at which the restored cluster starts. It must be above the backup's.
+    pub first_revision: Option<u64>,
     image: Image,
 }
 
@@ -178,7 +183,7 @@ impl Backup {
 /// # Errors
 /// See [`BackupError`].
 pub fn read(mut from: impl Read, keys: &Path) -> Result<Backup, BackupError> {
-    let encryptor = Encryptor::new(KeyRing::open_with_retired(keys)?);
+    let mut encryptor = Encryptor::new(KeyRing::open(keys, false)?);
     let mut sum = Sha256::new();
     let head = read_head(&mut from, &mut sum)?;
     let mut assembly = Assembly::new();
@@ -189,6 +194,9 @@ pub fn read(mut from: impl Read, keys: &Path) -> Result<Backup, BackupError> {
         }
         let mut encrypted = vec![0; length as usize];
         exact(&mut from, &mut encrypted, &mut sum)?;
+        if number == 0 {
+            encryptor = encryptor_of(&encrypted, keys)?.unwrap_or(encryptor);
+        }
         let frame = encryptor
             .open(TREE, &number.to_be_bytes(), encrypted)
             .map_err(|error| match error {
@@ -216,7 +224,22 @@ pub fn read(mut from: impl Read, keys: &Path) -> Result<Backup, BackupError> {
         head,
         image,
         min_generation: 0,
+        first_revision: None,
     })
+}
+
+/// Of the keys with the number that the first chunk names, prefers the one that decrypts it.
+fn encryptor_of(chunk: &[u8], keys: &Path) -> Result<Option<Encryptor>, KeyError> {
+    let decrypts = |encryptor: &Encryptor| {
+        encryptor
+            .open(TREE, &0_u64.to_be_bytes(), chunk.to_vec())
+            .is_ok()
+    };
+    Ok(retired::all(keys)?
+        .into_iter()
+        .filter(|(id, _)| Some(*id) == key_of(chunk))
+        .map(|(id, key)| Encryptor::new(KeyRing::of(id, key)))
+        .max_by_key(decrypts))
 }
 
 /// Begins a new cluster of one server in `config.dir` from a backup, without what lies in `leave_out` (what concerns the
@@ -252,7 +275,8 @@ pub(crate) fn write(
     for range in leave_out {
         state.forget(range);
     }
-    state.set_revision(Revision(backup.head.revision + REVISIONS_APART));
+    let default_revision = backup.head.revision + REVISIONS_APART;
+    state.set_revision(Revision(backup.first_revision.unwrap_or(default_revision)));
     let mut writer = found.writer;
     let me = found.identity.node;
     let leader_id = LeaderId {
@@ -364,7 +388,7 @@ mod tests {
         let store = filled(dir.path()).await;
         let kept = KeyRange::prefix("/registry/core/");
         let expected = contents(&store, &kept);
-        let bytes: Vec<u8> = store.backup(7).await.unwrap().1.flatten().collect();
+        let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
         let old = store.snapshot().revision();
         let identity = store.identity();
         store.shutdown().await;
@@ -405,7 +429,7 @@ mod tests {
     async fn damage_and_a_foreign_key_are_found() {
         let dir = tempfile::tempdir().unwrap();
         let store = filled(dir.path()).await;
-        let bytes: Vec<u8> = store.backup(7).await.unwrap().1.flatten().collect();
+        let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
         store.shutdown().await;
         let keys = dir.path().join("keys");
         for at in (0..bytes.len()).step_by(bytes.len() / 23) {
@@ -419,5 +443,15 @@ mod tests {
         let other = dir.path().join("other");
         KeyRing::open(&other, true).unwrap();
         assert!(read(&bytes[..], &other).is_err());
+        // Both keys have the number 1.
+        retired::add(&other, &retired::all(&keys).unwrap()).unwrap();
+        assert!(read(&bytes[..], &other).is_ok());
+    }
+
+    #[test]
+    fn the_recorded_header_names_its_schedule() {
+        let recorded = include_str!("../../../tests/upgrade/formats/snapshot-header.json");
+        let head: BackupHead = serde_json::from_str(recorded).unwrap();
+        assert_eq!(head.scheduled_by, Some(2));
     }
 }

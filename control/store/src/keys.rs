@@ -17,6 +17,8 @@ use sha2::{Digest, Sha256};
 
 use crate::disk::durable;
 
+pub mod retired;
+
 /// Bytes of a key.
 pub const KEY: usize = 32;
 /// Names the key for new records. Where it is missing, the highest is meant.
@@ -64,18 +66,18 @@ pub struct KeyRing {
 impl KeyRing {
     /// A ring that is never written down.
     pub fn ephemeral() -> Self {
-        Self::of(random())
+        Self::of(1, random())
     }
 
     /// A ring of one known key, for tests and simulations.
     pub fn fixed() -> Self {
-        Self::of([9; KEY])
+        Self::of(1, [9; KEY])
     }
 
-    fn of(key: [u8; KEY]) -> Self {
+    pub(crate) fn of(id: u32, key: [u8; KEY]) -> Self {
         KeyRing {
-            keys: BTreeMap::from([(1, Held::new(key))]),
-            current: 1,
+            keys: BTreeMap::from([(id, Held::new(key))]),
+            current: id,
             dir: None,
         }
     }
@@ -101,15 +103,6 @@ impl KeyRing {
             current,
             dir: Some(dir.to_owned()),
         })
-    }
-
-    /// As [`open`](Self::open), with the keys that were put aside: for backups, which may be old.
-    pub fn open_with_retired(dir: &Path) -> Result<Self, KeyError> {
-        let mut ring = Self::open(dir, false)?;
-        for (id, key) in read_all(&dir.join(RETIRED))? {
-            ring.keys.entry(id).or_insert_with(|| Held::new(key));
-        }
-        Ok(ring)
     }
 
     pub fn current(&self) -> u32 {
@@ -162,7 +155,7 @@ impl KeyRing {
         }
         if let Some(dir) = &self.dir {
             let (from, aside) = (key_path(dir, id), dir.join(RETIRED));
-            let to = key_path(&aside, id);
+            let to = retired_path(dir, id, &self.keys[&id].bytes);
             make_dir(&aside)?;
             fs::rename(&from, &to).map_err(|cause| KeyError::Io(from, cause))?;
             sync_dir(&aside)?;
@@ -265,6 +258,16 @@ fn current(dir: &Path, keys: &BTreeMap<u32, [u8; KEY]>) -> Result<u32, KeyError>
 
 fn key_path(dir: &Path, id: u32) -> PathBuf {
     dir.join(format!("store-{id}.key"))
+}
+
+/// Never the file of another key. The name has the fingerprint only if another key has the number.
+fn retired_path(dir: &Path, id: u32, key: &[u8; KEY]) -> PathBuf {
+    let plain = key_path(&dir.join(RETIRED), id);
+    let is_other = |path: &Path| path.exists() && key_bytes(path).ok().as_ref() != Some(key);
+    if is_other(&key_path(dir, id)) || is_other(&plain) {
+        return plain.with_file_name(format!("store-{id}-{}.key", fingerprint(key)));
+    }
+    plain
 }
 
 fn key_id(path: &Path) -> Option<u32> {
@@ -373,11 +376,7 @@ mod tests {
         ring.retire(1).unwrap();
         assert_eq!(again().bytes(), BTreeMap::from([(2, key)]));
         assert_eq!(ring.unused().unwrap(), 3);
-        let all = KeyRing::open_with_retired(&keys).unwrap();
-        assert_eq!(
-            (all.current(), all.bytes()),
-            (2, BTreeMap::from([(1, old), (2, key)]))
-        );
+        assert_eq!(retired::all(&keys).unwrap(), [(1, old), (2, key)].into());
     }
 
     #[test]

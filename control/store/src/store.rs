@@ -530,6 +530,7 @@ impl Store {
     pub async fn backup(
         &self,
         created: u64,
+        scheduled_by: Option<u64>,
     ) -> Result<(BackupHead, impl Iterator<Item = Bytes> + Send + use<>), BackupRefused> {
         let snapshot = self.fresh_snapshot().await?;
         let image = Image(snapshot.shared());
@@ -538,6 +539,7 @@ impl Store {
             revision: snapshot.revision().0,
             objects: image.0.count() as u64,
             created,
+            scheduled_by,
         };
         let pieces = backup::pieces(image, &head, &self.inner.config.keys_dir)?;
         Ok((head, pieces))

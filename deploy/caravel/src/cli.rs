@@ -295,7 +295,7 @@ pub struct ServerArgs {
     pub cluster_reset: bool,
     #[command(flatten)]
     pub upgrade: upgrade::RemoteUpgradeArgs,
-    /// URL of a server whose cluster to join, as https://ADDRESS:6443. Several are tried in order. Used on the first start only.
+    /// URL of a server whose cluster to join, as https://ADDRESS:6443. Several are tried in order. After the first start, used only to find servers whose addresses have changed.
     #[arg(long, env = "CARAVEL_JOIN", value_delimiter = ',', value_name = "URL")]
     pub join: Vec<String>,
     /// Join token for a server, from `caravel member add` or `caravel token create --role server`.

@@ -99,3 +99,13 @@ for node in node-1 node-2; do kubectl rollout status "deployment/$node" --timeou
 eventually 60 run 4
 eventually 90 fetches node-2
 ok "new pods are scheduled, and a new Service resolves and is reached"
+
+# The first server has no `join`, and the others name only the first.
+for n in 2 3; do lab kill "server-$n"; done
+for n in 1 2 3; do
+  on "server-$n" sh -c "ip address flush dev eth0 && ip address add $segment.18$n/24 dev eth0
+    sed -i 's/$segment.19/$segment.18/g' /etc/caravel/config.yaml"
+  lab start "server-$n"
+done
+for n in 1 2 3; do eventually 90 kubectl --server "https://$segment.18$n:6443" get secret kept; done
+ok "servers that all get new addresses find each other"

@@ -84,7 +84,8 @@ join=$("$CARAVEL" member add 2> /dev/null)
 on server-3 sh -c "umask 077; echo '${join##* }' > /etc/caravel/join-token"
 own start server-3
 eventually 60 all_use 3 3
-ok "a server that is removed holds nothing up; one that joins gets the ring"
+on server-3 "$CARAVEL" snapshot verify "$other/old.snapshot" | grep '^whole: '
+ok "a server that is removed holds nothing up; one that joins gets the ring and the retired keys"
 
 "$CARAVEL" member transfer-leadership > /dev/null
 for event in leader_changed member_removed member_joined member_promoted snapshot_saved alarm_raised alarm_cleared key_changed; do

@@ -98,6 +98,7 @@ impl Survivor {
             revision: state.revision().0,
             objects: state.count() as u64,
             created: 0,
+            scheduled_by: None,
         };
         let ids = members.nodes().map(|(id, _)| *id);
         Ok(Survivor {
@@ -105,6 +106,7 @@ impl Survivor {
                 head,
                 image: Image(Arc::new(state)),
                 min_generation: 0,
+                first_revision: None,
             },
             others: ids.filter(|id| *id != found.identity.node).collect(),
         })

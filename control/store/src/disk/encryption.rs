@@ -166,7 +166,7 @@ impl Encryptor {
 }
 
 /// The number of the key that a record is encrypted with.
-fn key_of(encrypted: &[u8]) -> Option<u32> {
+pub(crate) fn key_of(encrypted: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(*encrypted.get(1..)?.first_chunk()?))
 }
 

@@ -18,6 +18,11 @@ impl Store {
         self.inner.encryptor.keys()
     }
 
+    /// Where the keys are stored, including the retired ones.
+    pub fn keys_dir(&self) -> &std::path::Path {
+        &self.inner.config.keys_dir
+    }
+
     /// A number that no key of this replica has or had.
     ///
     /// # Errors

@@ -345,8 +345,9 @@ async fn a_snapshot_and_a_backup_carry_the_level() {
         store.commit(txn).await.unwrap();
     };
     commit(&store, 1).await;
-    let backup_of =
-        async |store: &Store| -> Vec<u8> { store.backup(7).await.unwrap().1.flatten().collect() };
+    let backup_of = async |store: &Store| -> Vec<u8> {
+        store.backup(7, None).await.unwrap().1.flatten().collect()
+    };
     let before = backup_of(&store).await;
     let epoch = store.leadership().borrow().unwrap();
     let reports = BTreeMap::from([(1, store.supports())]);

@@ -163,6 +163,8 @@ async fn save(
     out.persist(&path)
         .map_err(|failed| failed.error)
         .with_context(writing)?;
+    // Not every file system can sync a directory.
+    _ = std::fs::File::open(path.with_file_name(".")).and_then(|directory| directory.sync_all());
     drop(progress);
     eprintln!(
         "Saved {} ({:.1} MiB): {}",
@@ -179,6 +181,7 @@ fn head(info: &SnapshotInfo) -> BackupHead {
         revision: info.revision,
         objects: info.objects,
         created: info.created,
+        scheduled_by: None,
     }
 }
 
@@ -212,14 +215,14 @@ fn when(seconds: u64) -> String {
 
 fn table(found: &[backups::BackupFile]) -> String {
     let mut text = format!(
-        "{:<22} {:<12} {:<10} {:<10} FILE\n",
+        "{:<22} {:<17} {:<10} {:<10} FILE\n",
         "TAKEN", "REVISION", "OBJECTS", "MIB"
     );
     for one in found {
         let unknown = || "unreadable".to_owned();
         let head = one.head.as_ref();
         text.push_str(&format!(
-            "{:<22} {:<12} {:<10} {:<10.1} {}\n",
+            "{:<22} {:<17} {:<10} {:<10.1} {}\n",
             head.map_or_else(unknown, |head| when(head.created)),
             head.map_or_else(String::new, |head| head.revision.to_string()),
             head.map_or_else(String::new, |head| head.objects.to_string()),
@@ -242,10 +245,10 @@ fn document(found: &[backups::BackupFile]) -> serde_json::Value {
 }
 
 fn s3_table(stored: &[Stored]) -> String {
-    let mut text = format!("{:<22} {:<12} {:<10} NAME\n", "TAKEN", "REVISION", "MIB");
+    let mut text = format!("{:<22} {:<17} {:<10} NAME\n", "TAKEN", "REVISION", "MIB");
     for Stored { name, bytes } in stored {
         let (taken, revision, size) = (when(name.created), name.revision, mib(*bytes));
-        text += &format!("{taken:<22} {revision:<12} {size:<10.1} {name}\n");
+        text += &format!("{taken:<22} {revision:<17} {size:<10.1} {name}\n");
     }
     text
 }

@@ -1,0 +1,22 @@
+//! Limits how often a waiting server logs why it waits.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// Says something at once, and then only now and then.
+pub(super) struct LogThrottle(Option<Instant>);
+
+impl LogThrottle {
+    pub fn new() -> Self {
+        Self(None)
+    }
+
+    pub fn now_and_then(&mut self, say: impl FnOnce()) {
+        if self.0.is_none_or(|last| last.elapsed() > INTERVAL) {
+            self.0 = Some(Instant::now());
+            say();
+        }
+    }
+}

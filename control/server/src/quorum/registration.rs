@@ -1,0 +1,159 @@
+//! Registers a starting server with the quorum: as a voter at its current address, and on the roster.
+
+use super::log_throttle::LogThrottle;
+use anyhow::{Context, Result, bail, ensure};
+use caravel_peers::discovery::Discovery;
+use caravel_peers::{GrpcTransport, Member, RosterError, roster};
+use caravel_rpc::peer::v1::AdmitRequest;
+use caravel_store::{CommitError, Store, Target};
+use std::time::Duration;
+use tokio::time::sleep;
+
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Waits for as long as there is no quorum. `peers` are the servers of the time when this one joined, and `join` is the setting.
+pub(super) async fn run(
+    store: &Store,
+    transport: &GrpcTransport,
+    me: &Member,
+    peers: &[(u64, String)],
+    join: &[String],
+) -> Result<()> {
+    let host = |url: &String| Some(url.parse::<http::Uri>().ok()?.host()?.to_owned());
+    let discovery = Discovery {
+        store,
+        transport,
+        own_address: &me.peer_address,
+        hosts: join.iter().filter_map(host).collect(),
+    };
+    tokio::select! {
+        result = register(store, transport, me, peers) => result,
+        never = discovery.run() => match never {},
+    }
+}
+
+async fn register(
+    store: &Store,
+    transport: &GrpcTransport,
+    me: &Member,
+    peers: &[(u64, String)],
+) -> Result<()> {
+    loop {
+        take_part(store, transport, me, peers).await?;
+        majority(store, transport).await?;
+        match roster::write(store, me).await {
+            Ok(()) if is_voter(store, me) => return Ok(()),
+            // A new leader has discarded the entry with this server's address.
+            Ok(()) => {}
+            // The quorum or the leader was lost meanwhile.
+            Err(error @ (RosterError::NoQuorum(_) | RosterError::Busy)) => {
+                tracing::warn!(%error, "this server cannot be registered yet");
+            }
+            Err(RosterError::Commit(error)) if !matches!(error, CommitError::TooLarge) => {
+                tracing::warn!(%error, "this server cannot be registered yet");
+                sleep(RETRY).await;
+            }
+            Err(error) => return Err(error).context("register this server"),
+        }
+    }
+}
+
+/// At its current address, by the latest membership, which may not be committed.
+fn is_voter(store: &Store, me: &Member) -> bool {
+    let members = store.members().list();
+    members
+        .iter()
+        .any(|member| member.id == me.id && member.voter && member.address == me.peer_address)
+}
+
+/// Asks to be admitted, until this server has a vote.
+async fn take_part(
+    store: &Store,
+    transport: &GrpcTransport,
+    me: &Member,
+    peers: &[(u64, String)],
+) -> Result<()> {
+    let mut said = LogThrottle::new();
+    loop {
+        if is_voter(store, me) {
+            return Ok(());
+        }
+        ensure!(store.status().healthy, "the store has stopped");
+        if store.status().leads {
+            // Other servers may be changing their addresses too.
+            if let Err(error) = store.members().add(me.id, &me.peer_address).await {
+                said.now_and_then(
+                    || tracing::warn!(%error, "this server's new address is not stored yet"),
+                );
+                sleep(RETRY).await;
+            }
+            continue;
+        }
+        for target in targets(store, peers, me.id) {
+            let request = AdmitRequest {
+                id: me.id,
+                incarnation: me.incarnation,
+                name: me.name.clone(),
+                peer_address: me.peer_address.clone(),
+                api_url: me.api_url.clone(),
+                supports: me.supports,
+            };
+            match transport.admit(&target, request).await {
+                Ok(answer) if answer.voter => break,
+                Ok(_) => {
+                    tracing::info!("joined as a learner: catching up");
+                    break;
+                }
+                Err(status) if caravel_peers::refuses(&status) => {
+                    bail!("the cluster does not admit this server: {}", status.message())
+                }
+                Err(status) => said.now_and_then(|| {
+                    tracing::warn!(server = target.id, address = %target.address, reason = %status.message(), "not admitted yet: check that the other servers run, and that the peer port is open in both directions. If their addresses have changed, list the new ones in `join`")
+                }),
+            }
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Whom to ask: the members this replica knows, else those it was told of.
+fn targets(store: &Store, peers: &[(u64, String)], me: u64) -> Vec<Target> {
+    let known = store.members().list();
+    let members = known
+        .into_iter()
+        .map(|member| (member.id, member.address))
+        .chain(peers.iter().cloned())
+        .filter(|(id, _)| *id != me);
+    let mut targets: Vec<Target> = Vec::new();
+    for (id, address) in members {
+        if !targets.iter().any(|target| target.id == id) {
+            targets.push(Target { id, address });
+        }
+    }
+    targets
+}
+
+/// Waits until a majority confirms that this replica is current.
+async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
+    let mut said = LogThrottle::new();
+    let removed = transport.removed();
+    while store.fresh_snapshot().await.is_err() {
+        ensure!(
+            !*removed.borrow(),
+            "this server was removed from the cluster. Move its data directory away and join again as a new one"
+        );
+        let status = store.status();
+        ensure!(status.healthy, "the store has stopped");
+        said.now_and_then(|| {
+            tracing::warn!(
+                voters = ?status.voters,
+                leader = ?status.leader,
+                "waiting for a majority of the servers: start the others, and open the peer port to them. If their addresses have \
+                 changed, list the new ones in `join`. If another one was reset or \
+                 restored, move this one's data directory away and join again: --join alone does not change its cluster. If all others are permanently lost, stop this \
+                 one and run `caravel server --cluster-reset`"
+            );
+        });
+    }
+    Ok(())
+}

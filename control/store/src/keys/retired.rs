@@ -1,0 +1,80 @@
+//! Keys that only snapshots need (ADR 75). Two may have the same number, as after a restore with an outdated copy of the keys.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{fs, io};
+
+use super::{KEY, KeyError, RETIRED, key_bytes, make_dir, read_all, retired_path, write};
+
+/// Each key with its number.
+pub type Keys = BTreeSet<(u32, [u8; KEY])>;
+
+/// Every key in the keys directory `dir`, whether it is retired or not.
+///
+/// # Errors
+/// A key cannot be read.
+pub fn all(dir: &Path) -> Result<Keys, KeyError> {
+    // In this order, since a rotation may retire a key meanwhile.
+    let mut keys = Keys::from_iter(read_all(dir)?);
+    let retired = dir.join(RETIRED);
+    let failed = |cause| KeyError::Io(retired.clone(), cause);
+    let files = match fs::read_dir(&retired) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(keys),
+        files => files.map_err(failed)?,
+    };
+    for file in files {
+        let path = file.map_err(failed)?.path();
+        if let Some(id) = number(&path) {
+            keys.insert((id, key_bytes(&path)?));
+        }
+    }
+    Ok(keys)
+}
+
+/// Stores the keys that `dir` lacks as retired ones, and returns how many those were.
+///
+/// # Errors
+/// A key cannot be read or written.
+pub fn add(dir: &Path, keys: &Keys) -> Result<usize, KeyError> {
+    let missing = keys - &all(dir)?;
+    let retired = dir.join(RETIRED);
+    for (id, key) in &missing {
+        make_dir(&retired)?;
+        write(&retired, &retired_path(dir, *id, key), key)?;
+    }
+    Ok(missing.len())
+}
+
+/// Of `store-NUMBER.key` or `store-NUMBER-FINGERPRINT.key`.
+fn number(path: &Path) -> Option<u32> {
+    let name = path.file_name()?.to_str()?;
+    let stem = name.strip_prefix("store-")?.strip_suffix(".key")?;
+    match stem.split_once('-') {
+        Some((id, fingerprint)) if fingerprint.len() == 32 => id.parse().ok(),
+        _ => stem.parse().ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keys::{KeyRing, take_over};
+
+    #[test]
+    fn no_key_replaces_another_of_its_number() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path();
+        let [a, b, c, d] = [1, 2, 3, 4].map(|byte| [byte; KEY]);
+        assert_eq!(add(dir, &[(1, a)].into()).unwrap(), 1);
+        take_over(dir, &[(1, b), (2, c)].into(), 2).unwrap();
+        KeyRing::open(dir, false).unwrap().retire(1).unwrap();
+        let expected = Keys::from([(1, a), (1, b), (2, c), (2, d)]);
+        assert_eq!(add(dir, &expected).unwrap(), 1);
+        assert_eq!(add(dir, &expected).unwrap(), 0);
+        assert_eq!(all(dir).unwrap(), expected);
+        assert_eq!(KeyRing::open(dir, false).unwrap().bytes(), [(2, c)].into());
+        for name in include_str!("../../../../tests/upgrade/formats/retired-keys.txt").lines() {
+            assert!(dir.join(name).exists(), "{name}");
+        }
+    }
+}
