@@ -3,8 +3,11 @@
 mod changes;
 mod cluster;
 mod discovery;
+mod general;
+mod ingress_hosts;
 mod objects;
 mod release;
+mod release_0_5;
 mod report;
 mod templates;
 
@@ -21,14 +24,18 @@ pub async fn check(kubeconfig: &Kubeconfig, report: &mut Report) -> anyhow::Resu
     let served = discovery::served(&client).await?;
     let nodes = objects::nodes(&client, report).await?;
     let oldest = facts.versions().chain(nodes).min();
-    let releases = release::after(oldest, facts.lacks_calls, |resource_type| {
-        served.has(resource_type)
-    });
+    let releases = release::after(
+        oldest,
+        facts.lacks_calls,
+        facts.has_unreleased,
+        |resource_type| served.has(resource_type),
+    );
     if oldest == Some(release::Version::own()) && !releases.is_empty() {
         let why =
             "it runs an earlier build of this release, so some of the changes may already apply";
         report.add(Severity::Warning, "earlier-build", "cluster", why);
     }
+    general::report(&releases, report);
     discovery::removed(&client, &served, report).await?;
     objects::check(&client, &served, &releases, report).await?;
     Box::pin(templates::check(&client, &served, report)).await

@@ -64,7 +64,7 @@ report = json.load(open(sys.argv[1]))
 found = {(it["code"], it["subject"]) for it in report["findings"]}
 assert report["canUpgrade"] and report["objects"] >= int(sys.argv[2]) + 130 and report["nodes"] == {"0.2.0": 1}, report
 assert {it for it in found if it[0] == "behaviour"} == {("behaviour", "Deployment default/isolated")}, found
-assert {("ca-rotation", "cluster"), ("node-not-ready", "Node old")} <= found, found
+assert {("ca-rotation", "cluster"), ("general", "cluster"), ("node-not-ready", "Node old")} <= found, found
 assert ("no-recent-backup", "cluster") not in found, found
 END
 echo "ok   a node of an older release makes a workload's new behaviour known"

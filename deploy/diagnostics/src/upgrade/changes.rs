@@ -5,10 +5,11 @@ use super::discovery::{items, text};
 use caravel_api::storage::LOCAL_PATH;
 use caravel_ingress_rules::Options;
 use serde_json::Value;
+use std::path::Path;
 
 /// A change that no single field of a pod or a Service shows: the release, the kind, which objects, and the new behaviour. The
 /// kind `Pod` includes templates.
-type Change = (&'static str, &'static str, fn(&Value) -> bool, &'static str);
+pub type Change = (&'static str, &'static str, fn(&Value) -> bool, &'static str);
 
 pub const CHANGES: &[Change] = &[
     (
@@ -143,6 +144,12 @@ pub const CHANGES: &[Change] = &[
     ),
     (
         "0.4.0",
+        "Pod",
+        |pod| items(&pod["spec"]["volumes"]).any(contains_cri_socket),
+        "its hostPath volume gets the node's CRI socket, with which root controls every container there, even if it is read-only",
+    ),
+    (
+        "0.4.0",
         "PersistentVolumeClaim",
         |claim| contains(&claim["spec"]["accessModes"], "ReadWriteOncePod"),
         "a node starts no second pod on it",
@@ -221,6 +228,15 @@ fn ingress_options(ingress: &Value) -> Option<(bool, bool)> {
     Some((options != Options::default(), options.is_closed))
 }
 
+fn contains_cri_socket(volume: &Value) -> bool {
+    let path = text(volume, "/hostPath/path");
+    // `/var/run` is a symlink, which a mount of `/var` does not follow.
+    let path = Path::new(path)
+        .strip_prefix("/var/run")
+        .map_or_else(|_| path.into(), |rest| Path::new("/run").join(rest));
+    path.is_absolute() && Path::new("/run/caravel/cri/cri.sock").starts_with(path)
+}
+
 fn has_key(map: &Value, prefix: &str) -> bool {
     let map = map.as_object();
     map.is_some_and(|it| it.keys().any(|key| key.starts_with(prefix)))
@@ -234,7 +250,7 @@ fn has_limit(pod: &Value, prefix: &str) -> bool {
     containers(pod).any(|container| has_key(&container["resources"]["limits"], prefix))
 }
 
-fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     items(&pod["spec"]["containers"]).chain(items(&pod["spec"]["initContainers"]))
 }
 
@@ -353,6 +369,7 @@ mod tests {
             let annotations = json!({format!("nginx.ingress.kubernetes.io/{name}"): "/"});
             json!({"metadata": {"annotations": annotations}, "spec": {"ingressClassName": class}})
         };
+        let mounts = |path: &str| json!({"spec": {"volumes": [{"hostPath": {"path": path}}, {"emptyDir": {}}]}});
         #[rustfmt::skip]
         let cases = [
             ("0.2.0", "Role", json!({"rules": [{"resources": ["pods/exec"], "verbs": ["get"]}]}), json!({"rules": [{"resources": ["pods/exec"], "verbs": ["get", "create"]}]})),
@@ -368,6 +385,9 @@ mod tests {
             ("0.3.0", "StorageClass", json!({"provisioner": LOCAL_PATH}), json!({"provisioner": "a"})),
             ("0.4.0", "Pod", json!({"spec": {"containers": [{"securityContext": {"privileged": true}}]}}), json!({"spec": {"containers": [{}]}})),
             ("0.4.0", "Pod", json!({"spec": {"imagePullSecrets": [{}]}}), json!({"spec": {"imagePullSecrets": []}})),
+            ("0.4.0", "Pod", mounts("/"), mounts("/var")),
+            ("0.4.0", "Pod", mounts("/run/"), mounts("/run/car")),
+            ("0.4.0", "Pod", mounts("/var/run"), mounts("/var/run/dbus")),
             ("0.4.0", "PersistentVolumeClaim", json!({"spec": {"accessModes": ["ReadWriteOncePod"]}}), json!({"spec": {"accessModes": ["ReadWriteOnce"]}})),
             ("0.4.0", "Service", json!({"spec": {"type": "NodePort"}}), json!({"spec": {"type": "ClusterIP"}})),
             ("0.4.0", "Service", json!({"spec": {"externalIPs": ["192.0.2.1"]}}), json!({"spec": {}})),

@@ -2,7 +2,9 @@
 
 use super::changes::CHANGES;
 use super::discovery::{Served, each, items, text};
+use super::ingress_hosts::IngressHosts;
 use super::release::Version;
+use super::release_0_5;
 use super::report::{Report, Severity};
 use caravel_api::kinds::{self, KINDS};
 use caravel_api::{ApiError, Kind as _, ResourceType};
@@ -55,6 +57,7 @@ pub async fn check(
     let fields = NewlyEnforced::by(releases);
     let mut terminated_pods = 0;
     let mut pod_cidrs = Vec::new();
+    let mut ingress_hosts = IngressHosts::default();
     let stored = KINDS.iter().copied().filter(|resource_type| {
         resource_type.is_stored()
             && resource_type.is_storage_version()
@@ -67,6 +70,7 @@ pub async fn check(
             let subject = subject(resource_type, &object);
             match (resource_type.kind.as_str(), text(&object, "/status/phase")) {
                 ("Pod", "Succeeded" | "Failed") => terminated_pods += 1,
+                ("Ingress", _) => ingress_hosts.add(&subject, &object),
                 ("Node", _) => {
                     let ranges = items(&object["spec"]["podCIDRs"])
                         .filter_map(|range| range.as_str()?.parse::<Cidrs>().ok());
@@ -92,6 +96,9 @@ pub async fn check(
     }
     if releases.contains(&"0.4.0") {
         report_nested(pod_cidrs, report);
+        for (subject, change) in ingress_hosts.changes() {
+            report.add(Severity::Change, "behaviour", subject, change);
+        }
     }
     Ok(())
 }
@@ -124,8 +131,13 @@ fn changes(
         let all = fields.in_object(resource_type, object).into_iter();
         found.extend(all.map(|(path, effect)| format!("{path}: {effect}")));
     }
-    for (release, of, applies, effect) in CHANGES {
-        if releases.contains(release) && *of == kind && applies(part) {
+    let whole = match resource_type.kind.as_str() {
+        "CronJob" => ("Job", &object["spec"]["jobTemplate"]),
+        kind => (kind, object),
+    };
+    for (release, of, applies, effect) in CHANGES.iter().chain(release_0_5::CHANGES) {
+        let is_affected = |(kind, part): (&str, &Value)| *of == kind && applies(part);
+        if releases.contains(release) && (is_affected((kind, part)) || is_affected(whole)) {
             found.push((*effect).to_owned());
         }
     }
@@ -169,6 +181,8 @@ mod tests {
         let template = json!({"spec": {"template": limited}});
         let pending = json!({"spec": {"type": "LoadBalancer"}});
         let classed = json!({"spec": {"type": "LoadBalancer", "loadBalancerClass": "a/b"}});
+        let cron_job =
+            json!({"spec": {"jobTemplate": {"spec": {"podFailurePolicy": {}, "template": {}}}}});
         let (both, last) = (&["0.2.0", "0.3.0"][..], &["0.3.0"][..]);
         for (version, kind, object, releases, count) in [
             ("v1", "Pod", &pod, both, 2),
@@ -176,6 +190,7 @@ mod tests {
             ("v1", "Pod", &pod, &[], 0),
             ("v1", "Pod", &owned, both, 0),
             ("apps/v1", "Deployment", &template, last, 1),
+            ("batch/v1", "CronJob", &cron_job, &["0.5.0"], 1),
             ("v1", "Service", &pending, last, 1),
             ("v1", "Service", &classed, last, 0),
         ] {

@@ -4,7 +4,7 @@ use caravel_api::ResourceType;
 use caravel_api::kinds::KINDS;
 
 /// The releases that changed how stored objects behave.
-const RELEASES: &[&str] = &["0.2.0", "0.3.0", "0.4.0"];
+const RELEASES: &[&str] = &["0.2.0", "0.3.0", "0.4.0", "0.5.0"];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version(u32, u32, u32);
@@ -32,6 +32,7 @@ impl std::fmt::Display for Version {
 pub fn after(
     oldest: Option<Version>,
     lacks_calls: bool,
+    has_unreleased: bool,
     is_served: impl Fn(&ResourceType) -> bool,
 ) -> Vec<&'static str> {
     let has_whole_api = !lacks_calls && KINDS.iter().all(|resource_type| is_served(resource_type));
@@ -42,15 +43,23 @@ pub fn after(
         oldest.unwrap_or_default(),
         has_runtime_classes,
         has_whole_api,
+        has_unreleased,
     )
 }
 
-fn lacking(oldest: Version, has_runtime_classes: bool, has_whole_api: bool) -> Vec<&'static str> {
+fn lacking(
+    oldest: Version,
+    has_runtime_classes: bool,
+    has_whole_api: bool,
+    has_unreleased: bool,
+) -> Vec<&'static str> {
     let lacks = |release: Version| match oldest {
         // Release 0.2.0 reports 0.1.0.
         Version(0, 1, 0) if has_runtime_classes => release > Version(0, 2, 0),
         // A build from before this release has its number already.
         _ if oldest == Version::own() && !has_whole_api => release >= oldest,
+        // This build has the changes of the next release, but not yet its number.
+        _ if oldest == Version::own() && has_unreleased => false,
         _ => release > oldest,
     };
     let all = RELEASES.iter().copied();
@@ -71,9 +80,15 @@ mod tests {
             (&own, true, true, None),
             ("10.0.0-rc.1", true, false, None),
         ] {
-            let found = lacking(Version::parse(version).unwrap(), runtime_classes, whole_api);
+            let found = lacking(
+                Version::parse(version).unwrap(),
+                runtime_classes,
+                whole_api,
+                true,
+            );
             assert_eq!(found.first().copied(), first, "{version}");
         }
+        assert_eq!(lacking(Version(0, 4, 0), true, true, false), ["0.5.0"]);
         assert_eq!(Version::parse("v1.36.2"), None);
     }
 }

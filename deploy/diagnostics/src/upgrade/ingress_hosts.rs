@@ -1,0 +1,96 @@
+//! Finds the Ingresses that change in release 0.4.0 because of the annotations of another one with the same namespace and host.
+
+use caravel_ingress_rules::{Options, is_ours};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::discovery::{items, text};
+
+/// What an Ingress does to the others of its host.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Effect {
+    Closes,
+    /// Guards, expressions and canaries match requests that another rule served.
+    MayReroute,
+    None,
+}
+
+/// The Ingresses of each namespace and host, the strongest effect first.
+#[derive(Default)]
+pub struct IngressHosts(BTreeMap<(String, String), BTreeSet<(Effect, String)>>);
+
+impl IngressHosts {
+    pub fn add(&mut self, subject: &str, object: &Value) {
+        let Some(ingress) = caravel_codec::from_value(object).ok().filter(is_ours) else {
+            return;
+        };
+        let namespace = text(object, "/metadata/namespace");
+        let annotations = ingress.metadata.annotations.unwrap_or_default();
+        let effect = match Options::of_other_controllers(namespace, &annotations) {
+            options if options.closes_hosts && options.canary().is_none() => Effect::Closes,
+            options if options == Options::default() => Effect::None,
+            _ => Effect::MayReroute,
+        };
+        let rules = &object["spec"]["rules"];
+        let hosts = items(rules).map(|rule| text(rule, "/host"));
+        for host in hosts.chain(rules[0].is_null().then_some("")) {
+            let host = if host.is_empty() { "*" } else { host };
+            let ingresses = self.0.entry((namespace.to_owned(), host.to_owned()));
+            ingresses.or_default().insert((effect, subject.to_owned()));
+        }
+    }
+
+    /// Subjects and messages. An Ingress whose own annotations have the same effect is reported for those.
+    pub fn changes(&self) -> Vec<(&str, String)> {
+        let mut changes = Vec::new();
+        for ((_, host), ingresses) in &self.0 {
+            let Some((strongest, cause)) = ingresses.first() else {
+                continue;
+            };
+            let message = if *strongest == Effect::Closes {
+                format!(
+                    "{cause} has an access rule for all of host {host} that the proxy cannot enforce, so every request there gets 403"
+                )
+            } else {
+                format!(
+                    "the annotations of {cause} take effect, and may apply to some of its requests for host {host}"
+                )
+            };
+            let affected = ingresses.iter().filter(|(effect, _)| effect != strongest);
+            changes.extend(affected.map(|(_, subject)| (subject.as_str(), message.clone())));
+        }
+        changes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn annotations_affect_the_same_namespace_and_host() {
+        let mut hosts = IngressHosts::default();
+        for (name, namespace, host, annotation) in [
+            ("admin", "n", "a", "auth-tls-secret"),
+            ("closed", "n", "a", "proxy-buffer-size"),
+            ("guest", "m", "a", "proxy-buffer-size"),
+            ("rewrites", "n", "b", "rewrite-target"),
+            ("rerouted", "n", "b", "proxy-buffer-size"),
+            ("alone", "n", "c", "proxy-buffer-size"),
+        ] {
+            let annotations = json!({format!("nginx.ingress.kubernetes.io/{annotation}"): "/"});
+            let metadata = json!({"namespace": namespace, "annotations": annotations});
+            let spec = json!({"ingressClassName": "caravel", "rules": [{"host": host}]});
+            hosts.add(name, &json!({"metadata": metadata, "spec": spec}));
+        }
+        let found = hosts
+            .changes()
+            .into_iter()
+            .map(|(name, message)| (name, message.contains("403")));
+        assert_eq!(
+            Vec::from_iter(found),
+            [("closed", true), ("rerouted", false)]
+        );
+    }
+}

@@ -1,0 +1,207 @@
+//! The changes of release 0.5.0 that one object can show. The kind `Job` includes the templates of CronJobs.
+
+use super::changes::{Change, containers};
+use super::discovery::{items, text};
+use serde_json::Value;
+
+const RELEASE: &str = "0.5.0";
+const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
+
+pub const CHANGES: &[Change] = &[
+    (
+        RELEASE,
+        "Pod",
+        |pod| containers(pod).count() > 1 && has_hook(pod, "postStart"),
+        "a postStart hook holds back the containers after it, so it must not wait for one of them",
+    ),
+    (
+        RELEASE,
+        "Pod",
+        |pod| has_hook(pod, "preStop"),
+        "all preStop hooks, also those of sidecars, start as soon as the pod terminates, and may outlast the grace period by 2 s",
+    ),
+    (
+        RELEASE,
+        "Pod",
+        |pod| containers(pod).any(has_probe_that_may_not_run),
+        "a probe whose command or named port does not exist no longer counts as a failure",
+    ),
+    (
+        RELEASE,
+        "Pod",
+        |pod| pod["spec"]["restartPolicy"] == "OnFailure" && containers(pod).any(has_fatal_probe),
+        "a container that fails its liveness or startup probe is restarted even if it exits with 0",
+    ),
+    (
+        RELEASE,
+        "Pod",
+        |pod| items(&pod["spec"]["topologySpreadConstraints"]).any(has_empty_selector),
+        "a spread constraint with an empty selector counts no pods",
+    ),
+    (
+        RELEASE,
+        "Deployment",
+        |deployment| {
+            text(deployment, "/spec/strategy/type") == "Recreate"
+                && deployment["spec"]["revisionHistoryLimit"] == 0
+        },
+        "its new pods wait until the old ones have terminated",
+    ),
+    (
+        RELEASE,
+        "StatefulSet",
+        |set| {
+            text(set, "/spec/updateStrategy/type") == "RollingUpdate"
+                && set["spec"]["updateStrategy"]["rollingUpdate"].is_null()
+        },
+        "a rollout that recreates pods from the old template continues with the new one",
+    ),
+    (
+        RELEASE,
+        "StatefulSet",
+        |set| {
+            text(
+                set,
+                "/spec/persistentVolumeClaimRetentionPolicy/whenDeleted",
+            ) == "Delete"
+        },
+        "deleting it also deletes the claims of pods that were never ready",
+    ),
+    (
+        RELEASE,
+        "DaemonSet",
+        surges_with_delay,
+        "a rollout that has stopped at its first node continues",
+    ),
+    (
+        RELEASE,
+        "Job",
+        |job| job["spec"]["podFailurePolicy"].is_object(),
+        "its podFailurePolicy ignores pods that the Job has stopped, and a deleted unscheduled pod is replaced",
+    ),
+    (
+        RELEASE,
+        "Job",
+        |job| job["spec"]["successPolicy"].is_object(),
+        "indexes that its successPolicy stops are not listed as failed",
+    ),
+    (
+        RELEASE,
+        "HorizontalPodAutoscaler",
+        |autoscaler| autoscaler["spec"]["minReplicas"] == 0,
+        "a memory metric no longer keeps it from scaling to zero, nor does a CPU metric if requests can wake its target",
+    ),
+    (
+        RELEASE,
+        "HorizontalPodAutoscaler",
+        |autoscaler| autoscaler["spec"]["maxReplicas"].as_u64() > Some(1),
+        "scaling in removes idle pods first, and abandoned requests and unready pods no longer lower its replica count",
+    ),
+    (
+        RELEASE,
+        "Service",
+        has_only_named_ports,
+        "its Endpoints omit pods that have none of its named ports",
+    ),
+    (
+        RELEASE,
+        "CustomResourceDefinition",
+        |crd| crd["metadata"]["name"] == "ipaddresspools.metallb.io",
+        "the built-in load balancer serves Services until MetalLB assigns them addresses, and while it has no pool",
+    ),
+    (
+        RELEASE,
+        "ConfigMap",
+        |map| {
+            map["metadata"]["name"] == "argocd-cm"
+                && map["data"]["application.resourceTrackingMethod"] != "label"
+        },
+        "Argo CD prunes no manifests of extensions/v1beta1 unless application.resourceTrackingMethod is label",
+    ),
+    (
+        RELEASE,
+        "APIService",
+        |api| {
+            api["spec"]["service"].is_object() && api["metadata"]["labels"][AUTOMANAGED].is_string()
+        },
+        "it loses the label automanaged, so backup tools save it",
+    ),
+];
+
+fn has_hook(pod: &Value, hook: &str) -> bool {
+    containers(pod).any(|container| container["lifecycle"][hook].is_object())
+}
+
+fn has_fatal_probe(container: &Value) -> bool {
+    container["livenessProbe"].is_object() || container["startupProbe"].is_object()
+}
+
+/// Only the image shows whether a command exists.
+fn has_probe_that_may_not_run(container: &Value) -> bool {
+    let is_unknown = |port: &Value| {
+        port.is_string() && items(&container["ports"]).all(|known| known["name"] != *port)
+    };
+    ["livenessProbe", "readinessProbe", "startupProbe"]
+        .into_iter()
+        .any(|name| {
+            let probe = &container[name];
+            probe["exec"].is_object()
+                || is_unknown(&probe["httpGet"]["port"])
+                || is_unknown(&probe["tcpSocket"]["port"])
+        })
+}
+
+fn has_empty_selector(constraint: &Value) -> bool {
+    let selector = &constraint["labelSelector"];
+    selector.is_object()
+        && selector["matchExpressions"][0].is_null()
+        && selector["matchLabels"]
+            .as_object()
+            .is_none_or(serde_json::Map::is_empty)
+}
+
+fn surges_with_delay(set: &Value) -> bool {
+    let surge = &set["spec"]["updateStrategy"]["rollingUpdate"]["maxSurge"];
+    set["spec"]["minReadySeconds"].as_u64() > Some(0)
+        && !surge.is_null()
+        && *surge != 0
+        && *surge != "0%"
+}
+
+fn has_only_named_ports(service: &Value) -> bool {
+    let ports = &service["spec"]["ports"];
+    ports[0].is_object() && items(ports).all(|port| port["targetPort"].is_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn each_rule_tells_an_affected_object_from_a_similar_one() {
+        #[rustfmt::skip] // a table, in the order of the rules
+        let cases: [_; CHANGES.len()] = [
+            (json!({"spec": {"containers": [{"lifecycle": {"postStart": {}}}, {}]}}), json!({"spec": {"containers": [{"lifecycle": {"postStart": {}}}]}})),
+            (json!({"spec": {"initContainers": [{"lifecycle": {"preStop": {}}}]}}), json!({"spec": {"initContainers": [{}]}})),
+            (json!({"spec": {"containers": [{"livenessProbe": {"httpGet": {"port": "a"}}}]}}), json!({"spec": {"containers": [{"livenessProbe": {"httpGet": {"port": "a"}}, "ports": [{"name": "a"}]}]}})),
+            (json!({"spec": {"restartPolicy": "OnFailure", "containers": [{"startupProbe": {}}]}}), json!({"spec": {"containers": [{"startupProbe": {}}]}})),
+            (json!({"spec": {"topologySpreadConstraints": [{"labelSelector": {}}]}}), json!({"spec": {"topologySpreadConstraints": [{"labelSelector": {"matchLabels": {"a": "b"}}}]}})),
+            (json!({"spec": {"strategy": {"type": "Recreate"}, "revisionHistoryLimit": 0}}), json!({"spec": {"strategy": {"type": "Recreate"}}})),
+            (json!({"spec": {"updateStrategy": {"type": "RollingUpdate"}}}), json!({"spec": {"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {}}}})),
+            (json!({"spec": {"persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete"}}}), json!({"spec": {"persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Retain"}}})),
+            (json!({"spec": {"minReadySeconds": 1, "updateStrategy": {"rollingUpdate": {"maxSurge": 1}}}}), json!({"spec": {"minReadySeconds": 1, "updateStrategy": {"rollingUpdate": {"maxSurge": 0}}}})),
+            (json!({"spec": {"podFailurePolicy": {}}}), json!({"spec": {}})),
+            (json!({"spec": {"successPolicy": {}}}), json!({"spec": {}})),
+            (json!({"spec": {"minReplicas": 0}}), json!({"spec": {"minReplicas": 1}})),
+            (json!({"spec": {"maxReplicas": 2}}), json!({"spec": {"maxReplicas": 1}})),
+            (json!({"spec": {"ports": [{"targetPort": "a"}]}}), json!({"spec": {"ports": [{"targetPort": "a"}, {"targetPort": 1}]}})),
+            (json!({"metadata": {"name": "ipaddresspools.metallb.io"}}), json!({"metadata": {"name": "a"}})),
+            (json!({"metadata": {"name": "argocd-cm"}}), json!({"metadata": {"name": "argocd-cm"}, "data": {"application.resourceTrackingMethod": "label"}})),
+            (json!({"metadata": {"labels": {"kube-aggregator.kubernetes.io/automanaged": "a"}}, "spec": {"service": {}}}), json!({"spec": {"service": {}}})),
+        ];
+        for ((_, _, applies, effect), (affected, similar)) in CHANGES.iter().zip(cases) {
+            assert!(applies(&affected) && !applies(&similar), "{effect}");
+        }
+    }
+}
