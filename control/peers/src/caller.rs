@@ -63,17 +63,15 @@ impl Caller {
             )));
         }
         caller.fits(store.identity())?;
-        if caller.incarnation != 0 {
-            roster::admits(&store.snapshot(), caller.from, caller.incarnation).map_err(
-                |error| match error {
-                    roster::RosterError::Removed(_) => {
-                        removed(Status::permission_denied(error.to_string()))
-                    }
-                    other => Status::failed_precondition(other.to_string()),
-                },
-            )?;
+        match roster::admits(&store.snapshot(), caller.from, caller.incarnation) {
+            Ok(()) => Ok(caller),
+            // A joining server has no disk yet.
+            Err(roster::RosterError::OtherDisk(_)) if caller.incarnation == 0 => Ok(caller),
+            Err(error @ roster::RosterError::Removed(_)) => {
+                Err(removed(Status::permission_denied(error.to_string())))
+            }
+            Err(error) => Err(Status::failed_precondition(error.to_string())),
         }
-        Ok(caller)
     }
 
     fn fits(&self, me: Identity) -> Result<(), Status> {
