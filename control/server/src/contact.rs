@@ -14,6 +14,8 @@ const PATIENCE: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug)]
 pub struct QuorumContact {
     pub began: Instant,
+    /// How much longer a read may take because servers are distant.
+    pub allowance: Duration,
     /// Of the cluster (ADR 52).
     pub generation: u64,
 }
@@ -22,10 +24,15 @@ pub struct QuorumContact {
 pub(crate) async fn follow(store: &Store, contact: &watch::Sender<Option<QuorumContact>>) {
     loop {
         let began = Instant::now();
-        let read = timeout(PATIENCE, store.fresh_snapshot()).await;
+        let allowance = store.distance_allowance();
+        let read = timeout(PATIENCE + allowance, store.fresh_snapshot()).await;
         if read.is_ok_and(|read| read.is_ok()) {
             let generation = store.generation();
-            contact.send_replace(Some(QuorumContact { began, generation }));
+            contact.send_replace(Some(QuorumContact {
+                began,
+                allowance,
+                generation,
+            }));
         }
         sleep_until(began + INTERVAL).await;
     }

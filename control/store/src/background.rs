@@ -19,6 +19,7 @@ use crate::disk::io::simulated::{self, Latency};
 use crate::disk::io::{self as disk, IoHandle, Job, Writer};
 use crate::disk::open::{OpenError, Recovered, open, open_with_received};
 use crate::disk::repair::Received;
+use crate::raft::Roles;
 use crate::raft::detector::Detector;
 use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, SharedState};
@@ -138,19 +139,32 @@ pub(crate) async fn start_survey(owned: &Owned, survey: Survey) {
     }
 }
 
+/// Follows openraft's server metrics, which change with every append, so that only one task wakes that often.
+pub(crate) fn start_roles(owned: &Owned, raft: &Raft) -> Roles {
+    let mut metrics = raft.server_metrics();
+    let (sender, roles) = watch::channel(metrics.borrow_and_update().clone());
+    owned.spawn(async move {
+        while metrics.changed().await.is_ok() {
+            let mut now = metrics.borrow_and_update().clone();
+            now.last_leader_contact = None;
+            sender.send_if_modified(|known| std::mem::replace(known, now) != *known);
+        }
+    });
+    roles
+}
+
 /// Keeps `leadership` true: this replica leads, and has applied an entry of its own reign.
 pub(crate) fn start_leadership(
     owned: &Owned,
-    raft: &Raft,
+    mut metrics: Roles,
     served: &SharedState,
     leadership: watch::Sender<Option<Epoch>>,
 ) {
-    let mut metrics = raft.server_metrics();
     let mut applied_under = served.applied_under.subscribe();
     owned.spawn(async move {
         loop {
             let leader_epoch = {
-                let server = metrics.borrow_watched();
+                let server = metrics.borrow();
                 let epoch = Epoch {
                     term: server.vote.leader_id.term,
                     node: server.vote.leader_id.node_id,
@@ -174,12 +188,11 @@ pub(crate) fn start_leadership(
 
 /// Raft's clock stands still while this replica is the whole cluster: nobody waits for a heartbeat of it then, and those
 /// are most of what an idle server costs.
-pub(crate) fn start_resting(owned: &Owned, raft: Raft) {
-    let mut metrics = raft.server_metrics();
+pub(crate) fn start_resting(owned: &Owned, raft: Raft, mut metrics: Roles) {
     owned.spawn(async move {
         loop {
             let alone = {
-                let server = metrics.borrow_watched();
+                let server = metrics.borrow();
                 server.state == ServerState::Leader
                     && server.vote.committed
                     && server
@@ -242,7 +255,8 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
             }
             let silent = match leads {
                 true if alone => Duration::ZERO,
-                true => answered.unwrap_or_else(|| begun.elapsed()),
+                // The votes for a new leader are its first contact.
+                true => answered.unwrap_or_else(|| led.lock().unwrap_or(begun).elapsed()),
                 false => detector.leader_silence().unwrap_or_else(|| begun.elapsed()),
             };
             let is = silent < within;
@@ -367,14 +381,14 @@ pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
     });
 }
 
-pub(crate) fn start_elections(owned: &Owned, raft: Raft, detector: Arc<Detector>) {
-    owned.spawn(election::run(raft, detector));
+pub(crate) fn start_elections(owned: &Owned, raft: Raft, roles: Roles, detector: Arc<Detector>) {
+    owned.spawn(election::run(raft, roles, detector));
 }
 
 /// The membership of `raft`, with the task that completes interrupted changes.
-pub(crate) fn start_members(owned: &Owned, raft: Raft) -> Members {
+pub(crate) fn start_members(owned: &Owned, raft: Raft, roles: Roles) -> Members {
     let members = Members { raft };
-    owned.spawn(members.clone().complete_changes());
+    owned.spawn(members.clone().complete_changes(roles));
     members
 }
 

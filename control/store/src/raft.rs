@@ -41,6 +41,10 @@ pub(crate) type LogEntry = openraft::alias::EntryOf<TypeConfig>;
 /// Whom a replica follows, or has promised to.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 
+/// This replica's vote, role and membership.
+pub(crate) type Roles =
+    tokio::sync::watch::Receiver<openraft::metrics::RaftServerMetrics<TypeConfig>>;
+
 /// No server has this ID.
 pub(crate) const NOBODY: u64 = 0;
 

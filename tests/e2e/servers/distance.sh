@@ -5,7 +5,7 @@
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/network.bash
 source "$(dirname "${BASH_SOURCE[0]}")/../support/network.bash"
-own_lab --servers 3 --nodes 2
+own_lab --servers 3 --nodes 2 --api-address
 web_pods 1 2
 other=$(field pod/on-2 '{.status.podIP}')
 for fault in cut 'delay 1ms --loss 100'; do
@@ -27,6 +27,8 @@ for n in 1 2 3; do
 done
 is "$(field configmap/far '{.metadata.labels.*}')" 'yes yes yes'
 eventually 90 shows 'a round trip from the leader to server' "$CARAVEL" doctor
+shared=$(host_ip node-1)
+eventually 60 one_owner "${shared%.*}.10"
 lab heal
 lacks 'delay:' lab status || die 'a delay is left'
 ok 'servers that are 300 ms apart serve, and doctor names them'

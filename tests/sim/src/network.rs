@@ -167,6 +167,17 @@ async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
     }
 }
 
+/// Whether the link is open, or opens while TCP still retransmits. If not, the sender has heard nothing for that long.
+async fn gets_through(world: &World, from: u64, to: u64, retransmits: bool) -> bool {
+    for backoff in [1, 2, 4, 8, 5] {
+        if !retransmits || world.network().open(from, to) {
+            break;
+        }
+        sleep(RETRANSMIT * backoff).await;
+    }
+    world.network().open(from, to)
+}
+
 /// The receiving end of a stream. Each message comes at its time, and holds up those behind it.
 fn in_order<T: Send + 'static>(messages: mpsc::Receiver<(Instant, T)>) -> BoxStream<'static, T> {
     let arrive = |(at, message)| async move {
@@ -247,7 +258,7 @@ impl Way {
             tokio::spawn(async move {
                 let distance = world.network().arrival(from, to) - Instant::now();
                 travel(&world, from, to, delay + distance).await;
-                if !world.network().open(from, to) {
+                if !gets_through(&world, from, to, again).await {
                     return world.count(|totals| totals.lost += 1);
                 }
                 let peer = world.network().peers.get(&to).cloned();
@@ -275,7 +286,7 @@ impl Way {
                 let answer = answer.map(|answer| wire::encode(&answer));
                 let distance = world.network().arrival(to, from) - Instant::now();
                 travel(&world, to, from, delay + distance).await;
-                if world.network().open(to, from) {
+                if gets_through(&world, to, from, again).await {
                     drop(reply.map(|reply| reply.send(answer)));
                 }
             });

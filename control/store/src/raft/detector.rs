@@ -55,13 +55,15 @@ struct State {
     peers: BTreeMap<u64, PeerState>,
     leader_heard: Option<Instant>,
     leader_exited: bool,
+    /// The last flushed entry while later ones wait, and since when it has been.
+    flushed: Option<(u64, Instant)>,
 }
 
 pub(crate) struct Detector {
     pub timing: Timing,
     /// Holds the current membership. Set once Raft has started.
     pub metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
-    me: u64,
+    pub me: u64,
     state: Mutex<State>,
 }
 
@@ -105,6 +107,17 @@ impl Detector {
         self.state.lock().leader_exited = true;
     }
 
+    /// How long this replica's disk has stood at entry `flushed`, with the log ending at `last`.
+    pub fn disk_stall(&self, flushed: u64, last: u64) -> Duration {
+        let mut state = self.state.lock();
+        let same = state.flushed.filter(|(index, _)| *index == flushed);
+        state.flushed = (flushed < last).then(|| same.unwrap_or((flushed, Instant::now())));
+        state
+            .flushed
+            .map(|(_, since)| since.elapsed())
+            .unwrap_or_default()
+    }
+
     /// The time since a leader's last request, if there was one.
     pub fn leader_silence(&self) -> Option<Duration> {
         self.state.lock().leader_heard.map(|at| at.elapsed())
@@ -126,6 +139,12 @@ impl Detector {
             .iter()
             .filter(|(_, peer)| peer.slow_in_a_row >= DISTANT.0);
         distant.map(|(id, peer)| (*id, peer.round_trip())).collect()
+    }
+
+    /// What the most distant peer adds to a timeout.
+    pub fn allowance(&self) -> Duration {
+        let farthest = self.distant().into_values().max().unwrap_or_default();
+        Timing::MAX_ALLOWANCE.min(farthest * ROUND_TRIPS)
     }
 
     /// How long `peer` may be silent.

@@ -11,16 +11,16 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, BasicNode};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
+use super::TypeConfig;
 use super::detector::Detector;
 use super::rollback::RollbackGuard;
 use super::transport::{Target, Transport, probe};
-use super::{TypeConfig, Vote};
 use crate::state::Image;
 
 type Appends = BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
@@ -99,16 +99,20 @@ impl Link {
         )))
     }
 
-    /// Probes the follower. Its heartbeat may be sent if a quorum is back, or if the response will depose this leader.
-    async fn probe(&self, vote: Vote) -> Result<(), RPCError<TypeConfig>> {
-        let (to, request) = (self.target(), probe(vote.leader_id.node_id));
-        let response = self
-            .timed(self.transport.pre_vote(&to, request, self.deadline()))
-            .await?;
-        if response.vote > vote {
-            return Ok(());
+    /// As `may_lead`, for what openraft would retry and log several times a second.
+    async fn wait_for_quorum(&self) -> Result<(), Unreachable<TypeConfig>> {
+        let deadline = Instant::now() + self.detector.timing.deadline();
+        while !self.detector.has_quorum() && Instant::now() < deadline {
+            sleep(self.detector.timing.heartbeat).await;
         }
-        Ok(self.may_lead()?)
+        self.may_lead()
+    }
+
+    /// The follower's vote and the end of its log.
+    async fn probe(&self) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let (to, request) = (self.target(), probe(self.detector.me));
+        self.timed(self.transport.pre_vote(&to, request, self.deadline()))
+            .await
     }
 
     /// Replaces the deadline that openraft suggests, which is its sending interval.
@@ -146,8 +150,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        if !self.detector.has_quorum() {
-            self.probe(rpc.vote).await?;
+        // A follower with a newer vote gets its heartbeat anyway, so that its response deposes this leader.
+        if !self.detector.has_quorum() && self.probe().await?.vote <= rpc.vote {
+            self.may_lead()?;
         }
         let previous = rpc.prev_log_id;
         let last = rpc.entries.last().map(|entry| entry.log_id);
@@ -182,15 +187,21 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 }
                 Err(requests) => requests,
             };
-            self.may_lead()?;
-            let answers = self
+            let link = &*self;
+            link.wait_for_quorum().await?;
+            let answers = link
                 .transport
-                .appends(&self.target(), requests, self.deadline())
+                .appends(&link.target(), requests, link.deadline())
                 .await?;
-            let answers = answers.inspect(move |answer| {
-                if answer.is_ok() {
-                    self.detector.record_response(self.to.id, None);
+            let answers = answers.then(move |answer| async move {
+                let mut answer = answer?;
+                link.detector.record_response(link.to.id, None);
+                // Without a hint, openraft bisects the log, and sends entries that the follower has.
+                if let Err(AppendError::Conflict { hint, .. }) = &mut answer {
+                    let last = link.probe().await?.last_log_id;
+                    *hint = Some(ConflictHint::new(Vec::from_iter(last)));
                 }
+                Ok(answer)
             });
             let answers: BoxStream<'s, _> = Box::pin(answers);
             Ok(answers)
@@ -227,7 +238,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        self.may_lead()?;
+        self.wait_for_quorum().await?;
         let target = self.target();
         tokio::select! {
             closed = cancel => Err(closed.into()),
@@ -249,7 +260,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::LogId;
+    use crate::raft::{LogId, Vote};
     use openraft::entry::RaftEntry;
 
     #[tokio::test]

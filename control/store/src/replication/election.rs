@@ -3,18 +3,16 @@
 use std::sync::Arc;
 
 use openraft::ServerState;
-use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::sleep;
 
 use crate::raft::detector::Detector;
 use crate::raft::machine::Raft;
-use crate::raft::{NOBODY, TypeConfig, Vote};
+use crate::raft::{NOBODY, Roles, TypeConfig, Vote};
 
 /// Campaigns whenever this replica has been without a leader for an election timeout. Returns when Raft stops.
-pub(crate) async fn run(raft: Raft, detector: Arc<Detector>) {
-    let mut metrics = raft.server_metrics();
+pub(crate) async fn run(raft: Raft, mut metrics: Roles, detector: Arc<Detector>) {
     loop {
         let server = metrics.borrow_and_update().clone();
         let timer = async {

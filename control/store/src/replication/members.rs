@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::raft::machine::Raft;
 use crate::raft::transport::Target;
-use crate::raft::{LogId, TypeConfig};
+use crate::raft::{LogId, Roles, TypeConfig};
 use crate::replication::level::Level;
 use crate::replication::propose::target;
 
@@ -242,19 +242,14 @@ impl Members {
 
     /// Completes changes whose caller or leader failed between their two steps. Until then, the cluster needs a majority of both the
     /// old and the new voters. Returns when Raft stops.
-    pub(crate) async fn complete_changes(self) {
-        let mut metrics = self.raft.server_metrics();
+    pub(crate) async fn complete_changes(self, mut metrics: Roles) {
         loop {
-            let is_joint = metrics
-                .borrow_and_update()
-                .membership_config
-                .get_joint_config()
-                .len()
-                > 1;
+            let server = metrics.borrow_and_update().clone();
+            let is_joint = server.membership_config.get_joint_config().len() > 1;
             tokio::select! {
                 biased;
                 changed = metrics.changed() => if changed.is_err() { return },
-                () = sleep(ABANDONED), if is_joint => {
+                () = sleep(ABANDONED), if is_joint && server.state.is_leader() => {
                     let unchanged = ChangeMembers::AddVoterIds(BTreeSet::new());
                     if self.raft.change_membership(unchanged, false).await.is_ok() {
                         tracing::info!("completed an interrupted membership change");

@@ -37,6 +37,9 @@ use crate::wire::SnapshotHead;
 /// How often voters ask for votes after their leader's end before they leave it to their clocks.
 const ROUNDS: usize = 10;
 
+/// A follower whose disk has flushed nothing for this long stops responding to heartbeats.
+const DISK_STALL: Duration = Duration::from_secs(3);
+
 type Fatal = openraft::errors::Fatal<TypeConfig>;
 
 /// One replica, as other replicas use it.
@@ -101,8 +104,24 @@ impl Peer {
             // The sender is a deposed leader.
             Err(AppendError::HigherVote(vote)) => return Ok(AppendResponse::HigherVote(vote)),
         };
+        if response == AppendResponse::Success {
+            self.wait_for_stalled_disk().await;
+        }
         self.detector.record_leader();
         Ok(response)
+    }
+
+    /// A follower that cannot write must not count as healthy, for its leader or for its clients.
+    async fn wait_for_stalled_disk(&self) {
+        let mut progress = self.raft.watch_log_progress();
+        let flushed = progress.get();
+        let last = self.raft.metrics().borrow_watched().last_log_index;
+        if let Some((id, last)) = flushed.as_ref().and_then(|it| it.last_log_id).zip(last)
+            && self.detector.disk_stall(id.index, last) >= DISK_STALL
+        {
+            // It fails only when Raft has stopped.
+            let _ = progress.wait_until(|now| *now != flushed).await;
+        }
     }
 
     /// Many appends in order; an answer to each, in that order. Ends with the appends, at the first refusal, or before a gap.

@@ -60,7 +60,7 @@ impl Survey {
             let request = probe(*self.raft.node_id());
             match self
                 .transport
-                .pre_vote(voter, request, RPCOption::new(GRACE))
+                .pre_vote(voter, request, RPCOption::new(GRACE * 2))
                 .await
             {
                 Ok(response) => break response,

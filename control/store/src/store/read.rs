@@ -137,12 +137,18 @@ impl Drop for RoundPermit {
 }
 
 impl Store {
+    /// How much longer than on a LAN a linearizable read may take, because servers are distant.
+    pub fn distance_allowance(&self) -> Duration {
+        self.inner.detector.allowance()
+    }
+
     /// A snapshot at least as new as every write acknowledged before the call (read-index barrier).
     pub async fn fresh_snapshot(&self) -> Result<Snapshot, NoQuorum> {
         if self.is_whole_cluster() {
             return Ok(self.snapshot());
         }
-        let deadline = Instant::now() + self.inner.config.timing.leader_within;
+        let deadline =
+            Instant::now() + self.inner.config.timing.leader_within + self.distance_allowance();
         loop {
             match timeout_at(deadline, self.barrier()).await {
                 Ok(Ok(())) => return Ok(self.snapshot()),

@@ -117,3 +117,37 @@ async fn a_membership_change_whose_caller_gave_up_is_completed() {
     sleep(Duration::from_secs(10)).await;
     assert_eq!(store.status().voters.len(), 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_whose_disk_hangs_loses_contact_until_it_returns() {
+    let is_hung = Arc::new(AtomicBool::new(false));
+    let hangs = is_hung.clone();
+    let latency = Arc::new(move || {
+        Duration::from_millis(if hangs.swap(false, Ordering::Relaxed) {
+            20_000
+        } else {
+            1
+        })
+    });
+    let store = Store::open_simulated(joining(), Arc::new(NoPeers), &Disk::new(), latency)
+        .await
+        .unwrap();
+    let peer = store.peer();
+    peer.append(append(None, &[0])).await.unwrap();
+    is_hung.store(true, Ordering::Relaxed);
+    let second = Duration::from_secs(1);
+    assert!(
+        timeout(second, peer.append(append(Some(0), &[1])))
+            .await
+            .is_err()
+    );
+    for has_contact in [false, true] {
+        for _ in 0..12 {
+            let _ = tokio::join!(
+                timeout(second, peer.append(append(Some(0), &[]))),
+                sleep(second)
+            );
+        }
+        assert_eq!(*store.contact().borrow(), has_contact);
+    }
+}

@@ -62,7 +62,8 @@ async fn run_with_address(config: ServerConfig, shutdown: CancellationToken) -> 
         let mut holds = false;
         loop {
             let last = *contact.borrow();
-            let is_in_touch = last.is_some_and(|it| it.began.elapsed() < longest);
+            let is_in_touch =
+                last.is_some_and(|it| it.began.elapsed() < longest + it.allowance * 2);
             let addresses = is_in_touch.then_some((address, None)).into_iter().collect();
             let new = Announcements {
                 addresses,

@@ -20,8 +20,8 @@ const GRAPHS: usize = 3;
 /// A server must pass this many checks in a row, which outlast an election timeout.
 const STREAK: usize = 3;
 const PAUSE: Duration = Duration::from_millis(600);
-/// How long a majority may take to begin serving.
-const PROGRESS: Duration = Duration::from_secs(40);
+/// How long a majority may take to begin serving, and twice that at a distance. Most of it goes to trying the wrong servers.
+const PROGRESS: Duration = Duration::from_secs(15);
 
 /// `unused` is the first ID that no machine has had.
 pub(super) async fn check(
@@ -58,6 +58,8 @@ pub(super) async fn check(
         "distance causes elections"
     );
 
+    hand_over(world).await?;
+
     for _ in 0..GRAPHS {
         voters.shuffle(random);
         let majority = &voters[..=voters.len() / 2];
@@ -80,6 +82,29 @@ fn voters(world: &World) -> anyhow::Result<Vec<u64>> {
         .1
         .status()
         .voters)
+}
+
+/// No server loses contact, and with it its watches, while the leadership moves.
+async fn hand_over(world: &World) -> anyhow::Result<()> {
+    let members = world.leader().context("there is no leader")?.1.members();
+    let stores = voters(world)?.into_iter().filter_map(|id| world.store(id));
+    let contacts = Vec::from_iter(
+        stores
+            .map(|(store, _)| store.contact())
+            .filter(|it| *it.borrow()),
+    );
+    if members
+        .transfer(None, Instant::now() + FAR * 4)
+        .await
+        .is_ok()
+    {
+        sleep(PAUSE).await;
+        let kept = contacts
+            .iter()
+            .all(|it| matches!(it.has_changed(), Ok(false)));
+        ensure!(kept, "a server lost contact in a leadership transfer");
+    }
+    Ok(())
 }
 
 /// Connects `majority`. Each other link may be cut in either direction, and each other machine may be down.
@@ -109,7 +134,8 @@ async fn freeze(world: &World, random: &mut StdRng, majority: &[u64]) {
 
 /// Whether a server of `majority` serves steadily. Not all must: a leader outside it may keep a quorum without them.
 async fn progresses(world: &World, majority: &[u64], tries: &mut u32) -> bool {
-    let deadline = Instant::now() + PROGRESS;
+    let is_near = world.network().distant.is_empty();
+    let deadline = Instant::now() + if is_near { PROGRESS } else { PROGRESS * 2 };
     let (mut failures, mut streak) = (0, 0);
     while streak < STREAK && (streak > 0 || Instant::now() < deadline) {
         sleep(PAUSE).await;
