@@ -138,6 +138,17 @@ impl<'a> Field<'a> {
                     links.len()
                 );
             }
+            Step::Delay(pairs) => {
+                for (a, b) in pairs {
+                    let (a, b) = (self.name(*a)?, self.name(*b)?);
+                    let link = [&a, &b, "300ms", "--jitter=60ms", "--loss=2"];
+                    self.lab.lab("delay", &link).await?;
+                }
+            }
+            Step::SameLeader => {
+                let (was, status) = (self.name(LEADER)?, self.lab.status().await?);
+                ensure!(status.leader() == Some(&was), "{was} no longer leads");
+            }
             Step::Heal => {
                 let cuts = self.lab.status().await?.cuts;
                 let dropped: u64 = cuts.iter().map(|cut| cut.dropped).sum();

@@ -3,6 +3,7 @@
 use crate::faults::How;
 use std::time::Duration;
 
+mod distance;
 mod partitions;
 
 /// Roles as they were at the last `Step::Roles`: the leader, and the others in the order of their names.
@@ -24,6 +25,10 @@ pub enum Step {
     Resume(usize),
     /// From, to.
     Cut(Vec<(usize, usize)>),
+    /// A round trip of 300 ms between each pair, with jitter and 2 % loss, until `Heal`.
+    Delay(Vec<(usize, usize)>),
+    /// The leader of `Roles` still leads.
+    SameLeader,
     /// Packets must have been dropped where the leader was cut off, or nothing was tried.
     Heal,
     /// Waits until another than the one of `Roles` leads.
@@ -466,6 +471,12 @@ pub const SCENARIOS: &[Scenario] = &[
                 Step::Written(20),
             ]
         },
+    },
+    Scenario {
+        name: "distant",
+        why: "one server is far away, and then all are: the leader stays until it is killed",
+        servers: 3,
+        steps: distance::rounds,
     },
     Scenario {
         name: "partitions-of-five",
