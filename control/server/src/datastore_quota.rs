@@ -11,6 +11,7 @@ use caravel_exporter::warnings::Warning;
 use caravel_store::{Change, Expect, MAX_OBJECT, Snapshot, Txn};
 use caravel_threads::memory::STORED_OBJECTS;
 use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,13 +42,30 @@ impl Record {
         Ok(Encoded::new(json.to_string())?)
     }
 
-    fn next(stored: Option<Self>, bytes: u64, used: u64) -> Self {
-        let baseline = match stored {
-            _ if used < bytes / 100 * WARN_PERCENT => 0,
-            Some(stored) if stored.bytes == bytes => stored.baseline,
-            _ => used,
+    fn limit(self, servers: u64) -> Limit {
+        Limit {
+            bytes: self.bytes,
+            baseline: self.baseline,
+            servers,
+        }
+    }
+
+    /// Within `range`, a new quota leaves the existing data room to grow.
+    fn next(stored: Option<Self>, range: RangeInclusive<u64>, used: u64) -> Self {
+        let (min, max) = range.into_inner();
+        let with_baseline = |baseline: u64| Self {
+            bytes: (baseline / 2 * 3).clamp(min, max),
+            baseline,
         };
-        Self { bytes, baseline }
+        let is_current = |stored: &Self| {
+            *stored == with_baseline(stored.baseline) && !stored.limit(1).was_bypassed(used)
+        };
+        if used < min / 100 * WARN_PERCENT {
+            return with_baseline(0);
+        }
+        stored
+            .filter(is_current)
+            .unwrap_or_else(|| with_baseline(used))
     }
 }
 
@@ -56,12 +74,9 @@ fn smallest(own: Record, others: &[u64], snapshot: &Snapshot) -> Limit {
     let records = others
         .iter()
         .filter_map(|server| Record::load(snapshot, *server));
-    let Record { bytes, baseline } = records.fold(own, Record::min);
-    Limit {
-        bytes,
-        baseline,
-        servers: 1 + others.len() as u64,
-    }
+    records
+        .fold(own, Record::min)
+        .limit(1 + others.len() as u64)
 }
 
 fn warning(limit: Limit, snapshot: &Snapshot) -> Option<Warning> {
@@ -137,7 +152,12 @@ impl QuotaMonitor {
         // In whole MiB, since a machine's memory differs a little from boot to boot.
         let default = (STORED_OBJECTS.bytes() as u64).next_multiple_of(1 << 20);
         let stored = Record::load(&snapshot, server);
-        let own = Record::next(stored, self.configured.unwrap_or(default), used);
+        let range = match self.configured {
+            Some(bytes) => bytes..=bytes,
+            // Up to 40 % of the memory.
+            None => default..=default / 5 * 8,
+        };
+        let own = Record::next(stored, range, used);
         let mut others = store.status().voters;
         others.retain(|voter| *voter != server);
         let limit = smallest(own, &others, &snapshot);
@@ -200,23 +220,18 @@ mod tests {
 
     #[test]
     fn only_a_new_quota_raises_the_baseline() {
-        for (name, stored, used, baseline) in [
-            ("an upgrade", None, 200, 200),
-            ("less memory", Some(record(400, 0)), 200, 200),
-            ("a restart when full", Some(record(100, 0)), 95, 0),
-            (
-                "a restart above the quota",
-                Some(record(100, 200)),
-                215,
-                200,
-            ),
-            ("after deletions", Some(record(100, 200)), 50, 0),
-        ] {
-            assert_eq!(
-                Record::next(stored, 100, used),
-                record(100, baseline),
-                "{name}"
-            );
+        #[rustfmt::skip]
+        let cases = [
+            ("an upgrade", None, 100, record(150, 100)),
+            ("an upgrade with too much", None, 200, record(160, 200)),
+            ("less memory", Some(record(400, 0)), 200, record(160, 200)),
+            ("a restart when full", Some(record(100, 0)), 105, record(100, 0)),
+            ("a restart above the quota", Some(record(160, 200)), 240, record(160, 200)),
+            ("growth under an earlier release", Some(record(100, 0)), 130, record(160, 130)),
+            ("after deletions", Some(record(160, 200)), 50, record(100, 0)),
+        ];
+        for (name, stored, used, expected) in cases {
+            assert_eq!(Record::next(stored, 100..=160, used), expected, "{name}");
         }
     }
 }

@@ -66,7 +66,7 @@ def classify(status: int, message: str, guard: str = "") -> Outcome:
     """`guard` is a pattern for a further refusal that this request may get."""
     if status < 300:
         return Outcome.ACCEPTED
-    if status in (413, 429, 431):
+    if status in (413, 429, 431) or (status == 507 and "the datastore has no room" in message):
         return Outcome.REFUSED
     if status in (408, 502, 503, 504):
         return Outcome.UNANSWERED

@@ -79,18 +79,18 @@ fn priority(author: Author, key: &Key, meta: &Meta, is_update: bool, bytes: u64)
     let is_cluster_scoped = meta.namespace.is_empty();
     match (author, key.kind_prefix()) {
         (_, EVENTS) => Priority::Ordinary,
-        (Author::Node, _) => Priority::System,
-        (Author::Controller, _)
-            if is_system || meta.is_terminating() || (is_cluster_scoped && is_update) =>
-        {
+        (Author::Node, _) if is_system || is_cluster_scoped => Priority::System,
+        (Author::Node, _) => Priority::Status,
+        (Author::Controller, _) if is_system || (is_cluster_scoped && is_update) => {
             Priority::System
         }
+        (Author::Controller, _) if meta.is_terminating() => Priority::Status,
         (Author::Controller, _) => Priority::Healing,
         _ if bytes > SMALL => Priority::Ordinary,
-        (_, RESOURCE_QUOTAS) => Priority::System,
         _ if is_system => Priority::System,
-        (_, LEASES) => Priority::Healing,
-        _ if is_update || is_cluster_scoped => Priority::Healing,
+        (_, RESOURCE_QUOTAS) => Priority::Status,
+        (_, LEASES) => Priority::Small,
+        _ if is_update || is_cluster_scoped => Priority::Small,
         _ => Priority::Ordinary,
     }
 }

@@ -6,9 +6,13 @@
 pub(super) enum Priority {
     /// A lone namespace reaches 80 % of the quota.
     Ordinary,
-    /// It keeps workloads running, but a tenant can cause any amount of it. A lone namespace reaches 95 %.
+    /// A client's small update or Lease: 83 %.
+    Small,
+    /// It keeps workloads running, but a tenant can cause any amount of it: 90 %.
     Healing,
-    /// It keeps nodes and deletions going, and has 5 % of space beyond the others.
+    /// It keeps existing pods and deletions going: 95 %.
+    Status,
+    /// It is outside tenants' namespaces, and has 5 % of space beyond the others.
     System,
 }
 
@@ -34,12 +38,24 @@ impl Limit {
         used * 100 / self.bytes.max(1)
     }
 
+    /// Whether `used` is clearly more than this limit admits, as after a time on an earlier release.
+    #[must_use]
+    pub fn was_bypassed(&self, used: u64) -> bool {
+        used > self.with_reserve() / 10 * 11
+    }
+
+    fn with_reserve(&self) -> u64 {
+        self.bytes.max(self.baseline / 4 * 5)
+    }
+
     /// `own` and `total` include the write.
     pub(super) fn allows(&self, priority: Priority, own: u64, total: u64) -> bool {
-        let healing = self.bytes.max(self.baseline / 100 * 115);
+        let healing = self.with_reserve();
         let (space, multiple) = match priority {
             Priority::Ordinary => (self.bytes, 4),
-            Priority::Healing => (healing, 19),
+            Priority::Small => (healing, 5),
+            Priority::Healing => (healing, 9),
+            Priority::Status => (healing, 19),
             Priority::System => (healing.saturating_add(healing / 20), 19),
         };
         own <= space.saturating_sub(total).saturating_mul(multiple)

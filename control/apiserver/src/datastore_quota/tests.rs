@@ -1,6 +1,6 @@
 //! Tables for the quota's decisions, and writes in flight.
 
-use super::limit::Priority::{self, Healing, Ordinary, System};
+use super::limit::Priority::{self, Healing, Ordinary, Small, Status, System};
 use super::*;
 use caravel_api::{Encoded, Key};
 use serde_json::json;
@@ -37,25 +37,26 @@ fn only_growth_is_judged_and_large_objects_of_clients_get_no_priority() {
     let cases = [
         (Client, "core/secrets/a", None, (0, false), Some(Ordinary)),
         (Client, "core/secrets/a", Some((MB, false)), (MB, false), None),
-        (Client, "core/secrets/a", Some((0, false)), (100, false), Some(Healing)),
+        (Client, "core/secrets/a", Some((0, false)), (100, false), Some(Small)),
         (Client, "core/secrets/a", Some((0, false)), (MB, false), Some(Ordinary)),
         (Client, "core/pods/a", Some((0, false)), (500, true), None),
         (Client, "core/pods/a", Some((0, true)), (MB, true), Some(Ordinary)),
         (Client, "core/pods/a", None, (0, true), Some(Ordinary)),
-        (Client, lease, None, (500, false), Some(Healing)),
+        (Client, lease, None, (500, false), Some(Small)),
         (Client, lease, Some((500, false)), (1500, false), None),
         (Client, lease, Some((500, false)), (MB, false), Some(Ordinary)),
         (Client, lease, None, (MB, false), Some(Ordinary)),
-        (Client, "core/resourcequotas/a", None, (500, false), Some(System)),
+        (Client, "core/resourcequotas/a", None, (500, false), Some(Status)),
         (Client, "core/secrets/kube-system", None, (500, false), Some(System)),
         (Client, "core/secrets/kube-system", None, (MB, false), Some(Ordinary)),
-        (Client, "core/namespaces", None, (0, false), Some(Healing)),
+        (Client, "core/namespaces", None, (0, false), Some(Small)),
         (Controller, "core/pods/a", None, (20_000, false), Some(Healing)),
-        (Controller, "core/pods/a", Some((0, true)), (500, true), Some(System)),
+        (Controller, "core/pods/a", Some((0, true)), (500, true), Some(Status)),
         (Controller, "core/nodes", Some((0, false)), (500, false), Some(System)),
         (Controller, "core/events/kube-system", None, (0, false), Some(Ordinary)),
         (Node, "core/events/a", None, (0, false), Some(Ordinary)),
-        (Node, "core/pods/a", Some((0, false)), (20_000, false), Some(System)),
+        (Node, "core/pods/a", Some((0, false)), (20_000, false), Some(Status)),
+        (Node, "core/nodes", None, (20_000, false), Some(System)),
         (Server, "core/services/default", None, (500, false), None),
     ];
     for (author, place, old, new, expected) in cases {
@@ -76,15 +77,15 @@ fn the_largest_namespace_is_refused_first() {
     // Percentages of the quota: the namespace, all objects, the baseline.
     #[rustfmt::skip]
     let cases: [(u64, u64, u64, &[Priority]); 9] = [
-        (80, 80, 0, &[Ordinary, Healing, System]),
-        (81, 81, 0, &[Healing, System]),
-        (60, 90, 0, &[Healing, System]),
-        (30, 90, 0, &[Ordinary, Healing, System]),
-        (95, 98, 0, &[System]),
-        (3, 98, 0, &[Ordinary, Healing, System]),
+        (80, 80, 0, &[Ordinary, Small, Healing, Status, System]),
+        (81, 81, 0, &[Small, Healing, Status, System]),
+        (60, 90, 0, &[Healing, Status, System]),
+        (30, 90, 0, &[Ordinary, Small, Healing, Status, System]),
+        (86, 96, 0, &[System]),
+        (10, 96, 0, &[Ordinary, Small, Healing, Status, System]),
         (1, 105, 0, &[]),
-        (210, 210, 200, &[Healing, System]),
-        (230, 230, 200, &[]),
+        (205, 205, 200, &[Small, Healing, Status, System]),
+        (250, 250, 200, &[]),
     ];
     for (own, total, baseline, expected) in cases {
         let limit = Limit {
@@ -92,7 +93,7 @@ fn the_largest_namespace_is_refused_first() {
             baseline,
             ..LIMIT
         };
-        let mut allowed = vec![Ordinary, Healing, System];
+        let mut allowed = vec![Ordinary, Small, Healing, Status, System];
         allowed.retain(|priority| limit.allows(*priority, own, total));
         assert_eq!(allowed, expected, "{own} {total} {baseline}");
     }
