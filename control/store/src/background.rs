@@ -229,7 +229,7 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
         } = seen;
         let metrics = raft.metrics();
         let begun = Instant::now();
-        let mut last = None;
+        let (mut last, mut last_contact) = (None, begun);
         let mut tick = interval(CONTACT);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -259,6 +259,9 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
                 true => answered.unwrap_or_else(|| led.lock().unwrap_or(begun).elapsed()),
                 false => detector.leader_silence().unwrap_or_else(|| begun.elapsed()),
             };
+            // A leader that has just stepped down has not heard its successor yet.
+            let silent = silent.min(last_contact.elapsed());
+            last_contact = Instant::now() - silent;
             let is = silent < within;
             if contact.send_if_modified(|was| std::mem::replace(was, is) != is) {
                 if is {

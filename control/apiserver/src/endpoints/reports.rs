@@ -1,4 +1,4 @@
-//! Reports for the web UI and other tools (docs/operate/ui.md). A report on an object is `?report=NAME` on that object, so that whoever may
+//! Reports for the web UI and other tools (docs/reference/ui.md). A report on an object is `?report=NAME` on that object, so that whoever may
 //! get the object may read it. Likewise, a report on a collection needs the right to list it.
 
 use crate::aggregation::computed::forward;
