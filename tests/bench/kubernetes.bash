@@ -20,10 +20,7 @@ peer_programs() {
     skip "Kubernetes' programs could not be installed: set KUBE_BIN" || return
   export KUBE_BIN=${KUBE_BIN:-$tools/bin}
   [[ -x $KUBE_BIN/kube-apiserver ]] || skip "KUBE_BIN ($KUBE_BIN) has no kube-apiserver" || return
-  if [[ -z ${ETCD:-} ]] && "$top/deploy/setup/install-tools" etcd-3.6; then export ETCD=$top/.tools/bin/etcd-3.6; fi
-  command -v "${ETCD:-etcd}" > /dev/null || skip "${ETCD:-etcd} was not found: set ETCD" || return
-  [[ $("${ETCD:-etcd}" --version) == 'etcd Version: 3.6.'* ]] ||
-    echo "note: the published figures of Kubernetes are with etcd 3.6, and an older one makes its lists slower: set ETCD (docs/benchmarks.md)"
+  etcd_program || return
 }
 
 start_ours() {

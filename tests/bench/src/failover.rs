@@ -1,4 +1,4 @@
-//! From `kill -9` of the server that leads to the next put that is accepted, whoever answers etcd's KV service.
+//! From the failure of the leader to the next put that is accepted, whoever answers etcd's KV service.
 //!
 //! A put that was handed to the dead leader may wait for long, so that new ones begin all the time, at every other server.
 
@@ -10,6 +10,7 @@ use http::uri::PathAndQuery;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
+use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::client::Grpc;
@@ -26,8 +27,11 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(clap::Args)]
 pub struct Args {
     /// Process of the server that leads
-    #[arg(long)]
-    leader: i32,
+    #[arg(long, required_unless_present = "fault")]
+    leader: Option<i32>,
+    /// Shell command that makes the leader fail, instead of `kill -9`
+    #[arg(long, conflicts_with = "leader")]
+    fault: Option<String>,
     /// `http://host:port` of the others
     #[arg(long, value_delimiter = ',')]
     others: Vec<String>,
@@ -42,8 +46,14 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         before?.context("a put before the leader is killed")?;
         others.push(channel);
     }
+    if let Some(fault) = args.fault {
+        let status = Command::new("sh").args(["-c", &fault]).status().await?;
+        anyhow::ensure!(status.success(), "{fault}: {status}");
+    }
     let begun = Instant::now();
-    kill(Pid::from_raw(args.leader), Signal::SIGKILL).context("kill the leader")?;
+    if let Some(leader) = args.leader {
+        kill(Pid::from_raw(leader), Signal::SIGKILL).context("kill the leader")?;
+    }
     let accepted = async {
         let mut puts = JoinSet::new();
         let mut turns = tokio::time::interval(PACE);
