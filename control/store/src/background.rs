@@ -388,13 +388,6 @@ pub(crate) fn start_elections(owned: &Owned, raft: Raft, roles: Roles, detector:
     owned.spawn(election::run(raft, roles, detector));
 }
 
-/// The membership of `raft`, with the task that completes interrupted changes.
-pub(crate) fn start_members(owned: &Owned, raft: Raft, roles: Roles) -> Members {
-    let members = Members { raft };
-    owned.spawn(members.clone().complete_changes(roles));
-    members
-}
-
 /// A leader whose disk is full lets another lead, if one can. Now and then only: the other's may be full, too.
 pub(crate) fn start_hand_over(owned: &Owned, members: Members, alarm: Alarm) {
     owned.spawn(async move {

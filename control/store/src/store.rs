@@ -243,7 +243,7 @@ impl Store {
         let roles = background::start_roles(&tasks, &raft);
         background::start_leadership(&tasks, roles.clone(), &served, leadership.clone());
         background::start_resting(&tasks, raft.clone(), roles.clone());
-        background::start_elections(&tasks, raft.clone(), roles.clone(), detector.clone());
+        background::start_elections(&tasks, raft.clone(), roles, detector.clone());
         background::start_view_maintenance(&tasks, &served);
         background::start_housekeeping(
             &tasks,
@@ -252,7 +252,7 @@ impl Store {
             (&log.tail, &encryptor),
             &config.limits,
         );
-        let members = background::start_members(&tasks, raft.clone(), roles);
+        let members = Members { raft: raft.clone() };
         if let Some(alarm) = &alarm {
             alarm.hear(transport.clone());
             background::start_hand_over(&tasks, members.clone(), alarm.clone());

@@ -2,7 +2,7 @@
 //! learner.
 //!
 //! A change that would leave no quorum of responsive voters is refused up front. Follows etcd's
-//! member commands (learner, promote, strict reconfiguration check), on openraft's joint consensus.
+//! member commands (learner, promote, strict reconfiguration check).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,11 +12,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
 use openraft::{BasicNode, ChangeMembers, RaftMetrics};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::raft::machine::Raft;
 use crate::raft::transport::Target;
-use crate::raft::{LogId, Roles, TypeConfig};
+use crate::raft::{LogId, TypeConfig};
 use crate::replication::level::Level;
 use crate::replication::propose::target;
 
@@ -26,8 +26,6 @@ const NEARLY: u64 = 256;
 const SILENT: Duration = Duration::from_secs(3);
 /// Until an agreed change shows in the list of members.
 const TOLD: Duration = Duration::from_secs(5);
-/// A joint configuration that lasts this long was abandoned.
-const ABANDONED: Duration = Duration::from_secs(5);
 
 type Changed =
     Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
@@ -238,25 +236,6 @@ impl Members {
         };
         self.changed(self.raft.change_membership(gone, false).await)
             .await
-    }
-
-    /// Completes changes whose caller or leader failed between their two steps. Until then, the cluster needs a majority of both the
-    /// old and the new voters. Returns when Raft stops.
-    pub(crate) async fn complete_changes(self, mut metrics: Roles) {
-        loop {
-            let server = metrics.borrow_and_update().clone();
-            let is_joint = server.membership_config.get_joint_config().len() > 1;
-            tokio::select! {
-                biased;
-                changed = metrics.changed() => if changed.is_err() { return },
-                () = sleep(ABANDONED), if is_joint && server.state.is_leader() => {
-                    let unchanged = ChangeMembers::AddVoterIds(BTreeSet::new());
-                    if self.raft.change_membership(unchanged, false).await.is_ok() {
-                        tracing::info!("completed an interrupted membership change");
-                    }
-                }
-            }
-        }
     }
 
     /// Runs a check that needs living voters. A new leader has not heard from all of them yet, so it waits for their first answers

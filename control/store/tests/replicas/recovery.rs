@@ -106,15 +106,12 @@ async fn a_membership_change_whose_caller_gave_up_is_completed() {
     let leader = cluster.leader(None).await;
     sleep(Duration::from_secs(1)).await;
     let store = &cluster.stores[&leader];
-    // The first of its two steps cannot be committed yet.
     cluster.links.isolate(leader);
     let members = store.members();
     let removal = members.remove(leader % 3 + 1);
     assert!(timeout(Duration::from_millis(10), removal).await.is_err());
     cluster.links.heal();
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(store.status().voters.len(), 3);
-    sleep(Duration::from_secs(10)).await;
     assert_eq!(store.status().voters.len(), 2);
 }
 

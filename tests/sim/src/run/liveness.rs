@@ -33,8 +33,6 @@ pub(super) async fn check(
     world.network().weather.lost = 0;
     // As between real servers.
     let streams = std::mem::replace(&mut world.network().streams, true);
-    // The leader completes an interrupted membership change meanwhile.
-    sleep(Duration::from_secs(6)).await;
     let wanted: usize = random.random_range(3..=6).min(5);
     for id in (unused..).take(wanted.saturating_sub(voters(world)?.len())) {
         replace(world.clone(), Some(id), None).await;
