@@ -1,6 +1,6 @@
 //! Who speaks: the metadata of every call between servers, and the check of it against certificate, cluster and roster.
 
-use crate::service::removed;
+use crate::reports::REMOVED;
 use crate::{roster, tls};
 use caravel_store::{Identity, Store};
 use tonic::metadata::MetadataMap;
@@ -89,6 +89,15 @@ impl Caller {
         }
         Ok(())
     }
+}
+
+/// As a status; a server that was removed finds it in the metadata.
+fn removed(status: Status) -> Status {
+    let mut status = status;
+    status
+        .metadata_mut()
+        .insert(REMOVED, tonic::metadata::MetadataValue::from_static("1"));
+    status
 }
 
 /// The server that the client certificate was issued to.

@@ -6,7 +6,6 @@ use crate::client::{MESSAGE, parts};
 use crate::incoming::{Incoming, PartError, Transfer};
 use crate::leader_stream::LeaderStreams;
 use crate::membership::{Membership, MembershipError};
-use crate::reports::REMOVED;
 use crate::roster::{self, Member};
 use caravel_rpc::peer::v1::change_request::Change;
 use caravel_rpc::peer::v1::peer_server::{Peer as PeerRpc, PeerServer};
@@ -135,15 +134,6 @@ fn refused(error: PartError) -> Status {
         PartError::Gap { .. } => Status::aborted(error.to_string()),
         PartError::Short { .. } | PartError::Damaged(_) => Status::data_loss(error.to_string()),
     }
-}
-
-/// As a status; a server that was removed finds it in the metadata.
-pub(crate) fn removed(status: Status) -> Status {
-    let mut status = status;
-    status
-        .metadata_mut()
-        .insert(REMOVED, tonic::metadata::MetadataValue::from_static("1"));
-    status
 }
 
 fn changed(error: &MembershipError) -> Status {

@@ -37,7 +37,8 @@ gives '' kubectl get nodes --output name
 ok "a revoked machine can neither renew nor join"
 
 "$CARAVEL" token create > "$host/etc/join-token"
-lab kill node-1 && lab start node-1
+lab kill node-1
+lab start node-1
 eventually 60 api /api/v1/nodes/node-1
 gives 200 status --oauth2-bearer "$(pod_token after)"
 old_credentials_get 401
