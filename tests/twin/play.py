@@ -42,7 +42,7 @@ class Play:
                 view = self.reference.view()
                 print("  ", *map(view.title, view.select("Pod/")), sep="  ", file=self.log)
                 if found:
-                    self.end(found, Situation(before, self.subject.view(), view))
+                    self.end(found, Situation(before, self.subject.view(), view, self.subject.cluster.changes_leader))
                     return
 
     def end(self, found: list[Difference], situation: Situation) -> None:
@@ -62,7 +62,7 @@ class Play:
             quiet = min(world.quiet_for() for world in worlds)
             if quiet < SETTLED:
                 continue
-            situation = Situation(before, self.subject.view(), self.reference.view())
+            situation = Situation(before, self.subject.view(), self.reference.view(), self.subject.cluster.changes_leader)
             if situation != compared:
                 compared = situation
                 found = [each for each in compare(situation.subject, situation.reference) if not listed.is_ignored(each, situation)]

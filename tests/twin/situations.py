@@ -13,6 +13,7 @@ class Situation:
     before: View  # The reference before the step, when both sides were alike.
     subject: View
     reference: View
+    changes_leader: bool
 
     def spared(self, name: str) -> Json | None:
         """The reference's pod, if only Caravel has deleted it."""
@@ -36,9 +37,47 @@ def has_protected_pod(situation: Situation, name: str) -> bool:
     return is_suspended(situation, name) and any(PROTECTED in pod["metadata"]["labels"] and is_ready(pod) for pod in pods)
 
 
-def is_between_recreations(situation: Situation, name: str) -> bool:
-    deployment = situation.subject.get("Deployment", name)
+def has_condition(it: Json, **fields: str) -> bool:
+    return any(fields.items() <= condition.items() for condition in it["status"].get("conditions", []))
+
+
+def has_expired_job(situation: Situation, name: str) -> bool:
+    """The pod's Job was terminating before the step, and is beyond its CronJob's history limit."""
+    name = name.removesuffix("-*")
+    cron_job, before = situation.before.get("CronJob", "web"), situation.before.get("Job", name)
+    if not cron_job or not before or not is_deleting(before):
+        return False
+    newest_first = situation.subject.select("Job/")[::-1]
+    return any(
+        name in [job["metadata"]["name"] for job in newest_first if has_condition(job, type=result)][cron_job["spec"][limit] :]
+        for result, limit in [("Complete", "successfulJobsHistoryLimit"), ("Failed", "failedJobsHistoryLimit")]
+    )
+
+
+def evicted_finished_pod(situation: Situation, _name: str) -> bool:
+    ours, theirs = (
+        sum(has_condition(pod, reason="DeletionByTaintManager") for pod in view.select(r"Pod/\S+ \S*(Succeeded|Failed)"))
+        for view in (situation.subject, situation.reference)
+    )
+    return ours < theirs
+
+
+def is_recreating(deployment: Json | None) -> bool:
     return bool(deployment and deployment["spec"]["strategy"]["type"] == "Recreate" and deployment["status"].get("terminatingReplicas"))
+
+
+def is_between_recreations(situation: Situation, name: str) -> bool:
+    return is_recreating(situation.subject.get("Deployment", name))
+
+
+def replaced_all_at_once(situation: Situation, name: str) -> bool:
+    """A rollout has begun, or has stopped waiting for old pods. None of them is left, and it is not complete."""
+    before, after = (view.get("Deployment", name) for view in (situation.before, situation.reference))
+    if not before or not after:
+        return False
+    has_begun = is_recreating(before) or before["spec"]["template"] != after["spec"]["template"]
+    status = after["status"]
+    return bool(has_begun and status.get("replicas") == status.get("updatedReplicas") and status.get("unavailableReplicas"))
 
 
 def has_terminating_set(situation: Situation, _name: str) -> bool:
@@ -144,9 +183,27 @@ def awaits_first_pod(situation: Situation, name: str) -> bool:
     )
 
 
+def active_sets(view: View) -> list[tuple[int, int]]:
+    """The size of each ReplicaSet that is not empty, and its Deployment's size when it was last scaled."""
+    sets = (it for it in view.select("ReplicaSet/") if it["spec"]["replicas"])
+    return [(it["spec"]["replicas"], int(it["metadata"].get("annotations", {}).get("deployment.kubernetes.io/desired-replicas", 0))) for it in sets]
+
+
 def is_scaled_during_rollout(situation: Situation, _name: str) -> bool:
+    """The step changed the size, or created a Deployment that adopts the ReplicaSets of one with another size."""
     before, after = (view.get("Deployment", "web") for view in (situation.before, situation.reference))
-    return bool(before and after and before["spec"]["replicas"] != after["spec"]["replicas"] and len(situation.before.select("ReplicaSet/")) > 1)
+    sizes = {before["spec"]["replicas"]} if before else {desired for _, desired in active_sets(situation.before)}
+    sets = (situation.before if before else situation.reference).select("ReplicaSet/")
+    return bool(after and sizes - {after["spec"]["replicas"]} and len(sets) > 1)
+
+
+def is_scaled_to_its_set(situation: Situation, _name: str) -> bool:
+    """The only active ReplicaSet already had the Deployment's new size, and Caravel has recorded that size."""
+    deployment = situation.subject.get("Deployment", "web")
+    if not deployment:
+        return False
+    wanted = deployment["spec"]["replicas"]
+    return [size for size, _ in active_sets(situation.before)] == [wanted] and active_sets(situation.subject) == [(wanted, wanted)]
 
 
 def shows_no_net_progress(situation: Situation, name: str) -> bool:
@@ -193,12 +250,12 @@ def returned_to_its_claim(situation: Situation, _name: str) -> bool:
 
 
 def revived_while_paused(situation: Situation, name: str) -> bool:
-    """A paused Deployment that keeps no history has scaled this empty ReplicaSet up."""
+    """A paused Deployment with more ReplicaSets than its history limit has scaled this empty ReplicaSet up."""
     deployment = situation.subject.get("Deployment", "web")
-    if not deployment or not deployment["spec"].get("paused") or deployment["spec"]["revisionHistoryLimit"]:
+    if not deployment or not deployment["spec"].get("paused") or len(situation.before.select("ReplicaSet/")) <= deployment["spec"]["revisionHistoryLimit"]:
         return False
     before, ours = (sum(it["spec"]["replicas"] for it in view.select(f"ReplicaSet/{re.escape(name)} ")) for view in (situation.before, situation.subject))
-    return bool(before == 0 < ours)
+    return bool(before == 0 < ours and not active_sets(situation.before))
 
 
 def was_adopted(situation: Situation, name: str) -> bool:
@@ -222,6 +279,13 @@ def budget_covers_part_of_a_node(situation: Situation, name: str) -> bool:
         return False
     neighbours = [pod for pod in situation.before.select("Pod/") if pod["spec"].get("nodeName") == victim["spec"].get("nodeName")]
     return bool(0 < budget["status"]["disruptionsAllowed"] < sum(pod["metadata"]["labels"]["app"] == "web" for pod in neighbours))
+
+
+def was_interrupted(situation: Situation, name: str) -> bool:
+    """The leader keeps changing, and Caravel has preempted another pod on the node of this victim."""
+    victim = situation.subject.get("Pod", name)
+    preempted = (pod for pod in situation.subject.select(r"Pod/\S+ \[deleting") if has_condition(pod, reason="PreemptionByScheduler"))
+    return bool(situation.changes_leader and victim and any(pod["spec"]["nodeName"] == victim["spec"].get("nodeName") for pod in preempted))
 
 
 def has_terminating_neighbour(situation: Situation, name: str) -> bool:

@@ -10,6 +10,7 @@ NOWHERE = template(restartPolicy="Never", nodeSelector={"no": "where"})
 DAEMON = template(nodeSelector=OWN_NODES)
 SERVICE = make("Service", selector=WEB, ports=[{"port": 80}])
 EXTERNAL = make("Endpoints") | {"subsets": [{"addresses": [{"ip": "198.19.0.1"}], "notReadyAddresses": [{"ip": "198.19.0.2"}], "ports": [{"port": 80}]}]}
+RECREATE = {"type": "Recreate", "rollingUpdate": None}
 FRESH = TICK_FRESH.waiting(5)
 
 
@@ -45,6 +46,9 @@ STORIES: dict[str, list[Step]] = {
     "deployment-quota": [limit(pods="2"), *start("Deployment", replicas=3), edit("Deployment/", "spec.replicas", 2), set_image("Deployment/", "v2")],
     "deployment-set-quota": [limit(**{"count/replicasets.apps": "1"}), *start("Deployment"), set_image("Deployment/", "v2"), ready(False)],
     "deployment-scaled-to-one": [*start("Deployment", replicas=7), set_image("Deployment/", "bad"), TICK, edit("Deployment/", "spec.replicas", 1)],
+    "deployment-scaled-to-its-set": [
+        *start("Deployment", replicas=4), set_image("Deployment/", "v2"), edit("Deployment/", "spec.strategy", RECREATE), edit("Deployment/", "spec.replicas", 2),
+    ],
     "deployment-born-paused": [*start("Deployment", paused=True), edit("Deployment/", "spec.replicas", 2), edit("Deployment/", "spec.paused", False)],
     "deployment-set-released": [*start("Deployment"), edit("ReplicaSet/", "metadata.labels.app", "other"), TICK],
     "deployment-set-deleted": [*start("Deployment"), delete("ReplicaSet/", policy="Foreground"), FINISH, delete("ReplicaSet/", policy="Orphan")],
@@ -107,6 +111,16 @@ STORIES: dict[str, list[Step]] = {
     ],
     "job-quota": [limit(pods="1"), *start("Job", parallelism=2, completions=2), end(0), TICK, end(0)],
     "job-managed-elsewhere": start("Job", managedBy="twin.test/queue"),
+    "cronjob-expired-orphaned": [*first_run(failedJobsHistoryLimit=0), TICK, hold("Job/"), end(1), delete("Job/", policy="Orphan"), delete("CronJob/")],
+    "cronjob-expired-held": [*first_run(failedJobsHistoryLimit=0), TICK, hold("Job/"), end(1), delete("CronJob/", policy="Foreground"), TICK],
+    "cronjob-deleted-job-fails": [*first_run(failedJobsHistoryLimit=0), TICK, delete("Job/", policy="Foreground"), end(1), TICK],
+    "cronjob-deleted-job-succeeds": [*first_run(successfulJobsHistoryLimit=0), TICK, hold("Job/"), delete("Job/", policy="Foreground"), end(0), TICK],
+    "cronjob-replaced-held": [
+        *first_run(concurrencyPolicy="Replace", successfulJobsHistoryLimit=0), TICK, hold("Job/"), next_run(1), end(0), delete("Job/", policy="Foreground"), TICK,
+    ],
+    "cronjob-deleted-twice": [
+        *first_run(concurrencyPolicy="Forbid"), TICK, hold("Job/"), delete("Job/", policy="Foreground"), delete("Job/", policy="Orphan"), next_run(1), TICK,
+    ],
     "budget-of-job": [*start("Job", parallelism=2), create(pdb(maxUnavailable=1)), evict("Pod/")],
     "budget-bare-pods": [create(pod("a"), pod("b")), TICK, create(pdb(maxUnavailable=1)), evict("Pod/"), ready(False), evict("Pod/")],
     "budget-without-limit": [*start("ReplicaSet"), create(pdb()), evict("Pod/")],
