@@ -524,6 +524,7 @@ impl Store {
             inner.alarm.clone(),
             inner.halt.clone(),
             inner.guard.clone(),
+            inner.log.tail.clone(),
         )
     }
 

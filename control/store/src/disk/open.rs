@@ -482,6 +482,7 @@ fn load_log(
     old: &mut OldRecords,
 ) -> io::Result<Tail> {
     let mut tail = Tail {
+        appended: None,
         vote,
         committed,
         purged,

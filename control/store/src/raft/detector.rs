@@ -107,7 +107,7 @@ impl Detector {
         self.state.lock().leader_exited = true;
     }
 
-    /// How long this replica's disk has stood at entry `flushed`, with the log ending at `last`.
+    /// How long this replica's disk has stood at entry `flushed`, while it has to write those up to `last`.
     pub fn disk_stall(&self, flushed: u64, last: u64) -> Duration {
         let mut state = self.state.lock();
         let same = state.flushed.filter(|(index, _)| *index == flushed);

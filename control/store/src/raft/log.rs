@@ -29,6 +29,8 @@ pub(crate) struct Tail {
     pub committed: Option<LogId>,
     pub purged: Option<LogId>,
     pub last: Option<LogId>,
+    /// The last index that was sent to the disk under `vote`. openraft counts flushes for each vote, so it may never report `last`.
+    pub appended: Option<u64>,
     /// The newest entries, without a hole up to `last`.
     pub entries: BTreeMap<u64, (LogEntry, usize)>,
     pub bytes: usize,
@@ -256,6 +258,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
+        self.tail.lock().appended = None;
         if sabotage::on(Sabotage::EarlyVote) {
             self.tail.lock().vote = Some(vote);
             return self.io.send(Job::Vote(vote, oneshot::channel().0));
@@ -295,6 +298,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let mut tail = self.tail.lock();
             for entry in &entries {
                 tail.push(entry.clone());
+                tail.appended = Some(entry.log_id.index);
             }
         }
         self.io.send(Job::Append(entries, callback))

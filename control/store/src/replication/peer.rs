@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::disk::disk_space::Alarm;
 use crate::raft::detector::Detector;
-use crate::raft::log::is_consecutive;
+use crate::raft::log::{Tail, is_consecutive};
 use crate::raft::machine::Raft;
 use crate::raft::rollback::RollbackGuard;
 use crate::raft::transport::{AppendResponse, ForwardError, Target, Transport};
@@ -50,6 +50,7 @@ pub struct Peer {
     alarm: Option<Alarm>,
     halt: Halt,
     guard: Arc<RollbackGuard>,
+    tail: Arc<Mutex<Tail>>,
 }
 
 impl Peer {
@@ -59,6 +60,7 @@ impl Peer {
         alarm: Option<Alarm>,
         halt: Halt,
         guard: Arc<RollbackGuard>,
+        tail: Arc<Mutex<Tail>>,
     ) -> Self {
         Peer {
             raft,
@@ -66,6 +68,7 @@ impl Peer {
             alarm,
             halt,
             guard,
+            tail,
         }
     }
 
@@ -115,7 +118,7 @@ impl Peer {
     async fn wait_for_stalled_disk(&self) {
         let mut progress = self.raft.watch_log_progress();
         let flushed = progress.get();
-        let last = self.raft.metrics().borrow_watched().last_log_index;
+        let last = self.tail.lock().appended;
         if let Some((id, last)) = flushed.as_ref().and_then(|it| it.last_log_id).zip(last)
             && self.detector.disk_stall(id.index, last) >= DISK_STALL
         {

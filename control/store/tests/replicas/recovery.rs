@@ -148,3 +148,20 @@ async fn a_follower_whose_disk_hangs_loses_contact_until_it_returns() {
         assert_eq!(*store.contact().borrow(), has_contact);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_former_leaders_entries_are_no_sign_of_a_hung_disk() {
+    let store = Store::open(joining()).await.unwrap();
+    let peer = store.peer();
+    peer.append(append(None, &[0, 1])).await.unwrap();
+    let second = Duration::from_secs(1);
+    for _ in 0..10 {
+        let heartbeat = AppendEntriesRequest {
+            vote: Vote::new_committed(2, 3),
+            ..append(Some(0), &[])
+        };
+        let response = timeout(second, peer.append(heartbeat)).await;
+        assert_eq!(response, Ok(Ok(AppendResponse::Success)));
+        sleep(second).await;
+    }
+}
