@@ -12,7 +12,7 @@ use caravel_auth::Authority;
 use caravel_auth::authority::DEFAULT_ISSUER;
 use caravel_peers::{GrpcTransport, Member, PeerServer, PeerTls, roster, serve};
 use caravel_rpc::peer::v1::AdmitRequest;
-use caravel_store::{Store, StoreConfig, Target};
+use caravel_store::{Store, StoreConfig, Target, Timing};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -214,6 +214,7 @@ async fn begin(
         cluster,
         bootstrap: cluster.is_none(),
         address: peer.to_string(),
+        timing: Timing::default(),
         ..StoreConfig::single(dir.join("data"), dir.join("keys"))
     };
     let store = Store::open_with(config, transport.clone())
