@@ -38,6 +38,14 @@ join_cpu_group() { # JOB
   echo $BASHPID > "$cpu_groups-$1/cgroup.procs"
 }
 
+# With equal weights, a lab's server and its balancer each get a twentieth of a core while all jobs and nodes are busy.
+favour_server() { # LAB-DIRECTORY
+  local lab group
+  lab=$("$CARAVEL" lab exec --dir "$1" server-1 -- sed -nE 's|^[0-9]+:cpu[:,][^/]*/([^/]+).*|\1|p' /proc/self/cgroup)
+  [[ -n $lab ]] || return 0
+  for group in server-1 system; do echo 8192 > "${cpu_groups%/*}/$lab/$group/cpu.shares"; done
+}
+
 start_job() { # JOB
   local dir=$work/$1
   if [[ ${job_classes[$1]} == shared ]] && ((${#idle_dirs[@]})); then
