@@ -1,4 +1,4 @@
-//! A node's pods, containers and images in the terms of the Container Runtime Interface. See docs/operate/add-ons.md.
+//! A node's pods, containers and images in the terms of the Container Runtime Interface. See docs/reference/cri.md.
 //!
 //! Does no I/O: the node's agent reads a [`Snapshot`] and serves the socket. Fields, labels, filters and status codes follow the kubelet
 //! together with containerd's CRI plugin.
