@@ -30,8 +30,12 @@ kubectl patch node node-1 -p '{"metadata": {"finalizers": ["example.com/stay"]}}
 "$CARAVEL" certificate revoke node-1
 old_credentials_get 401
 # A server stores its server-token at each start, and a node tries its certificate and its token.
-for machine in server-1 node-1; do lab kill $machine && lab start $machine; done
-eventually 60 grep 'were revoked.*with its token' "$LAB/logs/node-1.log"
+for machine in node-1 server-1; do lab kill $machine; done
+lab start server-1
+eventually 60 api /readyz
+: > "$LAB/logs/node-1.log"
+lab start node-1
+eventually 90 grep 'were revoked.*with its token' "$LAB/logs/node-1.log"
 lacks static "$CARAVEL" token list
 gives '' kubectl get nodes --output name
 ok "a revoked machine can neither renew nor join"
