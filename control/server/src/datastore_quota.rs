@@ -95,7 +95,7 @@ fn warning(limit: Limit, snapshot: &Snapshot) -> Option<Warning> {
     Some(if limit.has_room(own, total, MAX_OBJECT as u64) {
         Warning::notice(message, REMEDY)
     } else {
-        Warning::problem(format!("{message}: new ones are refused"), REMEDY)
+        Warning::problem(format!("{message}: large new ones are refused"), REMEDY)
     })
 }
 

@@ -77,7 +77,7 @@ fn value_type(arg: &Arg) -> String {
     let choices = Vec::from_iter(choices.iter().map(|it| code(it.get_name())));
     let item = match placeholder.as_str() {
         _ if !choices.is_empty() => &choices.join(", "),
-        "DURATION" | "TIME" | "SECONDS" => "duration",
+        "DURATION" | "ROUND_TRIP" | "TIME" | "SECONDS" => "duration",
         "SIZE" | "QUANTITY" => "quantity",
         "URL" => "URL",
         "RATIO" => "number",

@@ -37,6 +37,7 @@ echo 'cluster-reset: true' > "$work/config.yaml"
 shows 'config.yaml:1: unknown key "cluster-reset"' on server-3 "$CARAVEL" server --config "$work/config.yaml"
 shows 'unknown key "cluster-reset"' on server-3 "$CARAVEL" install server --dry-run --cluster-reset
 shows kube-root-ca.crt on server-3 "$CARAVEL" datastore list configmaps --namespace default
+shows 'no object matches' on server-3 "$CARAVEL" datastore list cm
 shows 'this cluster has other servers' on server-3 "$CARAVEL" datastore delete configmaps --namespace default --all
 has "$(reset)" 'now a cluster of one'
 has "$(reset)" 'already the only member'

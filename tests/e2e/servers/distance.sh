@@ -26,7 +26,8 @@ for n in 1 2 3; do
   eventually 30 kubectl --server "https://$(host_ip "server-$n"):6443" label configmap far --overwrite "by-$n=yes"
 done
 eventually 30 gives 'yes yes yes' field configmap/far '{.metadata.labels.*}'
-eventually 90 shows 'a round trip from the leader to server' "$CARAVEL" doctor
+names_distance() { [[ $("$CARAVEL" doctor) == *'a round trip from the leader to server'*transfer-leadership* ]]; }
+eventually 90 names_distance
 shared=$(host_ip node-1)
 eventually 60 one_owner "${shared%.*}.10"
 lab heal

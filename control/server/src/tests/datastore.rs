@@ -50,7 +50,8 @@ async fn a_full_namespace_is_refused_and_can_still_delete() {
     let _far_exceeded = monitor(1 << 19);
     let names_it =
         |entry: &warnings::Entry| entry.message.contains("namespace default take the most");
-    assert!(warnings::active().iter().any(names_it));
+    let warning = warnings::active().into_iter().find(names_it).unwrap();
+    assert!(warning.message.ends_with("large new ones are refused"));
     let resource = ConfigMap::resource_type();
     admin
         .delete(resource, "default", "c0", &DeleteOptions::default())

@@ -79,6 +79,12 @@ fn print_table(objects: impl Iterator<Item = StoredObject>, by_name: bool) {
         *bytes += object.bytes;
         *count += 1;
     }
+    if sums.is_empty() {
+        eprintln!(
+            "no object matches: `caravel datastore list` shows the resources and their namespaces"
+        );
+        return;
+    }
     let mut rows = Vec::from_iter(sums);
     rows.sort_by_key(|(_, sum)| Reverse(*sum));
     let title = if by_name { "NAME" } else { "RESOURCE" };

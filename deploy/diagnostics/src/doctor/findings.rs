@@ -278,7 +278,7 @@ fn servers(facts: &Facts, found: &mut Findings) {
             Kind::MemberDistant => (
                 Severity::Notice,
                 "server-distant",
-                "the cluster works, but requests wait for a majority: keep the leader and most servers close together if you can",
+                "the cluster works, but requests wait for a majority: keep most servers close together. If the leader is the distant one, run `caravel member transfer-leadership`",
             ),
             Kind::DiskNearlyFull => (
                 Severity::Problem,
