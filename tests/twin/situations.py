@@ -110,11 +110,14 @@ def follows_policy_early(situation: Situation, name: str) -> bool:
     own_pod = situation.reference.get("Pod", f"web-{ordinal}")
     has_pod = bool(own_pod and "ownerReferences" in own_pod["metadata"])
     is_condemned = has_pod and ordinal not in ordinals
-    expected = ["Pod"] if is_condemned and policy["whenScaled"] == "Delete" else ["StatefulSet"] * (policy["whenDeleted"] == "Delete")
     earlier = [situation.reference.get("Pod", f"web-{each}") for each in ordinals if is_condemned or each <= ordinal]
     is_blocked = any(not pod or not is_ready(pod) or is_deleting(pod) or "ownerReferences" not in pod["metadata"] for pod in earlier)
+    is_blocked = is_blocked and owner["spec"]["podManagementPolicy"] == "OrderedReady"
+    # On both sides, a pod gets its claims only when the scale-down can begin.
+    goes_with_pod = is_condemned and not is_blocked and policy["whenScaled"] == "Delete"
+    expected = ["Pod"] if goes_with_pod else ["StatefulSet"] * (policy["whenDeleted"] == "Delete")
     lacks_claim = is_deleting(claim) and bool(own_pod and own_pod["status"]["phase"] == "Pending")
-    is_waiting = not has_pod or lacks_claim or has_taken_name(situation, name) or (is_blocked and owner["spec"]["podManagementPolicy"] == "OrderedReady")
+    is_waiting = not has_pod or lacks_claim or has_taken_name(situation, name) or is_blocked
     return is_waiting and [reference["kind"] for reference in claim["metadata"].get("ownerReferences", [])] == expected
 
 
