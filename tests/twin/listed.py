@@ -82,6 +82,10 @@ ACCEPTED = [
         "Pod/.* exists: - <>|PersistentVolumeClaim/|StatefulSet/.* status",
     ),
     Rule("deleted-job-pods", r"Job/\S+ \[deleting\S* status.failed: .*", situations.counts_deleted_pods, r"Job/\S+ \[deleting\S* status"),
+    Rule(
+        "stopped-job-pod", r"Job/.* status.conditions.FailureTarget.reason: - <> PodFailurePolicy", situations.has_failed_dismissed_pod,
+        "Job/.* status|Pod/.* (exists|metadata.finalizers)",
+    ),
     Rule("expired-job", r"Pod/\S+ \[\w+,(Succeeded|Failed)\].* exists: - <> yes", situations.has_expired_job),
     Rule("zone-threshold", r"Node/\S+ \[not-ready:NoExecute\S* exists: - <> yes", situations.tips_the_zone, "Node/.* exists: yes <> -|Pod/.* exists"),
     Rule("reserved-volume", r"PersistentVolumeClaim/.* spec.volumeName: .*", situations.took_reserved_volume, "PersistentVolume"),

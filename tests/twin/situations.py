@@ -41,6 +41,13 @@ def has_condition(it: Json, **fields: str) -> bool:
     return any(fields.items() <= condition.items() for condition in it["status"].get("conditions", []))
 
 
+def has_failed_dismissed_pod(situation: Situation, _name: str) -> bool:
+    """The only pods that this step failed are ones that their Job had stopped."""
+    failed = r"Pod/\S+ \S*Failed"
+    dismissed = [pod for pod in situation.subject.select(failed) if "caravel.io/job-dismissed" in pod["metadata"].get("annotations", {})]
+    return bool(dismissed) and len(situation.subject.select(failed)) - len(dismissed) <= len(situation.before.select(failed))
+
+
 def has_expired_job(situation: Situation, name: str) -> bool:
     """The pod's Job was terminating before the step, and is beyond its CronJob's history limit."""
     name = name.removesuffix("-*")
