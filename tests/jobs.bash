@@ -6,6 +6,7 @@
 #   normal      whenever fewer than LABS jobs run
 #   shared      likewise, in the directory of an earlier shared job that passed and created the file `reusable` there
 #   heavy       likewise, after the sensitive jobs
+#   wide        as heavy, but counts as three labs: it runs several tests at once, whose probes time out on one lab's share of the CPU
 #   background  at the lowest priority, after the sensitive jobs: one at a time beside labs, and otherwise two
 # shellcheck disable=SC2154 # the caller sets $work
 job_titles=() job_classes=() job_commands=() job_began=() job_dirs=() job_queue=() idle_dirs=()
@@ -36,14 +37,6 @@ join_cpu_group() { # JOB
   [[ -w ${cpu_groups%/*}/cpu.shares ]] && mkdir "$cpu_groups-$1" || return 0
   [[ ${job_classes[$1]} != background ]] || echo 64 > "$cpu_groups-$1/cpu.shares"
   echo $BASHPID > "$cpu_groups-$1/cgroup.procs"
-}
-
-# With equal weights, a lab's server and its balancer each get a twentieth of a core while all jobs and nodes are busy.
-favour_server() { # LAB-DIRECTORY
-  local lab group
-  lab=$("$CARAVEL" lab exec --dir "$1" server-1 -- sed -nE 's|^[0-9]+:cpu[:,][^/]*/([^/]+).*|\1|p' /proc/self/cgroup)
-  [[ -n $lab ]] || return 0
-  for group in server-1 system; do echo 8192 > "${cpu_groups%/*}/$lab/$group/cpu.shares"; done
 }
 
 start_job() { # JOB
@@ -118,12 +111,16 @@ finish_job() { # PROCESS-GROUP
 may_start() { # JOB
   local other labs=0 background=0 sensitive=0
   for other in "${job_running[@]}"; do
-    if [[ ${job_classes[other]} == background ]]; then background=$((background + 1)); else labs=$((labs + 1)); fi
+    case ${job_classes[other]} in
+      background) background=$((background + 1)) ;;
+      wide) labs=$((labs + 3)) ;;
+      *) labs=$((labs + 1)) ;;
+    esac
   done
   for other in "${job_running[@]}" "${waiting[@]}"; do [[ ${job_classes[other]} != sensitive ]] || sensitive=1; done
   case ${job_classes[$1]} in
     background) ((!sensitive && background < (labs ? 1 : 2))) ;;
-    heavy) ((!sensitive && labs < LABS)) ;;
+    heavy | wide) ((!sensitive && labs < LABS)) ;;
     *) ((labs < (sensitive ? (LABS + 1) / 2 : LABS))) ;;
   esac
 }
