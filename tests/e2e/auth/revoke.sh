@@ -35,7 +35,7 @@ lab start server-1
 eventually 60 api /readyz
 : > "$LAB/logs/node-1.log"
 lab start node-1
-eventually 90 grep 'were revoked.*with its token' "$LAB/logs/node-1.log"
+eventually 60 grep 'were revoked.*with its token' "$LAB/logs/node-1.log"
 lacks static "$CARAVEL" token list
 gives '' kubectl get nodes --output name
 ok "a revoked machine can neither renew nor join"

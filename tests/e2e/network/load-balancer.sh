@@ -77,7 +77,7 @@ event LeftToMetalLB 'create the Service again with loadBalancerClass: caravel.io
 kubectl delete service left
 service left LoadBalancer 8003 'loadBalancerClass: caravel.io/load-balancer, selector: {app: web}'
 eventually 30 gives on-2 fetch "$one" 8003
-eventually 20 gives on-2 fetch "$one" 8002
+gives on-2 fetch "$one" 8002
 kubectl patch service last --subresource=status -p '{"metadata": {"annotations": {"metallb.io/ip-allocated-from-pool": "pool"}},
   "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.2"}]}}}'
 watch_gives 30 192.0.2.2 field service/last '{.status.loadBalancer.ingress[*].ip}{.metadata.finalizers}'

@@ -19,13 +19,13 @@ eventually 30 from_pod on-1 "$other" 8080
 shows 'between 0 and 100' lab delay node-1 node-2 1ms --loss NaN || die 'a loss that is no number was accepted'
 ok 'a cut and a delay apply to pods'
 
-kubectl create configmap far
 for n in 1 2 3; do lab delay "server-$n" "server-$((n % 3 + 1))" 300ms --jitter 60ms; done
 has "$(lab status)" 'delay: server-1 -> server-3 (round trip 300 ms'
+kubectl create configmap far
 for n in 1 2 3; do
   eventually 30 kubectl --server "https://$(host_ip "server-$n"):6443" label configmap far --overwrite "by-$n=yes"
 done
-eventually 30 gives 'yes yes yes' field configmap/far '{.metadata.labels.*}'
+is "$(field configmap/far '{.metadata.labels.*}')" 'yes yes yes'
 names_distance() { [[ $("$CARAVEL" doctor) == *'a round trip from the leader to server'*transfer-leadership* ]]; }
 eventually 90 names_distance
 shared=$(host_ip node-1)

@@ -28,8 +28,7 @@ restart server-2
 eventually 20 shows 'denied by admission control' external_ip server-2
 ok 'a server that contradicts the cluster gets no ID, and one without settings inherits them'
 
-save_token() { at "$1" create token default > "$LAB/$1.token"; }
-eventually 30 save_token server-2
+earlier=$(at server-2 create token default)
 printf '%s\n' 'enable-admission-plugins: []' 'cluster-cidr: 10.62.0.0/16' 'service-account-issuer: https://issuer.test' >> "$second"
 restart server-2
 eventually 30 shows 'enable-admission-plugins is DenyServiceExternalIPs on this server, but unset' "$CARAVEL" doctor
@@ -43,10 +42,9 @@ ok 'an outdated file does not undo an edit, and a wider range reaches the node'
 review() { # SERVER TOKEN
   at "$1" create --raw /apis/authentication.k8s.io/v1/tokenreviews --filename - <<< '{"spec": {"token": "'"$2"'"}}'
 }
-eventually 30 shows '"issuer":"https://issuer.test"' at server-1 get --raw /.well-known/openid-configuration
-eventually 30 shows '"authenticated":true' review server-1 "$(< "$LAB/server-2.token")"
-eventually 30 save_token server-1
-eventually 30 shows '"audiences":["https://issuer.test"]' review server-3 "$(< "$LAB/server-1.token")"
+shows '"issuer":"https://issuer.test"' at server-1 get --raw /.well-known/openid-configuration
+shows '"authenticated":true' review server-1 "$earlier"
+shows '"audiences":["https://issuer.test"]' review server-3 "$(at server-1 create token default)"
 ok 'the issuer is inherited, earlier tokens stay valid, and a server that has not restarted accepts new ones'
 
 lab stop server-3

@@ -34,8 +34,8 @@ lacks large on node-2 'ls /run/disk/volumes' || die "the deleted volume's direct
 ok "a class has its own directory; without overcommit a claim waits for space"
 
 on node-2 'mkdir /run/disk/volumes/pvc-1_default_lost'
-orphans() { { "$CARAVEL" doctor || true; } | sed -n 's/.*orphaned-volume *node //p'; }
-eventually 60 gives 'node-2 has volume data without a PersistentVolume: /run/disk/volumes/pvc-1_default_lost' orphans
+"$CARAVEL" doctor > "$LAB/doctor.txt" || true
+gives 'node-2 has volume data without a PersistentVolume: /run/disk/volumes/pvc-1_default_lost' sed -n 's/.*orphaned-volume *node //p' "$LAB/doctor.txt"
 ok "doctor names the directory that has no PersistentVolume, and no other"
 
 pod elsewhere 'persistentVolumeClaim: {claimName: only}' 'nodeSelector: {kubernetes.io/hostname: node-2}' | create
