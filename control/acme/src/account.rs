@@ -86,7 +86,7 @@ async fn register(
             ..failure.clone()
         });
     }
-    let external = caravel_threads::blocking(|| config.external_key());
+    let external = caravel_host::blocking(|| config.external_key());
     let external = external.map_err(|error| Failure::transient(error.to_string()))?;
     let new = NewAccount {
         contact,

@@ -146,11 +146,11 @@ pub async fn reconcile(
 ) -> Result<Option<Timestamp>, ApiError> {
     let (cluster, now, started) = (context.cluster(), context.now(), Instant::now());
     let Some(ca) = &context.ca else {
-        let mut records = caravel_threads::blocking(|| Records::read(&cluster, namespace));
+        let mut records = caravel_host::blocking(|| Records::read(&cluster, namespace));
         records.orders = OpenOrders::default();
         records.ledger.backoffs.clear();
         records.write(context).await?;
-        let requesters = caravel_threads::blocking(|| requesters(&cluster, namespace));
+        let requesters = caravel_host::blocking(|| requesters(&cluster, namespace));
         let event =
             |object| EventRecord::warning(object, IDENTITY, "AcmeNotConfigured", NO_ACCOUNT);
         let events = Vec::from_iter(requesters.into_iter().map(|it| event(it.object)));
@@ -162,7 +162,7 @@ pub async fn reconcile(
         mut records,
         mut steps,
         mut events,
-    } = caravel_threads::blocking(|| observe(&cluster, namespace, &ca.config, now));
+    } = caravel_host::blocking(|| observe(&cluster, namespace, &ca.config, now));
     drop(cluster);
     if started.elapsed() > SLOW {
         sleep(MAX_PAUSE.min(started.elapsed() * PAUSE)).await;

@@ -40,7 +40,7 @@ pub async fn run(store: Store, executor: Arc<dyn Executor>, config: Option<Confi
             };
             let (events, records) = mpsc::channel(recorder::WAITING);
             let ca = config.clone().map(|config| {
-                let client = caravel_threads::blocking(|| config.client());
+                let client = caravel_host::blocking(|| config.client());
                 Ca::new(
                     config,
                     Arc::new(Network(client.map_err(|it| it.to_string()))),
@@ -81,7 +81,7 @@ pub(crate) async fn control(context: Arc<Context>) {
             sleep(GATHER).await;
             continue;
         };
-        caravel_threads::blocking(|| {
+        caravel_host::blocking(|| {
             let requesters = ranges()
                 .map(|range| snapshot.list(&range))
                 .into_iter()

@@ -89,7 +89,7 @@ impl ApiServer {
             inbox: Default::default(),
             decoding: Default::default(),
             outbox: Outbox::new(),
-            streams: Streams::new(caravel_threads::cores()),
+            streams: Streams::new(caravel_host::cores()),
             log_searches: Default::default(),
             write_queue: Default::default(),
             datastore_quota: Default::default(),

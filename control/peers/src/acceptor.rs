@@ -3,7 +3,7 @@
 use crate::tls::{PeerTls, server_of};
 use caravel_auth::certificate::parse_pem;
 use caravel_auth::tls::{ClusterTime, TlsError, chain_verifier, now, provider};
-use caravel_threads::shares::Pool;
+use caravel_host::shares::Pool;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use rustls::pki_types::pem::PemObject as _;

@@ -9,6 +9,7 @@ use crate::reports::PeerReports;
 use crate::{Caller, PeerTls};
 use async_trait::async_trait;
 use bytes::Bytes;
+use caravel_host::{DedicatedThread, blocking};
 use caravel_rpc::peer::v1::peer_client::PeerClient;
 use caravel_rpc::peer::v1::{
     AdmitRequest, AdmitResponse, ChangeRequest, ChangeResponse, Frame, HoldKeyRequest, KeysRequest,
@@ -20,7 +21,6 @@ use caravel_store::{
     AppendResponse, Appended, Assembly, Batch, ForwardError, Identity, Image, LogId, Outcomes,
     Received, Target, TransferError, Transport, TypeConfig,
 };
-use caravel_threads::{DedicatedThread, blocking};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
 use openraft::alias::{SnapshotOf, VoteOf};

@@ -2,8 +2,8 @@
 //!
 //! One at a time: a newer transfer drops an older one. What nobody continued within [`KEEP`] is let go.
 
+use caravel_host::blocking;
 use caravel_store::{Assembly, Image, Snapshot, TransferError};
-use caravel_threads::blocking;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -116,7 +116,7 @@ impl PeerService {
 }
 
 fn decode<T: Wire>(body: &[u8]) -> Result<T, RecordError> {
-    caravel_threads::blocking_if_large(body.len(), || wire::decode(body))
+    caravel_host::blocking_if_large(body.len(), || wire::decode(body))
 }
 
 /// What whoever leads says must be in this server's log or state. What this release does not know of it is never left out:

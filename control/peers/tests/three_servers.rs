@@ -3,13 +3,13 @@
 use caravel_api::{Encoded, Key};
 use caravel_auth::Authority;
 use caravel_auth::authority::DEFAULT_ISSUER;
+use caravel_host::DedicatedThread;
 use caravel_peers::discovery::Discovery;
 use caravel_peers::membership::Membership;
 use caravel_peers::{GrpcTransport, Member, PeerServer, PeerTls, roster, serve};
 use caravel_rpc::peer::v1::AdmitRequest;
 use caravel_store::keys::retired;
 use caravel_store::{Level, Store, StoreConfig, Target, Transport as _, Txn};
-use caravel_threads::DedicatedThread;
 use openraft::alias::SnapshotOf;
 use openraft::network::RPCOption;
 use std::collections::BTreeMap;

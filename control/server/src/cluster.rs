@@ -159,8 +159,7 @@ impl ClusterService {
 
     /// Bytes of the file system with the data, and those that are free; zero where it cannot be asked.
     fn disk(&self) -> (u64, u64) {
-        let Ok(seen) = caravel_threads::blocking(|| nix::sys::statvfs::statvfs(&self.data_dir))
-        else {
+        let Ok(seen) = caravel_host::blocking(|| nix::sys::statvfs::statvfs(&self.data_dir)) else {
             return (0, 0);
         };
         let block = seen.fragment_size();
@@ -297,7 +296,7 @@ impl Cluster for ClusterService {
         &self,
         _: Request<SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let saved = caravel_threads::offload(self.store().backup(now(), None)).await;
+        let saved = caravel_host::offload(self.store().backup(now(), None)).await;
         let (head, mut pieces) = saved.map_err(|error| match error {
             BackupRefused::NoQuorum(_) => Status::unavailable(error.to_string()),
             BackupRefused::Keys(_) => Status::internal(error.to_string()),
@@ -310,7 +309,7 @@ impl Cluster for ClusterService {
             created: head.created,
             about_bytes: self.store().status().object_bytes,
         });
-        let pieces = std::iter::from_fn(move || caravel_threads::blocking(|| pieces.next()));
+        let pieces = std::iter::from_fn(move || caravel_host::blocking(|| pieces.next()));
         let messages = stream::iter(pieces.map(move |piece| {
             Ok(SaveSnapshotResponse {
                 info: info.take(),

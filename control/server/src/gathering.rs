@@ -200,7 +200,7 @@ fn nodes(store: &Store) -> impl FnMut() -> Vec<Node> + Send + use<> {
             };
             (name, (entry.revision, node))
         });
-        known = caravel_threads::blocking(|| now.collect());
+        known = caravel_host::blocking(|| now.collect());
         known
             .values()
             .filter_map(|(_, node)| node.clone())

@@ -70,7 +70,7 @@ pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
         files: BTreeMap::new(),
         stale: true,
     };
-    caravel_threads::blocking(|| warn_if_world_writable(&watcher.dir));
+    caravel_host::blocking(|| warn_if_world_writable(&watcher.dir));
     let (mut previous, mut unsettled) = (Listing::new(), 0);
     loop {
         let dir = watcher.dir.clone();

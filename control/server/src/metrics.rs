@@ -157,7 +157,7 @@ impl Collector for StoreMetrics {
         ];
         families.extend(self.replicas());
         families.extend(self.saved());
-        families.extend(caravel_threads::blocking(|| self.certificates()));
+        families.extend(caravel_host::blocking(|| self.certificates()));
         families.extend([build(), kubernetes_build()]);
         families.push(self.objects());
         let cluster = format!("{:032x}", self.0.identity().cluster);

@@ -16,11 +16,11 @@ use caravel_auth::Authority;
 use caravel_auth::certificate;
 use caravel_auth::join::JoinToken;
 use caravel_client::{JoinTarget, join_server};
+use caravel_host::DedicatedThread;
 use caravel_peers::membership::Membership;
 use caravel_peers::{GrpcTransport, Member, PeerServer, PeerTls, PortCertificate, retired_keys};
 use caravel_rpc::cluster::v1::{Settings, SignServerRequest};
 use caravel_store::{Identity, Lost, OpenError, Store, StoreConfig, Target};
-use caravel_threads::DedicatedThread;
 use futures::FutureExt as _;
 use log_throttle::LogThrottle;
 use std::path::Path;
@@ -87,7 +87,7 @@ pub(crate) struct Quorum {
 /// What cannot be mended by waiting: a damaged or foreign disk, a refused token, a server that was removed.
 pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result<Quorum> {
     let etc = &config.etc_dir;
-    let datastore = caravel_threads::blocking(|| Datastore::lock(config))?;
+    let datastore = caravel_host::blocking(|| Datastore::lock(config))?;
     let dir = datastore.current().dir;
     let start = decide(
         caravel_store::is_begun(&dir),
@@ -248,8 +248,7 @@ async fn mended(
         }
     }
     tracing::warn!(what = %lost.what, "the objects cannot be read: requesting them from another server");
-    let tls =
-        caravel_threads::blocking(|| enrollment::load_tls(&config.etc_dir))?.context(NO_TLS)?;
+    let tls = caravel_host::blocking(|| enrollment::load_tls(&config.etc_dir))?.context(NO_TLS)?;
     transport.speak_as(lost.identity, tls);
     let mut said = LogThrottle::new();
     loop {

@@ -173,7 +173,7 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
         incarnation: store.identity().incarnation,
         given: config.settings.given.clone(),
     };
-    let usage = caravel_threads::blocking(|| network::Usage::of(&snapshot));
+    let usage = caravel_host::blocking(|| network::Usage::of(&snapshot));
     let mut merged = merge::merge(&before, own, &record::members(&snapshot)?, &usage);
     if !merged.changes.is_empty() {
         let checked = config.runnable(&merged.running);

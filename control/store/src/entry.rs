@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use caravel_api::{Encoded, Key, Kind, Meta, Revision};
 use caravel_codec::splice::without_managed_fields;
-use caravel_threads::memory;
+use caravel_host::memory;
 use parking_lot::Mutex;
 
 /// Bytes of all objects in memory, present and past, and of the frames made of them; whoever keeps them.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use caravel_api::{KeyRange, Revision};
-use caravel_threads::memory;
+use caravel_host::memory;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -92,7 +92,7 @@ fn main() -> ExitCode {
     }
     config_file::hazards::warn(&cli.command, &cli.config, &file);
     if cli.command.is_daemon()
-        && let Err(error) = caravel_threads::watchdog::start_from_environment()
+        && let Err(error) = caravel_host::watchdog::start_from_environment()
     {
         tracing::warn!(%error, "slow polls are not reported");
     }

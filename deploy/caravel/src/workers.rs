@@ -12,7 +12,7 @@ pub fn runtime(cli: &Cli) -> std::io::Result<tokio::runtime::Runtime> {
     if let Some(workers) = cli.worker_threads.filter(|workers| *workers > 0) {
         caravel_bootstrap::resident::inherit(format!("--worker-threads={workers}"));
     }
-    caravel_threads::runtime("worker", count(cli, caravel_threads::cores()))
+    caravel_host::runtime("worker", count(cli, caravel_host::cores()))
 }
 
 fn count(cli: &Cli, cores: usize) -> usize {

@@ -160,14 +160,14 @@ impl Adapter {
             let now = self.at(Instant::now());
             // An evaluation on another thread may hold the lock for long.
             let serial =
-                caravel_threads::blocking(|| nodes.gathered.write().want(namespace, &wants, now))?;
+                caravel_host::blocking(|| nodes.gathered.write().want(namespace, &wants, now))?;
             {
                 let gathered = nodes.gathered.read();
                 if gathered.has(serial) {
                     if wants.iter().any(|want| gathered.is_partial(want, now)) {
                         return Err(QueryError::TooLarge);
                     }
-                    return caravel_threads::blocking(|| gathered.evaluate(&query, now))
+                    return caravel_host::blocking(|| gathered.evaluate(&query, now))
                         .ok_or(QueryError::TooLarge);
                 }
             }

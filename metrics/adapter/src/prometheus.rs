@@ -132,7 +132,7 @@ impl Prometheus {
                 .await;
             let body = body.map_err(|error| asked(&error))?.to_bytes();
             // What is wrong with a query comes with 400 or 422, and as JSON.
-            match caravel_threads::blocking_if_large(body.len(), || {
+            match caravel_host::blocking_if_large(body.len(), || {
                 serde_json::from_slice::<Reply<T>>(&body)
             }) {
                 Ok(Reply {

@@ -195,7 +195,7 @@ impl CustomMetrics {
         let namespace = Some(wanted.namespace).filter(|namespace| !namespace.is_empty());
         let range = wanted.resource_type.storage_type().prefix(namespace);
         let snapshot = self.store.snapshot();
-        caravel_threads::blocking(|| {
+        caravel_host::blocking(|| {
             let chosen = snapshot.select(&range, selector);
             chosen.map(|entry| entry.meta.name.clone()).collect()
         })

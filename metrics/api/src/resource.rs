@@ -117,12 +117,10 @@ impl ComputedApi for ResourceMetrics {
             table: asked.table,
         };
         if asked.name.is_empty() {
-            return caravel_threads::blocking(|| {
-                look.list(&snapshot, resource_type, what, &selected)
-            });
+            return caravel_host::blocking(|| look.list(&snapshot, resource_type, what, &selected));
         }
         if asked.parameter("report") == Some("history") {
-            return caravel_threads::blocking(|| {
+            return caravel_host::blocking(|| {
                 crate::history::answer(&self.usages, &snapshot, resource_type, asked)
             });
         }

@@ -58,12 +58,12 @@ pub(crate) async fn listen(
                 return std::future::pending().await;
             }
         }
-        let request = caravel_threads::blocking(|| listener.request(node, is_first));
+        let request = caravel_host::blocking(|| listener.request(node, is_first));
         let response = timeout(listener.limits().1, transport.post(request, places)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
         let taken = response.and_then(|body| {
             let take = || listener.take(node, &body);
-            Ok((body.len(), caravel_threads::blocking(take)?))
+            Ok((body.len(), caravel_host::blocking(take)?))
         });
         is_first = taken.is_err();
         match taken {

@@ -242,7 +242,7 @@ async fn ask(
         match asked.await {
             Ok((answer, _place)) => {
                 *connection = Some(open);
-                return caravel_threads::blocking_if_large(answer.body.len(), || {
+                return caravel_host::blocking_if_large(answer.body.len(), || {
                     reading.take(&node.name, answer)
                 })
                 .map_err(|error| error.to_string());

@@ -108,7 +108,7 @@ impl NodeContext {
     }
 
     pub fn facts(&self, ips: &[IpAddr]) -> Facts {
-        let machine = caravel_threads::blocking(|| Machine::read(&self.config.kubelet_dir));
+        let machine = caravel_host::blocking(|| Machine::read(&self.config.kubelet_dir));
         let allocatable = (self.config.reserved).allocatable(&machine, &self.config.eviction);
         Facts {
             node: self.config.name.clone(),

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use caravel_host::fair::FairSemaphore;
 use caravel_images::{
     ImageStore, Origin, Peer, PeerBody, PeerError, PeerRequest, Peers, Reference,
 };
-use caravel_threads::fair::FairSemaphore;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Node;
@@ -55,7 +55,7 @@ impl ImagePeers {
         images: &ImageStore,
         nodes: &Store<Node>,
     ) -> Arc<Self> {
-        let was_on = caravel_threads::blocking(|| images.is_sharing());
+        let was_on = caravel_host::blocking(|| images.is_sharing());
         Arc::new(Self {
             name: name.to_owned(),
             nodes: nodes.clone(),

@@ -61,7 +61,7 @@ impl KeptLogs {
                 recheck_at = now + RECHECK;
             }
             if let Some(api) = &api {
-                for name in caravel_threads::blocking(|| self.archive.namespaces(only_unbound)) {
+                for name in caravel_host::blocking(|| self.archive.namespaces(only_unbound)) {
                     if let Err(error) = self.reconcile(api, &name).await {
                         tracing::debug!(%error, namespace = name, "namespace of kept logs not read");
                         recheck_at = recheck_at.min(sweep_at);
@@ -75,12 +75,11 @@ impl KeptLogs {
     }
 
     async fn reconcile(&self, api: &Api, name: &str) -> kube::Result<()> {
-        let pods = caravel_threads::blocking(|| self.archive.pods_of(name));
+        let pods = caravel_host::blocking(|| self.archive.pods_of(name));
         let namespaces = caravel_client::Api::<Namespace>::all(api.client());
         let current = api.request(namespaces.get_opt(name)).await?;
         let current = current.and_then(|namespace| wire::Namespace::of(&namespace.metadata));
-        let undecided =
-            caravel_threads::blocking(|| self.archive.reconcile(&pods, current.as_ref()));
+        let undecided = caravel_host::blocking(|| self.archive.reconcile(&pods, current.as_ref()));
         for record in undecided {
             // A pod that exists both before and after the namespace was read is of that namespace.
             let pods = api.namespaced::<Pod>(name);
@@ -92,7 +91,7 @@ impl KeptLogs {
                 Err(error) => return Err(error),
             };
             let uid = current.as_ref().filter(|_| exists).map(|it| &*it.uid);
-            caravel_threads::blocking(|| self.archive.bind(&record.uid, uid));
+            caravel_host::blocking(|| self.archive.bind(&record.uid, uid));
         }
         Ok(())
     }

@@ -155,7 +155,7 @@ pub async fn run_with(
             OfflineMode::Active(pods) => pods.clone(),
             OfflineMode::Disabled | OfflineMode::Standby(_) => Pods::default(),
         },
-        kept_logs: caravel_threads::blocking(|| {
+        kept_logs: caravel_host::blocking(|| {
             KeptLogs::open(&config.data_dir, &config.pod_logs, config.log_retention)
         }),
         network,
@@ -484,7 +484,7 @@ fn import_images(
     );
     tasks.start(async move {
         shutdown
-            .run_until_cancelled(caravel_threads::offload(follow))
+            .run_until_cancelled(caravel_host::offload(follow))
             .await;
     });
     imported

@@ -118,7 +118,7 @@ struct Read {
 /// Watches for changes of load between scrapes, until the node's daemon ends.
 pub(crate) async fn watch(context: Arc<NodeContext>, scraped: Arc<Scraped>) {
     let (proxy, reports) = (&scraped.ingress, &scraped.reports);
-    let record = |traffic| caravel_threads::blocking(|| scraped.record_traffic(traffic));
+    let record = |traffic| caravel_host::blocking(|| scraped.record_traffic(traffic));
     tokio::select! {
         () = context.shutdown.cancelled() => {}
         () = cpu::watch(&context, reports) => {}
@@ -235,7 +235,7 @@ async fn read(
         key: key.to_owned(),
         namespace: name(&pod.metadata.namespace),
         pod: name(&pod.metadata.name),
-        services: caravel_threads::blocking(|| services(&context.services.state(), pod)),
+        services: caravel_host::blocking(|| services(&context.services.state(), pod)),
     };
     let owner = [
         of.namespace.clone(),
@@ -260,7 +260,7 @@ async fn read(
     .await
     .map_err(failed)?;
     let now = scraped.now();
-    caravel_threads::blocking(|| scraped.windows.lock().record(of, now, samples)).map_err(failed)
+    caravel_host::blocking(|| scraped.windows.lock().record(of, now, samples)).map_err(failed)
 }
 
 /// The Services that choose a pod.

@@ -202,32 +202,32 @@ async fn handle(
             json(&paths.into())
         }
         ["debug", "wireguard"] if read_only => {
-            caravel_threads::blocking(|| state.introspection.wireguard())
+            caravel_host::blocking(|| state.introspection.wireguard())
         }
         ["runningpods"] if read_only => {
-            caravel_threads::blocking(|| json(&running::pod_list(&state.pods)))
+            caravel_host::blocking(|| json(&running::pod_list(&state.pods)))
         }
-        ["pods"] if read_only => caravel_threads::blocking(|| pods(&state)),
-        ["metrics"] if read_only => caravel_threads::offload(metrics(&state)).await,
+        ["pods"] if read_only => caravel_host::blocking(|| pods(&state)),
+        ["metrics"] if read_only => caravel_host::offload(metrics(&state)).await,
         ["metrics", "resource"] if read_only => {
-            caravel_threads::offload(stats::resource_metrics::answer(&state)).await
+            caravel_host::offload(stats::resource_metrics::answer(&state)).await
         }
         ["metrics", "cadvisor"] if read_only => {
-            caravel_threads::offload(stats::cadvisor::answer(&state)).await
+            caravel_host::offload(stats::cadvisor::answer(&state)).await
         }
         ["metrics", "probes"] if read_only => answer(
             StatusCode::OK,
             caravel_exporter::TEXT,
-            caravel_threads::blocking(|| stats::probes::render(&state.pods)),
+            caravel_host::blocking(|| stats::probes::render(&state.pods)),
         ),
         ["metrics", "pods"] if method == Method::POST => {
-            caravel_threads::offload(stats::scraped::answer(&state, request)).await
+            caravel_host::offload(stats::scraped::answer(&state, request)).await
         }
         ["metrics", "changes"] if method == Method::POST => {
             stats::scraped::changes(&state, request).await
         }
         ["stats", "summary"] if read_only => {
-            caravel_threads::offload(stats::summary::answer(
+            caravel_host::offload(stats::summary::answer(
                 &state,
                 query.flag("only_cpu_and_memory"),
             ))

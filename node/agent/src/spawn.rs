@@ -1,6 +1,6 @@
 //! Starts this crate's tasks. Each has an owner that ends it: a `JoinSet` or `Tasks`.
 
-pub(crate) use caravel_threads::spawn_blocking as blocking;
+pub(crate) use caravel_host::spawn_blocking as blocking;
 use tokio::task::JoinSet;
 
 /// Tasks of the daemon itself: they end with it.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_threads::blocking;
+use caravel_host::blocking;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};

@@ -90,6 +90,6 @@ impl Record {
             file.sync_data()?;
             fs::rename(new, &path)
         };
-        caravel_threads::blocking(write).map_err(failed("write", &path))
+        caravel_host::blocking(write).map_err(failed("write", &path))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use caravel_threads::shares::{self, Pool};
+use caravel_host::shares::{self, Pool};
 
 /// Its owner ends its work when it is revoked.
 pub(crate) type Permit = shares::Permit<IpAddr>;

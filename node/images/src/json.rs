@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 const MAX_ITEMS: usize = 1 << 14;
 
 pub(crate) fn from_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
-    caravel_threads::blocking_if_large(bytes.len(), || {
+    caravel_host::blocking_if_large(bytes.len(), || {
         let text = String::from_utf8_lossy(bytes);
         T::deserialize(Lenient(serde_json::from_str(&text)?))
     })

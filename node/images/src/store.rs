@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use caravel_threads::fair::FairSemaphore;
+use caravel_host::fair::FairSemaphore;
 use rustix::fs::FlockOperation;
 
 use crate::blobs::{BlobError, Blobs};

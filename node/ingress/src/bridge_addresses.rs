@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use caravel_endpoints::BridgeAddresses;
-use caravel_threads::blocking;
+use caravel_host::blocking;
 use tokio::time::{Instant, sleep_until};
 
 /// Beside the proxy's run directory. It exists only while pod traffic is encrypted.

@@ -57,7 +57,7 @@ async fn stream(
             Update::Secret {
                 name, chain, key, ..
             } => {
-                let new = caravel_threads::blocking(|| {
+                let new = caravel_host::blocking(|| {
                     certificate::from_pem(chain.as_bytes(), key.as_bytes())
                 });
                 // The last good certificate stays; the leader reports the broken one on the Ingress.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use caravel_api::{ObjectMetaExt as _, ObjectName};
 use caravel_client::Api;
+use caravel_host::blocking;
 use caravel_ingress_rules::Rules;
-use caravel_threads::blocking;
 use futures::StreamExt as _;
 use k8s_openapi::api::networking::v1::Ingress;
 use kube::runtime::watcher::{Config, Event};

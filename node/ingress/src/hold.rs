@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use caravel_threads::shares::Pool;
+use caravel_host::shares::Pool;
 use http::StatusCode;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -52,8 +52,8 @@ pub use demand::{Demand, demand};
 pub use guards::egress::Network;
 pub use server::{Config, LONGEST_EXIT};
 
+use caravel_host::DedicatedThread;
 use caravel_ingress_rules::traffic::{LISTENERS, LOAD_SOCKET, SOCKET};
-use caravel_threads::DedicatedThread;
 use std::sync::Arc;
 
 /// What the proxy creates in [`Config::run_dir`] for the node's daemon and for its own successor.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use caravel_threads::shares::{OverShare, Permit, Pool};
+use caravel_host::shares::{OverShare, Permit, Pool};
 use http::{HeaderMap, Uri};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;

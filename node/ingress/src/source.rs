@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use caravel_client::Api;
 use caravel_endpoints::{Cache, ServiceIndex, events};
+use caravel_host::blocking;
 use caravel_ingress_rules::settings::Settings;
 use caravel_ingress_rules::{gateways, is_built_in};
-use caravel_threads::blocking;
 use futures::StreamExt as _;
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube::runtime::watcher::Config;

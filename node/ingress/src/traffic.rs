@@ -186,7 +186,7 @@ pub(crate) async fn serve(run_dir: &Path, read: impl Fn() -> Vec<Traffic>) {
             tokio::time::sleep(WITHIN).await;
             continue;
         };
-        let json = caravel_threads::blocking(|| serde_json::to_vec(&read())).unwrap_or_default();
+        let json = caravel_host::blocking(|| serde_json::to_vec(&read())).unwrap_or_default();
         _ = tokio::time::timeout(WITHIN, stream.write_all(&json)).await;
     }
 }

@@ -53,7 +53,7 @@ pub async fn disconnect(bridge: &str) -> Result<(), NetworkError> {
     for route in links.peer_routes().await? {
         links.remove_route(&route).await?;
     }
-    caravel_threads::blocking(|| remove_table("inet", crate::tunnel::LINK));
+    caravel_host::blocking(|| remove_table("inet", crate::tunnel::LINK));
     Ok(())
 }
 

@@ -209,7 +209,7 @@ impl Links {
         mtu: u32,
     ) -> Result<(), LinkError> {
         if self.index(name).await?.is_none() {
-            let file = caravel_threads::blocking(|| std::fs::File::open(netns))
+            let file = caravel_host::blocking(|| std::fs::File::open(netns))
                 .doing(|| format!("open namespace {}", netns.display()))?;
             let peer = LinkMessageBuilder::<LinkUnspec>::new()
                 .name("eth0")

@@ -30,7 +30,7 @@ where
     F: FnOnce() -> Fut + Send + 'static,
     Fut: Future<Output = T>,
 {
-    let file = caravel_threads::blocking(|| File::open(path))?;
+    let file = caravel_host::blocking(|| File::open(path))?;
     let (done, result) = tokio::sync::oneshot::channel();
     std::thread::Builder::new()
         .name("netns".into())

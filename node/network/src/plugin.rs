@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Once;
 
+use caravel_host::{blocking, spawn_blocking};
 use caravel_net::{Cidrs, Family};
-use caravel_threads::{blocking, spawn_blocking};
 use rtnetlink::packet_route::link::{InfoKind, InfoPortKind};
 
 use crate::links::{LinkError, Links};

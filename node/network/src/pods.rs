@@ -78,7 +78,7 @@ impl PodNetwork {
     pub async fn open(config: NetworkConfig) -> Result<Self, NetworkError> {
         let links = Links::open()?;
         let bridge = AtomicU32::new(prepare(&links, &config, config.mtu).await?);
-        let ipam = Mutex::new(caravel_threads::blocking(|| {
+        let ipam = Mutex::new(caravel_host::blocking(|| {
             Ipam::open(&config.state_dir, config.pod_cidr)
         })?);
         Ok(Self {
@@ -133,7 +133,7 @@ impl PodNetwork {
             self.links.remove(&veth_name(uid)).await?;
         }
         let mut ipam = self.ipam.lock().await;
-        let ip = caravel_threads::blocking(|| ipam.allocate(uid))?;
+        let ip = caravel_host::blocking(|| ipam.allocate(uid))?;
         drop(ipam);
         self.connect(netns, uid, ip).await?;
         Ok(self.place(ip))
@@ -169,7 +169,7 @@ impl PodNetwork {
     pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
         // First, so that `repair` leaves the pod alone from here on.
         let mut ipam = self.ipam.lock().await;
-        caravel_threads::blocking(|| ipam.release(uid))?;
+        caravel_host::blocking(|| ipam.release(uid))?;
         drop(ipam);
         self.disconnect(uid).await
     }
@@ -243,7 +243,7 @@ impl PodNetwork {
         let (link, implementation) = links.ensure_wireguard(self.ranges(), mtu).await?;
         // The reply to what this host sends to a node port arrives here. WireGuard has checked its source.
         let name = format!("net.ipv4.conf.{}.rp_filter", caravel_wireguard::LINK);
-        caravel_threads::blocking(|| sysctl::set(&name, "2"))
+        caravel_host::blocking(|| sysctl::set(&name, "2"))
             .map_err(failed(format!("set {name}=2")))?;
         let mut refused = self.set_routes(&plan.routes, Some(link)).await?;
         let cluster = self.config.cluster_cidr;
@@ -300,16 +300,15 @@ fn configure_ipv6(link: &str, is_used: bool) -> Result<(), NetworkError> {
 /// Sets up forwarding, the bridge and the DNS address, and returns the bridge's index. Changes only what differs.
 async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32, NetworkError> {
     let set = |name: &str, value: &str| {
-        caravel_threads::blocking(|| sysctl::set(name, value))
+        caravel_host::blocking(|| sysctl::set(name, value))
             .map_err(failed(format!("set {name}={value}")))
     };
     let (name, ranges) = (&config.bridge, config.pod_cidr);
     let has_ipv6 = ranges.of(Family::V6).is_some();
     links.ensure_bridge(name, gateway(ranges.primary())).await?;
-    caravel_threads::blocking(|| configure_ipv6(name, has_ipv6))?;
+    caravel_host::blocking(|| configure_ipv6(name, has_ipv6))?;
     if has_ipv6 {
-        caravel_threads::blocking(sysctl::forward_ipv6)
-            .map_err(failed("enable IPv6 forwarding"))?;
+        caravel_host::blocking(sysctl::forward_ipv6).map_err(failed("enable IPv6 forwarding"))?;
     }
     if ranges.of(Family::V4).is_some() {
         set("net.ipv4.ip_forward", "1")?;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use caravel_api::ObjectMetaExt;
 use caravel_client::Api;
 use caravel_codec::Codec;
+use caravel_host::blocking;
 use caravel_ingress_rules::feed::Update as CertificateUpdate;
 use caravel_pod::policy_feed::{HEARTBEAT, Update as PolicyUpdate};
-use caravel_threads::blocking;
 use futures::stream::{self, BoxStream};
 use futures::{AsyncBufReadExt as _, StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
@@ -278,7 +278,7 @@ async fn open_feed(
         while let Some(line) = timeout(HEARTBEAT * 3, lines.next()).await? {
             let line = line?;
             tokio::task::coop::consume_budget().await;
-            match caravel_threads::blocking_if_large(line.len(), || parse(&line))? {
+            match caravel_host::blocking_if_large(line.len(), || parse(&line))? {
                 Line::Set(key) => drop(section.insert(key, Json::parse(line)?)),
                 Line::Remove(key) => drop(section.remove(&key)),
                 Line::Synced if has_changed => {

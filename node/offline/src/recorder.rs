@@ -7,7 +7,7 @@ use std::time::Duration;
 use caravel_client::fence::Cluster;
 use caravel_client::{Config, connect};
 use caravel_exporter::warnings::Warning;
-use caravel_threads::blocking;
+use caravel_host::blocking;
 use futures::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use caravel_client::{Credential, Kubeconfig};
-use caravel_threads::DedicatedThread;
+use caravel_host::DedicatedThread;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::json;
 use tokio::sync::watch;

@@ -204,7 +204,10 @@ fn every_share_and_budget_has_its_test() {
 /// Two parsers would read `no` and `0644` differently, and only one of them bounds aliases.
 #[test]
 fn yaml_has_one_reader() {
-    for member in members().iter().filter(|member| *member != "proto/yaml") {
+    for member in members()
+        .iter()
+        .filter(|member| *member != "proto/wire/yaml")
+    {
         let manifest = manifest(member);
         let tables = ["dependencies", "dev-dependencies", "build-dependencies"];
         let tables = tables

@@ -1,4 +1,4 @@
-// Unquoted scalars. Whether `yes` or `0022` is a string depends on the field, so only the server resolves them (proto/yaml). Pure.
+// Unquoted scalars. Whether `yes` or `0022` is a string depends on the field, so only the server resolves them (proto/wire/yaml). Pure.
 
 import { CORE_SCHEMA, defineScalarTag, DUMP_SCHEMA, mergeTag, NOT_RESOLVED, type Schema } from "js-yaml";
 

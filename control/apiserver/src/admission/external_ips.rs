@@ -41,7 +41,7 @@ pub(super) fn record(
     if let Some(service) = object.and_then(|object| object.typed_mut::<Service>()) {
         let now = caravel_api::time::now().as_second();
         let has_ingresses = || {
-            caravel_threads::blocking(|| {
+            caravel_host::blocking(|| {
                 write
                     .snapshot
                     .lookup(&BUILT_IN, None, CLASS)

@@ -4,10 +4,10 @@
 
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectMetaExt as _, ObjectName};
+use caravel_host::blocking;
 use caravel_ingress_rules::{Rules, Table, annotation_problems, budget, claims, is_ours, served};
 use caravel_ingress_rules::{extras, has_our_controller, record_alias};
 use caravel_store::{Entry, View};
-use caravel_threads::blocking;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@ use crate::connection::streams::{Abort, StreamSlot};
 use crate::filters::audit;
 use crate::server::ApiServer;
 use caravel_auth::Authority;
-use caravel_threads::DedicatedThread;
+use caravel_host::DedicatedThread;
 use futures::future::OptionFuture;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -115,7 +115,7 @@ pub(crate) async fn serve(
 ) -> std::io::Result<()> {
     let leases = Arc::new(DedicatedThread::start("leases")?);
     let acceptor = tokio_rustls::TlsAcceptor::from(tls);
-    let cores = caravel_threads::cores();
+    let cores = caravel_host::cores();
     let connections = Connections::new(cores);
     let tracker = TaskTracker::new();
     let pacer = Arc::new(Pacer::new(cores));

@@ -2,8 +2,8 @@
 
 use crate::request::holder::Holder;
 use crate::request::keyed::Keyed;
-use caravel_threads::memory;
-use caravel_threads::shares::{OverShare, Permit, Pool};
+use caravel_host::memory;
+use caravel_host::shares::{OverShare, Permit, Pool};
 use http::HeaderMap;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

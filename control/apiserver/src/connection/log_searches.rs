@@ -2,7 +2,7 @@
 
 use crate::request::holder::Holder;
 use caravel_api::ApiError;
-use caravel_threads::shares::{Permit, Pool};
+use caravel_host::shares::{Permit, Pool};
 
 const MAX_SEARCHES: usize = 16;
 const MAX_SEARCHES_PER_HOLDER: usize = 4;

@@ -10,7 +10,7 @@ use crate::request::holder::Holder;
 use crate::request::retry_after::{RetryAfter, too_many_requests};
 use bytes::Bytes;
 use caravel_api::ApiError;
-use caravel_threads::memory;
+use caravel_host::memory;
 use http::Response;
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::task::Poll;
 use std::time::Duration;
 
-use caravel_threads::DedicatedThread;
+use caravel_host::DedicatedThread;
 use http::{Method, Request};
 use parking_lot::Mutex;
 use tokio::time::Instant;

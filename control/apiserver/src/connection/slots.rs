@@ -3,8 +3,8 @@
 //! A connection counts for its address until a request has authenticated, and then for that user: all pods of a node share an address.
 
 use crate::request::holder::Holder;
-use caravel_threads::memory;
-use caravel_threads::shares::{OverShare, Permit, Pool};
+use caravel_host::memory;
+use caravel_host::shares::{OverShare, Permit, Pool};
 use parking_lot::Mutex;
 use std::net::IpAddr;
 use tokio_util::sync::CancellationToken;

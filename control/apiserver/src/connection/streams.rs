@@ -4,8 +4,8 @@ use crate::authentication::revocation::Revocable;
 use crate::request::holder::Holder;
 use crate::request::retry_after::too_many_requests;
 use caravel_api::ApiError;
-use caravel_threads::memory;
-use caravel_threads::shares::{Permit, Pool};
+use caravel_host::memory;
+use caravel_host::shares::{Permit, Pool};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 

@@ -19,7 +19,7 @@ use caravel_auth::UserInfo;
 use caravel_exporter::prometheus::{IntCounter, IntCounterVec, Opts};
 use caravel_exporter::warnings::Warning;
 use caravel_exporter::{MetricsError, Registry};
-use caravel_threads::shares::{Permit, Pool};
+use caravel_host::shares::{Permit, Pool};
 use event::Event;
 pub(crate) use event::Outcome;
 use http::{Request, Response};

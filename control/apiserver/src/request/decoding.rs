@@ -6,7 +6,7 @@
 use crate::request::holder::Holder;
 use crate::request::keyed::Keyed;
 use caravel_auth::UserInfo;
-use caravel_threads::memory;
+use caravel_host::memory;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

@@ -9,9 +9,9 @@ use std::future::poll_fn;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use caravel_threads::blocking;
-use caravel_threads::fair::{FairPermit, FairSemaphore};
-use caravel_threads::shares::{Permit, Pool};
+use caravel_host::blocking;
+use caravel_host::fair::{FairPermit, FairSemaphore};
+use caravel_host::shares::{Permit, Pool};
 use serde_json::Value;
 
 use crate::request::holder::Holder;
@@ -52,7 +52,7 @@ struct Permits {
 }
 
 static PERMITS: LazyLock<Permits> = LazyLock::new(|| {
-    let cores = caravel_threads::cores();
+    let cores = caravel_host::cores();
     Permits {
         medium: FairSemaphore::new((2 * cores).max(16)),
         large: FairSemaphore::new(cores.max(2)),

@@ -4,8 +4,8 @@
 //! these turns keep the others below the rest.
 
 use crate::request::holder::Holder;
+use caravel_host::fair::{FairPermit, FairSemaphore};
 use caravel_store::{Change, Txn};
-use caravel_threads::fair::{FairPermit, FairSemaphore};
 
 const MEDIUM: usize = 32 << 10;
 const MEDIUM_AT_ONCE: usize = 64;

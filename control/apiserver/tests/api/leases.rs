@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use caravel_apiserver::{Body, full_body};
-use caravel_threads::DedicatedThread;
+use caravel_host::DedicatedThread;
 use http::Request;
 use http_body_util::BodyExt;
 use hyper::client::conn::{http1, http2};

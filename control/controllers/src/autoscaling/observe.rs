@@ -70,7 +70,7 @@ pub async fn observe(
     let usable = selector.as_ref().ok().filter(|_| seen.pods.is_ok());
     signals.watch(own, &seen.hpa, usable);
     if usable.is_some() {
-        seen.services = caravel_threads::blocking(|| sleep::services(cluster, &seen.hpa, usable));
+        seen.services = caravel_host::blocking(|| sleep::services(cluster, &seen.hpa, usable));
     }
     seen.is_in_use = !seen.services.is_empty() && signals.is_in_use(own);
     let (Some(selector), First::Measure) = (usable, first(&seen, scale)) else {

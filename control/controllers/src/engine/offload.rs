@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use caravel_threads::fair::FairSemaphore;
+use caravel_host::fair::FairSemaphore;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Even on one core, a few slow reconciles must not hold up all others.

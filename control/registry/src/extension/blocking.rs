@@ -2,5 +2,5 @@
 
 /// Runs `work` on a large stack, while another thread takes over this worker's tasks.
 pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
-    caravel_threads::blocking(|| caravel_cel::with_stack(work))
+    caravel_host::blocking(|| caravel_cel::with_stack(work))
 }

@@ -92,7 +92,7 @@ async fn schedule(context: StepExecutor) {
                 let mut writes = JoinSet::new();
                 // Tenants choose how long attempts and changes take.
                 let scheduling = work(&context, &mut scheduler, &mut watches, &mut writes);
-                if caravel_threads::offload(scheduling).await.is_err() {
+                if caravel_host::offload(scheduling).await.is_err() {
                     tracing::warn!(
                         "the scheduler fell behind the store's changes and looks at everything again"
                     );
@@ -149,7 +149,7 @@ async fn begin(context: &StepExecutor, scheduler: &mut Scheduler) -> Result<Watc
         storage,
         devices,
     };
-    caravel_threads::blocking(|| {
+    caravel_host::blocking(|| {
         for entry in snapshot.list(&Node::resource_type().prefix(None)) {
             scheduler.node_changed(entry, false, now);
         }
@@ -218,7 +218,7 @@ fn changes_labels(event: &Event) -> bool {
 
 fn namespaces_changed(context: &StepExecutor, scheduler: &mut Scheduler) {
     let snapshot = context.store.snapshot();
-    caravel_threads::blocking(|| scheduler.namespaces_changed(&snapshot, Instant::now()));
+    caravel_host::blocking(|| scheduler.namespaces_changed(&snapshot, Instant::now()));
 }
 
 fn devices_changed(context: &StepExecutor, scheduler: &mut Scheduler, item: WatchItem) {

@@ -64,7 +64,7 @@ pub(super) async fn follow(
 /// Lists the bucket even without a backup, so that a wrong setting shows at start.
 async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Result<()> {
     // Opened each time, since credentials are rotated.
-    let remote = caravel_threads::blocking(|| Remote::open(config))?;
+    let remote = caravel_host::blocking(|| Remote::open(config))?;
     let stored = remote.list().await?;
     let Some((head, path)) = newest else {
         return Ok(());

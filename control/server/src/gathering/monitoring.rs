@@ -54,7 +54,7 @@ impl<'a> Monitoring<'a> {
             Err(error) => return tracing::error!(%error, "monitors were not matched with pods"),
         };
         self.monitors = monitors;
-        caravel_threads::blocking(|| nodes.monitor(selection.pages));
+        caravel_host::blocking(|| nodes.monitor(selection.pages));
         let before = std::mem::take(&mut self.reported);
         for (about, finding) in selection.findings {
             if selection.has_prometheus && !finding.skipped {

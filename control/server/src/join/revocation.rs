@@ -43,7 +43,7 @@ pub(crate) async fn revoke(
     let store = membership.store();
     let snapshot = store.fresh_snapshot().await;
     let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
-    let (txns, mut response) = caravel_threads::blocking(|| plan(&snapshot, request, own_token))?;
+    let (txns, mut response) = caravel_host::blocking(|| plan(&snapshot, request, own_token))?;
     for txn in txns {
         let committed = store.commit(txn).await;
         committed.map_err(|error| Status::aborted(format!("{error}; run the command again")))?;

@@ -64,7 +64,7 @@ impl Follower {
             return Ok(());
         }
         self.record = Some(record.clone());
-        caravel_threads::blocking(|| {
+        caravel_host::blocking(|| {
             let mut found = findings(&record, &self.config);
             if let Some(values) = &record.values
                 && self.store.leadership().borrow().is_some()

@@ -3,8 +3,8 @@
 use crate::config::ServerConfig;
 use crate::quorum;
 use caravel_api::{Encoded, Key};
+use caravel_host::DedicatedThread;
 use caravel_store::Txn;
-use caravel_threads::DedicatedThread;
 use futures::FutureExt as _;
 use std::time::Duration;
 use tokio::net::TcpListener;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use caravel_api::{Kind, Revision};
-use caravel_threads::blocking;
+use caravel_host::blocking;
 use imbl::ordmap::DiffItem;
 use parking_lot::{Mutex, RwLock};
 

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 
 use caravel_api::{Key, Revision};
-use caravel_threads::{blocking, blocking_if_large};
+use caravel_host::{blocking, blocking_if_large};
 use futures::{Stream, StreamExt};
 use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::storage::{EntryResponder, RaftStateMachine};

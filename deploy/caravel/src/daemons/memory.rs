@@ -16,7 +16,7 @@ pub fn follow_limit() {
     loop {
         if let Some(bytes) = limit(&read).filter(|bytes| *bytes != total) {
             total = bytes;
-            caravel_threads::memory::set_total(total);
+            caravel_host::memory::set_total(total);
             tracing::info!(
                 "pools and caches are sized for {} MiB of memory",
                 total >> 20

@@ -37,13 +37,13 @@ async fn warning() -> Option<Warning> {
 async fn check() -> anyhow::Result<()> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
     let _turn = ONE_AT_A_TIME.lock().await;
-    caravel_threads::blocking(caravel_server::preflight::check_open_store)?;
+    caravel_host::blocking(caravel_server::preflight::check_open_store)?;
     let program = caravel_lab::daemon::program()?;
     let mut command = tokio::process::Command::new(&program);
     command.args(["--log=off", "upgrade", "preflight", "--"]);
     command.args(std::env::args_os().skip(1));
     command.stdin(Stdio::null()).kill_on_drop(true);
-    let output = caravel_threads::blocking(|| command.output()).await;
+    let output = caravel_host::blocking(|| command.output()).await;
     let output = output.with_context(|| format!("run {}", program.display()))?;
     if output.status.success() {
         return Ok(());

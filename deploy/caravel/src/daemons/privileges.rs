@@ -115,7 +115,7 @@ fn enter_cgroup(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> 
         },
     );
     // Together, the services weigh as much as all pods.
-    let cpu_shares = Some(caravel_threads::cores() as u64 * SHARES_PER_CPU);
+    let cpu_shares = Some(caravel_host::cores() as u64 * SHARES_PER_CPU);
     let services = cgroup.rsplit_once('/').map_or(cgroup, |(parent, _)| parent);
     let weighed = hierarchy.limit(
         services,

@@ -38,7 +38,7 @@ pub(super) async fn subscribe(
         due: VecDeque::new(),
     };
     let events = futures::stream::try_unfold(subscription, |mut subscription| {
-        caravel_threads::offload(async move {
+        caravel_host::offload(async move {
             let event = subscription.next().await?;
             Ok(Some((event, subscription)))
         })

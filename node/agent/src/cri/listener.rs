@@ -55,7 +55,7 @@ struct Services {
 /// A failure is logged: the node runs pods without the socket.
 pub(crate) async fn serve(context: Arc<NodeContext>, feed: Feed, collector: Arc<Collector>) {
     let path = context.config.run_dir.join(SOCKET);
-    let listener = match caravel_threads::blocking(|| listen(&path)) {
+    let listener = match caravel_host::blocking(|| listen(&path)) {
         Ok(listener) => listener,
         Err(error) => {
             return tracing::error!(%error, socket = %path.display(), "cannot serve the CRI");
@@ -119,7 +119,7 @@ async fn connection(stream: UnixStream, services: Services, budget: Budget) {
     let service = service_fn(move |request| {
         let response = call(services.clone(), budget.clone(), request);
         // Most calls read files, and encode responses of any size.
-        caravel_threads::offload(async { Ok::<_, Infallible>(response.await) })
+        caravel_host::offload(async { Ok::<_, Infallible>(response.await) })
     });
     let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())

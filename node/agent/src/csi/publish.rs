@@ -76,7 +76,7 @@ async fn apply_fs_group(target: &Path, pod: &Pod) -> std::io::Result<()> {
 
 /// Also true if the mount table cannot be read.
 fn is_mounted(path: &Path) -> bool {
-    !caravel_threads::blocking(|| KernelMounter.below(path)).is_ok_and(|it| it.is_empty())
+    !caravel_host::blocking(|| KernelMounter.below(path)).is_ok_and(|it| it.is_empty())
 }
 
 /// The error names the step as the kubelet does.

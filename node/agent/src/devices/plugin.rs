@@ -163,7 +163,7 @@ impl Registration for Registrar {
 pub(crate) async fn keep(context: Arc<NodeContext>) {
     let directory = context.config.kubelet_dir.join("device-plugins");
     // A plugin registers again when its own socket or the node's is removed.
-    caravel_threads::blocking(|| {
+    caravel_host::blocking(|| {
         for entry in std::fs::read_dir(&directory)
             .into_iter()
             .flatten()

@@ -22,7 +22,7 @@ pub(crate) async fn follow(
         if let Some(default) = ranges.get(&ObjectRef::new("kubernetes")) {
             let annotations = default.metadata.annotations.as_ref();
             let is_on = annotations.is_some_and(|all| all.contains_key(EMBEDDED_REGISTRY));
-            caravel_threads::blocking(|| peers.switch(is_on));
+            caravel_host::blocking(|| peers.switch(is_on));
         }
         annotate(peers.is_on().then(|| "true".to_owned()));
         changed.notified().await;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::time;
-use caravel_threads::DedicatedThread;
+use caravel_host::DedicatedThread;
 use futures::FutureExt as _;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::Node;

@@ -65,7 +65,7 @@ pub(crate) async fn follow<K>(
                         matches!(event, watcher::Event::Init | watcher::Event::InitApply(_));
                     if done {
                         // This frees the objects of the previous list.
-                        caravel_threads::blocking(|| writer.apply_watcher_event(&event));
+                        caravel_host::blocking(|| writer.apply_watcher_event(&event));
                     } else {
                         writer.apply_watcher_event(&event);
                     }

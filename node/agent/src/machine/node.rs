@@ -169,7 +169,7 @@ pub(crate) async fn report(context: Arc<NodeContext>, mut node: Node, nodes: Sto
         .node(&node, Kind::Normal, "Starting", "Starting kubelet.");
     loop {
         let health = changes.borrow_and_update().clone();
-        let machine = caravel_threads::blocking(|| Machine::read(&context.config.kubelet_dir));
+        let machine = caravel_host::blocking(|| Machine::read(&context.config.kubelet_dir));
         let store = context.images.clone();
         let images = blocking(move || store.list_for_status())
             .await
@@ -206,7 +206,7 @@ pub(crate) async fn report(context: Arc<NodeContext>, mut node: Node, nodes: Sto
                 &node,
                 caravel_api::time::now(),
             );
-            status.runtime_handlers = Some(caravel_threads::blocking(handler::all));
+            status.runtime_handlers = Some(caravel_host::blocking(handler::all));
             let nodes = caravel_client::Api::<Node>::all(context.api.client());
             let mut patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
             let sets_external = !context.config.external_ips.is_empty();

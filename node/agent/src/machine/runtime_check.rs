@@ -53,7 +53,7 @@ pub(crate) async fn start(context: Arc<NodeContext>) -> impl Future<Output = ()>
 }
 
 async fn problem(context: &NodeContext) -> Option<String> {
-    let is_external = caravel_threads::blocking(handler::default).is_some();
+    let is_external = caravel_host::blocking(handler::default).is_some();
     let problem = match context.runtime.trial(is_external).await {
         // A full disk is DiskPressure. NotReady would also take the running pods out of their Services.
         Ok(()) | Err(TrialError::DiskFull(_)) => None,

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use caravel_cri::events::{Feed, Transition};
+use caravel_host::offload;
 use caravel_runtime::trial::TrialError;
 use caravel_runtime::{
     Container, ContainerExit, ContainerSpec, ContainerState, ExecOutput, ExecSpec, Resources,
     Runtime, RuntimeError, Sandbox, SandboxSpec, Session, Started, Stats, User, Written,
 };
-use caravel_threads::offload;
 use tokio::sync::broadcast;
 
 use super::{METRICS, count, observe};

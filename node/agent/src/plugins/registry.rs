@@ -33,7 +33,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>) {
     let (mut running, mut known) = (JoinSet::new(), BTreeMap::<Socket, AbortHandle>::new());
     loop {
         let mut found = Vec::new();
-        caravel_threads::blocking(|| scan(&directory, MAX_DEPTH, &mut found));
+        caravel_host::blocking(|| scan(&directory, MAX_DEPTH, &mut found));
         for (_, task) in known.extract_if(.., |socket, _| !found.contains(socket)) {
             task.abort();
         }

@@ -169,13 +169,13 @@ impl Actor {
             .adopt(&pod, found.iter().map(RuntimeContainer::labels));
         if !seen.attempts.is_empty() {
             let directory = steps::pod_directory(&context, &pod);
-            caravel_threads::blocking(|| checkpoint::restore(&directory, &mut seen, now));
+            caravel_host::blocking(|| checkpoint::restore(&directory, &mut seen, now));
         }
         seen.resize.pending.clone_from(&handed.pending);
         if seen.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
             let uid = pod.metadata.uid();
             seen.termination =
-                caravel_threads::blocking(|| marker::termination(&context.config.data_dir, uid));
+                caravel_host::blocking(|| marker::termination(&context.config.data_dir, uid));
         }
         let stop_signal = |container: &RuntimeContainer| {
             let label = |name| container.labels().get(name).filter(|it| !it.is_empty());
@@ -225,7 +225,7 @@ impl Actor {
         let mut standalone = self.context.standalone.subscribe();
         let mut devices = self.context.devices.counts.subscribe();
         let log_directory = logs::log_directory(&self.context, &self.pod);
-        caravel_threads::blocking(|| {
+        caravel_host::blocking(|| {
             marker::create(&self.context.config.data_dir, &uid, &log_directory);
             self.context.kept_logs.track(&self.pod);
         });
@@ -289,7 +289,7 @@ impl Actor {
         }
         let (context, pod) = (self.context.clone(), self.pod.clone());
         spawn::blocking(move || logs::retire(&context, &pod)).await;
-        caravel_threads::blocking(|| marker::remove(&self.context.config.data_dir, &uid));
+        caravel_host::blocking(|| marker::remove(&self.context.config.data_dir, &uid));
         self.context.pods.remove(self.uid());
         // Nobody needs to be woken for this.
         self.context.demands.send_if_modified(|all| {
@@ -409,7 +409,7 @@ impl Actor {
         let downward = self.pod.metadata.labels != new.pod.metadata.labels
             || self.pod.metadata.annotations != new.pod.metadata.annotations;
         if downward || self.pod.metadata.owner_references != new.pod.metadata.owner_references {
-            caravel_threads::blocking(|| self.context.kept_logs.track(&new.pod));
+            caravel_host::blocking(|| self.context.kept_logs.track(&new.pod));
         }
         self.seen.resize.pending = new.pending;
         let specs = self.pod.spec.as_ref().zip(new.pod.spec.as_ref());

@@ -60,7 +60,7 @@ pub(crate) struct Running {
 }
 
 pub(crate) async fn start(context: &NodeContext, order: &Start) -> Result<Running, StartError> {
-    let spec = caravel_threads::offload(build(context, order))
+    let spec = caravel_host::offload(build(context, order))
         .await
         .map_err(StartError::Spec)?;
     let label = |name: &str| spec.labels.get(name).cloned().unwrap_or_default();
@@ -75,11 +75,11 @@ pub(crate) async fn start(context: &NodeContext, order: &Start) -> Result<Runnin
     let checkpoint = super::order::post_start(&order.container)
         .map(|_| Checkpoint::new(&pod_directory(context, &order.pod), name, &order.id));
     if let Some(checkpoint) = &checkpoint {
-        caravel_threads::blocking(|| checkpoint.begin_hook());
+        caravel_host::blocking(|| checkpoint.begin_hook());
     }
     let result = context.runtime.start(spec).await;
     if let Some(checkpoint) = checkpoint.filter(|_| result.is_err()) {
-        caravel_threads::blocking(|| checkpoint.remove());
+        caravel_host::blocking(|| checkpoint.remove());
     }
     match result {
         Ok(started) => {
@@ -98,7 +98,7 @@ pub(crate) async fn start(context: &NodeContext, order: &Start) -> Result<Runnin
                 format!("Started container {name}"),
             );
             if let Some((link, log)) = link {
-                caravel_threads::blocking(|| {
+                caravel_host::blocking(|| {
                     let _ = std::fs::create_dir_all(link.parent().unwrap_or(Path::new("/")));
                     let _ = std::os::unix::fs::symlink(log, link);
                 });
@@ -169,7 +169,7 @@ async fn build(
         .await
         .map_err(|e| SpecError::config(e.to_string()))?;
     let facts = context.facts(&order.ips);
-    let env = caravel_threads::blocking(|| {
+    let env = caravel_host::blocking(|| {
         let services = context.services.state();
         env::environment(
             pod,

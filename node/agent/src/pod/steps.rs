@@ -70,7 +70,7 @@ pub(crate) async fn sandbox(context: &NodeContext, pod: &Pod) -> Result<CreatedS
         "FailedPrepareDynamicResources",
         "prepare dynamic resources",
     ))?;
-    let created = caravel_threads::offload(create_sandbox(context, pod)).await;
+    let created = caravel_host::offload(create_sandbox(context, pod)).await;
     created.map_err(failed("FailedCreatePodSandBox", "create pod sandbox"))
 }
 
@@ -245,14 +245,14 @@ async fn clean_up_once(
             .map_err(|e| e.to_string())?;
     }
     if !context.cni.is_empty() {
-        Box::pin(caravel_threads::offload(cni::detach(context, pod))).await;
+        Box::pin(caravel_host::offload(cni::detach(context, pod))).await;
     }
     // Right after the daemon's start the network may not be open yet.
-    let network =
-        match caravel_threads::blocking(|| context.config.address_dir().join(&uid).exists()) {
-            true => open_network(context).await,
-            false => context.network.borrow().clone(),
-        };
+    let network = match caravel_host::blocking(|| context.config.address_dir().join(&uid).exists())
+    {
+        true => open_network(context).await,
+        false => context.network.borrow().clone(),
+    };
     if let Some(network) = network {
         network.detach(&uid).await.map_err(|e| e.to_string())?;
     }

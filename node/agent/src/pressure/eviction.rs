@@ -86,7 +86,7 @@ impl Manager {
 
     fn observe(&mut self) -> Vec<Shortage> {
         let (config, now) = (&self.context.config, Instant::now());
-        let levels = caravel_threads::blocking(|| measure::node_levels(config));
+        let levels = caravel_host::blocking(|| measure::node_levels(config));
         let due = self.history.observe(&config.eviction, &levels, now);
         let pressures = self.history.pressures(config.eviction.transition, now);
         (self.context.health)

@@ -262,7 +262,7 @@ impl Usage {
             .iter()
             .flat_map(|c| c.spec.lower.iter().cloned())
             .chain(context.pods.list().iter().flat_map(|view| {
-                caravel_threads::blocking(|| {
+                caravel_host::blocking(|| {
                     caravel_volumes::image::layers(&context.config.pod_dir(&view.uid))
                 })
             }))
@@ -299,7 +299,7 @@ async fn once(
             || (image.layers.first()).is_some_and(|top| usage.layers.contains(top))
     };
     let seen = records.look(&found, &used, &pinned, caravel_api::time::local());
-    let disk = caravel_threads::blocking(|| machine::disk(&context.config.data_dir))
+    let disk = caravel_host::blocking(|| machine::disk(&context.config.data_dir))
         .ok_or("the image file system cannot be read")?;
     let Some(plan) = plan(disk, limits, seen, caravel_api::time::local()) else {
         return Ok(None);

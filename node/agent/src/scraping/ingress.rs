@@ -104,7 +104,7 @@ impl Proxy {
                 Vec::new(),
             );
             stream.take(MAX_BYTES).read_to_end(&mut json).await.ok()?;
-            caravel_threads::blocking_if_large(json.len(), || serde_json::from_slice(&json).ok())
+            caravel_host::blocking_if_large(json.len(), || serde_json::from_slice(&json).ok())
         };
         tokio::time::timeout(within, read).await.ok().flatten()
     }

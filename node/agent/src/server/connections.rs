@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use caravel_threads::shares::{OverShare, Permit, Pool};
+use caravel_host::shares::{OverShare, Permit, Pool};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

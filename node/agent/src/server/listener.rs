@@ -38,7 +38,7 @@ pub(super) async fn accept(
     let volumes = &state.places.volumes;
     drop(purge(
         volumes.clone(),
-        caravel_threads::blocking(|| local_path::retired(volumes)),
+        caravel_host::blocking(|| local_path::retired(volumes)),
     ));
     let pool = Connections::new();
     let mut connections = JoinSet::new();

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_host::fair::FairSemaphore;
+use caravel_host::shares::Pool;
 use caravel_log_search::wire::{self, Record};
 use caravel_logs::Search;
-use caravel_threads::fair::FairSemaphore;
-use caravel_threads::shares::Pool;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;

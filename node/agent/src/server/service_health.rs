@@ -7,8 +7,8 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use caravel_host::shares::Pool;
 use caravel_network::services::HealthCheck;
-use caravel_threads::shares::Pool;
 use http::StatusCode;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;

@@ -340,9 +340,7 @@ where
                 .and_then(|cache| {
                     let json = cache.0(K::URL_PATH_SEGMENT, namespace, &name)?;
                     let decode = |json: String| caravel_codec::from_slice(json.as_bytes());
-                    caravel_threads::blocking(|| json.map(decode))
-                        .transpose()
-                        .ok()
+                    caravel_host::blocking(|| json.map(decode)).transpose().ok()
                 });
             match cached {
                 Some(object) => Ok((name, object.map(Arc::new))),

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_host::blocking_if_large;
 use caravel_network::policy::Objects;
 use caravel_pod::policy_feed::{HEARTBEAT, PATH, Update};
-use caravel_threads::blocking_if_large;
 use futures::{AsyncBufReadExt, StreamExt};
 use imbl::OrdMap;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};

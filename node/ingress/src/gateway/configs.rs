@@ -57,7 +57,7 @@ impl Configs {
                     .set(&name, gateways::source(&data).zip(record));
                 let json = data.remove(KEY).unwrap_or_default();
                 let parsed =
-                    caravel_threads::blocking_if_large(json.len(), || serde_json::from_str(&json));
+                    caravel_host::blocking_if_large(json.len(), || serde_json::from_str(&json));
                 let log = |error: &_| tracing::warn!(config = name, %error, "it is not served; is this node upgraded?");
                 let config = parsed.inspect_err(log).ok();
                 self.unlisted.remove(&name);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use caravel_api::ObjectName;
+use caravel_host::fair::FairSemaphore;
 use caravel_ingress_rules::htpasswd;
-use caravel_threads::fair::FairSemaphore;
 use http::{HeaderMap, header};
 use parking_lot::{Mutex, RwLock};
 use sha2::{Digest as _, Sha256};
@@ -44,7 +44,7 @@ impl Default for Passwords {
     fn default() -> Self {
         Self {
             users: RwLock::default(),
-            hashing: FairSemaphore::new(caravel_threads::cores().div_ceil(2)),
+            hashing: FairSemaphore::new(caravel_host::cores().div_ceil(2)),
             verified: Mutex::default(),
             salt: rand::random(),
         }
@@ -77,7 +77,7 @@ impl Passwords {
         let hash = hash.to_owned();
         // The permit goes along, since the hashing goes on if the client disconnects.
         let work = move || (hashes::verify(&hash, &password), permit);
-        let (matches, _permit) = caravel_threads::spawn_blocking(work).await;
+        let (matches, _permit) = caravel_host::spawn_blocking(work).await;
         if !matches {
             return Err(Denial::Unauthorized);
         }
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(check("u:p").await, Ok(()));
         assert_eq!(check("v:p").await, Err(Denial::Unauthorized));
         let mut permits = Vec::new();
-        for _ in 0..caravel_threads::cores().div_ceil(2) {
+        for _ in 0..caravel_host::cores().div_ceil(2) {
             permits.push(passwords.hashing.acquire(&"b".to_owned()).await);
         }
         assert_eq!(check("u:p").await, Ok(()));

@@ -164,7 +164,7 @@ impl Egress {
             drop(resolved);
             all
         } else {
-            caravel_threads::spawn_blocking(move || look_up(&mut resolved, name)).await
+            caravel_host::spawn_blocking(move || look_up(&mut resolved, name)).await
         };
         self.listed(&self.service_ranges).await;
         all.retain(|ip| !self.is_in_cluster(*ip));
@@ -226,7 +226,7 @@ async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
         (name, None) => _ = all.remove(&name),
     };
     let (mut events, mut next) = (caravel_endpoints::events(watcher), BTreeMap::new());
-    while let Some(event) = caravel_threads::offload(events.next()).await {
+    while let Some(event) = caravel_host::offload(events.next()).await {
         listed.send_modify(|listed| match (event, listed) {
             (Event::Init, _) => next.clear(),
             (Event::InitApply(object), _) => set(&mut next, object),

@@ -247,7 +247,7 @@ fn verified(url: &AuthUrl, host: &str) -> Option<BackendTls> {
         ..config::BackendTls::default()
     };
     url.is_tls
-        .then(|| caravel_threads::blocking(|| BackendTls::new(&policy)))
+        .then(|| caravel_host::blocking(|| BackendTls::new(&policy)))
 }
 
 #[cfg(test)]

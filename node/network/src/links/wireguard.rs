@@ -35,7 +35,7 @@ impl Links {
                 .link()
                 .add(LinkWireguard::new(LINK).down().build());
             if let Err(error) = kernel.execute().await {
-                caravel_threads::blocking(caravel_wireguard::create_tun).doing(|| {
+                caravel_host::blocking(caravel_wireguard::create_tun).doing(|| {
                     format!(
                         "create {LINK}: the kernel has no WireGuard ({error}), and /dev/net/tun"
                     )

@@ -50,7 +50,7 @@ pub fn hint_at_end(
 ) {
     tokio::spawn(async move {
         end_of(shim).await;
-        caravel_threads::blocking(check);
+        caravel_host::blocking(check);
         // Nobody listening is fine: the files tell the truth.
         let _ = to.send(hint);
     });

@@ -3,9 +3,9 @@
 //! The task starts with the first stream. It ends with the last one, or when its watch expires, which ends the streams.
 
 use caravel_api::{Kind, ObjectName};
+use caravel_host::spawn_blocking;
 use caravel_ingress_rules::{Rules, SecretNames, gateways};
 use caravel_store::{Entry, Event, Index, Snapshot, Store, View, WatchFilter, WatchItem};
-use caravel_threads::spawn_blocking;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::networking::v1::Ingress;
 use parking_lot::Mutex;

@@ -22,7 +22,7 @@ pub struct Inputs {
 
 pub async fn read(settings: &NodeSettings, servers: &[String]) -> anyhow::Result<Inputs> {
     let name = name(settings)?;
-    caravel_threads::blocking(|| validate(settings))?;
+    caravel_host::blocking(|| validate(settings))?;
     let route = match servers.first() {
         Some(url) => Some(url.clone()),
         None => identity(settings)?.as_ref().and_then(stored_route),

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use caravel_cni::config::{self, ConfigError};
 use caravel_cni::{Network, builtin, netns};
+use caravel_host::blocking;
 use caravel_net::Cidrs;
 use caravel_network::Attached;
-use caravel_threads::blocking;
 use tokio::time::{Instant, sleep};
 
 use super::warnings::Warnings;

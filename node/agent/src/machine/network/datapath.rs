@@ -85,7 +85,7 @@ pub(super) async fn keep(context: &NodeContext) {
     if !context.config.has_plugin_network() || !cni.services && !cni.network_policy {
         return;
     }
-    let network = caravel_threads::blocking(|| config::first(&cni.plugins.conf_dir));
+    let network = caravel_host::blocking(|| config::first(&cni.plugins.conf_dir));
     let is_refused = network.is_ok_and(|network| admit(&context.config, &network).is_err());
     let mut bypassing = Vec::new();
     for sandbox in context.runtime.sandboxes().await.unwrap_or_default() {

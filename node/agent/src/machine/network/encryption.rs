@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use caravel_host::blocking;
 use caravel_net::node::{POD_ENCRYPTION, WIREGUARD_KEY, WIREGUARD_PORT};
 use caravel_network::encryption::{self, EncryptedPlan, Holders, Users};
 use caravel_network::links::{LinkError, Links};
@@ -18,7 +19,6 @@ use caravel_network::routes::{PeerNode, RoutePlan};
 use caravel_network::services::Nft;
 use caravel_network::{Firewall as _, Monitor, NetworkError, PodNetwork};
 use caravel_privileges::Service;
-use caravel_threads::blocking;
 use caravel_wireguard::{Config, PublicKey};
 
 use super::guard::Guard;

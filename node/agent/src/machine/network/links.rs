@@ -112,9 +112,9 @@ async fn keep_links(
         let wanted = (ranges.or(last.as_ref().map(|it| it.ranges))).map(|ranges| DesiredLinks {
             ranges,
             encryption: encryption_setting(&sources.service_cidrs),
-            peers: caravel_threads::blocking(|| peers(&nodes.state(), &context.config.name)),
+            peers: caravel_host::blocking(|| peers(&nodes.state(), &context.config.name)),
             source_addresses: if context.config.has_plugin_network() {
-                caravel_threads::blocking(|| {
+                caravel_host::blocking(|| {
                     plugin_host::source_addresses(&nodes.state(), &context.config.name)
                 })
             } else {

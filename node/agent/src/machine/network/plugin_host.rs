@@ -26,12 +26,12 @@ const FLANNEL: &str = "flannel.alpha.coreos.com/backend-type";
 pub(super) async fn remove_builtin(context: &NodeContext) -> Result<(), NetworkError> {
     let (config, book) = (&context.config, context.config.address_dir());
     // The plugin may have a bridge of the same name.
-    if !caravel_threads::blocking(|| book.exists()) {
+    if !caravel_host::blocking(|| book.exists()) {
         return Ok(());
     }
     caravel_network::disconnect(&config.bridge).await?;
     let doing = format!("remove {}", book.display());
-    caravel_threads::blocking(|| caravel_tree::remove(&book))
+    caravel_host::blocking(|| caravel_tree::remove(&book))
         .map_err(|source| NetworkError::Io { doing, source })
 }
 

@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_host::blocking;
 use caravel_net::{Cidrs, Port, node};
 use caravel_network::announce::Announcements;
 use caravel_network::services::{Catalog, HostPort, Machine, Nft, Occupied};
 use caravel_network::{Monitor, ServiceProxy};
-use caravel_threads::blocking;
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use caravel_host::blocking;
 use caravel_net::Cidrs;
 use caravel_network::services::Nft;
 use caravel_network::{NetworkConfig, PodNetwork, ServiceProxy, firewall};
-use caravel_threads::blocking;
 use futures::future::OptionFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

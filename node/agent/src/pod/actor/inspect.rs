@@ -66,7 +66,7 @@ impl Actor {
             let falls_back = self.container(&name).is_some_and(|c| {
                 c.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
             });
-            let message = caravel_threads::blocking(|| {
+            let message = caravel_host::blocking(|| {
                 logs::termination_message(&file, &log, falls_back && !well)
             });
             if let Some(attempt) = self

@@ -26,7 +26,7 @@ impl Actor {
                     (self.context.events).pod(&self.pod, Kind::Warning, "Evicted", message);
                 }
                 let uid = self.pod.metadata.uid();
-                caravel_threads::blocking(|| {
+                caravel_host::blocking(|| {
                     marker::save_termination(&self.context.config.data_dir, uid, &termination)
                 });
                 *unset = Some(termination);

@@ -39,7 +39,7 @@ impl Bound {
             context.standalone.send_replace(false);
             node
         };
-        let saved = caravel_threads::blocking(|| SavedNetwork::load(&context.config.data_dir));
+        let saved = caravel_host::blocking(|| SavedNetwork::load(&context.config.data_dir));
         // A plugin's network is set up only with a server.
         let saved = saved.filter(|_| !context.config.has_plugin_network());
         let mut statics = self.statics.clone();

@@ -60,7 +60,7 @@ pub(crate) async fn follow(
             .into(),
         };
         if let Some(url) = manifests.url.as_ref().filter(|_| Instant::now() >= url_due) {
-            found.insert(URL.to_owned(), caravel_threads::offload(fetch(url)).await);
+            found.insert(URL.to_owned(), caravel_host::offload(fetch(url)).await);
             url_due = Instant::now() + URL_EVERY;
         }
         for (name, content) in found {
@@ -69,7 +69,7 @@ pub(crate) async fn follow(
                 continue;
             }
             source.warning = None;
-            match caravel_threads::blocking(|| pods(&context, &name, &content)) {
+            match caravel_host::blocking(|| pods(&context, &name, &content)) {
                 Ok(pods) => source.pods = Some(pods),
                 Err(why) => {
                     tracing::warn!(manifest = name, why, "static pod not read");

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_host::blocking;
 use caravel_net::node::is_ready;
-use caravel_threads::blocking;
 use caravel_wireguard::Status;
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::reflector::{ObjectRef, Store};

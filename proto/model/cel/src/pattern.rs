@@ -1,0 +1,326 @@
+//! Regular expressions as definitions write them: Go's syntax, matched in time linear in the text.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::{Arc, LazyLock};
+
+use caravel_host::memory;
+use parking_lot::Mutex;
+use regex::{Regex, RegexBuilder};
+
+const MAX_TEXT: usize = 32 << 10;
+/// A compiled expression may take this much; what is larger is refused when the definition is made. Each repetition of a
+/// class such as `\p{L}` takes some 50 KB, and `{1,256}` of it is common.
+const MAX_COMPILED: usize = 16 << 20;
+/// The distinct expressions of one definition together.
+const MAX_TOTAL: usize = 64 << 20;
+/// When the cache holds more, tenants' expressions are evicted, and those of definitions only if they fill most of it.
+const MAX_CACHED: usize = 128 << 20;
+/// What a search may remember between calls.
+const SEARCH_MEMORY: usize = 64 << 10;
+
+/// Compiled expressions by their text, and the sum of their sizes. Schemas hold none, so this bounds them for the process.
+static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
+
+#[derive(Default)]
+struct Cache {
+    by_text: BTreeMap<Box<str>, (Arc<Compiled>, Author)>,
+    size: usize,
+    /// The part of `size` that tenants added.
+    of_tenants: usize,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Author {
+    /// Of a CRD or a policy.
+    Administrator,
+    Tenant,
+}
+
+impl Cache {
+    fn insert(&mut self, text: &str, compiled: Arc<Compiled>, author: Author) {
+        let size = |text: &str, compiled: &Compiled| text.len() + compiled.size + SEARCH_MEMORY;
+        if self.size > MAX_CACHED || self.of_tenants > memory::REGULAR_EXPRESSIONS.bytes() {
+            self.of_tenants = 0;
+            self.by_text
+                .retain(|_, (_, author)| *author == Author::Administrator);
+            self.size = self
+                .by_text
+                .iter()
+                .map(|(text, (compiled, _))| size(text, compiled))
+                .sum();
+            if self.size > MAX_CACHED / 4 * 3 {
+                *self = Cache::default();
+            }
+        }
+        self.size += size(text, &compiled);
+        if author == Author::Tenant {
+            self.of_tenants += size(text, &compiled);
+        }
+        self.by_text.insert(text.into(), (compiled, author));
+    }
+}
+
+/// An expression that is compiled when it is used.
+#[derive(Debug)]
+pub struct Pattern(Box<str>);
+
+/// Why a text is no regular expression, in one line.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("error parsing regexp: {0}")]
+pub struct BadPattern(String);
+
+impl Pattern {
+    pub fn new(text: &str) -> Pattern {
+        Pattern(text.into())
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Whether the text contains a match. An expression that cannot be compiled matches nothing.
+    pub fn matches(&self, text: &str) -> bool {
+        compiled(&self.0)
+            .regex
+            .as_ref()
+            .is_ok_and(|regex| regex.is_match(text))
+    }
+
+    /// Whether a text is an expression within the limits.
+    pub fn check(text: &str) -> Result<(), BadPattern> {
+        Patterns::default().add(text)
+    }
+}
+
+/// Counts the expressions of one definition, or of one object.
+#[derive(Debug, Default)]
+pub struct Patterns {
+    seen: HashSet<Box<str>>,
+    size: usize,
+    is_deferred: bool,
+}
+
+impl Patterns {
+    /// Compiles nothing: evaluation does, within its budget.
+    pub(crate) fn deferred() -> Patterns {
+        Patterns {
+            is_deferred: true,
+            ..Patterns::default()
+        }
+    }
+
+    pub fn add(&mut self, text: &str) -> Result<(), BadPattern> {
+        if self.is_deferred {
+            return Ok(());
+        }
+        self.fit().map_err(BadPattern)?;
+        if text.len() > MAX_TEXT {
+            return Err(BadPattern(format!(
+                "expression is longer than {MAX_TEXT} bytes"
+            )));
+        }
+        let compiled = compiled(text);
+        if self.seen.insert(text.into()) {
+            self.size += compiled.size;
+        }
+        compiled.regex.as_ref().map_err(BadPattern::clone)?;
+        self.fit().map_err(BadPattern)
+    }
+
+    pub(crate) fn contains(&self, text: &str) -> bool {
+        self.seen.contains(text)
+    }
+
+    pub fn fit(&self) -> Result<(), String> {
+        if self.size > MAX_TOTAL {
+            return Err(format!(
+                "regular expressions must compile to at most {} MiB together",
+                MAX_TOTAL >> 20
+            ));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) struct Compiled {
+    pub regex: Result<Regex, BadPattern>,
+    /// Rounded up.
+    pub size: usize,
+}
+
+pub(crate) fn compiled(text: &str) -> Arc<Compiled> {
+    cached(text, Author::Administrator)
+}
+
+pub(crate) fn compiled_for_tenant(text: &str) -> Arc<Compiled> {
+    cached(text, Author::Tenant)
+}
+
+fn cached(text: &str, author: Author) -> Arc<Compiled> {
+    if let Some((known, _)) = CACHE.lock().by_text.get(text) {
+        return known.clone();
+    }
+    let made = Arc::new(caravel_host::blocking(|| compile(&translated(text))));
+    CACHE.lock().insert(text, made.clone(), author);
+    made
+}
+
+/// The library does not tell an expression's size, so limits are tried from a small one upwards.
+fn compile(text: &str) -> Compiled {
+    let mut size = 16 << 10;
+    let regex = loop {
+        match RegexBuilder::new(text)
+            .octal(true)
+            .size_limit(size)
+            .dfa_size_limit(SEARCH_MEMORY.max(size))
+            .build()
+        {
+            Ok(regex) => break Ok(regex),
+            Err(regex::Error::CompiledTooBig(_)) if size < MAX_COMPILED => size *= 4,
+            Err(regex::Error::CompiledTooBig(_)) => {
+                break Err("expression nests or repeats too much".to_owned());
+            }
+            Err(other) => {
+                let text = other.to_string();
+                // The parser draws a picture over several lines; the last one says what is wrong.
+                let last = text.lines().last().unwrap_or_default().trim();
+                break Err(last.trim_start_matches("error: ").to_owned());
+            }
+        }
+    };
+    Compiled {
+        regex: regex.map_err(BadPattern),
+        size,
+    }
+}
+
+/// Where the two syntaxes differ: in Go a brace that counts nothing and brackets inside of a class stand for themselves, and
+/// `\d`, `\w` and `\s` are ASCII.
+fn translated(text: &str) -> Cow<'_, str> {
+    if !text.contains(['{', '[', '\\']) {
+        return Cow::Borrowed(text);
+    }
+    let mut out = String::with_capacity(text.len() + 8);
+    let (mut rest, mut class) = (text, None::<usize>);
+    while let Some(character) = rest.chars().next() {
+        let mut taken = character.len_utf8();
+        match (character, class) {
+            ('\\', None) if rest.starts_with(r"\Q") => {
+                let quoted = rest[2..].split(r"\E").next().unwrap_or_default();
+                out.push_str(&regex::escape(quoted));
+                taken = rest.len().min(quoted.len() + 4);
+            }
+            ('\\', _) => {
+                taken += rest[1..].chars().next().map_or(0, char::len_utf8);
+                // `\p{Greek}` and `\x{10FFFF}` have braces of their own.
+                if matches!(&rest[..taken], "\\p" | "\\P" | "\\x") && rest[taken..].starts_with('{')
+                {
+                    taken = rest.find('}').map_or(taken, |end| end + 1);
+                }
+                out.push_str(match &rest[..taken] {
+                    r"\d" => "[0-9]",
+                    r"\D" => "[^0-9]",
+                    r"\w" => "[0-9A-Za-z_]",
+                    r"\W" => "[^0-9A-Za-z_]",
+                    r"\s" => r"[\t\n\f\r ]",
+                    r"\S" => r"[^\t\n\f\r ]",
+                    r"\<" => "<",
+                    r"\>" => ">",
+                    other => other,
+                });
+            }
+            ('[', None) => {
+                out.push('[');
+                let negated = rest[1..].starts_with('^');
+                if negated {
+                    out.push('^');
+                    taken += 1;
+                }
+                // A bracket that closes at once is a member.
+                if rest[taken..].starts_with(']') {
+                    out.push_str("\\]");
+                    taken += 1;
+                }
+                class = Some(out.len());
+            }
+            ('[', Some(_)) if rest.starts_with("[:") && rest.contains(":]") => {
+                taken = rest.find(":]").map_or(1, |end| end + 2);
+                out.push_str(&rest[..taken]);
+            }
+            ('[' | '&' | '~', Some(_)) => {
+                out.push('\\');
+                out.push(character);
+            }
+            ('-', Some(_)) if rest.starts_with("--") => out.push_str("\\-"),
+            (']', Some(_)) => {
+                out.push(']');
+                class = None;
+            }
+            ('{', None) if !counts(&rest[1..]) => out.push_str("\\{"),
+            _ => out.push(character),
+        }
+        rest = &rest[taken..];
+    }
+    Cow::Owned(out)
+}
+
+/// Does `2}`, `2,}` or `2,5}` follow?
+fn counts(rest: &str) -> bool {
+    let Some((inner, _)) = rest.split_once('}') else {
+        return false;
+    };
+    let number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    match inner.split_once(',') {
+        Some((least, most)) => number(least) && (most.is_empty() || number(most)),
+        None => number(inner),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gos_expressions() {
+        for (pattern, yes, no) in [
+            ("^[a-z]{2,3}$", "abc", "abcd"),
+            ("^{{.+}}$", "{{x}}", "{}"),
+            ("^[[]x[]]$", "[x]", "x"),
+            (r"^[\w-.]{1,253}$", "a-b.c", "é"),
+            ("^[^]]+$", "abc", "a]"),
+            ("^[[:alpha:]_&&]+$", "a_&", "1"),
+            (r"^\p{Greek}+$", "αβ", "ab"),
+            (r"^(\d+(\.\d+)?)\/x$", "1.5/x", "1./x"),
+        ] {
+            let pattern = Pattern::new(pattern);
+            assert!(pattern.matches(yes) && !pattern.matches(no), "{pattern:?}");
+        }
+        assert_eq!(
+            Pattern::check("[a").unwrap_err().to_string(),
+            "error parsing regexp: unclosed character class"
+        );
+        assert!(Pattern::check("((((.{1000}){1000}){1000}){1000})").is_err());
+    }
+
+    #[test]
+    fn a_tenants_patterns_do_not_evict_those_of_definitions() {
+        let mut cache = Cache::default();
+        cache.insert("definition", Arc::new(compile("a")), Author::Administrator);
+        let large = Arc::new(Compiled {
+            size: MAX_COMPILED,
+            ..compile("a")
+        });
+        for number in 0..100 {
+            cache.insert(&number.to_string(), large.clone(), Author::Tenant);
+            assert!(cache.size <= MAX_CACHED + 2 * MAX_COMPILED);
+        }
+        assert!(cache.by_text.contains_key("definition"));
+    }
+
+    #[test]
+    fn what_explodes_elsewhere_does_not_here() {
+        let pattern = Pattern::new("^(a+)+$");
+        assert!(!pattern.matches(&format!("{}!", "a".repeat(100_000))));
+    }
+}

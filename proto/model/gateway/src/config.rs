@@ -1,0 +1,246 @@
+//! What the proxies serve of one Gateway or route. It is stored as JSON in a ConfigMap; `tests/upgrade/gateway` has samples.
+//!
+//! Unknown fields are refused: a proxy of an earlier release must not serve a route without a filter that it does not know.
+
+use caravel_api::ObjectName;
+use serde::{Deserialize, Serialize};
+
+use crate::filters::Filter;
+use crate::hostname;
+
+/// The key of the ConfigMap's data.
+pub const KEY: &str = "config";
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Config {
+    Gateway(Gateway),
+    Route(Route),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Gateway {
+    pub name: ObjectName,
+    pub uid: String,
+    pub ports: Vec<Port>,
+    /// The Secret that it shows to backends.
+    pub client_certificate: Option<ObjectName>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Port {
+    /// As clients see it.
+    pub port: u16,
+    /// Where the proxies listen: the node port of the Gateway's Service.
+    pub node_port: u16,
+    pub listeners: Vec<Listener>,
+    /// PEM. With it, clients of HTTPS listeners need a certificate.
+    pub client_ca: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Listener {
+    pub name: String,
+    /// Empty for any.
+    pub hostname: String,
+    pub mode: Mode,
+    /// Secrets. A listener that needs one and has none refuses its hosts, so that they do not reach a wider listener.
+    pub certificates: Vec<ObjectName>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Mode {
+    #[default]
+    Http,
+    Https,
+    Passthrough,
+    Terminate,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Route {
+    pub name: ObjectName,
+    pub is_grpc: bool,
+    /// Unix time. The older route wins a tie.
+    pub created: i64,
+    pub parents: Vec<Parent>,
+    /// Empty for those of the listener.
+    pub hostnames: Vec<String>,
+    pub rules: Vec<Rule>,
+    /// Each once. Rules refer to them by position.
+    pub services: Vec<Service>,
+    /// It stands for the guards of a route that is not accepted: see [`Route::closed`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_closed: bool,
+}
+
+/// A listener that the route is attached to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Parent {
+    pub gateway: ObjectName,
+    pub uid: String,
+    pub listener: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Rule {
+    pub matches: Vec<Match>,
+    pub filters: Vec<Filter>,
+    pub backends: Vec<Backend>,
+    /// For the whole request. 0 for none; absent for the default.
+    pub timeout_ms: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Match {
+    pub path: Path,
+    pub method: Option<String>,
+    /// The name `:path` stands for the path.
+    pub headers: Vec<Parameter>,
+    pub query: Vec<Parameter>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Path {
+    Exact(String),
+    /// Without its last slash.
+    Prefix(String),
+    Regex(String),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct Parameter {
+    pub name: String,
+    pub value: String,
+    pub is_regex: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Backend {
+    pub weight: u32,
+    /// Absent if the reference is invalid: its share of the requests fails.
+    pub service: Option<usize>,
+    pub filters: Vec<Filter>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Service {
+    pub name: ObjectName,
+    pub port: u16,
+    pub tls: Option<BackendTls>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub struct BackendTls {
+    /// For SNI, and the name to verify unless there are others.
+    pub hostname: String,
+    /// PEM. Absent for the machine's CAs.
+    pub ca: Option<String>,
+    pub dns_names: Vec<String>,
+    pub uris: Vec<String>,
+}
+
+impl Default for Path {
+    fn default() -> Self {
+        Self::Prefix(String::new())
+    }
+}
+
+impl Config {
+    pub fn is_closed(&self) -> bool {
+        matches!(self, Self::Route(route) if route.is_closed)
+    }
+}
+
+impl Gateway {
+    pub fn secrets(&self) -> impl Iterator<Item = &ObjectName> {
+        let listeners = self.ports.iter().flat_map(|port| &port.listeners);
+        let certificates = listeners.flat_map(|listener| &listener.certificates);
+        certificates.chain(&self.client_certificate)
+    }
+}
+
+impl Route {
+    /// What remains of a route that is not accepted: requests that its guards may match fail, instead of reaching a wider rule of its
+    /// namespace. `None` if it has no guard.
+    pub fn closed(&self) -> Option<Self> {
+        let guards = self.rules.iter().filter(|rule| rule.is_guard());
+        let rule = Rule {
+            matches: guards.flat_map(|rule| rule.matches.clone()).collect(),
+            filters: vec![Filter::Unsupported],
+            ..Rule::default()
+        };
+        (!rule.matches.is_empty()).then(|| Self {
+            rules: vec![rule],
+            services: Vec::new(),
+            is_closed: true,
+            ..self.clone()
+        })
+    }
+}
+
+impl Rule {
+    /// Whether it keeps its requests from every backend, as a rule that hides a path does.
+    pub fn is_guard(&self) -> bool {
+        let responds = |filters: &[Filter]| {
+            filters
+                .iter()
+                .any(|filter| matches!(filter, Filter::Redirect(_) | Filter::Unsupported))
+        };
+        let is_unused = |backend: &Backend| {
+            backend.weight == 0 || backend.service.is_none() || responds(&backend.filters)
+        };
+        responds(&self.filters) || self.backends.iter().all(is_unused)
+    }
+}
+
+impl Port {
+    /// The most specific listener for a host. Only its routes serve that host.
+    pub fn listener(&self, host: &str) -> Option<&Listener> {
+        let listeners = self.listeners.iter();
+        let matching = listeners.filter(|listener| hostname::matches(&listener.hostname, host));
+        matching.max_by_key(|listener| (listener.hostname == host, listener.hostname.len()))
+    }
+
+    pub fn is_tls(&self) -> bool {
+        self.listeners.iter().any(|it| it.mode != Mode::Http)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::Value;
+
+    #[test]
+    fn the_stored_samples_are_read_and_written_unchanged() {
+        for stored in [
+            include_str!("../../../../tests/upgrade/gateway/gateway.json"),
+            include_str!("../../../../tests/upgrade/gateway/route.json"),
+            include_str!("../../../../tests/upgrade/gateway/closed-route.json"),
+        ] {
+            let config: Config = serde_json::from_str(stored).unwrap();
+            let expected: Value = serde_json::from_str(stored).unwrap();
+            assert_eq!(serde_json::to_value(config).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn a_route_of_a_later_release_is_not_served_in_part() {
+        let later = r#"{"route": {"rules": [{"filters": [{"signIn": {}}]}]}}"#;
+        assert!(serde_json::from_str::<Config>(later).is_err());
+    }
+}

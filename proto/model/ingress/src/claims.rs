@@ -1,0 +1,243 @@
+//! The hosts and hostless paths that an Ingress claims, and since when. The API server records that in an annotation (ADR 44).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat_n;
+
+use caravel_api::storage::annotation;
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress};
+
+use crate::options::aliases::{self, Alias};
+use crate::served;
+use crate::tls::certificates;
+
+/// The ranks of the sorted claims, run-length encoded: `r812x2,t1767225600x1,newx1`.
+///
+/// A run of length 0 follows for each alias. Older releases skip those, and let no tenant write them (ADR 78).
+pub const ANNOTATION: &str = "caravel.io/ingress-claims";
+/// Stands for the revision of the object itself, which is not known before it is written.
+const NEW: &str = "new";
+
+/// Something that only one namespace can have. Their order is part of the stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Claim<'a> {
+    Host(&'a str),
+    /// Of a rule without a host, like the next one.
+    ExactPath(&'a str),
+    /// Without its last slash.
+    PathPrefix(&'a str),
+    DefaultBackend,
+    DefaultCertificate,
+}
+
+/// When a claim was made. The lowest wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Rank {
+    /// The second in which the Ingress was created, for a claim that an older release stored.
+    Created(i64),
+    Revision(u64),
+}
+
+impl Rank {
+    pub(crate) const LAST: Self = Self::Revision(u64::MAX);
+
+    pub(crate) fn previous(self) -> Self {
+        match self {
+            Self::Created(second) => Self::Created(second.saturating_sub(1)),
+            Self::Revision(revision) => Self::Revision(revision.saturating_sub(1)),
+        }
+    }
+}
+
+impl<'a> Claim<'a> {
+    pub(crate) fn of_path(path: &'a HTTPIngressPath) -> Self {
+        let text = path.path.as_deref().unwrap_or("/");
+        if path.path_type == "Exact" {
+            Self::ExactPath(text)
+        } else {
+            Self::PathPrefix(text.trim_end_matches('/'))
+        }
+    }
+}
+
+fn claims(ingress: &Ingress) -> BTreeSet<Claim<'_>> {
+    let mut claims = BTreeSet::new();
+    let Some((spec, rules)) = served::part(ingress) else {
+        return claims;
+    };
+    let mut has_hostless = rules.is_empty();
+    for rule in rules {
+        match rule.host.as_deref().unwrap_or_default() {
+            "" => {
+                has_hostless = true;
+                let paths = rule.http.iter().flat_map(|http| &http.paths);
+                claims.extend(paths.map(Claim::of_path));
+            }
+            host => _ = claims.insert(Claim::Host(host)),
+        }
+    }
+    if has_hostless {
+        claims.extend(spec.default_backend.as_ref().map(|_| Claim::DefaultBackend));
+        // Rules without a host also serve the hosts that only `tls` names.
+        claims.extend(certificates(spec).keys().map(|host| match *host {
+            "" => Claim::DefaultCertificate,
+            host => Claim::Host(host),
+        }));
+    }
+    claims
+}
+
+pub(crate) fn created(ingress: &Ingress) -> Rank {
+    let time = ingress.metadata.creation_timestamp.as_ref();
+    Rank::Created(time.map_or(0, |time| time.0.as_second()))
+}
+
+/// Without a record that fits the claims, they rank by the Ingress's age.
+pub(crate) fn ranks(ingress: &Ingress) -> BTreeMap<Claim<'_>, Rank> {
+    let claims = claims(ingress);
+    let recorded = recorded(ingress, claims.len());
+    let ranks = recorded.unwrap_or_else(|| vec![created(ingress); claims.len()]);
+    claims.into_iter().zip(ranks).collect()
+}
+
+pub(crate) fn served_aliases(ingress: &Ingress) -> BTreeMap<String, Alias> {
+    served::part(ingress)
+        .filter(|_| !served::extras_are_disabled(ingress))
+        .map(|(_, rules)| aliases::of(ingress, rules))
+        .unwrap_or_default()
+}
+
+/// Empty without a record that fits the aliases.
+pub(crate) fn alias_ranks(ingress: &Ingress) -> BTreeMap<String, Rank> {
+    let aliases = served_aliases(ingress);
+    let mut runs = runs(ingress).unwrap_or_default();
+    runs.retain(|(_, count)| *count == 0);
+    if runs.len() != aliases.len() {
+        return BTreeMap::new();
+    }
+    aliases
+        .into_keys()
+        .zip(runs.into_iter().map(|(rank, _)| rank))
+        .collect()
+}
+
+fn runs(ingress: &Ingress) -> Option<Vec<(Rank, usize)>> {
+    let revision = ingress.metadata.resource_version.as_deref();
+    let revision = revision.and_then(|text| text.parse().ok());
+    let parse = |run: &str| {
+        let (rank, count) = run.split_once('x')?;
+        let rank = match rank.split_at_checked(1)? {
+            ("r", revision) => Rank::Revision(revision.parse().ok()?),
+            ("t", second) => Rank::Created(second.parse().ok()?),
+            _ if rank == NEW => Rank::Revision(revision.unwrap_or(u64::MAX)),
+            _ => return None,
+        };
+        Some((rank, count.parse().ok()?))
+    };
+    annotation(&ingress.metadata, ANNOTATION)?
+        .split(',')
+        .map(parse)
+        .collect()
+}
+
+fn recorded(ingress: &Ingress, claims: usize) -> Option<Vec<Rank>> {
+    let mut ranks = Vec::new();
+    for (rank, count) in runs(ingress)? {
+        let count = Some(count).filter(|count| *count <= claims - ranks.len())?;
+        ranks.extend(repeat_n(rank, count));
+    }
+    (ranks.len() == claims).then_some(ranks)
+}
+
+/// Whether a claim still ranks by the object's own revision, or an alias has no rank. The next write records a number.
+pub fn has_new(ingress: &Ingress) -> bool {
+    let recorded = annotation(&ingress.metadata, ANNOTATION);
+    recorded.is_some_and(|text| text.contains(NEW))
+        || alias_ranks(ingress).len() != served_aliases(ingress).len()
+}
+
+/// Replaces whatever the writer gave as the record. Claims of `old` keep their ranks. Another one gets the rank that `inherited`
+/// returns, or else the revision of this write.
+pub fn record(
+    new: &mut Ingress,
+    old: Option<&Ingress>,
+    mut inherited: impl FnMut(Claim<'_>) -> Option<Rank>,
+) {
+    let old_aliases = old.map(alias_ranks).unwrap_or_default();
+    let aliases = served_aliases(new);
+    let mut held = old.map(ranks).unwrap_or_default();
+    held.extend(
+        old_aliases
+            .iter()
+            .map(|(host, rank)| (Claim::Host(host), *rank)),
+    );
+    let mut rank = |claim| held.get(&claim).copied().or_else(|| inherited(claim));
+    let ranks = Vec::from_iter(claims(new).into_iter().map(&mut rank));
+    let of_aliases = Vec::from_iter(aliases.keys().map(|host| (rank(Claim::Host(host)), 0)));
+    let is_implied = aliases.is_empty() && ranks.iter().all(|rank| *rank == Some(created(new)));
+    let annotations = &mut new.metadata.annotations;
+    if is_implied {
+        annotations.take_if(|all| all.remove(ANNOTATION).is_some() && all.is_empty());
+        return;
+    }
+    let runs = ranks.chunk_by(PartialEq::eq).map(|run| (run[0], run.len()));
+    let runs = runs.chain(of_aliases).map(|(rank, count)| match rank {
+        Some(Rank::Revision(revision)) => format!("r{revision}x{count}"),
+        Some(Rank::Created(second)) => format!("t{second}x{count}"),
+        None => format!("{NEW}x{count}"),
+    });
+    let text = Vec::from_iter(runs).join(",");
+    let annotations = annotations.get_or_insert_default();
+    annotations.insert(ANNOTATION.to_owned(), text);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aliases_have_their_own_ranks_and_leave_those_of_an_older_record() {
+        let stored = include_str!("../../../../tests/upgrade/ingress-claims/server-alias.json");
+        let mut old: Ingress = serde_json::from_str(stored).unwrap();
+        let expected = [
+            ("b.test".into(), Rank::Revision(8)),
+            ("www.a.test".into(), Rank::Revision(9)),
+        ];
+        assert_eq!(alias_ranks(&old), expected.into());
+        for (before, after) in [
+            ("r7x1,r8x0,r9x0", "r7x1,r8x0,r9x0"),
+            ("r7x1", "r7x1,newx0,newx0"),
+        ] {
+            old.metadata
+                .annotations
+                .as_mut()
+                .unwrap()
+                .insert(ANNOTATION.into(), before.into());
+            assert_eq!(has_new(&old), before != after);
+            let mut new = old.clone();
+            record(&mut new, Some(&old), |_| None);
+            assert_eq!(annotation(&new.metadata, ANNOTATION), Some(after));
+        }
+    }
+
+    #[test]
+    fn a_stored_record_is_read_and_one_that_does_not_fit_is_ignored() {
+        let stored = include_str!("../../../../tests/upgrade/ingress-claims/ingress.json");
+        let mut ingress: Ingress = serde_json::from_str(stored).unwrap();
+        assert_eq!(
+            Vec::from_iter(ranks(&ingress)),
+            [
+                (Claim::Host("a.test"), Rank::Created(1_700_000_000)),
+                (Claim::Host("tls.test"), Rank::Revision(812)),
+                (Claim::ExactPath("/b"), Rank::Revision(812)),
+                (Claim::PathPrefix("/a"), Rank::Revision(900)),
+                (Claim::DefaultBackend, Rank::Revision(7)),
+                (Claim::DefaultCertificate, Rank::Revision(8)),
+            ]
+        );
+        for text in ["r1x5", "r1x7", "r1x99999999999999", "éx6", "x6", ""] {
+            ingress.metadata.annotations = Some([(ANNOTATION.into(), text.into())].into());
+            let by_age = |rank| rank == Rank::Created(1_767_225_600);
+            assert!(ranks(&ingress).into_values().all(by_age), "{text}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! The built-in IngressClass, and which Ingresses belong to it.
+
+use caravel_api::Selector;
+use caravel_api::storage::annotation;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+
+pub const CLASS: &str = "caravel";
+pub const CONTROLLER: &str = "caravel.io/ingress";
+/// On the class: the servers' `--ingress-node-selector`, which the leader publishes there.
+pub const NODE_SELECTOR: &str = "ingress.caravel.io/node-selector";
+
+/// On an Ingress: the name of its class, if that is another one with the built-in controller. Only the API server sets it (ADR 63).
+const ALIAS: &str = "caravel.io/ingress-class-alias";
+
+/// By its field or by the older annotation.
+pub fn class_name(ingress: &Ingress) -> Option<&str> {
+    let spec = ingress.spec.as_ref();
+    let class = spec.and_then(|spec| spec.ingress_class_name.as_deref());
+    class.or(annotation(&ingress.metadata, "kubernetes.io/ingress.class"))
+}
+
+/// Whether an Ingress names the built-in class, or a recorded alias of it.
+pub fn is_ours(ingress: &Ingress) -> bool {
+    let alias = annotation(&ingress.metadata, ALIAS);
+    class_name(ingress).is_some_and(|name| name == CLASS || Some(name) == alias)
+}
+
+/// Replaces whatever the writer gave as the record. `is_alias` tells whether a class [`has_our_controller`].
+pub fn record_alias(ingress: &mut Ingress, is_alias: impl FnOnce(&str) -> bool) {
+    let alias = class_name(ingress).filter(|name| *name != CLASS && is_alias(name));
+    if let Some(alias) = alias.map(str::to_owned) {
+        let annotations = ingress.metadata.annotations.get_or_insert_default();
+        annotations.insert(ALIAS.to_owned(), alias);
+    } else {
+        let annotations = &mut ingress.metadata.annotations;
+        annotations.take_if(|all| all.remove(ALIAS).is_some() && all.is_empty());
+    }
+}
+
+pub fn has_our_controller(class: &IngressClass) -> bool {
+    let spec = class.spec.as_ref();
+    spec.and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER)
+}
+
+/// Whether this is the built-in class. Without it, nothing is served.
+pub fn is_built_in(class: &IngressClass) -> bool {
+    class.metadata.name.as_deref() == Some(CLASS) && has_our_controller(class)
+}
+
+/// The nodes that serve the class.
+pub fn node_selector(class: &IngressClass) -> Selector {
+    let text = annotation(&class.metadata, NODE_SELECTOR).unwrap_or_default();
+    Selector::parse(text).unwrap_or_else(|_| Selector::nothing())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recorded_alias_holds_only_for_the_class_that_it_names() {
+        let stored = include_str!("../../../../tests/upgrade/ingress-claims/alias.json");
+        let mut ingress: Ingress = serde_json::from_str(stored).unwrap();
+        assert!(is_ours(&ingress));
+        let mut moved = ingress.clone();
+        moved.spec.as_mut().unwrap().ingress_class_name = Some("traefik".into());
+        assert!(!is_ours(&moved));
+        record_alias(&mut ingress, |_| false);
+        assert!(!is_ours(&ingress) && ingress.metadata.annotations.is_none());
+        record_alias(&mut ingress, |name| name == "nginx");
+        assert_eq!(ingress, serde_json::from_str(stored).unwrap());
+    }
+}

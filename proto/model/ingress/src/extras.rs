@@ -1,0 +1,115 @@
+//! Snippets and aliases have a second budget in each namespace, so that they displace no rule (ADR 46).
+//!
+//! Beyond it they count as unsupported: aliases are ignored, and a snippet closes its Ingress.
+
+use k8s_openapi::api::networking::v1::Ingress;
+
+use crate::budget::{ANNOTATED_PATH, REGEX};
+use crate::options::{NGINX, aliases};
+use crate::{served, snippet};
+
+const BUDGET: usize = 16 << 20;
+/// With its own host's entries, and its certificate.
+const ALIAS: usize = 2048;
+/// The shortest directives, compiled.
+const SNIPPET_BYTE: usize = 64;
+
+/// The cost of those that are in effect.
+pub fn cost(ingress: &Ingress) -> usize {
+    if served::extras_are_disabled(ingress) {
+        0
+    } else {
+        price(ingress)
+    }
+}
+
+/// `others` is the cost for the namespace's other Ingresses.
+pub fn exceed_budget(ingress: &Ingress, others: usize) -> bool {
+    price(ingress) > BUDGET.saturating_sub(others)
+}
+
+/// Replaces whatever the writer gave as the record. It depends on the record of served rules.
+pub fn record(ingress: &mut Ingress, others: usize) {
+    let is_exceeded = exceed_budget(ingress, others);
+    let annotations = &mut ingress.metadata.annotations;
+    if is_exceeded {
+        let annotations = annotations.get_or_insert_default();
+        annotations.insert(served::EXTRAS_DISABLED.to_owned(), "true".to_owned());
+    } else {
+        annotations.take_if(|all| all.remove(served::EXTRAS_DISABLED).is_some() && all.is_empty());
+    }
+}
+
+fn price(ingress: &Ingress) -> usize {
+    let Some((_, rules)) = served::part(ingress) else {
+        return 0;
+    };
+    let mut total = ALIAS * aliases::of(ingress, rules).len();
+    for (key, value) in ingress.metadata.annotations.iter().flatten() {
+        total += match key.strip_prefix(NGINX) {
+            Some("configuration-snippet") => of_snippet(value),
+            Some("server-snippet") => of_snippet(value) + ANNOTATED_PATH * rules.len(),
+            _ => 0,
+        };
+    }
+    total
+}
+
+fn of_snippet(text: &str) -> usize {
+    let expressions = text.matches('~').count() + text.matches("rewrite").count();
+    SNIPPET_BYTE * text.len().min(snippet::MAX_TEXT)
+        + REGEX * expressions.min(snippet::MAX_EXPRESSIONS)
+}
+
+#[cfg(test)]
+mod tests {
+    use caravel_api::ObjectName;
+
+    use super::*;
+    use crate::rules::annotation_problems;
+    use crate::table::Table;
+
+    fn stored() -> Ingress {
+        let stored = include_str!("../../../../tests/upgrade/ingress-claims/extras-disabled.json");
+        serde_json::from_str(stored).unwrap()
+    }
+
+    #[test]
+    fn aliases_beyond_their_budget_are_ignored_and_the_rules_stay() {
+        let observe = |ingress: &Ingress| {
+            let table = Table::build([ingress]);
+            assert!(!table.route("a.test", "/").unwrap().options.is_closed);
+            assert_eq!(table.extras_of_others(&ObjectName::new("a", "web")), 0);
+            (
+                table.route("b.test", "/").is_some(),
+                table.extras_of_others(&ObjectName::new("a", "other")),
+                annotation_problems(ingress).len(),
+            )
+        };
+        let mut ingress = stored();
+        assert_eq!(observe(&ingress), (false, 0, 1));
+        record(&mut ingress, BUDGET - ALIAS);
+        assert_eq!(observe(&ingress), (true, ALIAS, 0));
+        record(&mut ingress, BUDGET - ALIAS + 1);
+        assert_eq!(ingress, stored());
+    }
+
+    #[test]
+    fn a_snippet_beyond_its_budget_closes_the_ingress_with_a_warning() {
+        for name in ["configuration-snippet", "server-snippet"] {
+            let mut ingress = stored();
+            let guard = (format!("{NGINX}{name}"), "deny 192.0.2.1;".to_owned());
+            ingress.metadata.annotations = Some([guard].into());
+            for (others, is_closed) in [(BUDGET, true), (0, false)] {
+                record(&mut ingress, others);
+                let table = Table::build([&ingress]);
+                let backend = table.route("a.test", "/").unwrap();
+                assert_eq!(backend.options.is_closed, is_closed, "{name}");
+                let reason = annotation_problems(&ingress)
+                    .pop()
+                    .map(|problem| problem.reason);
+                assert_eq!(reason, is_closed.then_some("IngressClosed"), "{name}");
+            }
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! The stream by which a node gets the certificates and password hashes of the routing table, one JSON line for each [`Update`].
+
+use std::time::Duration;
+
+use caravel_api::ObjectName;
+use k8s_openapi::api::core::v1::Secret;
+use serde::{Deserialize, Serialize};
+
+use crate::certificate;
+use crate::htpasswd::{self, Layout};
+
+pub const PATH: &str = "/caravel/v1/ingress-certificates";
+/// An idle stream repeats [`Update::Synced`] this often.
+pub const HEARTBEAT: Duration = Duration::from_secs(5);
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Update {
+    /// Both are PEM, or empty if the Secret has nothing usable.
+    Secret {
+        name: ObjectName,
+        chain: String,
+        key: String,
+        /// In their place, under a name that `htpasswd::Layout` gives. A field, since older nodes cannot skip an unknown variant.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        users: Option<String>,
+    },
+    Removed(ObjectName),
+    /// Everything has been sent. At the first one, the node forgets what this stream has not named.
+    Synced,
+}
+
+impl Update {
+    /// Only the part of the Secret that `name` stands for.
+    pub fn of(name: ObjectName, secret: &Secret) -> Self {
+        let users = Layout::of_feed_name(&name).map(|(layout, _)| htpasswd::read(secret, layout).0);
+        let pem = certificate::pem(secret).ok().filter(|_| users.is_none());
+        let [chain, key] = pem
+            .unwrap_or_default()
+            .map(|it| String::from_utf8_lossy(it).into());
+        Self::Secret {
+            name,
+            chain,
+            key,
+            users,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k8s_openapi::ByteString;
+    use serde_json::{json, to_value};
+
+    #[test]
+    fn the_lines_of_a_release_are_read_and_written_unchanged() {
+        let stored = include_str!("../../../../tests/upgrade/formats/ingress-certificates.jsonl");
+        for line in stored.lines() {
+            let update: Update = serde_json::from_str(line).unwrap();
+            assert_eq!(serde_json::to_string(&update).unwrap(), line);
+            if let Update::Secret { name, users, .. } = update {
+                assert_eq!(Layout::of_feed_name(&name).is_some(), users.is_some());
+            }
+        }
+    }
+
+    #[test]
+    fn a_line_has_the_key_or_the_users_and_the_fields_that_older_nodes_need() {
+        let data = [("tls.crt", "c"), ("tls.key", "k"), ("auth", "u:{SHA}h")];
+        let data = Some(
+            data.map(|(key, value)| (key.to_owned(), ByteString(value.into())))
+                .into(),
+        );
+        let (secret, name) = (
+            Secret {
+                data,
+                ..Secret::default()
+            },
+            ObjectName::new("a", "s"),
+        );
+        let users = Layout::File.feed_name(&name);
+        for expected in [
+            json!({"name": name, "chain": "c", "key": "k"}),
+            json!({"name": users, "chain": "", "key": "", "users": "u:{SHA}h\n"}),
+        ] {
+            let name = serde_json::from_value(expected["name"].clone()).unwrap();
+            assert_eq!(
+                to_value(Update::of(name, &secret)).unwrap(),
+                json!({"secret": expected})
+            );
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Where the leader publishes Gateways and their routes for the proxies (ADR 59). `proto/model/gateway` has their contents.
+
+use std::collections::BTreeMap;
+
+use caravel_api::storage::annotation;
+use caravel_api::{Meta, ObjectName};
+use k8s_openapi::api::networking::v1::IngressClass;
+
+/// Of the ConfigMaps.
+pub const NAMESPACE: &str = "kube-system";
+/// Marks them. Its value is [`kind`].
+pub const LABEL: &str = "gateway.caravel.io/config";
+/// The key of the data that names the object, as `NAMESPACE/KIND/NAME`.
+pub const SOURCE: &str = "source";
+/// The key of a Gateway's data that lists its Secrets, one on each line.
+pub const SECRETS: &str = "secrets";
+/// On the built-in IngressClass, while there is a Gateway to serve. Nodes then run the proxy, and it watches the ConfigMaps.
+pub const IN_USE: &str = "ingress.caravel.io/serves-gateways";
+
+pub fn kind(is_gateway: bool) -> &'static str {
+    if is_gateway { "gateway" } else { "route" }
+}
+
+pub fn is_config(config_map: &Meta) -> bool {
+    config_map.namespace == NAMESPACE && config_map.labels.contains_key(LABEL)
+}
+
+pub fn is_gateway_config(config_map: &Meta) -> bool {
+    is_config(config_map) && config_map.labels[LABEL] == kind(true)
+}
+
+pub fn source(data: &BTreeMap<String, String>) -> Option<ObjectName> {
+    let (namespace, name) = data.get(SOURCE)?.split_once('/')?;
+    Some(ObjectName::new(namespace, name))
+}
+
+pub fn are_in_use(class: &IngressClass) -> bool {
+    crate::is_built_in(class) && annotation(&class.metadata, IN_USE).is_some()
+}
+
+pub fn write_secrets<'a>(secrets: impl Iterator<Item = &'a ObjectName>) -> String {
+    secrets.map(|name| format!("{name}\n")).collect()
+}
+
+pub fn read_secrets(text: &str) -> impl Iterator<Item = ObjectName> {
+    let names = text.lines().filter_map(|line| line.split_once('/'));
+    names.map(|(namespace, name)| ObjectName::new(namespace, name))
+}

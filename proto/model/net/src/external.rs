@@ -1,0 +1,194 @@
+//! Since when a Service names each of its external IPs and ports. The API server records that in an annotation (ADR 42).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::Service;
+
+use crate::{Family, Port, balancer};
+
+/// What edits have added, each with its Unix time: `192.0.2.7=1767225600,TCP/80=1767225900,ingress=1767225900`.
+pub const ANNOTATION: &str = "network.caravel.io/external-ips-since";
+/// The ports of the built-in Ingress proxy.
+pub const INGRESS_PORTS: [Port; 2] = [Port::tcp(80), Port::tcp(443)];
+/// Claims from its time on were made while built-in Ingresses existed.
+const INGRESS: &str = "ingress";
+/// Stands for all addresses and ports, in place of more than [`MAX_ENTRIES`].
+const ALL: &str = "*";
+const MAX_ENTRIES: usize = 256;
+
+pub struct Record {
+    /// Of the Service, in Unix time.
+    pub created: i64,
+    entries: BTreeMap<String, i64>,
+}
+
+impl Record {
+    pub fn of(service: &Service) -> Self {
+        let text = service
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(ANNOTATION));
+        let entries = text
+            .iter()
+            .flat_map(|text| text.split(','))
+            .filter_map(|entry| {
+                let (key, time) = entry.split_once('=')?;
+                Some((key.to_owned(), time.parse().ok()?))
+            });
+        let created = service.metadata.creation_timestamp.as_ref();
+        Self {
+            created: created.map_or(0, |time| time.0.as_second()),
+            entries: entries.collect(),
+        }
+    }
+
+    /// In Unix time. The earliest Service has the address and port.
+    pub fn since(&self, ip: IpAddr, port: Port) -> i64 {
+        let keys = [ip.to_string(), port.to_string(), ALL.to_owned()];
+        let times = keys.iter().filter_map(|key| self.entries.get(key).copied());
+        times.fold(self.created, i64::max)
+    }
+
+    /// Whether the Ingress proxy was there first.
+    pub fn yields_to_ingress(&self, ip: IpAddr, port: Port) -> bool {
+        self.entries
+            .get(INGRESS)
+            .is_some_and(|time| *time <= self.since(ip, port))
+    }
+}
+
+/// Replaces whatever the writer gave as the record. `has_ingresses` is asked only about a Service with one of their ports.
+pub fn record(
+    new: &mut Service,
+    old: Option<&Service>,
+    now: i64,
+    has_ingresses: impl FnOnce() -> bool,
+) {
+    let (named, held) = (keys(new), old.map(keys).unwrap_or_default());
+    let mut entries = old.map(|old| Record::of(old).entries).unwrap_or_default();
+    entries.retain(|key, _| {
+        named.contains(key) || !named.is_empty() && [ALL, INGRESS].contains(&key.as_str())
+    });
+    let has_added = !named.is_subset(&held);
+    // What a new Service names counts from its creation.
+    let now = if old.is_some() { now } else { 0 };
+    if old.is_some() {
+        entries.extend(named.difference(&held).map(|key| (key.clone(), now)));
+    }
+    if entries.len() > MAX_ENTRIES {
+        entries.retain(|key, _| key == INGRESS);
+        entries.insert(ALL.to_owned(), now);
+    }
+    let has_port = INGRESS_PORTS
+        .iter()
+        .any(|port| named.contains(&port.to_string()));
+    if !has_port || !has_ingresses() {
+        entries.remove(INGRESS);
+    } else if has_added {
+        entries.entry(INGRESS.to_owned()).or_insert(now);
+    }
+    let annotations = &mut new.metadata.annotations;
+    if entries.is_empty() {
+        annotations.take_if(|all| all.remove(ANNOTATION).is_some() && all.is_empty());
+        return;
+    }
+    let text = Vec::from_iter(entries.iter().map(|(key, time)| format!("{key}={time}")));
+    annotations
+        .get_or_insert_default()
+        .insert(ANNOTATION.to_owned(), text.join(","));
+}
+
+/// The external IPs that nodes can translate, and the ports if there is one. An address that lies idle gains no seniority.
+fn keys(service: &Service) -> BTreeSet<String> {
+    let has_cluster_ip = |ip: &Option<String>| ip.as_deref() != Some("None");
+    let spec = service.spec.iter();
+    let spec = spec.filter(|spec| {
+        spec.type_.as_deref() != Some("ExternalName") && has_cluster_ip(&spec.cluster_ip)
+    });
+    let families = balancer::families(service);
+    let ips = spec
+        .flat_map(|spec| &spec.external_ips)
+        .flatten()
+        .filter_map(|ip| ip.parse::<IpAddr>().ok());
+    let mut keys = BTreeSet::from_iter(
+        ips.filter(|ip| families.contains(&Family::of(*ip)))
+            .map(|ip| ip.to_string()),
+    );
+    if !keys.is_empty() {
+        keys.extend(Port::of_service(service).map(|port| port.to_string()));
+    }
+    keys
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::serde_json::{from_str, from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_claim_counts_from_the_write_that_made_it() {
+        // The writes, at the times 1, 2, ...: addresses, ports, `idle` for an ExternalName, `ingress` if one exists. Then the record.
+        for (writes, expected) in [
+            ("::1 10.0.0.1 80", ""),
+            ("10.0.0.1 80; 10.0.0.1 80 ingress", ""),
+            ("10.0.0.1 80 ingress", "ingress=0"),
+            ("10.0.0.1 80 ingress; 10.0.0.1 80", ""),
+            ("81; 10.0.0.1 81; 10.0.0.1 81", "10.0.0.1=2,TCP/81=2"),
+            ("10.0.0.1 81 idle; 10.0.0.1 81", "10.0.0.1=2,TCP/81=2"),
+            (
+                "10.0.0.1 80; 10.0.0.1 80 443 ingress",
+                "TCP/443=2,ingress=2",
+            ),
+            ("10.0.0.1 81; 10.0.0.1 10.0.0.2 81; 10.0.0.1 81", ""),
+        ] {
+            let mut stored: Option<Service> = None;
+            for (now, write) in (1..).zip(writes.split(';')) {
+                let words = || write.split_whitespace();
+                let ports = Vec::from_iter(
+                    words()
+                        .flat_map(str::parse::<u16>)
+                        .map(|port| json!({"port": port})),
+                );
+                let kind = if write.contains("idle") {
+                    "ExternalName"
+                } else {
+                    "ClusterIP"
+                };
+                let ips = Vec::from_iter(words().filter(|word| word.contains(['.', ':'])));
+                let spec = json!({"type": kind, "ports": ports, "externalIPs": ips});
+                let mut new = from_value(
+                    json!({"metadata": {"annotations": {ANNOTATION: "forged=0"}}, "spec": spec}),
+                )
+                .unwrap();
+                record(&mut new, stored.as_ref(), now, || write.contains("ingress"));
+                stored = Some(new);
+            }
+            let annotations = stored.unwrap().metadata.annotations.unwrap_or_default();
+            assert_eq!(
+                annotations.get(ANNOTATION).map_or("", String::as_str),
+                expected,
+                "{writes}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_stored_record_is_read() {
+        let stored = include_str!("../../../../tests/upgrade/external-ips-since/service.json");
+        let record = Record::of(&from_str(stored).unwrap());
+        for (host, port, since, yields) in [
+            (6, 80, 1_767_225_600, false),
+            (7, 80, 1_767_225_700, false),
+            (6, 443, 1_767_225_800, true),
+        ] {
+            let (ip, port) = ([192, 0, 2, host].into(), Port::tcp(port));
+            assert_eq!(
+                (record.since(ip, port), record.yields_to_ingress(ip, port)),
+                (since, yields)
+            );
+        }
+    }
+}

@@ -1,0 +1,574 @@
+//! One address for all servers of a cluster: connections go to a server that is ready, and leave one that no longer is.
+//!
+//! Each server is asked `/readyz` every second. It counts as gone when it says itself that it is not
+//! ready, or has not answered for a while; then its connections are closed, as are those of a server that left the list, so
+//! that clients connect again and land elsewhere. One that refuses connections may be ending in order, and is given the time to
+//! answer what it was asked. Connections made while nobody was ready last until somebody is. What passes
+//! through is not looked into: TLS ends at the server. As k3s' agent load balancer.
+//!
+//! Whoever leads is taken last of those that are ready: it has the most to do, and when it dies the others' clients only see a
+//! write that takes a little longer. Among the others chance decides, so that load spreads.
+//!
+//! A server that the [`Fence`] refuses gets no connection, even if no other is left.
+
+use crate::connect::{self, Config, Credential};
+use crate::fence::{Cluster, Fence};
+use crate::keepalive::{self, Source};
+use crate::spawn;
+use caravel_host::shares::Pool;
+use futures::FutureExt as _;
+use futures::future::{join_all, select_all};
+use socket2::SockRef;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+const CONNECT: Duration = Duration::from_secs(2);
+const ASK: Duration = Duration::from_secs(1);
+const ANSWER: Duration = Duration::from_secs(2);
+/// Questions in a row that a server may leave unanswered, or answer with no.
+const MISSED: u32 = 2;
+/// Of one listener, with a share for each source address. The node's daemon has a listener apart from the pods'.
+const MAX_CONNECTIONS: usize = 4096;
+/// While no server can be reached, a client waits for so long: one that restarts is soon back.
+const PATIENCE: Duration = Duration::from_secs(1);
+const AGAIN: Duration = Duration::from_millis(50);
+/// How long a server that ends goes on answering.
+const LAST_WORDS: Duration = Duration::from_secs(10);
+
+/// What is known of one server.
+#[derive(Clone)]
+struct KnownServer {
+    address: String,
+    state: Arc<watch::Sender<State>>,
+    source: watch::Sender<Source>,
+    /// Shared by all servers.
+    fence: watch::Sender<Fence>,
+}
+
+impl KnownServer {
+    fn is_admitted(&self) -> bool {
+        self.fence.borrow().admits(&self.address)
+    }
+
+    async fn fenced_off(&self) {
+        let mut fence = self.fence.subscribe();
+        // `self` holds the sender, so this cannot fail.
+        let _ = fence.wait_for(|fence| !fence.admits(&self.address)).await;
+    }
+}
+
+/// In the order in which they are tried.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum State {
+    Ready,
+    /// Ready, and leads the others.
+    Leads,
+    /// Not asked yet.
+    Unknown,
+    /// Nobody listens any more.
+    Refuses,
+    Gone,
+}
+
+impl State {
+    fn is_ready(self) -> bool {
+        matches!(self, State::Ready | State::Leads)
+    }
+}
+
+type ServerList = Arc<watch::Sender<Vec<KnownServer>>>;
+
+/// Takes connections until `end`, and returns when the last of them has ended. `servers` are URLs, which may change; `ca` is the
+/// cluster's, PEM.
+pub async fn run(
+    listeners: Vec<TcpListener>,
+    servers: watch::Receiver<Vec<String>>,
+    ca: String,
+    end: CancellationToken,
+) {
+    run_with_changing_ca(
+        listeners,
+        servers,
+        watch::channel(ca).1,
+        watch::Sender::default(),
+        end,
+    )
+    .await;
+}
+
+/// As [`run`], across CA rotations, and with a fence that the caller can restore and observe.
+pub async fn run_with_changing_ca(
+    listeners: Vec<TcpListener>,
+    servers: watch::Receiver<Vec<String>>,
+    ca: watch::Receiver<String>,
+    fence: watch::Sender<Fence>,
+    end: CancellationToken,
+) {
+    let places: ServerList = Arc::new(watch::Sender::new(Vec::new()));
+    let accepting = listeners
+        .into_iter()
+        .map(|listener| accept(listener, MAX_CONNECTIONS, places.clone(), &end));
+    tokio::select! {
+        () = probe_all(servers, ca, fence, places.clone()) => {}
+        _ = join_all(accepting) => {}
+    }
+}
+
+/// Keeps one prober for every server there is.
+async fn probe_all(
+    mut servers: watch::Receiver<Vec<String>>,
+    ca: watch::Receiver<String>,
+    fence: watch::Sender<Fence>,
+    places: ServerList,
+) {
+    let mut probers: BTreeMap<String, (KnownServer, JoinSet<()>)> = BTreeMap::new();
+    loop {
+        let urls = servers.borrow_and_update().clone();
+        probers.retain(|url, _| urls.contains(url));
+        let is_listed = |address: &str| probers.values().any(|(it, _)| it.address == address);
+        fence.send_modify(|fence| fence.retain(is_listed));
+        for url in &urls {
+            if probers.contains_key(url) {
+                continue;
+            }
+            let Ok(address) = connect::authority(url) else {
+                tracing::warn!(url, "not a server's URL");
+                continue;
+            };
+            let place = KnownServer {
+                address,
+                state: Arc::new(watch::Sender::new(State::Unknown)),
+                source: watch::Sender::default(),
+                fence: fence.clone(),
+            };
+            let probing = probe(url.clone(), ca.clone(), place.clone());
+            probers.insert(url.clone(), (place, spawn::owned(probing)));
+        }
+        let now = urls
+            .iter()
+            .filter_map(|url| Some(probers.get(url)?.0.clone()));
+        places.send_replace(now.collect());
+        if servers.changed().await.is_err() {
+            // The list is final; the probers go on.
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+async fn probe(url: String, mut ca: watch::Receiver<String>, server: KnownServer) {
+    loop {
+        let current = ca.borrow_and_update().clone();
+        tokio::select! {
+            () = probe_with(url.clone(), current, &server) => return,
+            Ok(()) = ca.changed() => {}
+        }
+    }
+}
+
+async fn probe_with(url: String, ca: String, server: &KnownServer) {
+    let KnownServer {
+        address,
+        state,
+        fence,
+        ..
+    } = server;
+    let config = Config {
+        servers: vec![url.clone()],
+        ca,
+        credential: Credential::Anonymous,
+        namespace: None,
+    };
+    let Ok(client) = connect::client(&config, &url) else {
+        tracing::warn!(url, "the server cannot be asked whether it is ready");
+        return;
+    };
+    let mut missed = 0;
+    loop {
+        let answer = timeout(ANSWER, ask(&client, server)).await;
+        missed = if matches!(answer, Ok(Ok(_))) {
+            0
+        } else {
+            missed + 1
+        };
+        if matches!(answer, Ok(Ok(State::Refuses)) | Err(_)) {
+            fence.send_if_modified(|fence| fence.failed(address));
+        }
+        let is = match answer {
+            _ if !server.is_admitted() => State::Gone,
+            Ok(Ok(answer)) => answer,
+            Ok(Err(NotReady)) | Err(_) if missed >= MISSED => State::Gone,
+            // As it was, until it is sure.
+            Ok(Err(NotReady)) | Err(_) => *state.borrow(),
+        };
+        if state.send_if_modified(|was| std::mem::replace(was, is) != is) {
+            tracing::info!(server = %url, state = ?is, "the API server");
+        }
+        sleep(ASK).await;
+    }
+}
+
+struct NotReady;
+
+/// How it is ready, or that it refuses to be asked.
+async fn ask(client: &kube::Client, server: &KnownServer) -> Result<State, NotReady> {
+    let request = http::Request::get("/readyz")
+        .body(kube::client::Body::empty())
+        .map_err(|_| NotReady)?;
+    let answer = client.send(request).await;
+    let (answer, body) = match answer {
+        Ok(answer) => answer.into_parts(),
+        Err(error) if refused(&error) => return Ok(State::Refuses),
+        Err(_) => {
+            server
+                .fence
+                .send_if_modified(|fence| fence.failed(&server.address));
+            return Err(NotReady);
+        }
+    };
+    let header = answer.headers.get(caravel_rpc::CLUSTER);
+    let cluster = header.and_then(|header| Cluster::parse(header.to_str().ok()?));
+    // An error such as 429 has no header, whatever the server's release.
+    if cluster.is_some() || answer.status.is_success() {
+        server
+            .fence
+            .send_if_modified(|fence| fence.responded(&server.address, cluster));
+        let header = answer.headers.get(caravel_rpc::SOURCE);
+        let source = header.and_then(|header| header.to_str().ok()?.parse().ok());
+        (server.source).send_replace(source.map_or(Source::NotReported, Source::Address));
+    }
+    // Read to its end, so that the connection serves the next question, too.
+    let whole = body.collect_bytes().await;
+    match (whole, answer.headers.contains_key(caravel_rpc::LEADS)) {
+        (Ok(_), leads) if answer.status.is_success() => {
+            Ok(if leads { State::Leads } else { State::Ready })
+        }
+        _ => Err(NotReady),
+    }
+}
+
+fn refused(error: &(dyn std::error::Error + 'static)) -> bool {
+    let mut cause = Some(error);
+    while let Some(error) = cause {
+        let io = error.downcast_ref::<std::io::Error>();
+        if io.is_some_and(|io| io.kind() == std::io::ErrorKind::ConnectionRefused) {
+            return true;
+        }
+        cause = error.source();
+    }
+    false
+}
+
+/// Takes connections until `end`, `most` at once, and returns when the last of them has ended.
+async fn accept(listener: TcpListener, most: usize, places: ServerList, end: &CancellationToken) {
+    let pool = Pool::new(most);
+    let mut connections = JoinSet::new();
+    loop {
+        while connections.try_join_next().is_some() {}
+        let (client, source) = match end.run_until_cancelled(listener.accept()).await {
+            None => break,
+            Some(Ok(accepted)) => accepted,
+            Some(Err(error)) => {
+                tracing::warn!(%error, "accepting a connection");
+                sleep(ASK).await;
+                continue;
+            }
+        };
+        let Ok(permit) = pool.take(source.ip(), 1) else {
+            tracing::debug!(%source, "the source has its share of connections: closing another");
+            continue;
+        };
+        let places = places.subscribe();
+        spawn::spawn(&mut connections, async move {
+            tokio::select! {
+                () = serve(client, places) => {}
+                () = permit.revoked() => {}
+            }
+        });
+    }
+    // Whoever listens beside it takes what comes from now on.
+    drop(listener);
+    while connections.join_next().await.is_some() {}
+}
+
+async fn serve(mut client: TcpStream, places: watch::Receiver<Vec<KnownServer>>) {
+    let begun = Instant::now();
+    let (mut server, place) = loop {
+        let known = places.borrow().clone();
+        match reach(&known).await {
+            Some(reached) => break reached,
+            None if begun.elapsed() >= PATIENCE => return,
+            None => sleep(AGAIN).await,
+        }
+    };
+    // Small messages; a socket that cannot be set is only slower.
+    let _ = (client.set_nodelay(true), server.set_nodelay(true));
+    // The node's own daemons connect from loopback, and pods from their addresses.
+    let is_daemon = client.peer_addr().is_ok_and(|it| it.ip().is_loopback());
+    // The copy borrows the stream, so this has a second descriptor until the server has responded to a probe.
+    let socket = SockRef::from(&server).try_clone();
+    let keepalive =
+        async { keepalive::behind_nat(&socket?, place.source.subscribe(), is_daemon).await };
+    tokio::select! {
+        // Either end may close or break; that is their affair.
+        _ = copy_bidirectional(&mut client, &mut server) => {}
+        () = to_be_left(&place, places) => {}
+        () = place.fenced_off() => {}
+        () = keepalive.then(|_| std::future::pending()) => {}
+    }
+}
+
+/// The first server that takes a connection, of those that are ready if one of them does.
+async fn reach(places: &[KnownServer]) -> Option<(TcpStream, KnownServer)> {
+    let mut places: Vec<_> = places.iter().filter(|it| it.is_admitted()).collect();
+    places.sort_by_cached_key(|place| (*place.state.borrow(), rand::random::<u32>()));
+    for place in places {
+        if let Ok(Ok(stream)) = timeout(CONNECT, TcpStream::connect(&place.address)).await {
+            return Some((stream, place.clone()));
+        }
+    }
+    None
+}
+
+/// Returns when `place` is gone, or no longer listed, and some other server is ready: where nobody is, any is as good.
+async fn to_be_left(place: &KnownServer, mut places: watch::Receiver<Vec<KnownServer>>) {
+    let same = |other: &KnownServer| Arc::ptr_eq(&other.state, &place.state);
+    loop {
+        let mut listed = places.clone();
+        tokio::select! {
+            () = gone(place.state.subscribe()) => {}
+            _ = listed.wait_for(|known| !known.iter().any(same)) => {}
+        }
+        let known = places.borrow_and_update().clone();
+        tokio::select! {
+            () = somebody_ready(&known) => {}
+            Ok(()) = places.changed() => continue,
+        }
+        // It may be the one that is ready again.
+        if !place.state.borrow().is_ready() || !known.iter().any(same) {
+            return;
+        }
+    }
+}
+
+async fn gone(mut state: watch::Receiver<State>) {
+    let ends = state.wait_for(|state| matches!(state, State::Refuses | State::Gone));
+    if ends.await.is_ok_and(|state| *state == State::Refuses) {
+        // What was killed has closed its connections already.
+        sleep(LAST_WORDS).await;
+    }
+}
+
+async fn somebody_ready(places: &[KnownServer]) {
+    if places.is_empty() {
+        return std::future::pending().await;
+    }
+    let mut each: Vec<_> = places.iter().map(|one| one.state.subscribe()).collect();
+    let ready = each
+        .iter_mut()
+        .map(|one| one.wait_for(|state| state.is_ready()).boxed());
+    drop(select_all(ready).await);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    async fn server() -> (KnownServer, TcpListener) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let place = KnownServer {
+            address,
+            state: Arc::new(watch::Sender::new(State::Ready)),
+            source: watch::Sender::default(),
+            fence: watch::Sender::default(),
+        };
+        (place, listener)
+    }
+
+    #[tokio::test]
+    async fn connections_leave_a_server_that_is_not_ready() {
+        let (first, at_first) = server().await;
+        let (second, at_second) = server().await;
+        second.state.send_replace(State::Leads);
+        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = front.local_addr().unwrap();
+        let places: ServerList = Arc::new(watch::Sender::new(vec![first.clone(), second]));
+        let mut running = JoinSet::new();
+        let end = CancellationToken::new();
+        running.spawn(async move { accept(front, 9, places, &end).await });
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let (mut there, _) = at_first.accept().await.unwrap();
+        there.write_all(b"1").await.unwrap();
+        assert_eq!(client.read_u8().await.unwrap(), b'1');
+        first.state.send_replace(State::Gone);
+        assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0, "closed");
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let (mut there, _) = at_second.accept().await.unwrap();
+        there.write_all(b"2").await.unwrap();
+        assert_eq!(client.read_u8().await.unwrap(), b'2');
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_holds_all_connections_loses_one_to_another() {
+        let (place, server) = server().await;
+        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = front.local_addr().unwrap();
+        let places: ServerList = Arc::new(watch::Sender::new(vec![place]));
+        let mut running = JoinSet::new();
+        running.spawn(async move { accept(front, 2, places, &CancellationToken::new()).await });
+        let connect = async |host: u8| {
+            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+            socket.bind(([127, 0, 0, host], 0).into()).unwrap();
+            socket.connect(address).await.unwrap()
+        };
+        let _oldest = (connect(2).await, server.accept().await.unwrap());
+        let (mut newest, _there) = (connect(2).await, server.accept().await.unwrap());
+        assert!(connect(2).await.read_u8().await.is_err(), "over its share");
+        let (mut other, (mut there, _)) = (connect(3).await, server.accept().await.unwrap());
+        there.write_all(b"1").await.unwrap();
+        assert_eq!(other.read_u8().await.unwrap(), b'1');
+        assert!(newest.read_u8().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn who_ends_takes_no_more_also_when_it_is_full() {
+        let (place, server) = server().await;
+        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = front.local_addr().unwrap();
+        let places: ServerList = Arc::new(watch::Sender::new(vec![place]));
+        let end = CancellationToken::new();
+        let mut accepting = Box::pin(accept(front, 1, places, &end));
+        let client = async {
+            let client = TcpStream::connect(address).await.unwrap();
+            (client, server.accept().await.unwrap())
+        };
+        let (client, there) = tokio::select! {
+            () = &mut accepting => panic!("it goes on"),
+            both = client => both,
+        };
+        end.cancel();
+        assert!((&mut accepting).now_or_never().is_none(), "it is served");
+        assert!(TcpStream::connect(address).await.is_err());
+        drop((client, there));
+        accepting.await;
+    }
+
+    #[tokio::test]
+    async fn who_is_ready_is_tried_first_and_all_are_tried() {
+        use State::{Gone, Leads, Ready, Refuses, Unknown};
+        let (first, at_first) = server().await;
+        let (second, at_second) = server().await;
+        let places = [first, second];
+        let reached = async |states: [State; 2]| {
+            for (place, state) in places.iter().zip(states) {
+                place.state.send_replace(state);
+            }
+            let (_, place) = reach(&places).await?;
+            places.iter().position(|one| one.address == place.address)
+        };
+        let mut both = [false; 2];
+        while both != [true; 2] {
+            both[reached([Ready, Ready]).await.unwrap()] = true;
+        }
+        assert_eq!(reached([Leads, Ready]).await, Some(1), "spared");
+        assert_eq!(reached([Leads, Unknown]).await, Some(0));
+        assert_eq!(reached([Unknown, Ready]).await, Some(1));
+        assert_eq!(reached([Gone, Unknown]).await, Some(1));
+        assert_eq!(reached([Gone, Refuses]).await, Some(1));
+        drop(at_second);
+        assert_eq!(reached([Gone, Ready]).await, Some(0), "rather than nobody");
+        drop(at_first);
+        assert_eq!(reached([Ready, Ready]).await, None);
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_left_for_a_server_that_is_ready() {
+        use State::{Gone, Ready, Unknown};
+        let (first, _) = server().await;
+        let (second, _) = server().await;
+        let (list, known) = watch::channel(vec![first.clone(), second.clone()]);
+        // A connection to the first, made while nobody was ready.
+        for steps in [
+            vec![
+                ((Gone, Gone), false),
+                ((Ready, Gone), false),
+                ((Gone, Gone), false),
+                ((Gone, Ready), true),
+            ],
+            vec![
+                ((Gone, Gone), false),
+                ((Gone, Unknown), false),
+                ((Gone, Ready), true),
+            ],
+            vec![
+                ((Unknown, Unknown), false),
+                ((Unknown, Ready), false),
+                ((Gone, Gone), false),
+                ((Gone, Ready), true),
+            ],
+        ] {
+            let mut left = Box::pin(to_be_left(&first, known.clone()));
+            for (states, expected) in steps {
+                first.state.send_replace(states.0);
+                second.state.send_replace(states.1);
+                assert_eq!((&mut left).now_or_never().is_some(), expected, "{states:?}");
+            }
+        }
+        first.state.send_replace(Gone);
+        second.state.send_replace(Ready);
+        list.send_replace(vec![first.clone()]);
+        let mut left = Box::pin(to_be_left(&first, known.clone()));
+        assert!(
+            (&mut left).now_or_never().is_none(),
+            "the other is not listed yet"
+        );
+        list.send_replace(vec![first.clone(), second.clone()]);
+        assert!((&mut left).now_or_never().is_some());
+
+        first.state.send_replace(Ready);
+        let mut left = Box::pin(to_be_left(&first, known.clone()));
+        assert!((&mut left).now_or_never().is_none());
+        list.send_replace(vec![second]);
+        assert!((&mut left).now_or_never().is_some(), "no longer listed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_ends_is_heard_to_the_end() {
+        let (place, _) = server().await;
+        let begun = Instant::now();
+        place.state.send_replace(State::Refuses);
+        gone(place.state.subscribe()).await;
+        assert_eq!(begun.elapsed(), LAST_WORDS);
+        place.state.send_replace(State::Gone);
+        gone(place.state.subscribe()).await;
+        assert_eq!(begun.elapsed(), LAST_WORDS, "at once");
+    }
+
+    #[tokio::test]
+    async fn a_server_that_restarts_is_waited_for() {
+        let (place, listener) = server().await;
+        let address = place.address.clone();
+        drop(listener);
+        let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(front.local_addr().unwrap())
+            .await
+            .unwrap();
+        let places: ServerList = Arc::new(watch::Sender::new(vec![place]));
+        let mut running = JoinSet::new();
+        let end = CancellationToken::new();
+        running.spawn(async move { accept(front, 9, places, &end).await });
+        client.write_all(b"1").await.unwrap();
+        sleep(AGAIN).await;
+        let back = TcpListener::bind(address).await.unwrap();
+        let (mut there, _) = back.accept().await.unwrap();
+        assert_eq!(there.read_u8().await.unwrap(), b'1');
+    }
+}

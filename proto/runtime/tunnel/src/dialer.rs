@@ -1,0 +1,196 @@
+//! Opens TLS connections from a server to a node's API, and decides which nodes need a tunnel for that.
+//!
+//! Private addresses repeat, so an address does not identify a node: the certificate must not be another node's.
+
+use crate::protocol::Offer;
+use crate::tunnels::{self, Reservation, Tunnels};
+use crate::{Io, multiplex};
+use caravel_host::shares::OverShare;
+use parking_lot::Mutex;
+use rustls::pki_types::ServerName;
+use std::collections::HashMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsConnector;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+const PROBE: Duration = Duration::from_secs(3);
+/// For a failed tunnel to be marked as such.
+const SETTLE: Duration = Duration::from_secs(1);
+
+pub type Stream = tokio_rustls::client::TlsStream<Box<dyn Io>>;
+
+/// A node, and the address that it reports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Node {
+    pub name: String,
+    pub host: String,
+    pub port: u16,
+}
+
+pub struct Connection {
+    pub stream: Stream,
+    pub is_tunnelled: bool,
+    /// The start and the end of the node's certificate, in Unix time.
+    pub validity: (i64, i64),
+}
+
+/// Clones share their tunnels.
+#[derive(Clone)]
+pub struct Dialer {
+    tls: TlsConnector,
+    tunnels: Tunnels,
+    /// The address at which a probe has reached a node, and until when that counts.
+    probed: Arc<Mutex<HashMap<String, (String, Instant)>>>,
+}
+
+impl Dialer {
+    /// `tls` trusts the cluster's CA, and has a certificate that nodes accept.
+    #[must_use]
+    pub fn new(tls: Arc<rustls::ClientConfig>) -> Self {
+        Self {
+            tls: tls.into(),
+            tunnels: Tunnels::new(),
+            probed: Arc::default(),
+        }
+    }
+
+    /// Uses the node's tunnel if it has one, or gets one meanwhile. The caller sets the deadline.
+    ///
+    /// # Errors
+    /// A node that cannot be reached, or a failed handshake.
+    pub async fn connect(&self, node: &Node) -> io::Result<Connection> {
+        loop {
+            let entry = self.tunnels.get(&node.name);
+            let changed = (self.tunnels).changed(&node.name, tunnels::version(entry.as_ref()));
+            let attempt = Box::pin(async {
+                match entry.map(|entry| entry.sender) {
+                    None => self.directly(node).await,
+                    Some(Some(sender)) => self.through(sender, node).await,
+                    Some(None) => std::future::pending().await,
+                }
+            });
+            tokio::select! {
+                biased;
+                result = attempt => return result,
+                () = changed => {}
+            }
+        }
+    }
+
+    async fn directly(&self, node: &Node) -> io::Result<Connection> {
+        let stream = TcpStream::connect((node.host.as_str(), node.port)).await?;
+        stream.set_nodelay(true)?;
+        let name = ServerName::try_from(node.host.clone()).map_err(io::Error::other)?;
+        self.secure(Box::new(stream), name, node, false).await
+    }
+
+    async fn through(&self, sender: multiplex::Sender, node: &Node) -> io::Result<Connection> {
+        let attempt = async {
+            // The certificate lacks an address that another machine has too. Some node names, such as `1`, are not host names.
+            let name = ServerName::try_from(node.name.clone())
+                .ok()
+                .filter(|name| matches!(name, ServerName::DnsName(_)));
+            let name = name.map_or_else(|| ServerName::try_from(node.host.clone()), Ok);
+            let name = name.map_err(io::Error::other)?;
+            let stream = multiplex::open(sender).await?;
+            self.secure(Box::new(stream), name, node, true).await
+        };
+        let error = match attempt.await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => error,
+        };
+        if error.kind() != io::ErrorKind::ConnectionRefused {
+            sleep(SETTLE).await;
+        }
+        let message = format!("through the tunnel of node {}: {error}", node.name);
+        Err(io::Error::new(error.kind(), message))
+    }
+
+    async fn secure(
+        &self,
+        io: Box<dyn Io>,
+        name: ServerName<'static>,
+        node: &Node,
+        is_tunnelled: bool,
+    ) -> io::Result<Connection> {
+        let stream = self.tls.connect(name, io).await?;
+        let chain = stream.get_ref().1.peer_certificates();
+        let leaf = chain.and_then(<[_]>::first);
+        let leaf = leaf.ok_or_else(|| io::Error::other("it has no certificate"))?;
+        let (_, leaf) = X509Certificate::from_der(leaf).map_err(io::Error::other)?;
+        let owner = (leaf.subject().iter_common_name())
+            .find_map(|name| name.as_str().ok()?.strip_prefix("system:node:"));
+        if let Some(other) = owner.filter(|owner| *owner != node.name) {
+            let message = format!("this is node {other}, not {}", node.name);
+            return Err(io::Error::other(message));
+        }
+        let validity = leaf.validity();
+        let validity = (
+            validity.not_before.timestamp(),
+            validity.not_after.timestamp(),
+        );
+        Ok(Connection {
+            stream,
+            is_tunnelled,
+            validity,
+        })
+    }
+
+    /// Decides on an offer that came from `source` and is repeated every `period`. `None` if no new tunnel is needed.
+    ///
+    /// Only the offer's own source is probed, so a node cannot direct the probe at another machine. The exception is an offer from
+    /// loopback, and so from this server's machine, for which the node's address is probed.
+    ///
+    /// # Errors
+    /// This server has as many tunnels as its memory allows.
+    pub async fn consider(
+        &self,
+        node: &Node,
+        source: IpAddr,
+        offer: &Offer,
+        period: Duration,
+    ) -> Result<Option<Reservation>, OverShare> {
+        let source = source.to_canonical();
+        let is_direct = if source.is_loopback() || node.host.parse() == Ok(source) {
+            self.probe(node, period).await
+        } else {
+            // NAT, or a proxy in front of the servers. In that case the node also offers a tunnel at the server's own address.
+            let probed = self.probed.lock();
+            (probed.get(&node.name))
+                .is_some_and(|(host, until)| *host == node.host && Instant::now() < *until)
+        };
+        if is_direct {
+            self.tunnels.retire(&node.name);
+            return Ok(None);
+        }
+        let current = self.tunnels.get(&node.name);
+        if current.is_some_and(|it| it.sender.is_some() && offer.open.contains(&it.id)) {
+            return Ok(None);
+        }
+        self.tunnels.reserve(&node.name, offer.id).map(Some)
+    }
+
+    async fn probe(&self, node: &Node, period: Duration) -> bool {
+        let attempt = timeout(PROBE, Box::pin(self.directly(node))).await;
+        let is_reached = matches!(attempt, Ok(Ok(_)));
+        let mut probed = self.probed.lock();
+        if is_reached {
+            let until = Instant::now() + 2 * period;
+            probed.insert(node.name.clone(), (node.host.clone(), until));
+        } else {
+            probed.remove(&node.name);
+        }
+        is_reached
+    }
+
+    /// Forgets old probes.
+    pub fn sweep(&self) {
+        let now = Instant::now();
+        self.probed.lock().retain(|_, (_, until)| now < *until);
+    }
+}

@@ -1,0 +1,136 @@
+//! A server's tunnels, by node.
+
+use crate::Io;
+use crate::multiplex::{self, Sender};
+use crate::spawn::Tasks;
+use caravel_host::memory;
+use caravel_host::shares::{OverShare, Permit, Pool};
+use std::collections::HashMap;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The memory of a tunnel with the two streams for metrics.
+const TUNNEL: usize = 256 << 10;
+/// After a tunnel has failed, connections wait this long for the next one before they are tried directly.
+const RECONNECT: Duration = Duration::from_secs(15);
+
+#[derive(Clone)]
+pub(crate) struct Entry {
+    pub id: u64,
+    /// `None` while the node is expected to reconnect.
+    pub sender: Option<Sender>,
+    close: CancellationToken,
+}
+
+/// Identifies an entry's state.
+pub(crate) fn version(entry: Option<&Entry>) -> Option<(u64, bool)> {
+    entry.map(|entry| (entry.id, entry.sender.is_some()))
+}
+
+#[derive(Clone)]
+pub(crate) struct Tunnels {
+    entries: watch::Sender<HashMap<String, Entry>>,
+    pool: Pool<String>,
+}
+
+impl Tunnels {
+    pub fn new() -> Self {
+        Self {
+            entries: watch::Sender::default(),
+            pool: Pool::sized_by(|| memory::CONNECTIONS.bytes() / TUNNEL),
+        }
+    }
+
+    pub fn get(&self, node: &str) -> Option<Entry> {
+        self.entries.borrow().get(node).cloned()
+    }
+
+    pub async fn changed(&self, node: &str, from: Option<(u64, bool)>) {
+        let mut entries = self.entries.subscribe();
+        // `self` holds the sender, so this cannot fail.
+        let _ = entries.wait_for(|all| version(all.get(node)) != from).await;
+    }
+
+    /// The tunnel gets no new streams, and closes after its last one.
+    pub fn retire(&self, node: &str) {
+        self.entries
+            .send_if_modified(|all| all.remove(node).is_some());
+    }
+
+    pub fn reserve(&self, node: &str, id: u64) -> Result<Reservation, OverShare> {
+        let tasks = Tasks::default();
+        let close = tasks.close.clone();
+        Ok(Reservation {
+            permit: self.pool.take_cancelling(node.to_owned(), 1, close)?,
+            tunnels: self.clone(),
+            node: node.to_owned(),
+            id,
+            tasks,
+        })
+    }
+
+    /// Changes or removes the node's entry, unless a newer tunnel has replaced it.
+    fn update(&self, node: &str, id: u64, keeps: impl FnOnce(&mut Entry) -> bool) -> bool {
+        self.entries.send_if_modified(|all| {
+            let Some(entry) = all.get_mut(node).filter(|entry| entry.id == id) else {
+                return false;
+            };
+            if !keeps(entry) {
+                all.remove(node);
+            }
+            true
+        })
+    }
+}
+
+/// A place for one tunnel.
+pub struct Reservation {
+    tunnels: Tunnels,
+    node: String,
+    id: u64,
+    tasks: Tasks,
+    permit: Permit<String>,
+}
+
+impl Reservation {
+    /// Makes `io` the node's tunnel in place of any other, until it closes or is `revoked`.
+    pub async fn run(self, io: impl Io, revoked: impl Future<Output = ()>) {
+        let Self {
+            tunnels,
+            node,
+            id,
+            tasks,
+            permit,
+        } = self;
+        let close = tasks.close.clone().drop_guard();
+        let Ok(sender) = multiplex::connect(io, &tasks).await else {
+            return;
+        };
+        let entry = Entry {
+            id,
+            sender: Some(sender),
+            close: tasks.close.clone(),
+        };
+        tunnels.entries.send_modify(|all| {
+            if let Some(old) = all.insert(node.clone(), entry) {
+                old.close.cancel();
+            }
+        });
+        tracing::info!(node, "the node is reached through its tunnel");
+        let may_return = tokio::select! {
+            () = tasks.finished() => true,
+            () = revoked => false,
+        };
+        drop((close, permit));
+        let is_current = tunnels.update(&node, id, |entry| {
+            entry.sender = None;
+            may_return
+        });
+        if is_current {
+            tracing::info!(node, "the node's tunnel has closed");
+            tokio::time::sleep(RECONNECT).await;
+            tunnels.update(&node, id, |entry| entry.sender.is_some());
+        }
+    }
+}

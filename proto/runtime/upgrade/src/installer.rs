@@ -1,0 +1,256 @@
+//! Serves the calls of an upgrade in a daemon. The caller has checked that they come from an administrator.
+
+mod preflight;
+#[cfg(test)]
+mod tests;
+
+use crate::program::{Checksum, RUNNING};
+use crate::protocol::{Call, CallError, Obstacle, Status, Upload};
+use crate::staging::Staging;
+use crate::supervisor::{Order, ROLLBACK};
+use crate::trial::Trial;
+use crate::{packages, readiness};
+use caravel_host::blocking;
+use nix::unistd::AccessFlags;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+
+/// Where a lab's host installs a program, since all hosts start from one file.
+pub const INSTALL_PATH: &str = "CARAVEL_INSTALL_PATH";
+
+static INSTALLER: OnceLock<Installer> = OnceLock::new();
+
+pub struct Settings {
+    /// `server`, `node` or `up`.
+    pub daemon: &'static str,
+    /// The file that the machine starts.
+    pub installed: PathBuf,
+    pub disabled: bool,
+    /// The highest datastore level that this program reads.
+    pub level: u32,
+}
+
+pub struct Installer {
+    settings: Settings,
+    staging: Staging,
+    instance: String,
+    running: OnceLock<Checksum>,
+    upload: Mutex<Option<Upload>>,
+    order: OnceLock<Order>,
+    restart: CancellationToken,
+}
+
+/// Makes this process accept upgrades, and deletes what an interrupted one has left.
+pub fn start(settings: Settings) -> &'static Installer {
+    let installer = INSTALLER.get_or_init(|| Installer::new(settings));
+    if Trial::current().is_none()
+        && let Err(error) = installer.staging.clear()
+    {
+        tracing::warn!(%error, "the files of an earlier upgrade are not deleted");
+    }
+    installer
+}
+
+/// Deletes what daemons that have exited received for the program `installed`.
+///
+/// # Errors
+/// A directory cannot be deleted.
+pub fn remove_uploads(installed: &Path) -> std::io::Result<()> {
+    let mut daemons = ["server", "node", "up"].into_iter();
+    daemons.try_for_each(|daemon| Staging::new(installed.to_owned(), daemon).clear())
+}
+
+/// Completes when the daemon must shut down, and then execute its [`Installer::order`].
+pub async fn restart_requested() {
+    match INSTALLER.get() {
+        Some(installer) => installer.restart.cancelled().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Why this process runs the old program again.
+pub fn rollback() -> Option<String> {
+    std::env::var(ROLLBACK).ok()
+}
+
+/// Returns the status as JSON.
+///
+/// # Errors
+/// The call is refused or has failed.
+pub async fn serve(call: &Call, body: &[u8], user: &str) -> Result<Vec<u8>, CallError> {
+    let refused = || CallError::Refused("this process does not accept upgrades".to_owned());
+    let installer = INSTALLER.get().ok_or_else(refused)?;
+    let status = installer.serve(call, body).await?;
+    if let Call::Start(..) | Call::Confirm(_) = call {
+        tracing::info!(user, call = call.target(), "upgrade");
+    }
+    serde_json::to_vec(&status).map_err(|error| CallError::Io("encode".to_owned(), error.into()))
+}
+
+impl Installer {
+    fn new(settings: Settings) -> Self {
+        Self {
+            staging: Staging::new(settings.installed.clone(), settings.daemon),
+            settings,
+            instance: uuid::Uuid::new_v4().to_string(),
+            running: OnceLock::new(),
+            upload: Mutex::default(),
+            order: OnceLock::new(),
+            restart: CancellationToken::new(),
+        }
+    }
+
+    pub fn order(&self) -> Option<&Order> {
+        self.order.get()
+    }
+
+    async fn serve(&self, call: &Call, body: &[u8]) -> Result<Status, CallError> {
+        let mut upload = self.upload.lock().await;
+        let mut obstacle = None;
+        match call {
+            Call::Status => {}
+            Call::Inspect => obstacle = self.obstacle().await,
+            Call::Confirm(checksum) => self.confirm(checksum)?,
+            Call::Start(checksum, timeout) => self.restart(upload.as_ref(), checksum, *timeout)?,
+            _ if self.order().is_some() || Trial::current().is_some() => {
+                return Err(CallError::Refused("an upgrade is in progress".to_owned()));
+            }
+            Call::Upload {
+                checksum,
+                offset,
+                size,
+            } => {
+                if *offset == 0 {
+                    *upload = None;
+                    *upload = Some(self.begin(checksum, *size).await?);
+                }
+                let upload = of_program(upload.as_mut(), checksum)?;
+                if *offset > upload.bytes {
+                    let why = format!("the upload has only {} bytes", upload.bytes);
+                    return Err(CallError::Refused(why));
+                }
+                upload.version = None;
+                blocking(|| self.staging.write(*offset, *size, body))?;
+                upload.bytes = offset + body.len() as u64;
+            }
+            Call::Verify(checksum) => {
+                let verified = self.verify(of_program(upload.as_mut(), checksum)?, checksum);
+                if let Err(error) = verified.await {
+                    *upload = None;
+                    _ = blocking(|| self.staging.clear());
+                    return Err(error);
+                }
+            }
+        }
+        Ok(Status {
+            instance: self.instance.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            architecture: std::env::consts::ARCH.to_owned(),
+            sha256: self.running()?.to_string(),
+            on_trial: Trial::current().is_some(),
+            node_ready: readiness::is_node_ready(),
+            must_lead: self.must_lead(),
+            upload: upload.clone(),
+            rollback: rollback(),
+            obstacle,
+        })
+    }
+
+    fn running(&self) -> Result<&Checksum, CallError> {
+        if let Some(known) = self.running.get() {
+            return Ok(known);
+        }
+        let found = blocking(|| Checksum::of(RUNNING.as_ref()));
+        let found = found.map_err(|error| CallError::Io(format!("read {RUNNING}"), error))?;
+        Ok(self.running.get_or_init(|| found))
+    }
+
+    async fn obstacle(&self) -> Option<Obstacle> {
+        let found = |intended, message| Some(Obstacle { intended, message });
+        let installed = &self.staging.installed;
+        if self.settings.disabled {
+            return found(true, "disable-remote-upgrade is set".to_owned());
+        }
+        match packages::owner(installed).await {
+            Ok(None) => {}
+            Ok(Some(owner)) => {
+                let why = format!("{} belongs to a package of {owner}", installed.display());
+                return found(true, why);
+            }
+            Err(manager) => return found(false, format!("{manager} does not respond")),
+        }
+        let parent = self.staging.parent();
+        let error = nix::unistd::access(parent, AccessFlags::W_OK).err()?;
+        let remedy = "under systemd, add it to the unit's ReadWritePaths=";
+        let why = format!("{}: {}; {remedy}", parent.display(), error.desc());
+        found(false, why)
+    }
+
+    async fn begin(&self, checksum: &Checksum, size: u64) -> Result<Upload, CallError> {
+        if let Some(obstacle) = self.obstacle().await {
+            return Err(CallError::Refused(obstacle.message));
+        }
+        blocking(|| self.staging.begin(size))?;
+        Ok(Upload {
+            sha256: checksum.to_string(),
+            ..Upload::default()
+        })
+    }
+
+    async fn verify(&self, upload: &mut Upload, checksum: &Checksum) -> Result<(), CallError> {
+        blocking(|| self.staging.verify(checksum))?;
+        upload.version = Some(preflight::run(&self.staging.program()).await?);
+        Ok(())
+    }
+
+    fn restart(
+        &self,
+        upload: Option<&Upload>,
+        checksum: &Checksum,
+        timeout: Duration,
+    ) -> Result<(), CallError> {
+        if !upload.is_some_and(|it| it.sha256 == checksum.as_str() && it.version.is_some()) {
+            // The call is repeated if the old program exits before it responds.
+            if self.running()? == checksum {
+                return Ok(());
+            }
+            let why = "that program is not uploaded and verified";
+            return Err(CallError::Refused(why.to_owned()));
+        }
+        self.order.get_or_init(|| Order {
+            staging: self.staging.clone(),
+            timeout,
+            level: self.settings.level,
+        });
+        self.restart.cancel();
+        Ok(())
+    }
+
+    fn must_lead(&self) -> bool {
+        Trial::current().is_some() && readiness::must_lead(self.settings.daemon)
+    }
+
+    fn confirm(&self, checksum: &Checksum) -> Result<(), CallError> {
+        if self.running()? != checksum {
+            return Err(CallError::Refused("another program runs".to_owned()));
+        }
+        if self.must_lead() {
+            // The command of release 0.4.0 repeats the call, but would stop at a refusal.
+            return Ok(());
+        }
+        let confirmed = Trial::current().map_or(Ok(()), |trial| trial.confirm());
+        confirmed.map_err(|errno| CallError::Io("signal the supervisor".to_owned(), errno.into()))
+    }
+}
+
+fn of_program<'a>(
+    upload: Option<&'a mut Upload>,
+    checksum: &Checksum,
+) -> Result<&'a mut Upload, CallError> {
+    let why = "the upload was interrupted by a restart, or by another upgrade";
+    let upload = upload.filter(|upload| upload.sha256 == checksum.as_str());
+    upload.ok_or_else(|| CallError::Refused(why.to_owned()))
+}

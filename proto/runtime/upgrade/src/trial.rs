@@ -1,0 +1,48 @@
+//! What a program on trial knows of its supervisor. The supervisor is of an earlier release, so fields are only ever added.
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::getppid;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+pub(crate) const VARIABLE: &str = "CARAVEL_UPGRADE_TRIAL";
+/// Tells the supervisor to install the program.
+pub(crate) const CONFIRMED: Signal = Signal::SIGUSR1;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Trial {
+    /// Its process ID.
+    pub(crate) supervisor: i32,
+    /// The highest datastore level that the old program reads. A server must not offer more while it can be rolled back.
+    pub level: u32,
+    pub(crate) error_file: PathBuf,
+}
+
+impl Trial {
+    /// `None` also in the processes that a daemon on trial starts, which inherit the variable.
+    pub fn current() -> Option<Self> {
+        let trial: Self = serde_json::from_str(&std::env::var(VARIABLE).ok()?).ok()?;
+        (getppid().as_raw() == trial.supervisor).then_some(trial)
+    }
+
+    /// Leaves the reason of an exit for the administrator's terminal. It is in the log too.
+    pub fn record_error(&self, message: &str) {
+        _ = std::fs::write(&self.error_file, message);
+    }
+
+    pub(crate) fn confirm(&self) -> nix::Result<()> {
+        kill(nix::unistd::Pid::from_raw(self.supervisor), CONFIRMED)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_recorded_variable_is_read_and_written() {
+        let recorded = include_str!("../../../../tests/upgrade/formats/upgrade-trial.json");
+        let trial: super::Trial = serde_json::from_str(recorded).unwrap();
+        let expected: serde_json::Value = serde_json::from_str(recorded).unwrap();
+        assert_eq!(serde_json::to_value(trial).unwrap(), expected);
+    }
+}
