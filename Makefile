@@ -17,7 +17,7 @@ export CARAVEL LAB IMAGES
 HOST_ARCH := $(subst x86_64,amd64,$(subst aarch64,arm64,$(shell uname -m)))
 override ARCH := $(subst x86_64,amd64,$(subst aarch64,arm64,$(or $(ARCH),$(HOST_ARCH))))
 FOREIGN := $(filter-out $(HOST_ARCH),$(ARCH))
-no_sabotage = ! grep -q CARAVEL_SABOTAGE $(1) || { echo "$(1) was built with the feature sabotage" >&2; exit 1; }
+no_test_hooks = grep -qE 'CARAVEL_(SABOTAGE|TEST_|SLOW_POLLS)' $(1); [[ $$? == 1 ]] || { echo "$(1) is unreadable, or was built with the feature sabotage or test-hooks" >&2; exit 1; }
 
 NEED_ROOT := up down test test-release fresh conformance bench chaos soak twin differential vm images lab-ready
 .PHONY: help build check sim fuzz lint deps package release ui as-root $(NEED_ROOT)
@@ -60,7 +60,7 @@ build: deps
 	@deploy/setup/preflight build
 	@echo "==> building caravel (about 22 minutes on two cores the first time)"
 	cargo build --release --locked -p caravel
-	@$(call no_sabotage,$(CARAVEL))
+	@$(call no_test_hooks,$(CARAVEL))
 	@ls -lh $(CARAVEL)
 
 lab-ready:
@@ -115,7 +115,7 @@ package:
 	$(if $(PROGRAM),,@deploy/setup/preflight build)
 	$(if $(FOREIGN),@deploy/package/cross-toolchain $(ARCH) > /dev/null)
 	$(if $(PROGRAM),,$(AS_USER) deploy/package/build-static $(ARCH) $(PACKAGED))
-	@$(call no_sabotage,$(PACKAGED))
+	@$(call no_test_hooks,$(PACKAGED))
 	@$(AS_USER) deploy/package/make-packages $(ARCH) $(PACKAGED) $(PACKAGE) $(AIRGAP_IMAGES)
 	@cat $(PACKAGE)/SHA256SUMS
 
@@ -145,7 +145,7 @@ bench: images build
 	@tests/bench/neighbour
 
 chaos: images build
-	cargo build $(TEST_BUILD) --bin caravel-chaos
+	cargo build $(TEST_BUILD) --bin caravel-chaos --bin caravel
 	@tests/chaos/long $(ARGS)
 
 MINUTES ?= 60

@@ -10,11 +10,11 @@ use caravel_controllers::Executor;
 use caravel_controllers::engine::queue::Queue;
 use caravel_controllers::engine::recorder;
 use caravel_controllers::network::acme::{may_request, ranges};
-use caravel_store::{Event, Snapshot, Store, Watch, WatchFilter, WatchItem};
+use caravel_store::{Epoch, Event, Snapshot, Store, Watch, WatchFilter, WatchItem};
+use caravel_supervisor::{TaskEnded, Tasks};
 use futures::FutureExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -29,39 +29,31 @@ const WORKERS: usize = 16;
 /// Changes within this time make one reconcile.
 const GATHER: Duration = Duration::from_secs(1);
 
-/// Returns when the store shuts down. Without a `config`, it only tells annotated objects so.
-pub async fn run(store: Store, executor: Arc<dyn Executor>, config: Option<Config>) {
-    let mut leadership = store.leadership();
-    loop {
-        let epoch = *leadership.borrow_and_update();
-        let lead = async {
-            let Some(epoch) = epoch else {
-                return std::future::pending().await;
-            };
-            let (events, records) = mpsc::channel(recorder::WAITING);
-            let ca = config.clone().map(|config| {
-                let client = caravel_host::blocking(|| config.client());
-                Ca::new(
-                    config,
-                    Arc::new(Network(client.map_err(|it| it.to_string()))),
-                )
-            });
-            let context = Context {
-                store: store.clone(),
-                executor: executor.clone(),
-                epoch,
-                events,
-                clock: Box::new(time::now),
-                ca,
-            };
-            let recorder = recorder::record(store.clone(), executor.clone(), epoch, records);
-            tokio::join!(Box::pin(recorder), Box::pin(control(context.into())));
-        };
-        tokio::select! {
-            () = lead => return,
-            changed = leadership.changed() => if changed.is_err() { return },
-        }
-    }
+/// Runs for one leadership, and returns only if one of its loops has failed. Without a `config`, it only reports that on annotated objects.
+pub async fn run(
+    store: Store,
+    executor: Arc<dyn Executor>,
+    config: Option<Config>,
+    epoch: Epoch,
+) -> TaskEnded {
+    let ca = config.map(|config| {
+        let client = caravel_host::blocking(|| config.client());
+        Ca::new(
+            config,
+            Arc::new(Network(client.map_err(|error| error.to_string()))),
+        )
+    });
+    let mut tasks = Tasks::default();
+    let context = Context {
+        events: recorder::start(&mut tasks, &store, executor.clone(), epoch),
+        store,
+        executor,
+        epoch,
+        clock: Box::new(time::now),
+        ca,
+    };
+    tasks.spawn("orders", control(context.into()));
+    tasks.first_end().await
 }
 
 /// When to reconcile again, or `Err` after a failure.

@@ -23,25 +23,35 @@ const MAX_RESPONSE: usize = 1 << 20;
 /// How often the ACME client signs one request.
 const MAX_NONCES: u32 = 3;
 
+pub type SendError = Box<dyn std::error::Error + Send + Sync>;
+
 pub trait Transport: Send + Sync {
-    fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, String>>;
+    fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, SendError>>;
 }
 
 /// The client, or why there is none.
 pub struct Network(pub Result<reqwest::Client, String>);
 
 impl Transport for Network {
-    fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, String>> {
-        let describe = |error| caravel_http::describe(&error);
+    fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, SendError>> {
         Box::pin(async move {
-            let client = self.0.as_ref()?;
-            let request = reqwest::Request::try_from(request).map_err(describe)?;
-            let response = client.execute(request).await.map_err(describe)?;
+            let client = self.0.as_ref().map_err(String::as_str)?;
+            let request = reqwest::Request::try_from(request)?;
+            let response = client.execute(request).await?;
             let (head, body) = Response::<reqwest::Body>::from(response).into_parts();
-            let body = Limited::new(body, MAX_RESPONSE).collect().await;
-            let body = body.map_err(|error| caravel_http::describe(&*error))?;
+            let body = Limited::new(body, MAX_RESPONSE).collect().await?;
             Ok(Response::from_parts(head, body.to_bytes()))
         })
+    }
+}
+
+fn explain(error: &SendError) -> String {
+    let untrusted = rustls::Error::from(rustls::CertificateError::UnknownIssuer);
+    let cause = caravel_http::describe(&**error);
+    if caravel_tls::cause(&**error) == Some(&untrusted) {
+        format!("the CA's own certificate is not trusted; set acme-ca-file: {cause}")
+    } else {
+        format!("cannot reach the CA: {cause}")
     }
 }
 
@@ -114,10 +124,7 @@ impl Session {
     async fn send_once(&self, request: &Request<Bytes>) -> Result<Response<Bytes>, Failure> {
         let response = match timeout(TIMEOUT, self.transport.send(request.clone())).await {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(why)) if why.contains("UnknownIssuer") => Err(format!(
-                "the CA's own certificate is not trusted; set acme-ca-file: {why}"
-            )),
-            Ok(Err(why)) => Err(format!("cannot reach the CA: {why}")),
+            Ok(Err(error)) => Err(explain(&error)),
             Err(_) => Err(format!("the CA did not respond in {TIMEOUT:?}")),
         };
         let response = response.map_err(Failure::resumable)?;
@@ -146,5 +153,39 @@ impl HttpClient for Session {
     ) -> BoxFuture<'static, Result<BytesResponse, Error>> {
         let response = self.clone().send(request);
         Box::pin(response.map(|result| result.map_err(|why| Error::Other(why.into()))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_auth::certificate::{Ca, Profile};
+
+    #[tokio::test]
+    async fn an_untrusted_certificate_names_the_setting() {
+        let now = caravel_api::clock::machine();
+        let profile = Profile::Server {
+            name: "acme".into(),
+            group: None,
+            dns: Vec::new(),
+            ips: vec![[127, 0, 0, 1].into()],
+        };
+        let issued = Ca::create("unknown", now)
+            .unwrap()
+            .issue(&profile, now, Duration::from_secs(3600))
+            .unwrap();
+        let config = caravel_auth::tls::server_config(&issued.cert_pem, &issued.key_pem).unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        let server = async {
+            let (stream, _) = listener.accept().await.unwrap();
+            tokio_rustls::TlsAcceptor::from(config).accept(stream).await
+        };
+        let client = caravel_http::client(&caravel_http::Tls::default()).unwrap();
+        let network = Network(Ok(client.no_proxy().build().unwrap()));
+        let request = Request::get(url).body(Bytes::new()).unwrap();
+        let (response, _) = tokio::join!(network.send(request), server);
+        let message = explain(&response.unwrap_err());
+        assert!(message.contains("set acme-ca-file"), "{message}");
     }
 }

@@ -78,13 +78,15 @@ impl ApiServer {
             services,
             node_ports: config.node_ports,
             ingress_nodes: config.ingress_nodes,
-            dialer: caravel_tunnel::Dialer::new(config.kubelet_tls),
+            dialer: config.dialer,
+            components: config.components,
             grpc: config.grpc.map(grpc::with_own).transpose()?,
             metrics: RequestMetrics::new(&config.metrics)?,
             series: crate::metrics::Series::new(&config.metrics)?,
             flow: Flow::new(&config.metrics)?,
             registry: config.metrics,
             documents: Default::default(),
+            wrong_clocks: Default::default(),
             pages: Pages::default(),
             inbox: Default::default(),
             decoding: Default::default(),
@@ -103,17 +105,29 @@ impl ApiServer {
     /// Serves until `shutdown`; watches end at once, other requests get a moment to finish.
     ///
     /// # Errors
-    /// At once, if the thread for Leases cannot be started.
+    /// The thread for Leases cannot be started, or the pacer or the audit log writer has ended.
     pub async fn serve(
         self: &Arc<Self>,
         listener: TcpListener,
         tls: Arc<rustls::ServerConfig>,
         shutdown: CancellationToken,
     ) -> std::io::Result<()> {
-        let checks = shutdown.run_until_cancelled(Box::pin(availability::follow(self)));
-        let keys = shutdown.run_until_cancelled(Box::pin(refresh::run(self)));
-        let serving = accept::serve(self.clone(), listener, tls, shutdown.clone());
-        tokio::try_join!(serving, async { Ok(tokio::join!(checks, keys)) }).map(drop)
+        accept::serve(self.clone(), listener, tls, shutdown).await
+    }
+
+    /// Ends responses that are not read, and expires cached state. Never returns.
+    pub async fn run_housekeeping(self: Arc<Self>) {
+        accept::sweep(self).await;
+    }
+
+    /// Checks the availability of aggregated APIs. Never returns.
+    pub fn check_api_services(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move { availability::follow(&self).await })
+    }
+
+    /// Refreshes the OIDC providers' keys and the authentication config. It returns if there are neither.
+    pub fn refresh_oidc(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move { refresh::run(&self).await })
     }
 
     /// Runs one request through the whole stack. Never fails: what goes wrong is a Status.

@@ -23,8 +23,10 @@ pub struct Config {
     pub node_ports: RangeInclusive<u16>,
     /// Only these nodes get the keys of Ingresses.
     pub ingress_nodes: caravel_api::Selector,
-    /// How to speak TLS with nodes, as the API server.
-    pub kubelet_tls: Arc<rustls::ClientConfig>,
+    /// Connects to nodes, as the API server.
+    pub dialer: caravel_tunnel::Dialer,
+    /// The components that `/healthz` checks.
+    pub components: caravel_supervisor::Statuses,
     /// Requests of content type `application/grpc` go here.
     pub grpc: Option<tonic::service::Routes>,
     /// Where metrics are kept.

@@ -13,4 +13,4 @@ pub(crate) mod rare;
 mod slots;
 pub(crate) mod streams;
 pub(crate) mod unread;
-mod wrong_clocks;
+pub(crate) mod wrong_clocks;

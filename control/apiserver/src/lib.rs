@@ -3,6 +3,7 @@
 //! A request passes through [`filters::stack`] (the handler chain), then [`endpoints::router`],
 //! then its verb's handler. The store holds the only shared state: the API server keeps nothing of
 //! its own that a restart would lose.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod admission;
 mod aggregation;

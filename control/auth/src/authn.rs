@@ -384,7 +384,7 @@ mod tests {
     }
 
     fn now() -> u64 {
-        SystemTime::now()
+        caravel_host::clock::machine()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap()
             .as_secs()

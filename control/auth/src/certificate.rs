@@ -115,7 +115,7 @@ impl Ca {
         now: SystemTime,
     ) -> Result<(Self, String), CertificateError> {
         // Verifiers find an issuer by its name, so no two CAs share one.
-        let name = format!("{name}-{:08x}", rand::random::<u32>());
+        let name = format!("{name}-{:08x}", caravel_host::random::value::<u32>());
         let next = Self::create(&name, now)?;
         let mut params = ca_params(&name, now);
         params.use_authority_key_identifier_extension = true;
@@ -320,7 +320,7 @@ fn validity(params: &mut CertificateParams, start: NotBefore, now: SystemTime, t
         NotBefore::Recent => (now.min(caravel_api::clock::system()) - SKEW).into(),
     };
     params.not_after = (now + ttl).into();
-    let mut serial: [u8; 16] = rand::random();
+    let mut serial: [u8; 16] = caravel_host::random::value();
     serial[0] &= 0x7f;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
 }
@@ -353,9 +353,9 @@ mod tests {
     #[test]
     fn a_signing_time_in_the_future_does_not_delay_the_start() {
         let mut params = CertificateParams::default();
-        let ahead = SystemTime::now() + CA_VALIDITY;
+        let ahead = caravel_host::clock::machine() + CA_VALIDITY;
         validity(&mut params, NotBefore::Recent, ahead, LEAF_VALIDITY);
-        assert!(SystemTime::from(params.not_before) < SystemTime::now());
+        assert!(SystemTime::from(params.not_before) < caravel_host::clock::machine());
         assert_eq!(SystemTime::from(params.not_after), ahead + LEAF_VALIDITY);
     }
 }

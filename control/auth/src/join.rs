@@ -202,7 +202,7 @@ fn digest(salt: &str, secret: &str) -> String {
 
 fn random(bytes: usize) -> String {
     let mut buffer = vec![0; bytes];
-    rand::rng().fill_bytes(&mut buffer);
+    caravel_host::random::rng().fill_bytes(&mut buffer);
     hex::encode(buffer)
 }
 

@@ -7,6 +7,7 @@
 //! The parts, in the order in which a request meets them: [`tls`] (the handshake), [`authn`] (who),
 //! [`impersonation`], [`authz`] (may they: [`node_authorizer`], then [`rbac`]), [`node_restriction`] and
 //! [`escalation`] (admission of what only some may write).
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod attributes;
 pub mod authn;

@@ -3,7 +3,8 @@
 //! It only makes certificates last longer. Never verify by it: a clock that was once ahead would lock users out.
 
 use caravel_api::clock;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use caravel_host::PerHost;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -13,8 +14,8 @@ const EARLIEST: Duration = Duration::from_secs(1_735_689_600);
 const DISTRUST: Duration = DAY;
 
 /// The latest trusted time, and when it was seen.
-static LATEST: LazyLock<Mutex<(SystemTime, Instant)>> =
-    LazyLock::new(|| Mutex::new((SystemTime::UNIX_EPOCH + EARLIEST, Instant::now())));
+static LATEST: PerHost<Mutex<(SystemTime, Instant)>> =
+    PerHost::new(|| Mutex::new((SystemTime::UNIX_EPOCH + EARLIEST, Instant::now())));
 
 pub fn now() -> SystemTime {
     observe(clock::system())

@@ -320,7 +320,7 @@ impl Tokens {
 }
 
 fn random_uuid() -> String {
-    let mut b: [u8; 16] = rand::random();
+    let mut b: [u8; 16] = caravel_host::random::value();
     b[6] = (b[6] & 0x0f) | 0x40;
     b[8] = (b[8] & 0x3f) | 0x80;
     let h = hex::encode(b);

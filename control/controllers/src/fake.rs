@@ -1,8 +1,7 @@
-//! A hand over a memory store, precise enough to be trusted by tests: names are generated, uids and preconditions
+//! An executor over a memory store, precise enough to be trusted by tests: names are generated, uids and preconditions
 //! hold, stale updates conflict, status and spec are written apart, finalizers delay a deletion.
 //!
 //! Knows no admission and no validation; those belong to the API server.
-//! It is public for the scheduler's tests: behind a feature, this crate and its dependents would be compiled twice.
 
 use async_trait::async_trait;
 use caravel_api::{ApiError, Encoded, Key, ObjectName, ResourceType, Revision, generate, time};

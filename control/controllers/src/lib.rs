@@ -5,6 +5,7 @@
 //! One engine runs every controller, only on the leader and fenced by its epoch. A controller is a
 //! pure `reconcile(&Cluster, key, context) -> Plan` and an entry in [`CONTROLLERS`]. Behaviour,
 //! messages and reasons are those of kube-controller-manager.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod api_service;
 pub mod autoscaling;
@@ -15,6 +16,7 @@ pub mod cluster;
 pub mod devices;
 pub mod engine;
 pub mod extension;
+#[cfg(any(test, feature = "test-hooks"))]
 pub mod fake;
 pub mod flow_control;
 pub mod identity;

@@ -202,7 +202,7 @@ mod tests {
         let strangers = Pool::new(2);
         let mut connections = Vec::new();
         for _ in 0..3 {
-            let client = TcpStream::connect(listener.local_addr().unwrap())
+            let client = caravel_host::net::connect(listener.local_addr().unwrap())
                 .await
                 .unwrap();
             let (stream, _) = listener.accept().await.unwrap();

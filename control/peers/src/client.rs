@@ -342,7 +342,7 @@ impl GrpcTransport {
         image: &Image,
         within: Duration,
     ) -> Result<SnapshotResponse<TypeConfig>, Status> {
-        let transfer: [u8; 16] = rand::random();
+        let transfer: [u8; 16] = caravel_host::random::value();
         let mut from = 0;
         let mut breaks = 0;
         loop {

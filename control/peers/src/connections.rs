@@ -6,6 +6,7 @@
 //! dropped, and the next call opens a new one.
 
 use crate::PeerTls;
+use crate::failure::NotConnected;
 use crate::redirects::Redirects;
 use caravel_store::Target;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -114,5 +115,83 @@ fn connect(to: &Target, tls: &PeerTls) -> Result<Channel, Status> {
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(CONNECT));
     tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+    let tcp = tower::ServiceExt::<tonic::transport::Uri>::map_err(tcp, |error| {
+        NotConnected(Box::new(error))
+    });
     Ok(endpoint.connect_with_connector_lazy(tcp))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::CallFailure;
+    use caravel_auth::certificate::{Ca, Issued, Profile};
+    use caravel_rpc::peer::v1::{ObserveRequest, peer_client::PeerClient};
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::{TcpSocket, TcpStream};
+
+    /// Calls a port on which `serve` handles the connection, or on which nothing listens. It is given an expired certificate.
+    async fn failure(
+        is_listening: bool,
+        serve: impl AsyncFnOnce(&mut TcpStream, &Issued),
+    ) -> CallFailure {
+        let day = Duration::from_secs(86_400);
+        let past = caravel_api::clock::machine() - 30 * day;
+        let ca = Ca::create("test", past).unwrap();
+        let profile = Profile::Server {
+            name: "peer".into(),
+            group: None,
+            dns: vec![caravel_auth::authority::peer_name(2)],
+            ips: Vec::new(),
+        };
+        let issued = ca.issue(&profile, past, day).unwrap();
+        let tls = PeerTls {
+            ca: ca.cert_pem().to_owned(),
+            certificate: issued.cert_pem.clone(),
+            key: issued.key_pem.clone(),
+        };
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = socket.local_addr().unwrap().to_string();
+        let mut client = PeerClient::new(connect(&Target { id: 2, address }, &tls).unwrap());
+        let call = client.observe(ObserveRequest::default());
+        if !is_listening {
+            return CallFailure::of(&call.await.unwrap_err());
+        }
+        let listener = socket.listen(1).unwrap();
+        let server = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            serve(&mut stream, &issued).await;
+            stream
+        };
+        CallFailure::of(&tokio::join!(call, server).0.unwrap_err())
+    }
+
+    #[tokio::test]
+    async fn real_failures_are_classified() {
+        assert_eq!(
+            failure(false, async |_, _| ()).await,
+            CallFailure::NotConnected
+        );
+        let expired = failure(true, async |stream, issued| {
+            let config = caravel_auth::tls::server_config(&issued.cert_pem, &issued.key_pem);
+            _ = tokio_rustls::TlsAcceptor::from(config.unwrap())
+                .accept(stream)
+                .await;
+        });
+        assert_eq!(expired.await, CallFailure::PeerCertificateExpired);
+        for (alert, expected) in [
+            (
+                rustls::AlertDescription::CertificateExpired,
+                CallFailure::OwnCertificateExpired,
+            ),
+            (rustls::AlertDescription::UnknownCA, CallFailure::Other),
+        ] {
+            let record = [21, 3, 3, 0, 2, 2, u8::from(alert)];
+            let refused = failure(true, async |stream, _| {
+                stream.write_all(&record).await.unwrap()
+            });
+            assert_eq!(refused.await, expected);
+        }
+    }
 }

@@ -11,7 +11,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 /// A process that is ending closes one socket after the other.
@@ -110,7 +109,7 @@ async fn broken(peer: Peer, look: LeaderProbe) {
 
 /// Does the machine say that nobody listens there?
 async fn refuses(address: &str) -> bool {
-    match timeout(WITHIN, TcpStream::connect(address)).await {
+    match timeout(WITHIN, caravel_host::net::connect(address)).await {
         Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
         Ok(Ok(_)) | Err(_) => false,
     }

@@ -3,6 +3,7 @@
 //!
 //! [`GrpcTransport`] is the client and [`serve`] the server. [`roster`] records every server that
 //! has ever joined, and [`membership`] adds and removes members. Consensus itself is in the store.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod acceptor;
 mod call;
@@ -11,6 +12,7 @@ mod client;
 mod commits;
 mod connections;
 pub mod discovery;
+mod failure;
 mod incoming;
 mod leader_stream;
 mod listener;
@@ -25,6 +27,7 @@ mod tls;
 pub use call::refuses;
 pub use caller::Caller;
 pub use client::GrpcTransport;
+pub use failure::CallFailure;
 pub use listener::{PeerServer, PortCertificate, serve};
 pub use membership::{Admission, MembershipError};
 pub use roster::{Member, RosterError};

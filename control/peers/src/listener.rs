@@ -88,6 +88,11 @@ impl PeerServer {
         self.certificate.clone()
     }
 
+    /// Completes when the listener stops, which it also does if one of its tasks ends.
+    pub fn stopped(&self) -> impl Future<Output = ()> + use<> {
+        self.stop.clone().cancelled_owned()
+    }
+
     /// Stops hearing others, and waits for what is under way.
     pub async fn stop(mut self) {
         self.stop.cancel();
@@ -137,7 +142,9 @@ pub fn serve(
         .add_service(InterceptedService::new(service.into_server(), only_servers));
     let mut tasks = JoinSet::new();
     let ended = stop.clone();
+    let guard = stop.clone().drop_guard();
     tasks.spawn(async move {
+        let _guard = guard;
         // The socket was registered with the runtime that bound it.
         let listener = match listener.into_std().and_then(TcpListener::from_std) {
             Ok(listener) => listener,
@@ -156,7 +163,9 @@ pub fn serve(
         }
     });
     let ended = stop.clone();
+    let guard = stop.clone().drop_guard();
     tasks.spawn(async move {
+        let _guard = guard;
         while ended
             .run_until_cancelled(tokio::time::sleep(KEEP))
             .await

@@ -86,7 +86,7 @@ pub(crate) async fn serve(store: &Store) -> Result<RetiredKeysResponse, Status> 
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, KeyError> + Send + 'static,
 ) -> Result<T, Status> {
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = caravel_host::try_spawn_blocking(work).await;
     let result = result.map_err(|error| Status::internal(error.to_string()))?;
     result.map_err(|error| Status::data_loss(error.to_string()))
 }

@@ -334,7 +334,7 @@ impl PeerRpc for PeerService {
             .try_into()
             .map_err(|_| Status::invalid_argument("a key has 32 bytes"))?;
         let store = self.membership.store().clone();
-        let held = tokio::task::spawn_blocking(move || store.hold_key(id, key)).await;
+        let held = caravel_host::try_spawn_blocking(move || store.hold_key(id, key)).await;
         match held {
             Ok(Ok(())) => {}
             Ok(Err(error @ KeyError::Other(_))) => {

@@ -1,4 +1,5 @@
 //! Three servers over real sockets and mutual TLS: they form, agree, survive their leader, and refuse strangers.
+#![allow(clippy::disallowed_methods)]
 
 use caravel_api::{Encoded, Key};
 use caravel_auth::Authority;

@@ -2,6 +2,7 @@
 
 pub(crate) mod executor;
 pub(crate) mod parked;
+pub(crate) mod quarantine;
 pub mod queue;
 mod ready;
 pub(crate) mod reporting;

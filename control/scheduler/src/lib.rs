@@ -4,6 +4,7 @@
 //! that is updated from watch events. [`engine`] takes pods from the queue and applies decisions
 //! through the controllers' executor. It runs only on the leader. Upstream: `pkg/scheduler`, with
 //! its default plugins and weights.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod cache;
 pub mod config;
@@ -20,5 +21,5 @@ mod scheduler;
 pub mod volumes;
 
 pub use config::Config;
-pub use engine::runner::run;
+pub use engine::runner::Runner;
 pub use metrics::Metrics;

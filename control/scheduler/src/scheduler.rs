@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::decide::{ExtenderResult, best, search};
 use crate::devices::{self, Devices};
 use crate::engine::parked::Parked;
+use crate::engine::quarantine::Quarantine;
 use crate::engine::queue::{ATTEMPT_FAILURE, Queue};
 use crate::engine::reporting;
 use crate::engine::reservations::Reservations;
@@ -53,6 +54,9 @@ pub struct Scheduler {
     consulting: bool,
     due: VecDeque<Step>,
     tracker: Tracker,
+    pub quarantine: Quarantine,
+    /// The pod that is being processed, which is blamed for a panic.
+    pub suspect: Option<ObjectName>,
 }
 
 impl Scheduler {
@@ -67,6 +71,21 @@ impl Scheduler {
         }
     }
 
+    /// Forgets everything but the pods that have caused panics.
+    pub fn reset(&mut self) {
+        let mut quarantine = std::mem::take(&mut self.quarantine);
+        quarantine.release();
+        *self = Scheduler::new(self.config.clone(), self.tracker.metrics.clone());
+        self.quarantine = quarantine;
+    }
+
+    /// Runs `work` with `pod` as the suspect.
+    pub fn on_pod(&mut self, pod: ObjectName, work: impl FnOnce(&mut Self)) {
+        let outer = self.suspect.replace(pod);
+        work(self);
+        self.suspect = outer;
+    }
+
     pub fn publish_metrics(&mut self) {
         self.tracker.publish(&mut self.queue);
     }
@@ -76,6 +95,7 @@ impl Scheduler {
             self.queue.next_due(),
             self.reservations.next_due(),
             self.claiming.next_due(),
+            self.quarantine.next_due(),
         ];
         due.into_iter().flatten().min()
     }
@@ -98,7 +118,9 @@ impl Scheduler {
         let name = self.queue.take(!self.consulting)?;
         self.parked.remove(&name);
         let began = Instant::now();
-        self.attempt(&name, None, snapshot, now);
+        self.on_pod(name.clone(), |scheduler| {
+            scheduler.attempt(&name, None, snapshot, now)
+        });
         self.tracker
             .metrics
             .algorithm
@@ -222,7 +244,7 @@ impl Scheduler {
                 return self.ask(&pod, Work::Rank(nodes));
             }
         }
-        let pick = &mut |equals| rand::random_range(0..equals);
+        let pick = &mut |equals| caravel_host::random::range(0..equals);
         let began = Instant::now();
         let node = best(&profile, &view, &self.cluster, &found.nodes, opinion, pick);
         self.tracker
@@ -246,6 +268,8 @@ impl Scheduler {
         self.hold_devices(&view, &node);
         let work = work.unwrap_or_else(|| self.bind(&pod, node.clone()));
         self.place(name, now, |cluster| cluster.assume(&view, &node));
+        #[cfg(test)]
+        crate::engine::quarantine::inject_panic("attempt", name);
         self.ask(&pod, work);
     }
 

@@ -98,7 +98,7 @@ fn unmanaged(found: &[BackupFile], cluster: &str) -> Vec<u64> {
 
 async fn unmanaged_notice(dir: PathBuf, cluster: &str) -> Option<Warning> {
     let shown = dir.display().to_string();
-    let found = tokio::task::spawn_blocking(move || list(&dir)).await;
+    let found = caravel_host::try_spawn_blocking(move || list(&dir)).await;
     let sizes = unmanaged(&found.ok()?.ok()?, cluster);
     let (count, mib) = (sizes.len(), sizes.iter().sum::<u64>().div_ceil(1 << 20));
     let message =
@@ -119,22 +119,16 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
     let (head, pieces) = store.backup(created, Some(store.identity().node)).await?;
     let (dir, name) = (dir.to_owned(), file_name(&head));
     let newest = head.clone();
-    let saved = tokio::task::spawn_blocking(move || -> Result<PathBuf> {
+    let saved = caravel_host::try_spawn_blocking(move || -> Result<PathBuf> {
         fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         remove_partial(&dir);
         let path = dir.join(name);
         let write = || {
-            // It has a new name and the mode 0600, and is deleted after any error.
-            let mut out = tempfile::Builder::new()
-                .prefix("caravel-")
-                .suffix(".snapshot.part")
-                .tempfile_in(&dir)?;
+            let mut out = caravel_host::files::Replacement::new(&path, 0o600)?;
             for piece in pieces {
                 out.write_all(&piece)?;
             }
-            out.as_file().sync_all()?;
-            out.persist(&path)?;
-            fs::File::open(&dir)?.sync_all()
+            out.commit()
         };
         write().with_context(|| format!("write {}", path.display()))?;
         for old in surplus(&list(&dir)?, &newest, keep) {
@@ -148,10 +142,14 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
 
 /// Deletes the files of saves that a crash interrupted. A recent one may be another process's, in a shared directory.
 fn remove_partial(dir: &Path) {
+    caravel_host::files::remove_abandoned(dir);
+    // Earlier releases named them differently.
     for file in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = file.file_name().to_string_lossy().into_owned();
         let modified = file.metadata().and_then(|it| it.modified());
-        let age = modified.ok().and_then(|at| at.elapsed().ok());
+        let age = modified
+            .ok()
+            .and_then(|at| caravel_host::clock::kernel().duration_since(at).ok());
         if name.starts_with("caravel-")
             && name.ends_with(".snapshot.part")
             && age.is_some_and(|age| age > Duration::from_secs(3600))
@@ -179,7 +177,7 @@ pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
         return keep_saving(store, dir, every, keep, newest).await;
     };
     let (earlier, cluster) = (dir.clone(), store.identity().cluster);
-    let earlier = tokio::task::spawn_blocking(move || upload::newest(&earlier, cluster));
+    let earlier = caravel_host::try_spawn_blocking(move || upload::newest(&earlier, cluster));
     newest.send_replace(earlier.await.unwrap_or_default());
     let events = Recorder {
         api,
@@ -348,7 +346,7 @@ mod tests {
             ("other.snapshot.part", 2, true),
         ] {
             let path = dir.path().join(name);
-            let modified = std::time::SystemTime::now() - Duration::from_secs(hours * 3600);
+            let modified = caravel_host::clock::machine() - Duration::from_secs(hours * 3600);
             let file = fs::File::create(&path).unwrap();
             file.set_modified(modified).unwrap();
             remove_partial(dir.path());
@@ -437,7 +435,7 @@ mod tests {
         let store = Store::open(StoreConfig::single(of("data"), of("keys")));
         let store = store.await.unwrap();
         let (_, first) = save(&store, dir.path(), 1).await.unwrap();
-        fs::rename(first, of("before-upgrade.snapshot")).unwrap();
+        caravel_host::files::rename(first, of("before-upgrade.snapshot")).unwrap();
         let (manual, pieces) = store.backup(7, None).await.unwrap();
         fs::write(of(&file_name(&manual)), Vec::from_iter(pieces.flatten())).unwrap();
         save(&store, dir.path(), 1).await.unwrap();

@@ -11,6 +11,7 @@ use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
 use caravel_auth::certificate::SERVING_SIGNER;
 use caravel_auth::{Authority, UserInfo, policy};
 use caravel_exporter::warnings::Warning;
+use caravel_host::PerHost;
 use caravel_store::{NoQuorum, Store};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -252,7 +253,7 @@ async fn dns_settings_reader(verbs: &Internal) -> Result<()> {
 
 /// For the life of the server, if its own address is one that the cluster hands out.
 fn warn_of_overlap(config: &ServerConfig) {
-    static WARNED: std::sync::Once = std::sync::Once::new();
+    static WARNED: PerHost<std::sync::Once> = PerHost::new(std::sync::Once::new);
     let mut ranges = config.cluster_cidr.iter().chain(config.service_cidr.iter());
     let address = config.advertise;
     if let Some(range) = ranges.find(|range| range.contains(&address)) {

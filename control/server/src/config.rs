@@ -97,6 +97,8 @@ pub struct ServerConfig {
     pub pod_encryption: Option<String>,
     /// With `api_address`, the server reports here when a quorum last confirmed it.
     pub quorum_contact: watch::Sender<Option<crate::QuorumContact>>,
+    /// The health of the components, including those that the caller runs beside the server.
+    pub components: caravel_supervisor::Statuses,
     /// Profiles and extenders (`--scheduler-config`).
     pub scheduler: Arc<caravel_scheduler::Config>,
     /// Set by [`ServerConfig::inheriting`].
@@ -218,6 +220,7 @@ impl Default for ServerConfig {
             api_address: None,
             pod_encryption: None,
             quorum_contact: watch::Sender::default(),
+            components: Default::default(),
             scheduler: Arc::default(),
             settings: LocalSettings::default(),
         }

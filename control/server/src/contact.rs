@@ -20,15 +20,25 @@ pub struct QuorumContact {
     pub generation: u64,
 }
 
+/// Withdraws the contact when the loop stops, so that the address moves at once.
+struct Reporter(watch::Sender<Option<QuorumContact>>);
+
+impl Drop for Reporter {
+    fn drop(&mut self) {
+        self.0.send_replace(None);
+    }
+}
+
 /// Never returns.
-pub(crate) async fn follow(store: &Store, contact: &watch::Sender<Option<QuorumContact>>) {
+pub(crate) async fn follow(store: Store, contact: watch::Sender<Option<QuorumContact>>) {
+    let reporter = Reporter(contact);
     loop {
         let began = Instant::now();
         let allowance = store.distance_allowance();
         let read = timeout(PATIENCE + allowance, store.fresh_snapshot()).await;
         if read.is_ok_and(|read| read.is_ok()) {
             let generation = store.generation();
-            contact.send_replace(Some(QuorumContact {
+            reporter.0.send_replace(Some(QuorumContact {
                 began,
                 allowance,
                 generation,

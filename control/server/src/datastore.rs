@@ -191,7 +191,7 @@ impl<'a> Datastore<'a> {
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<()> {
-        fs::rename(self.path(from), self.path(to))
+        caravel_host::files::rename(self.path(from), self.path(to))
             .and_then(|()| File::open(self.path(to).with_file_name("."))?.sync_all())
             .with_context(|| format!("rename {} to {to}", self.path(from).display()))
     }

@@ -132,7 +132,7 @@ impl QuotaMonitor {
         Ok(monitor)
     }
 
-    pub async fn run(mut self) {
+    pub async fn run(&mut self) {
         loop {
             if let Some(record) = self.apply()
                 && let Err(error) = self.publish(record).await
@@ -175,6 +175,7 @@ impl QuotaMonitor {
     }
 
     async fn publish(&self, record: Record) -> Result<()> {
+        let _round = caravel_supervisor::busy();
         let store = self.api.store();
         let put = Change::Put {
             key: Record::key(store.identity().node),

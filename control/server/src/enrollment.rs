@@ -6,8 +6,6 @@ use anyhow::{Context, Result};
 use caravel_peers::PeerTls;
 use serde::{Deserialize, Serialize};
 use std::fs;
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 /// Below `/etc/caravel`.
@@ -94,20 +92,8 @@ fn file(etc: &Path, name: &str) -> PathBuf {
 pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<()> {
     let dir = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
-    let beside = path.with_extension("new");
-    let written = || {
-        let mut out = fs::OpenOptions::new()
-            .create(true)
-            .truncate(true)
-            .write(true)
-            .mode(0o600)
-            .open(&beside)?;
-        out.write_all(bytes)?;
-        out.sync_all()?;
-        fs::rename(&beside, path)?;
-        fs::File::open(dir)?.sync_all()
-    };
-    written().with_context(|| format!("write {}", path.display()))
+    caravel_host::files::replace(path, bytes, 0o600)
+        .with_context(|| format!("write {}", path.display()))
 }
 
 #[cfg(test)]

@@ -15,14 +15,14 @@ use caravel_controllers::{Executor, engine::recorder};
 use caravel_exporter::warnings::Warning;
 use caravel_gather::{Dialer, Gatherer, Node, Progress, Reading};
 use caravel_metrics_api::{CustomMetrics, ExternalMetrics, ResourceMetrics};
-use caravel_store::{Entry, Store};
+use caravel_store::{Entry, Epoch, Store};
+use caravel_supervisor::{TaskEnded, Tasks};
 use caravel_usage::Usages;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use monitoring::Monitoring;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
 /// What is gathered, shared by the gatherer and the APIs.
 #[derive(Clone)]
@@ -100,47 +100,36 @@ impl Gathering {
         readings
     }
 
-    /// Gathers whenever this server leads, until `stop`.
-    pub(crate) async fn follow(
+    /// Gathers for one leadership. Dropping it forgets what the nodes have reported.
+    pub(crate) async fn run(
         self,
         executor: Arc<dyn Executor>,
         dialer: Dialer,
-        stop: CancellationToken,
-    ) {
-        let mut leadership = self.store.leadership();
-        loop {
-            let leads = leadership.wait_for(Option::is_some);
-            let epoch = match stop.run_until_cancelled(leads).await {
-                Some(Ok(epoch)) => *epoch,
-                _ => return,
-            };
-            let Some(leading) = epoch else { continue };
-            let term = stop.child_token();
-            let gatherer = Gatherer {
-                readings: self.readings(),
-                dialer: dialer.clone(),
-                progress: self.progress.clone(),
-                hurry: self.hurry.clone(),
-                listener: Some(Arc::new(changes::LoadChanges {
-                    store: self.store.clone(),
-                    usages: self.usages.clone(),
-                    signals: self.signals.clone(),
-                })),
-            };
-            let led = async {
-                let other = leadership.wait_for(|now| *now != epoch);
-                let _ = term.run_until_cancelled(other).await;
-                term.cancel();
-            };
-            let (events, records) = tokio::sync::mpsc::channel(recorder::WAITING);
-            let recorded = recorder::record(self.store.clone(), executor.clone(), leading, records);
-            let mut monitoring = Monitoring::new(&self.store, &self.adapter, events);
-            // Before the first round: a node forgets the values of pages that it is not asked to read.
-            term.run_until_cancelled(monitoring.refresh()).await;
-            let monitored =
-                term.run_until_cancelled(futures::future::join(monitoring.follow(), recorded));
-            let gathered = gatherer.run(nodes(&self.store), term.clone());
-            tokio::join!(gathered, self.adapter.follow(term.clone()), monitored, led);
+        epoch: Epoch,
+    ) -> TaskEnded {
+        let gatherer = Gatherer {
+            readings: self.readings(),
+            dialer,
+            progress: self.progress,
+            hurry: self.hurry,
+            listener: Some(Arc::new(changes::LoadChanges {
+                store: self.store.clone(),
+                usages: self.usages,
+                signals: self.signals,
+            })),
+        };
+        let mut tasks = Tasks::default();
+        let events = recorder::start(&mut tasks, &self.store, executor, epoch);
+        let mut monitoring = Monitoring::new(self.store.clone(), self.adapter.clone(), events);
+        // This precedes the first round, since a node forgets the values of endpoints that it is not told to scrape.
+        monitoring.refresh().await;
+        tasks.spawn("monitors", monitoring.follow());
+        let adapter = self.adapter;
+        tasks.spawn("prometheus", async move { adapter.follow().await });
+        // The gatherer is no task, so that it has stopped before the next leadership starts another.
+        tokio::select! {
+            never = gatherer.run(nodes(&self.store)) => match never {},
+            ended = tasks.first_end() => ended,
         }
     }
 }

@@ -8,7 +8,6 @@ use caravel_exporter::warnings::Warning;
 use caravel_peers::roster;
 use caravel_store::Store;
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -70,7 +69,12 @@ fn others(own: Option<&String>, store: &Store) -> Vec<String> {
 
 /// Keeps the servers in it true, for ever, so that its user finds another when this one is gone. A file that
 /// somebody else changed is theirs, until a renewal or a CA rotation replaces it as a start does.
-pub(crate) async fn follow(mut written: Written, store: Store, authority: Arc<Authority>) {
+pub(crate) async fn follow(
+    written: Arc<tokio::sync::Mutex<Written>>,
+    store: Store,
+    authority: Arc<Authority>,
+) {
+    let mut written = written.lock().await;
     let mut changes = authority.changes();
     let mut warning = None;
     loop {
@@ -79,27 +83,16 @@ pub(crate) async fn follow(mut written: Written, store: Store, authority: Arc<Au
         if written.kubeconfig.others == others && !written.is_due(&authority) {
             continue;
         }
-        let authority = authority.clone();
-        let turn = tokio::task::spawn_blocking(move || {
+        let result = caravel_host::blocking(|| {
             let renewed = written.renew(&authority);
-            let result = renewed.and(written.change(others));
-            (written, result)
+            renewed.and(written.change(others))
         });
-        match turn.await {
-            Ok((back, result)) => {
-                written = back;
-                drop(warning.take());
-                if let Err(error) = result {
-                    let message = format!("the admin kubeconfig cannot be updated: {error:#}");
-                    let remedy = "make the file and its directory writable";
-                    tracing::warn!("{message}: {remedy}");
-                    warning = Some(Warning::problem(message, remedy));
-                }
-            }
-            Err(error) => {
-                tracing::error!(%error, "the servers in the kubeconfig stay as they are");
-                return std::future::pending().await;
-            }
+        drop(warning.take());
+        if let Err(error) = result {
+            let message = format!("the admin kubeconfig cannot be updated: {error:#}");
+            let remedy = "make the file and its directory writable";
+            tracing::warn!("{message}: {remedy}");
+            warning = Some(Warning::problem(message, remedy));
         }
     }
 }
@@ -151,15 +144,7 @@ pub(crate) fn private(path: &Path, text: &str) -> std::io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
     }
-    // It has a new name and the mode 0600, and is deleted after any error.
-    let mut file = tempfile::Builder::new()
-        .prefix(".caravel-")
-        .suffix(".part")
-        .tempfile_in(path.with_file_name("."))?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().sync_all()?;
-    file.persist(path)?;
-    Ok(())
+    caravel_host::files::replace(path, text, 0o600)
 }
 
 #[cfg(test)]
@@ -182,7 +167,7 @@ mod tests {
                 namespace: None,
             },
             own: None,
-            issued_at: SystemTime::now(),
+            issued_at: caravel_host::clock::machine(),
         };
         let path = written.path.clone();
         let read = || fs::read_to_string(&path).unwrap();

@@ -48,6 +48,7 @@ async fn turn(membership: &Membership) -> Result<Option<RaiseError>, RosterError
     let Some(epoch) = epoch.filter(|_| store.supports() > level) else {
         return Ok(None);
     };
+    let _round = caravel_supervisor::busy();
     let members = store.members().list();
     let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
     if let Some(server) = held_back(level, &ids, &roster::all(&store.snapshot())?) {

@@ -2,14 +2,18 @@
 //! scheduler. [`start::run`] lists the start-up steps in order.
 //!
 //! This crate is wiring; the components' behaviour is in their own crates.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod assembly;
 mod authority;
 pub mod backups;
 mod bootstrap;
+mod ca_follower;
 mod cluster;
 mod components;
 mod config;
 mod contact;
+mod controllers;
 mod datastore;
 mod datastore_quota;
 mod enrollment;

@@ -12,6 +12,7 @@ use crate::config::ServerConfig;
 use crate::event::Recorder;
 use caravel_apiserver::ApiServer;
 use caravel_exporter::warnings::Warning;
+use caravel_host::Backoff;
 use deploy::{Deploy, Failure, Outcome, Progress};
 use scan::{Listing, Scanned};
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ const IDLE_POLL: Duration = Duration::from_secs(5);
 const MAX_UNSETTLED: u32 = 30;
 /// How long a file must stay unchanged before objects are deleted: a half-written one may parse.
 const PRUNE_AFTER: Duration = Duration::from_secs(15);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const BACKOFF: Backoff = Backoff::new(POLL, Duration::from_secs(60));
 /// A transient failure is reported from this attempt on.
 const REPORT_FROM: u32 = 3;
 /// An unchanged failure is reported again before its event expires.
@@ -74,8 +75,10 @@ pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
     let (mut previous, mut unsettled) = (Listing::new(), 0);
     loop {
         let dir = watcher.dir.clone();
-        let listing = tokio::task::spawn_blocking(move || scan::scan(&dir)).await;
+        let round = caravel_supervisor::busy();
+        let listing = caravel_host::try_spawn_blocking(move || scan::scan(&dir)).await;
         let listing = listing.ok().flatten();
+        drop(round);
         if let Some(listing) = &listing {
             watcher.track(&previous, listing);
             let settled = *listing == previous;
@@ -239,9 +242,8 @@ fn place(dir: &Path, name: &str, server: &str) -> String {
 
 impl Tracked {
     async fn failed(&mut self, events: &Recorder, name: &str, place: &str, failure: &Failure) {
-        let backoff = POLL.saturating_mul(2_u32.saturating_pow(self.failures));
-        self.due = Some(Instant::now() + backoff.min(MAX_BACKOFF));
         self.failures = self.failures.saturating_add(1);
+        self.due = Some(Instant::now() + BACKOFF.delay(self.failures));
         if !failure.transient || self.failures >= REPORT_FROM {
             let message = format!("the manifest {place} is not applied: {}", failure.why);
             self.warning = Some(Warning::problem(message, "correct or remove the file"));

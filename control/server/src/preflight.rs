@@ -7,6 +7,7 @@ use crate::quorum::{self, Start};
 use crate::settings::Values;
 use anyhow::{Context as _, Result, ensure};
 use caravel_auth::join::JoinToken;
+use caravel_host::PerHost;
 use caravel_store::Store;
 use caravel_store::keys::KeyRing;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,7 @@ struct OpenStore {
 }
 
 fn open_store() -> MutexGuard<'static, Option<OpenStore>> {
-    static OPEN: Mutex<Option<OpenStore>> = Mutex::new(None);
+    static OPEN: PerHost<Mutex<Option<OpenStore>>> = PerHost::new(Mutex::default);
     OPEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -151,18 +151,31 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     })
 }
 
+/// Why this server can no longer take part in the quorum.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QuorumError {
+    #[error("{0}")]
+    Store(String),
+    #[error(
+        "this server was removed from the cluster. To let it join again as a new one: move its data directory away, and \
+         start it with --join URL --token TOKEN"
+    )]
+    Removed,
+}
+
+pub(crate) async fn until_store_fails(store: Store) -> Result<(), QuorumError> {
+    Err(QuorumError::Store(store.failure().await))
+}
+
+pub(crate) async fn until_removed(transport: Arc<GrpcTransport>) -> Result<(), QuorumError> {
+    // The sender lives as long as `transport`.
+    _ = transport.removed().wait_for(|removed| *removed).await;
+    Err(QuorumError::Removed)
+}
+
 impl Quorum {
-    /// Returns when this server can no longer take part, and says why.
-    pub async fn failure(store: Store, transport: Arc<GrpcTransport>) -> String {
-        let mut removed = transport.removed();
-        tokio::select! {
-            why = store.failure() => why,
-            _ = removed.wait_for(|removed| *removed) => {
-                "this server was removed from the cluster. To let it join again as a new one: move its data directory away, and \
-                 start it with --join URL --token TOKEN"
-                    .to_owned()
-            }
-        }
+    pub fn until_listener_stops(&self) -> impl Future<Output = ()> + use<> {
+        self.served.stopped()
     }
 
     pub fn transport(&self) -> Arc<GrpcTransport> {
@@ -475,5 +488,27 @@ mod tests {
         enrollment::save_tls(etc.path(), &newer).unwrap();
         let tls = credentials(etc.path(), &store, Some(&place)).await.unwrap();
         assert_eq!(tls.certificate, newer.certificate);
+    }
+
+    #[tokio::test]
+    async fn the_end_of_the_peer_listener_is_noticed() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = super::ServerConfig {
+            data_dir: dir.path().join("data"),
+            etc_dir: dir.path().join("etc"),
+            ..Default::default()
+        };
+        std::fs::create_dir_all(config.etc_dir.join("keys")).unwrap();
+        let listener = super::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let quorum = Box::pin(super::open(&config, listener)).await.unwrap();
+        quorum.store.shutdown().await;
+        let stopped = quorum.until_listener_stops();
+        let super::Quorum { _raft: thread, .. } = quorum;
+        drop(thread);
+        assert!(
+            tokio::time::timeout(super::Duration::from_secs(60), stopped)
+                .await
+                .is_ok()
+        );
     }
 }

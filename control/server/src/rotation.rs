@@ -127,7 +127,7 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
 /// Makes a key that this server holds, numbered `least` or higher.
 async fn new_key(store: &Store, least: u32) -> Result<Named> {
     let store = store.clone();
-    let made = tokio::task::spawn_blocking(move || -> Result<Named> {
+    let made = caravel_host::try_spawn_blocking(move || -> Result<Named> {
         let (id, key) = (store.unused_key()?.max(least), random());
         store.hold_key(id, key)?;
         Ok(Named {
@@ -237,7 +237,7 @@ async fn turn(membership: &Membership) -> Result<Round> {
         (KeyAction::Use(id), ..) => store.use_key(id).await?,
         (KeyAction::Retire(id), ..) => {
             let store = store.clone();
-            tokio::task::spawn_blocking(move || store.retire_key(id)).await??;
+            caravel_host::try_spawn_blocking(move || store.retire_key(id)).await??;
             tracing::info!(key = id, "no record needs this key any more: it is retired");
         }
         (KeyAction::Fetch(named), known, epoch) => {
@@ -285,7 +285,7 @@ async fn turn(membership: &Membership) -> Result<Round> {
 
 async fn hold(store: &Store, id: u32, key: [u8; 32]) -> Result<(), KeyError> {
     let store = store.clone();
-    let held = tokio::task::spawn_blocking(move || store.hold_key(id, key)).await;
+    let held = caravel_host::try_spawn_blocking(move || store.hold_key(id, key)).await;
     held.unwrap_or(Err(KeyError::Unknown(id)))
 }
 

@@ -1,34 +1,33 @@
 //! A server without sockets or files, for `tests/sim/cluster`. The released program does not include it.
 
-use crate::components::Running;
+use crate::assembly::Assembly;
 use crate::config::ServerConfig;
 use crate::executor::ApiExecutor;
-use crate::{authority, bootstrap, start};
-use anyhow::{Result, bail};
-use caravel_apiserver::{AdmissionSettings, ApiServer, Config, Leader};
-use caravel_auth::Authority;
+use crate::{authority, components};
+use anyhow::Result;
+use caravel_apiserver::ApiServer;
 use caravel_controllers::Executor;
 use caravel_controllers::autoscaling::Api;
-use caravel_exporter::Registry;
 use caravel_store::Store;
-use futures::FutureExt as _;
+use caravel_supervisor::Statuses;
+use caravel_tunnel::Dialer;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-const RETRY: Duration = Duration::from_millis(500);
+pub use caravel_tunnel::fake::Nodes;
 
-pub struct Server {
-    api: Arc<ApiServer>,
-    authority: Arc<Authority>,
-    config: ServerConfig,
-}
+const RETRY: Duration = Duration::from_millis(500);
+/// The default depends on the machine's memory.
+const DATASTORE_QUOTA: u64 = 1 << 30;
+
+pub struct Server(Box<Assembly>);
 
 impl Server {
-    /// Waits for a quorum, and creates the built-in objects.
-    pub fn start(store: Store) -> BoxFuture<'static, Result<Self>> {
+    /// Waits for a quorum, and creates the built-in objects. Every request to a node that has reported an address goes to `nodes`.
+    pub fn start(store: Store, nodes: Nodes) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
             while store.fresh_snapshot().await.is_err() {
                 sleep(RETRY).await;
@@ -37,80 +36,36 @@ impl Server {
                 Some(authority) => authority,
                 None => authority::load_or_create(&store).await?,
             });
-            let config = ServerConfig::default();
-            let api = api(store, &authority, &config)?;
-            while let Err(error) = bootstrap::bootstrap(&api, &config, &authority)
-                .boxed()
-                .await
-            {
-                if !bootstrap::is_temporary(&error) {
-                    return Err(error);
-                }
-                sleep(RETRY).await;
-            }
-            Ok(Self {
-                api,
-                authority,
-                config,
-            })
+            let config = ServerConfig {
+                datastore_quota: Some(DATASTORE_QUOTA),
+                ..ServerConfig::default()
+            };
+            let dialer = Dialer::new(authority::kubelet_client(&authority)?).with_fake(nodes);
+            let server = Box::new(Assembly::new(config, &store, authority, dialer, None)?);
+            server.create_built_in_objects().await?;
+            Ok(Self(server))
         })
     }
 
     pub fn api(&self) -> Arc<ApiServer> {
-        self.api.clone()
+        self.0.api.clone()
+    }
+
+    /// It lists the components while [`Self::run`] runs.
+    pub fn statuses(&self) -> Statuses {
+        self.0.config.components.clone()
     }
 
     pub fn executor(&self) -> Arc<impl Executor + Api + use<>> {
         Arc::new(ApiExecutor { api: self.api() })
     }
 
-    /// Runs the controllers, the scheduler and the autoscaler through `executor`, which may wrap [`Self::executor`].
+    /// Runs the components, which write through `executor`. It may wrap [`Self::executor`].
     ///
     /// # Errors
-    /// A component or the store has stopped.
+    /// The store has stopped.
     pub async fn run(self, executor: Arc<impl Executor + Api>) -> Result<()> {
-        let (store, config) = (self.api.store(), &self.config);
-        let settings = start::settings(config, store, &self.authority);
-        let mut running = Running::new(CancellationToken::new());
-        running.controllers(store.clone(), executor.clone(), settings, &self.authority);
-        running.scheduler(store.clone(), executor.clone(), config, Arc::default());
-        running.autoscaler(
-            store.clone(),
-            executor,
-            config.autoscaler.clone(),
-            Arc::default(),
-            Arc::default(),
-        );
-        tokio::select! {
-            result = running.until_stopped() => result,
-            reason = store.failure() => bail!(reason),
-        }
+        let list = components::in_memory(&self.0, executor)?;
+        components::run(list, &self.statuses(), CancellationToken::new()).await
     }
-}
-
-fn api(store: Store, authority: &Arc<Authority>, config: &ServerConfig) -> Result<Arc<ApiServer>> {
-    Ok(ApiServer::new(Config {
-        store: store.clone(),
-        authority: authority.clone(),
-        service_cidr: config.service_cidr.to_string(),
-        node_ports: config.node_ports.clone(),
-        ingress_nodes: config.ingress_nodes.clone(),
-        kubelet_tls: authority::kubelet_client(authority)?,
-        grpc: None,
-        metrics: Registry::new(),
-        advertise: "192.0.2.1:6443".into(),
-        audit: None,
-        authentication: config.authentication.clone(),
-        ui: Default::default(),
-        computed: Vec::new(),
-        admission: AdmissionSettings {
-            cluster_cidr: Some(config.cluster_cidr),
-            ..config.admission
-        },
-        leader: Leader {
-            who: start::leader(store),
-            address: Arc::new(|_| None),
-            tls: authority::proxy_client(authority)?,
-        },
-    })?)
 }

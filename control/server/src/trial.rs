@@ -2,6 +2,7 @@
 
 use caravel_controllers::engine::progress::Progress;
 use caravel_peers::membership::Membership;
+use caravel_supervisor::{Status, Statuses};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -15,20 +16,33 @@ const POLL: Duration = Duration::from_millis(100);
 /// What only the leader runs, by name.
 pub(crate) type Components = [(&'static str, Arc<Progress>); 2];
 
+const REMEDY: &str = "see the server's log. If the old program has the same fault, upgrade by hand";
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TrialError {
+    #[error("{0} panicked on trial: {REMEDY}")]
+    Panicked(&'static str),
+    #[error("the component {0} failed on trial: {REMEDY}")]
+    Restarted(String),
+}
+
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     RequestLeadership,
     Wait,
     Pass,
-    Fail(&'static str),
+    Fail(TrialError),
 }
 
-fn next(led: Option<Duration>, components: &Components) -> Step {
+fn next(led: Option<Duration>, components: &Components, statuses: &[Status]) -> Step {
     if let Some((name, _)) = components
         .iter()
         .find(|(_, progress)| progress.has_panicked())
     {
-        return Step::Fail(name);
+        return Step::Fail(TrialError::Panicked(name));
+    }
+    if let Some(status) = statuses.iter().find(|status| status.restarts > 0) {
+        return Step::Fail(TrialError::Restarted(status.name.clone()));
     }
     let have_run = components.iter().all(|(_, progress)| progress.has_run());
     match led {
@@ -39,7 +53,11 @@ fn next(led: Option<Duration>, components: &Components) -> Step {
 }
 
 /// Returns only if the trial has failed, with the reason.
-pub(crate) async fn run(membership: Membership, components: Components) -> String {
+pub(crate) async fn run(
+    membership: Membership,
+    components: Components,
+    statuses: Statuses,
+) -> Result<(), TrialError> {
     let store = membership.store();
     let mut leadership = store.leadership();
     let mut since = Instant::now();
@@ -50,12 +68,8 @@ pub(crate) async fn run(membership: Membership, components: Components) -> Strin
             since = Instant::now();
         }
         let led = leadership.borrow_and_update().map(|_| since.elapsed());
-        match next(led, &components) {
-            Step::Fail(name) => {
-                return format!(
-                    "{name} panicked on trial: see the server's log. If the old program has the same fault, upgrade by hand"
-                );
-            }
+        match next(led, &components, &statuses.list()) {
+            Step::Fail(error) => return Err(error),
             Step::Pass if !has_passed => {
                 tracing::info!("the new program has led the cluster on trial");
                 caravel_upgrade::readiness::has_led();
@@ -81,13 +95,25 @@ mod tests {
     fn a_trial_passes_only_as_a_working_leader() {
         let components: Components = ["a", "b"].map(|name| (name, Arc::default()));
         for (_, progress) in &components {
-            assert_eq!(next(Some(MIN_LEADERSHIP), &components), Step::Wait);
+            assert_eq!(next(Some(MIN_LEADERSHIP), &components, &[]), Step::Wait);
             progress.record_run();
         }
-        assert_eq!(next(None, &components), Step::RequestLeadership);
-        assert_eq!(next(Some(MIN_LEADERSHIP / 2), &components), Step::Wait);
-        assert_eq!(next(Some(MIN_LEADERSHIP), &components), Step::Pass);
+        assert_eq!(next(None, &components, &[]), Step::RequestLeadership);
+        assert_eq!(next(Some(MIN_LEADERSHIP / 2), &components, &[]), Step::Wait);
+        assert_eq!(next(Some(MIN_LEADERSHIP), &components, &[]), Step::Pass);
+        let restarted = Status {
+            name: "c".to_owned(),
+            restarts: 1,
+            ..Status::default()
+        };
+        assert_eq!(
+            next(Some(MIN_LEADERSHIP), &components, &[restarted]),
+            Step::Fail(TrialError::Restarted("c".to_owned()))
+        );
         components[1].1.record_panic();
-        assert_eq!(next(Some(MIN_LEADERSHIP), &components), Step::Fail("b"));
+        assert_eq!(
+            next(Some(MIN_LEADERSHIP), &components, &[]),
+            Step::Fail(TrialError::Panicked("b"))
+        );
     }
 }

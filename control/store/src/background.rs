@@ -1,10 +1,12 @@
 //! The store's background work: the disk thread, the proposer, leadership tracking and housekeeping. It ends with the store.
 
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use parking_lot::Mutex;
@@ -15,6 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use crate::config::{Limits, Reclaim, StoreConfig};
 use crate::disk::disk_space::{Alarm, InUse};
 use crate::disk::encryption::Encryptor;
+#[cfg(any(test, feature = "test-hooks"))]
 use crate::disk::io::simulated::{self, Latency};
 use crate::disk::io::{self as disk, IoHandle, Job, Writer};
 use crate::disk::open::{OpenError, Recovered, open, open_with_received};
@@ -24,6 +27,7 @@ use crate::raft::detector::Detector;
 use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, SharedState};
 use crate::replication::election;
+use crate::replication::level::Halt;
 use crate::replication::members::Members;
 use crate::replication::propose::{self, Route, Waiting};
 use crate::replication::survey::Survey;
@@ -51,15 +55,25 @@ const VIEW_IDLE_ROUNDS: u32 = 360;
 
 /// Tasks that are stopped when this is dropped.
 #[derive(Default)]
-pub(crate) struct Owned(Mutex<Vec<JoinHandle<()>>>);
+pub(crate) struct Owned {
+    tasks: Mutex<Vec<JoinHandle<()>>>,
+    pub halt: Halt,
+}
 
 impl Owned {
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.0.lock().push(tokio::spawn(task));
+    /// A panic of `task` halts the replica. A return does not: the loops return only once Raft has stopped.
+    pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let halt = self.halt.clone();
+        let task = AssertUnwindSafe(task).catch_unwind().map(move |result| {
+            if result.is_err() {
+                halt.now(format!("the store's {name} task panicked; this is a bug"));
+            }
+        });
+        self.tasks.lock().push(caravel_host::spawn(task));
     }
 
     pub fn stop(&self) {
-        for task in self.0.lock().drain(..) {
+        for task in self.tasks.lock().drain(..) {
             task.abort();
         }
     }
@@ -89,7 +103,7 @@ async fn blocking(
     open: impl FnOnce(&StoreConfig) -> Result<Recovered, OpenError> + Send + 'static,
 ) -> Result<Recovered, OpenError> {
     let dir = config.dir.clone();
-    let opened = tokio::task::spawn_blocking(move || open(&config)).await;
+    let opened = caravel_host::try_spawn_blocking(move || open(&config)).await;
     opened.unwrap_or_else(|panic| {
         Err(OpenError::Io {
             file: dir,
@@ -102,21 +116,20 @@ async fn blocking(
 pub(crate) fn start_disk(writer: Writer) -> io::Result<(IoHandle, oneshot::Receiver<()>)> {
     let (jobs, queue) = disk::queue();
     let (ended, end) = oneshot::channel();
-    std::thread::Builder::new()
-        .name("raft-io".into())
-        .spawn(move || {
-            disk::run(writer, queue);
-            // Nobody may be waiting for it.
-            let _ = ended.send(());
-        })?;
+    caravel_host::spawn_thread("raft-io", move || {
+        disk::run(writer, queue);
+        // Nobody may be waiting for it.
+        let _ = ended.send(());
+    })?;
     Ok((IoHandle::Thread(Arc::new(jobs)), end))
 }
 
 /// The disk thread's work as a task, in simulated time.
+#[cfg(any(test, feature = "test-hooks"))]
 pub(crate) fn start_simulated_disk(owned: &Owned, writer: Writer, latency: Latency) -> IoHandle {
     // Only the simulator uses this. As in the thread's queue, `Limits::proposals` bounds what is in flight.
     let (jobs, queue) = mpsc::unbounded_channel();
-    owned.spawn(simulated::run(writer, queue, latency));
+    owned.spawn("disk", simulated::run(writer, queue, latency));
     IoHandle::Task(jobs)
 }
 
@@ -126,7 +139,10 @@ pub(crate) fn start_proposer(
     config: &StoreConfig,
 ) -> mpsc::Sender<Waiting> {
     let (sender, queue) = mpsc::channel(config.limits.proposals);
-    owned.spawn(propose::run(route, config.limits.entry_bytes, queue));
+    owned.spawn(
+        "proposer",
+        propose::run(route, config.limits.entry_bytes, queue),
+    );
     sender
 }
 
@@ -135,7 +151,7 @@ pub(crate) async fn start_survey(owned: &Owned, survey: Survey) {
     if voters.is_empty() {
         survey.guard.open();
     } else {
-        owned.spawn(survey.run(voters));
+        owned.spawn("survey", survey.run(voters));
     }
 }
 
@@ -143,7 +159,7 @@ pub(crate) async fn start_survey(owned: &Owned, survey: Survey) {
 pub(crate) fn start_roles(owned: &Owned, raft: &Raft) -> Roles {
     let mut metrics = raft.server_metrics();
     let (sender, roles) = watch::channel(metrics.borrow_and_update().clone());
-    owned.spawn(async move {
+    owned.spawn("roles", async move {
         while metrics.changed().await.is_ok() {
             let mut now = metrics.borrow_and_update().clone();
             now.last_leader_contact = None;
@@ -161,7 +177,7 @@ pub(crate) fn start_leadership(
     leadership: watch::Sender<Option<Epoch>>,
 ) {
     let mut applied_under = served.applied_under.subscribe();
-    owned.spawn(async move {
+    owned.spawn("leadership", async move {
         loop {
             let leader_epoch = {
                 let server = metrics.borrow();
@@ -189,7 +205,7 @@ pub(crate) fn start_leadership(
 /// Raft's clock stands still while this replica is the whole cluster: nobody waits for a heartbeat of it then, and those
 /// are most of what an idle server costs.
 pub(crate) fn start_resting(owned: &Owned, raft: Raft, mut metrics: Roles) {
-    owned.spawn(async move {
+    owned.spawn("ticker", async move {
         loop {
             let alone = {
                 let server = metrics.borrow();
@@ -220,7 +236,7 @@ pub(crate) struct LeaderContact {
 
 /// Keeps `contact` true: a leader was heard within `within`, or this replica leads and a majority answered within it.
 pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, within: Duration) {
-    owned.spawn(async move {
+    owned.spawn("contact", async move {
         let LeaderContact {
             detector,
             contact,
@@ -284,7 +300,7 @@ pub(crate) fn start_housekeeping(
 ) {
     let (hub, tail, log_bytes) = (served.hub.clone(), tail.clone(), limits.log_bytes);
     let encryptor = encryptor.clone();
-    owned.spawn(async move {
+    owned.spawn("housekeeping", async move {
         let mut tick = interval(TRIM);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut rounds = 0_u64;
@@ -324,7 +340,7 @@ pub(crate) fn start_reclaim(
     limits: Reclaim,
 ) {
     let (served, tail, io) = (served.clone(), tail.clone(), io.clone());
-    owned.spawn(async move {
+    owned.spawn("reclaim", async move {
         // The log's last index at two moments, `log_age` apart.
         let (mut old, mut recent) = (None, None);
         let mut next_mark = Instant::now();
@@ -364,7 +380,7 @@ pub(crate) fn start_reclaim(
 /// Keeps indexes that are seldom read from holding old objects in memory.
 pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
     let served = Arc::downgrade(served);
-    owned.spawn(async move {
+    owned.spawn("views", async move {
         let mut maintained = None;
         loop {
             tokio::time::sleep(MAINTAIN_VIEWS).await;
@@ -377,7 +393,7 @@ pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
                 continue;
             }
             let maintain = || Snapshot::new(state).maintain_views(VIEW_IDLE_ROUNDS);
-            if let Err(error) = tokio::task::spawn_blocking(maintain).await {
+            if let Err(error) = caravel_host::try_spawn_blocking(maintain).await {
                 tracing::error!(%error, "updating an index failed; this is a bug");
             }
         }
@@ -385,12 +401,12 @@ pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
 }
 
 pub(crate) fn start_elections(owned: &Owned, raft: Raft, roles: Roles, detector: Arc<Detector>) {
-    owned.spawn(election::run(raft, roles, detector));
+    owned.spawn("election", election::run(raft, roles, detector));
 }
 
 /// A leader whose disk is full lets another lead, if one can. Now and then only: the other's may be full, too.
 pub(crate) fn start_hand_over(owned: &Owned, members: Members, alarm: Alarm) {
-    owned.spawn(async move {
+    owned.spawn("hand-over", async move {
         let raft = &members.raft;
         let mut tick = interval(HOUSEKEEPING);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

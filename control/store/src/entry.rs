@@ -11,35 +11,43 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use caravel_api::{Encoded, Key, Kind, Meta, Revision};
 use caravel_codec::splice::without_managed_fields;
-use caravel_host::memory;
+use caravel_host::{PerHost, memory};
 use parking_lot::Mutex;
 
 /// Bytes of all objects in memory, present and past, and of the frames made of them; whoever keeps them.
-static HELD: AtomicU64 = AtomicU64::new(0);
+/// Each charge remembers its counter, since a simulation may drop it on another host.
+static HELD: PerHost<AtomicU64> = PerHost::new(AtomicU64::default);
 
 pub(crate) fn held() -> u64 {
     HELD.load(Ordering::Relaxed)
 }
 
 /// Bytes that count as held until their last copy is gone.
-pub(crate) struct Held(Bytes);
+pub(crate) struct Held {
+    bytes: Bytes,
+    counter: &'static AtomicU64,
+}
 
 impl Held {
     pub fn bytes(bytes: Bytes) -> Bytes {
         HELD.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        Bytes::from_owner(Held(bytes))
+        Bytes::from_owner(Held {
+            bytes,
+            counter: &HELD,
+        })
     }
 }
 
 impl AsRef<[u8]> for Held {
     fn as_ref(&self) -> &[u8] {
-        &self.0
+        &self.bytes
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        HELD.fetch_sub(self.0.len() as u64, Ordering::Relaxed);
+        self.counter
+            .fetch_sub(self.bytes.len() as u64, Ordering::Relaxed);
     }
 }
 
@@ -77,6 +85,7 @@ pub struct Entry {
     slot: (u32, u32),
     /// The selectable fields that were asked for, newest first.
     pub(crate) fields: Mutex<Box<[CachedField]>>,
+    counter: &'static AtomicU64,
     used: AtomicBool,
     typed: Mutex<Option<Arc<dyn Any + Send + Sync>>>,
 }
@@ -90,7 +99,8 @@ impl PartialEq for Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        HELD.fetch_sub(meta_size(&self.meta) as u64, Ordering::Relaxed);
+        self.counter
+            .fetch_sub(meta_size(&self.meta) as u64, Ordering::Relaxed);
     }
 }
 
@@ -136,6 +146,7 @@ impl Entry {
             json: Held::bytes(object.json),
             slot,
             fields: Default::default(),
+            counter: &HELD,
             used: AtomicBool::new(false),
             typed: Mutex::new(None),
         }

@@ -5,9 +5,9 @@
 //! (`retired/`), where only backups look for it. Which key a cluster uses is agreed on elsewhere.
 
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use chacha20poly1305::XChaCha20Poly1305;
@@ -157,7 +157,7 @@ impl KeyRing {
             let (from, aside) = (key_path(dir, id), dir.join(RETIRED));
             let to = retired_path(dir, id, &self.keys[&id].bytes);
             make_dir(&aside)?;
-            fs::rename(&from, &to).map_err(|cause| KeyError::Io(from, cause))?;
+            caravel_host::files::rename(&from, &to).map_err(|cause| KeyError::Io(from, cause))?;
             sync_dir(&aside)?;
             sync_dir(dir)?;
         }
@@ -180,7 +180,7 @@ impl KeyRing {
 #[must_use]
 pub fn random() -> [u8; KEY] {
     let mut key = [0; KEY];
-    rand::rng().fill_bytes(&mut key);
+    caravel_host::random::rng().fill_bytes(&mut key);
     key
 }
 
@@ -297,33 +297,20 @@ fn key_bytes(path: &Path) -> Result<[u8; KEY], KeyError> {
 
 fn write_key(dir: &Path, id: u32, key: &[u8; KEY]) -> Result<(), KeyError> {
     make_dir(dir)?;
-    write(dir, &key_path(dir, id), key)
+    write(&key_path(dir, id), key)
 }
 
 fn write_current(dir: &Path, id: u32) -> Result<(), KeyError> {
-    write(dir, &dir.join(CURRENT), format!("{id}\n").as_bytes())
+    write(&dir.join(CURRENT), format!("{id}\n").as_bytes())
 }
 
 fn make_dir(dir: &Path) -> Result<(), KeyError> {
     durable::make_dir(dir).map_err(|cause| KeyError::Io(dir.to_owned(), cause))
 }
 
-/// Written beside and renamed, so that a crash leaves no half of a key.
-fn write(dir: &Path, path: &Path, bytes: &[u8]) -> Result<(), KeyError> {
-    let beside = path.with_extension("new");
-    let written = || {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&beside)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&beside, path)
-    };
-    written().map_err(|cause| KeyError::Io(path.to_owned(), cause))?;
-    sync_dir(dir)
+fn write(path: &Path, bytes: &[u8]) -> Result<(), KeyError> {
+    caravel_host::files::replace(path, bytes, 0o600)
+        .map_err(|cause| KeyError::Io(path.to_owned(), cause))
 }
 
 fn sync_dir(dir: &Path) -> Result<(), KeyError> {

@@ -4,6 +4,7 @@
 //! [`Store`] is the whole interface. Data is encrypted at rest and flushed before a write is
 //! acknowledged. Corrupt data is refused at open. The store knows nothing of a kind's semantics;
 //! `docs/adr` explains its design.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod background;
 pub mod backup;
@@ -19,6 +20,7 @@ mod query;
 mod raft;
 mod replication;
 mod sabotage;
+#[cfg(any(test, feature = "test-hooks"))]
 pub mod simulation;
 mod snapshot;
 mod state;
@@ -46,9 +48,11 @@ pub use raft::transport::{AppendResponse, Appended, ForwardError, NoPeers, Targe
 pub use raft::{Batch, Command, LogId, Outcomes, Proposal, Refusal, TypeConfig, Vote};
 pub use replication::level::{Level, LevelError, Raise, RaiseError};
 pub use replication::members::{MemberError, Members, Replica};
-pub use replication::peer::{Links, Peer};
+pub use replication::peer::Peer;
 pub use replication::splice::Splice;
 pub use replication::transfer::{Assembly, TransferError};
+#[cfg(any(test, feature = "test-hooks"))]
+pub use simulation::links::Links;
 pub use snapshot::Snapshot;
 pub use state::{Image, State};
 pub use store::{BackupRefused, NoQuorum, Status, Store, TooNew};

@@ -5,6 +5,7 @@
 //! Everything else of the replica is the real thing.
 
 mod disk;
+pub(crate) mod links;
 
 use std::sync::Arc;
 

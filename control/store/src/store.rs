@@ -22,6 +22,7 @@ use crate::backup::{self, BackupHead};
 use crate::config::{BackendKind, StoreConfig};
 use crate::disk::disk_space::Alarm;
 use crate::disk::encryption::Encryptor;
+#[cfg(any(test, feature = "test-hooks"))]
 use crate::disk::io::simulated::Latency;
 use crate::disk::io::{IoHandle, Job};
 use crate::disk::open::{OpenError, Recovered, open};
@@ -111,6 +112,7 @@ pub(crate) enum Owner {
     /// Whoever has something to write, at once: there is no disk.
     Sender,
     /// A task, in simulated time.
+    #[cfg(any(test, feature = "test-hooks"))]
     Task(Latency),
 }
 
@@ -187,6 +189,7 @@ impl Store {
         let tasks = Owned::default();
         let (io, disk_ended) = match owner {
             Owner::Sender => (IoHandle::Inline(Arc::new(Mutex::new(writer))), None),
+            #[cfg(any(test, feature = "test-hooks"))]
             Owner::Task(latency) => {
                 let io = background::start_simulated_disk(&tasks, writer, latency);
                 (io, None)
@@ -292,10 +295,10 @@ impl Store {
             proposer,
             count,
             bytes,
+            halt: tasks.halt.clone(),
             tasks,
             disk_ended,
             alarm,
-            halt: Halt::default(),
             guard,
             level_gate: tokio::sync::Mutex::default(),
         };
@@ -507,10 +510,12 @@ impl Store {
         }
     }
 
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(crate) fn served(&self) -> &SharedState {
         &self.inner.served
     }
 
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(crate) fn log(&self) -> &LogStore {
         &self.inner.log
     }

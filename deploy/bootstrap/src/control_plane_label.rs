@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use caravel_client::{Api, Kubeconfig, connect};
+use caravel_host::Backoff;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 
@@ -17,11 +18,12 @@ const RETRY: Duration = Duration::from_millis(100);
 const PERIOD: Duration = Duration::from_secs(30);
 
 /// `server` is the URL of this machine's server. Waits for the file `identity`: until the node has joined, its name may be another's.
-pub async fn keep(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -> Infallible {
+pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -> Infallible {
     while !identity.exists() {
         tokio::time::sleep(RETRY).await;
     }
-    let mut retry = RETRY;
+    let mut backoff = Backoff::new(RETRY, PERIOD);
+    let mut retry = backoff.next_delay();
     loop {
         let labelled = tokio::time::timeout(PERIOD, label(kubeconfig, server, node)).await;
         match labelled.unwrap_or_else(|elapsed| Err(elapsed.into())) {
@@ -32,7 +34,7 @@ pub async fn keep(kubeconfig: &Path, server: &str, node: &str, identity: &Path) 
             Err(_) => {}
         }
         tokio::time::sleep(retry).await;
-        retry = (retry * 2).min(PERIOD);
+        retry = retry.max(backoff.next_delay());
     }
 }
 

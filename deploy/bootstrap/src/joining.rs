@@ -9,9 +9,7 @@ use caravel_client::{JoinTarget, join};
 use caravel_rpc::cluster::v1::{ClusterConfig, SignNodeRequest};
 use serde::{Deserialize, Serialize};
 use std::fs;
-use std::io::Write as _;
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -83,18 +81,8 @@ pub async fn identity(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identi
 pub fn keep(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let file = dir.join(FILE);
     fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
-    let part = file.with_extension("part");
-    let mut out = fs::OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .mode(0o600)
-        .open(&part)
-        .with_context(|| format!("write {}", part.display()))?;
-    out.write_all(&serde_json::to_vec_pretty(identity)?)?;
-    out.sync_all()?;
-    let renamed = fs::rename(&part, &file).and_then(|()| fs::File::open(dir)?.sync_all());
-    renamed.with_context(|| format!("write {}", file.display()))
+    caravel_host::files::replace(&file, serde_json::to_vec_pretty(identity)?, 0o600)
+        .with_context(|| format!("write {}", file.display()))
 }
 
 /// Fails for a name that no Node can have.

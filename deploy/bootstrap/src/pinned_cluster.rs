@@ -5,10 +5,11 @@
 use caravel_auth::certificate;
 use caravel_client::fence::{Cluster, Fence};
 use caravel_exporter::warnings::Warning;
+use caravel_host::files;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -143,24 +144,14 @@ fn read<T: DeserializeOwned>(file: &Path) -> Option<T> {
 
 /// Without fsync, which the balancer's seccomp filter denies.
 fn send(status: &Path, report: &Report) -> io::Result<()> {
-    let part = status.with_extension("new");
-    fs::write(&part, serde_json::to_vec(report)?)?;
-    fs::rename(part, status)
+    files::replace_unflushed(status, serde_json::to_vec(report)?, 0o644)
 }
 
 /// Atomic and durable.
 async fn write(file: &Path, value: &PinnedCluster) -> io::Result<()> {
     let content = serde_json::to_vec(value)?;
     let file = file.to_owned();
-    let written = tokio::task::spawn_blocking(move || {
-        let part = file.with_extension("new");
-        let mut out = File::create(&part)?;
-        out.write_all(&content)?;
-        out.sync_all()?;
-        fs::rename(part, &file)?;
-        File::open(file.with_file_name("."))?.sync_all()
-    });
-    written.await?
+    caravel_host::spawn_blocking(move || files::replace(file, content, 0o644)).await
 }
 
 #[cfg(test)]

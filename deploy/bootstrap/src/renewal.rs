@@ -4,6 +4,7 @@
 mod clock;
 mod due;
 mod placeholders;
+mod remedy;
 mod settings;
 mod trust;
 
@@ -17,10 +18,11 @@ use caravel_auth::join::JoinToken;
 use caravel_auth::validity::Validity;
 use caravel_client::{Config, Credential, JoinError, JoinTarget, connect};
 use caravel_exporter::warnings::Warning;
+use caravel_host::Backoff;
 use caravel_rpc::cluster::v1::{SignNodeRequest, SignNodeResponse};
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::sync::watch;
 
 /// The nodes' renewals in a CA rotation are spread over this time, after the same time for `kube-root-ca.crt` to be updated.
@@ -54,7 +56,7 @@ impl Renewal<'_> {
     /// Tries once, if renewal is due or the node's services have no credentials.
     pub async fn at_start(&self, old: Identity) -> Identity {
         let mut identity = old;
-        if self.is_due(&identity, SystemTime::now()) {
+        if self.is_due(&identity, caravel_host::clock::machine()) {
             match self
                 .request(&identity)
                 .await
@@ -139,12 +141,11 @@ impl Renewal<'_> {
     }
 
     async fn with_other_ca(&self, old: &Identity, mut outdated: watch::Receiver<bool>) -> Identity {
-        let mut wait = spread(old);
+        let mut backoff = Backoff::new(spread(old), LONGEST_ROTATION_WAIT);
         loop {
             // The sender outlives this future.
             drop(outdated.wait_for(|outdated| *outdated).await);
-            tokio::time::sleep(wait).await;
-            wait = (wait * 2).min(LONGEST_ROTATION_WAIT);
+            tokio::time::sleep(backoff.next_delay()).await;
             let renewed = match self.request(old).await {
                 // That server has not switched yet.
                 Ok(new) if new.ca == old.ca => continue,
@@ -204,7 +205,7 @@ impl Renewal<'_> {
         ) {
             (Err(refusal), Some(token)) if !refusal.is_temporary() => {
                 let joined = Box::pin(by_token(target, old, request, token)).await;
-                joined.with_context(|| format!("{refusal}; with its token"))?
+                joined.context(remedy::FirstAttempt(refusal))?
             }
             (response, _) => response?,
         };

@@ -21,13 +21,13 @@ use directory::Directory;
 use failures::Failures;
 use nix::sys::signal::Signal;
 use own_files::{NEWEST, PREDECESSOR, STATUS};
+use std::convert::Infallible;
 use std::hash::{Hash as _, Hasher as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use tokio_util::sync::CancellationToken;
 
 static INHERITED: std::sync::OnceLock<String> = std::sync::OnceLock::new();
 
@@ -39,8 +39,8 @@ pub fn inherit(flag: String) {
 /// In a resident process's working directory.
 const KUBECONFIG: &str = "kubeconfig";
 
-/// How often it is looked whether the process lives.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often the process is checked.
+const PERIOD: Duration = Duration::from_secs(1);
 /// A new process has this long to read the cluster's state, or to fail, before its predecessor goes.
 const OVERLAP: Duration = Duration::from_secs(2);
 
@@ -109,23 +109,13 @@ fn plan(seen: Observed, grace: Duration) -> Transition {
 }
 
 impl Resident {
-    /// Until `shutdown`; the process goes on after it.
-    pub async fn keep(self, shutdown: CancellationToken) {
-        self.keep_while(|| true, shutdown).await;
-    }
-
-    /// As [`Self::keep`], but starts no process while it is not `needed`.
-    pub async fn keep_while(self, needed: impl Fn() -> bool, shutdown: CancellationToken) {
-        self.keep_with(needed, || true, shutdown).await;
-    }
-
-    /// As [`Self::keep_while`], but a predecessor stays until its successor `has_taken_over`, which is asked after every check.
-    pub async fn keep_with(
-        self,
+    /// Supervises the process, which outlives this future. None is started while it is not `needed`. A predecessor stays until its
+    /// successor `has_taken_over`, which is called after every check.
+    pub async fn run(
+        &self,
         needed: impl Fn() -> bool,
         mut has_taken_over: impl FnMut() -> bool,
-        shutdown: CancellationToken,
-    ) {
+    ) -> Infallible {
         let mut children = Vec::<Child>::new();
         let mut asked = None;
         let mut failures = Failures::default();
@@ -167,10 +157,7 @@ impl Resident {
             let runs = matches!(self.newest(), Ok(Newest::Ours(lives)) if lives >= OVERLAP);
             caravel_upgrade::readiness::service_runs(self.command, runs || !is_needed);
             self.report(failures.lasting(), &mut warning);
-            tokio::select! {
-                () = tokio::time::sleep(LOOK) => {}
-                () = shutdown.cancelled() => return,
-            }
+            tokio::time::sleep(PERIOD).await;
         }
     }
 
@@ -236,12 +223,12 @@ impl Resident {
         };
         match (plan(seen, self.grace), predecessor) {
             (Transition::Replace, _) => {
-                std::fs::rename(self.file(NEWEST), self.file(PREDECESSOR))
+                caravel_host::files::rename(self.file(NEWEST), self.file(PREDECESSOR))
                     .context("retire the old process")?;
                 *asked = None;
-                children.push(self.start()?);
+                children.push(caravel_host::blocking(|| self.start())?);
             }
-            (Transition::Start, _) => children.push(self.start()?),
+            (Transition::Start, _) => children.push(caravel_host::blocking(|| self.start())?),
             (Transition::Ask, Some(old)) => {
                 *asked = Some(Instant::now());
                 old.send(Signal::SIGTERM)?;
@@ -267,7 +254,8 @@ impl Resident {
         }
         let begun = std::fs::metadata(&file).and_then(|file| file.modified())?;
         // Where the clock was set back, it has lived long enough.
-        Ok(Newest::Ours(begun.elapsed().unwrap_or(OVERLAP)))
+        let age = caravel_host::clock::kernel().duration_since(begun);
+        Ok(Newest::Ours(age.unwrap_or(OVERLAP)))
     }
 
     fn arguments(&self) -> Vec<String> {

@@ -8,20 +8,21 @@ use crate::pinned_cluster;
 use crate::tunnels::Tunnels;
 use anyhow::Context as _;
 use caravel_client::Api;
-use caravel_client::{Config, connect};
+use caravel_client::{Config, ConnectError, connect};
+use caravel_supervisor::Component;
 use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 /// Beside the node's certificates.
 const FILE: &str = "servers.json";
 /// Servers on the list; those known longest without being an endpoint leave first.
 const MOST: usize = 16;
 
+#[derive(Clone)]
 pub struct Servers {
     file: PathBuf,
     urls: Vec<String>,
@@ -57,11 +58,8 @@ impl Servers {
 
     /// On a disk that is full the list stays what it was, and a node must start to make room there.
     fn save(&self) {
-        let beside = self.file.with_extension("new");
         let text = serde_json::json!(self.urls).to_string();
-        let saved =
-            std::fs::write(&beside, text).and_then(|()| std::fs::rename(&beside, &self.file));
-        if let Err(error) = saved {
+        if let Err(error) = caravel_host::files::replace_unflushed(&self.file, text, 0o644) {
             tracing::warn!(file = %self.file.display(), %error, "the list of servers cannot be saved");
         }
     }
@@ -71,44 +69,51 @@ impl Servers {
         self.file.with_file_name(pinned_cluster::FILE)
     }
 
-    /// Keeps both files up to date until `shutdown`. `status` has the load balancer's report.
-    /// Also keeps the tunnels from these servers to the node's API at `port`.
-    pub async fn keep(
-        mut self,
-        config: &Config,
-        port: u16,
-        status: PathBuf,
-        shutdown: CancellationToken,
-    ) {
-        let refused = watch::channel(Vec::new());
-        let pinning = pinned_cluster::store(status, self.cluster_file(), refused.0);
-        let (listed, public) = (
-            watch::Sender::new(self.urls.clone()),
-            watch::channel(Vec::new()),
-        );
-        let tunnels = Tunnels::new(config, port, public.0);
-        let all = futures::future::join3(
-            self.follow(config, public.1, &listed),
-            pinning,
-            tunnels.keep(listed.subscribe(), refused.1),
-        );
-        shutdown.run_until_cancelled(Box::pin(all)).await;
+    /// The components that update both files, and that offer these servers tunnels to the node's API at `port`. The file `status`
+    /// has the load balancer's report. Running pods need none of them.
+    pub fn components(self, config: &Config, port: u16, status: PathBuf) -> [Component; 3] {
+        let listed = watch::Sender::new(self.urls.clone());
+        let refused = watch::Sender::default();
+        let public = watch::Sender::default();
+        [
+            Component::restarting(
+                "pinned-cluster",
+                (status, self.cluster_file(), refused.clone()),
+                |(status, file, refused)| pinned_cluster::store(status, file, refused),
+            ),
+            Component::restarting(
+                "server-list",
+                (self, config.clone(), public.subscribe(), listed.clone()),
+                |(servers, config, public, listed)| servers.follow(config, public, listed),
+            ),
+            Component::restarting(
+                "tunnel-offers",
+                (
+                    config.clone(),
+                    public,
+                    listed.subscribe(),
+                    refused.subscribe(),
+                ),
+                move |(config, public, listed, refused)| async move {
+                    Tunnels::new(&config, port, public)
+                        .run(listed, refused)
+                        .await;
+                },
+            ),
+        ]
+        .map(Component::auxiliary)
     }
 
     /// Follows the endpoints of the API and the servers' `public` URLs, and publishes the list as `listed`.
     async fn follow(
-        &mut self,
-        config: &Config,
+        mut self,
+        config: Config,
         mut public: watch::Receiver<Vec<String>>,
-        listed: &watch::Sender<Vec<String>>,
-    ) {
-        let Some(url) = config.servers.first() else {
-            return;
-        };
-        let client = match connect::client(config, url) {
-            Ok(client) => client,
-            Err(error) => return tracing::error!(%error, "the list of servers cannot be watched"),
-        };
+        listed: watch::Sender<Vec<String>>,
+    ) -> Result<(), ConnectError> {
+        self.urls.clone_from(&listed.borrow());
+        let url = config.servers.first().ok_or(ConnectError::NoServers)?;
+        let client = connect::client(&config, url)?;
         let slices: Api<EndpointSlice> = Api::namespaced(client, "default");
         let only = watcher::Config::default().fields("metadata.name=kubernetes");
         let mut changes = slices
@@ -131,7 +136,7 @@ impl Servers {
                     new.retain(|url| !self.urls.contains(url));
                     merged(new, &self.urls)
                 }
-                else => return,
+                else => return Ok(()),
             };
             if self.urls == urls {
                 continue;
@@ -139,7 +144,7 @@ impl Servers {
             tracing::info!(servers = ?urls, "the cluster's servers");
             listed.send_replace(urls.clone());
             self.urls = urls;
-            self.save();
+            caravel_host::blocking(|| self.save());
         }
     }
 }

@@ -28,7 +28,7 @@ pub fn cancel_after(
     end: impl Future<Output = ()> + Send + 'static,
     token: tokio_util::sync::CancellationToken,
 ) {
-    drop(tokio::spawn(async move {
+    drop(caravel_host::spawn(async move {
         end.await;
         token.cancel();
     }));

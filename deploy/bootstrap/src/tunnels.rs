@@ -4,6 +4,7 @@
 
 use anyhow::Context as _;
 use caravel_client::{Config, connect};
+use caravel_host::Backoff;
 use caravel_tunnel::node::{self, Outcome, Tunnel};
 use caravel_tunnel::protocol::{MAX_TUNNELS, Offer};
 use futures::StreamExt as _;
@@ -13,7 +14,6 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -52,7 +52,7 @@ impl<'a> Tunnels<'a> {
     }
 
     /// Until the sender of `servers` is dropped. `refused` has the addresses of those that belong to a replaced cluster (ADR 52).
-    pub async fn keep(
+    pub async fn run(
         &self,
         mut servers: watch::Receiver<Vec<String>>,
         mut refused: watch::Receiver<Vec<String>>,
@@ -80,13 +80,14 @@ impl<'a> Tunnels<'a> {
     }
 
     async fn keep_offering(&self, server: String) {
-        let mut retry = FIRST_RETRY;
+        let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
         let mut reported = String::new();
         loop {
             // A clone of another node never listens, and so cannot take its tunnels.
-            while TcpStream::connect(self.api).await.is_err() {
+            while caravel_host::net::connect(self.api).await.is_err() {
                 sleep(FIRST_RETRY).await;
             }
+            let mut retry = backoff.next_delay();
             match self.offer(&server).await {
                 Ok((period, tunnels)) => {
                     reported.clear();
@@ -94,11 +95,12 @@ impl<'a> Tunnels<'a> {
                     let closed = tunnels.iter().map(CancellationToken::cancelled);
                     let mut closed = FuturesUnordered::from_iter(closed);
                     tokio::select! {
-                        () = sleep(period.mul_f64(rand::random_range(0.8..1.0))) => {}
+                        () = sleep(period.mul_f64(caravel_host::random::range(0.8..1.0))) => {}
                         Some(()) = closed.next() => {}
                     }
                     if began.elapsed() > LAST_RETRY {
-                        retry = FIRST_RETRY;
+                        backoff.reset();
+                        retry = backoff.next_delay();
                     }
                 }
                 // The first failures are usually those of a server that restarts.
@@ -109,7 +111,6 @@ impl<'a> Tunnels<'a> {
                 Err(error) => tracing::debug!(server, "cannot offer a tunnel: {error:#}"),
             }
             sleep(retry).await;
-            retry = (retry * 2).min(LAST_RETRY);
         }
     }
 
@@ -122,7 +123,7 @@ impl<'a> Tunnels<'a> {
             (open.iter().map(|it| (it.id, it.tunnel.closed().clone()))).unzip()
         };
         anyhow::ensure!(open.len() < MAX_TUNNELS, "too many tunnels are open");
-        let id = rand::random();
+        let id = caravel_host::random::value();
         let (host, offer) = (connect::authority(server)?, Offer { id, open });
         let offering = Box::pin(node::offer(stream, &host, &offer, self.api));
         let advice = match timeout(RESPONSE, offering).await.context("no response")?? {

@@ -92,7 +92,7 @@ fn main() -> ExitCode {
     }
     config_file::hazards::warn(&cli.command, &cli.config, &file);
     if cli.command.is_daemon()
-        && let Err(error) = caravel_host::watchdog::start_from_environment()
+        && let Err(error) = caravel_host::start_watchdog()
     {
         tracing::warn!(%error, "slow polls are not reported");
     }
@@ -109,8 +109,8 @@ fn main() -> ExitCode {
         Err(error) => return fail(&anyhow::Error::from(error).context("start the runtime")),
     };
     if matches!(cli.command, cli::Command::Server(_) | cli::Command::Up(_)) {
-        let thread = std::thread::Builder::new().name("memory".to_owned());
-        if let Err(error) = thread.spawn(daemons::memory::follow_limit) {
+        let started = caravel_host::spawn_thread("memory", daemons::memory::follow_limit);
+        if let Err(error) = started {
             return fail(
                 &anyhow::Error::from(error)
                     .context("start the thread that follows the memory limit"),
@@ -119,11 +119,12 @@ fn main() -> ExitCode {
     }
     let result = runtime.block_on(async {
         let installer = daemons::upgrade::start(&cli.command)?;
-        let command = Box::pin(run(cli.command, &cli.config));
+        let state = caravel_agent::DaemonState::default();
+        let command = Box::pin(run(cli.command, &cli.config, state.clone()));
         match installer {
             Some(installer) => {
                 daemons::next_start::check_on_request();
-                daemons::upgrade::run(installer, start_report::during(command)).await
+                daemons::upgrade::run(installer, start_report::during(&state, command)).await
             }
             None => command.await,
         }
@@ -136,7 +137,11 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
+async fn run(
+    command: cli::Command,
+    config: &Path,
+    state: caravel_agent::DaemonState,
+) -> anyhow::Result<ExitCode> {
     use cli::Command;
     match command {
         Command::Server(args) if args.cluster_reset => commands::cluster_reset::run(*args).await,
@@ -148,10 +153,10 @@ async fn run(command: cli::Command, config: &Path) -> anyhow::Result<ExitCode> {
                 .await
                 .map(|()| ExitCode::SUCCESS)
         }
-        Command::Node(args) => Box::pin(daemons::node::run(*args))
+        Command::Node(args) => Box::pin(daemons::node::run(*args, state))
             .await
             .map(|()| ExitCode::SUCCESS),
-        Command::Up(args) => Box::pin(daemons::up::run(*args))
+        Command::Up(args) => Box::pin(daemons::up::run(*args, state))
             .await
             .map(|()| ExitCode::SUCCESS),
         Command::Lab(command) => commands::lab::run(command).await,

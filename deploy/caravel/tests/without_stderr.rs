@@ -1,4 +1,5 @@
 //! Processes that outlive their terminal, or whoever read their log, go on.
+#![allow(clippy::disallowed_methods)]
 
 use caravel_client::{Credential, Kubeconfig};
 use std::io::Read as _;

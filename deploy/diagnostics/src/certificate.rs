@@ -196,7 +196,7 @@ async fn show(
     let config = caravel_tls::client()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    let stream = tokio::net::TcpStream::connect(address).await?;
+    let stream = caravel_host::net::connect(address).await?;
     let stream = tokio_rustls::TlsConnector::from(Arc::new(config))
         .connect(name, stream)
         .await?;

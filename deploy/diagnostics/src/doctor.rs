@@ -8,6 +8,8 @@ mod addresses;
 mod api_services;
 mod bundle;
 mod clocks;
+mod components;
+mod daemons;
 mod facts;
 mod findings;
 mod ingress_classes;
@@ -24,6 +26,7 @@ mod webhooks;
 
 use crate::plain::plain;
 use caravel_client::Kubeconfig;
+use components::Components;
 use findings::{Finding, Severity};
 use serde_json::json;
 use std::path::Path;
@@ -31,6 +34,7 @@ use std::path::Path;
 /// The facts about a cluster, and the findings that follow from them.
 pub struct Diagnosis {
     facts: facts::Facts,
+    components: Components,
     findings: Vec<Finding>,
 }
 
@@ -39,12 +43,16 @@ impl Diagnosis {
     pub async fn of(kubeconfig: &Kubeconfig, probe_image: Option<&str>) -> Diagnosis {
         let mut facts = facts::gather(kubeconfig).await;
         facts.lacking = facts::lacking();
-        let mut findings = examine(kubeconfig, &facts).await;
+        let (mut findings, components) = examine(kubeconfig, &facts).await;
         if let Some(image) = probe_image.filter(|_| facts.nodes.is_ok()) {
             findings.extend(Box::pin(network::findings(kubeconfig, image)).await);
             findings.sort_by_key(|finding| finding.severity);
         }
-        Diagnosis { facts, findings }
+        Diagnosis {
+            facts,
+            components,
+            findings,
+        }
     }
 
     pub fn has_problems(&self) -> bool {
@@ -53,11 +61,11 @@ impl Diagnosis {
     }
 
     pub fn table(&self) -> String {
-        table(&self.facts, &self.findings)
+        table(&self.facts, &self.components, &self.findings)
     }
 
     pub fn document(&self) -> serde_json::Value {
-        document(&self.facts, &self.findings)
+        document(&self.facts, &self.components, &self.findings)
     }
 
     /// Writes a support bundle.
@@ -69,15 +77,19 @@ impl Diagnosis {
 /// What `caravel doctor -o json` prints, without the checks of this machine's kernel.
 pub async fn report(kubeconfig: &Kubeconfig) -> serde_json::Value {
     let facts = facts::gather(kubeconfig).await;
-    document(&facts, &examine(kubeconfig, &facts).await)
+    let (findings, components) = examine(kubeconfig, &facts).await;
+    document(&facts, &components, &findings)
 }
 
-async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> Vec<Finding> {
+async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> (Vec<Finding>, Components) {
     let mut findings = findings::findings(facts);
     // First, since a wrong clock causes the others.
     let clocks = Box::pin(clocks::findings(kubeconfig, facts)).await;
     findings.splice(..0, clocks);
+    let mut components = Components::default();
     if facts.nodes.is_ok() {
+        components = Box::pin(Components::gather(kubeconfig, facts)).await;
+        findings.extend(components.findings());
         findings.extend(unsupported::findings(kubeconfig).await);
         findings.extend(add_ons::findings(kubeconfig).await);
         findings.extend(webhooks::findings(kubeconfig, facts).await);
@@ -90,10 +102,10 @@ async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> Vec<Finding> 
         findings.extend(ingress_classes::findings(kubeconfig).await);
         findings.sort_by_key(|finding| finding.severity);
     }
-    findings
+    (findings, components)
 }
 
-fn table(facts: &facts::Facts, findings: &[Finding]) -> String {
+fn table(facts: &facts::Facts, components: &Components, findings: &[Finding]) -> String {
     let mut text = String::new();
     for finding in findings {
         let word = match finding.severity {
@@ -110,11 +122,17 @@ fn table(facts: &facts::Facts, findings: &[Finding]) -> String {
         .iter()
         .filter(|finding| finding.severity == Severity::Problem)
         .count();
-    let seen = format!(
+    let mut seen = format!(
         "{} server(s) and {} node(s) checked",
         facts.servers.len(),
         facts.nodes.as_ref().map_or(0, Vec::len)
     );
+    if components.count() > 0 {
+        seen += &format!(
+            ", with {} components (`-o json` lists them)",
+            components.count()
+        );
+    }
     text.push_str(&match problems {
         0 => format!("nothing is wrong: {seen}\n"),
         one => format!("{one} problem(s): {seen}\n"),
@@ -122,13 +140,18 @@ fn table(facts: &facts::Facts, findings: &[Finding]) -> String {
     text
 }
 
-fn document(facts: &facts::Facts, findings: &[Finding]) -> serde_json::Value {
+fn document(
+    facts: &facts::Facts,
+    components: &Components,
+    findings: &[Finding],
+) -> serde_json::Value {
     let healthy = findings
         .iter()
         .all(|finding| finding.severity != Severity::Problem);
     json!({
         "healthy": healthy,
         "findings": findings,
+        "components": components,
         "servers": facts.servers.len(),
         "nodes": facts.nodes.as_ref().map_or(0, Vec::len),
     })

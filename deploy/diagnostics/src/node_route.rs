@@ -20,7 +20,7 @@ pub(crate) enum Route {
 /// `None` if the server does not tell, as one of an earlier release.
 pub(crate) async fn of(client: &kube::Client, node: &str) -> Option<Route> {
     let exchange = async {
-        let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz"));
+        let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz/ping"));
         let request = request.body(kube::client::Body::empty()).ok()?;
         let (head, body) = client.send(request).await.ok()?.into_parts();
         let header = |name| head.headers.get(name)?.to_str().ok();

@@ -165,8 +165,9 @@ pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
     let mut buffer = vec![0; 1 << 16];
     loop {
         let length = tap.recv(&mut buffer)?;
-        if !rand::random_bool(delay.loss_percent / 100.0) {
-            let round_trip = Duration::from_millis(rand::random_range(round_trips.clone()));
+        if caravel_host::random::range(0.0..100.0) >= delay.loss_percent {
+            let round_trip =
+                Duration::from_millis(caravel_host::random::range(round_trips.clone()));
             // So is one that finds the queue full.
             let _ = queue.try_send((Instant::now() + round_trip / 2, buffer[..length].to_vec()));
         }

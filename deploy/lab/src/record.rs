@@ -139,9 +139,8 @@ impl Record {
 
     pub fn save(&self, layout: &Layout) -> anyhow::Result<()> {
         let path = layout.record();
-        let temporary = path.with_extension("part");
-        std::fs::write(&temporary, serde_json::to_vec_pretty(self)?)?;
-        std::fs::rename(&temporary, &path).with_context(|| format!("write {}", path.display()))
+        caravel_host::files::replace_unflushed(&path, serde_json::to_vec_pretty(self)?, 0o644)
+            .with_context(|| format!("write {}", path.display()))
     }
 }
 

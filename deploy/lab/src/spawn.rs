@@ -14,10 +14,10 @@ pub(crate) fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> anyhow:
 
 /// A thread that ends with the process.
 pub(crate) fn thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-    std::thread::Builder::new().spawn(work).map(drop)
+    caravel_host::spawn_thread("lab", work).map(drop)
 }
 
 /// One connection or query of the balancer. The balancer's process is the owner; its number of tasks is bounded by the caller.
 pub(crate) fn serve(work: impl Future<Output = ()> + Send + 'static) {
-    drop(tokio::spawn(work));
+    drop(caravel_host::spawn(work));
 }

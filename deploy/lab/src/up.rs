@@ -348,7 +348,7 @@ async fn server_token(layout: &Layout) -> anyhow::Result<String> {
     let text = fs::read_to_string(layout.kubeconfig())?;
     let kubeconfig = Kubeconfig::parse(&text)?;
     let hash = certificate::hash_of_first(&kubeconfig.ca).context("the kubeconfig has no CA")?;
-    let expires = SystemTime::now()
+    let expires = caravel_host::clock::machine()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs()

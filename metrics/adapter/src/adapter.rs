@@ -9,7 +9,6 @@ use caravel_scrape::wire::{Family, Monitored};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
-use tokio_util::sync::CancellationToken;
 
 use crate::promql::{BadQuery, Query, Value};
 use crate::{Catalogue, Gathered, Prometheus, PrometheusError, Rules, TooMany};
@@ -179,10 +178,10 @@ impl Adapter {
         }
     }
 
-    /// Keeps the list of what a Prometheus has, until `stop`. Nodes tell by themselves.
-    pub async fn follow(&self, stop: CancellationToken) {
+    /// Refreshes the list of a Prometheus's metrics, if that is the source. Never returns.
+    pub async fn follow(&self) {
         let From::Prometheus(prometheus, families) = &self.source else {
-            return;
+            return std::future::pending().await;
         };
         let selectors: Vec<&str> = self
             .rules
@@ -191,12 +190,7 @@ impl Adapter {
             .map(|(text, _)| text.as_str())
             .collect();
         loop {
-            let Some(listed) = stop
-                .run_until_cancelled(prometheus.families(&selectors))
-                .await
-            else {
-                return;
-            };
+            let listed = prometheus.families(&selectors).await;
             let _warning = listed.as_ref().err().map(|error| {
                 Warning::problem(
                     format!("custom metrics are not available: {error}"),
@@ -217,13 +211,7 @@ impl Adapter {
                     }
                 }
             }
-            if stop
-                .run_until_cancelled(tokio::time::sleep(RELIST))
-                .await
-                .is_none()
-            {
-                return;
-            }
+            tokio::time::sleep(RELIST).await;
         }
     }
 }

@@ -90,7 +90,7 @@ impl Prometheus {
     /// # Errors
     /// No answer, or one that is too long.
     pub async fn families(&self, selectors: &[&str]) -> Result<Vec<Family>, PrometheusError> {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        let now = caravel_host::clock::machine().duration_since(std::time::UNIX_EPOCH);
         let start = now
             .unwrap_or_default()
             .as_secs()

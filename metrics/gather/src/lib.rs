@@ -5,11 +5,11 @@
 //! time of a round, the length of an answer, and how many answers are read at one time.
 
 use bytes::Bytes;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 mod connection;
 mod listener;
@@ -83,8 +83,8 @@ pub struct Gatherer {
 }
 
 impl Gatherer {
-    /// Gathers until `stop`, and then forgets everything. `nodes` gives the nodes that there are now, and is called often.
-    pub async fn run(self, nodes: impl FnMut() -> Vec<Node> + Send, stop: CancellationToken) {
-        scrapers::gather(self, nodes, stop).await;
+    /// Gathers until it is dropped, and then forgets everything. `nodes` gives the nodes that there are now, and is called often.
+    pub async fn run(self, nodes: impl FnMut() -> Vec<Node> + Send) -> Infallible {
+        scrapers::gather(self, nodes).await
     }
 }

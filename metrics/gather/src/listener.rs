@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_host::Backoff;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
@@ -49,7 +50,8 @@ pub(crate) async fn listen(
     mut is_needed: watch::Receiver<bool>,
     rounds: mpsc::Sender<AfterRound>,
 ) {
-    let (mut is_first, mut retry) = (true, FIRST_RETRY);
+    let mut is_first = true;
+    let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
     loop {
         if !*is_needed.borrow() {
             transport.close();
@@ -70,14 +72,13 @@ pub(crate) async fn listen(
             Ok((size, after_round)) => {
                 // If the queue is full, the next regular round does it.
                 _ = after_round.map(|it| rounds.try_send(it));
-                retry = FIRST_RETRY;
+                backoff.reset();
                 sleep(PAUSE + PAUSE_PER_BYTE * u32::try_from(size).unwrap_or(u32::MAX)).await;
             }
             Err(why) => {
                 tracing::debug!(node, why, "cannot poll a node for changes of load");
                 transport.close();
-                sleep(retry).await;
-                retry = (retry * 2).min(LAST_RETRY);
+                sleep(backoff.next_delay()).await;
             }
         }
     }

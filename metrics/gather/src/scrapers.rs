@@ -2,14 +2,14 @@
 
 use crate::connection::Connection;
 use crate::listener::{self, AfterRound, Listener, Transport};
-use crate::{Gatherer, LOOK, Node, READ_AT_ONCE, Reading, WITHIN, schedule};
-use std::collections::BTreeMap;
+use crate::{Gatherer, LOOK, Node, Progress, READ_AT_ONCE, Reading, WITHIN, schedule};
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Between the extra rounds that nodes ask for: those of one node, and those of all.
@@ -27,6 +27,33 @@ struct Shared {
     is_listening: watch::Sender<bool>,
     /// Held before each extra round.
     pace: Mutex<()>,
+    /// The nodes for which the readings may hold values.
+    scraped: parking_lot::Mutex<BTreeSet<String>>,
+}
+
+impl Shared {
+    fn forget(&self, node: &str) {
+        for reading in &self.gatherer.readings {
+            reading.forget(node);
+        }
+    }
+}
+
+impl Drop for Shared {
+    /// The last task has ended, so no response can follow.
+    fn drop(&mut self) {
+        for node in std::mem::take(self.scraped.get_mut()) {
+            self.forget(&node);
+        }
+    }
+}
+
+struct EndOnDrop<'a>(&'a Progress);
+
+impl Drop for EndOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.end();
+    }
 }
 
 type Task = AbortOnDropHandle<()>;
@@ -34,8 +61,7 @@ type Task = AbortOnDropHandle<()>;
 pub(crate) async fn gather(
     gatherer: Gatherer,
     mut nodes: impl FnMut() -> Vec<Node> + Send,
-    stop: CancellationToken,
-) {
+) -> Infallible {
     let shared = Arc::new(Shared {
         gatherer,
         places: Semaphore::new(READ_AT_ONCE),
@@ -43,17 +69,18 @@ pub(crate) async fn gather(
         nodes: AtomicUsize::new(0),
         is_listening: watch::Sender::new(false),
         pace: Mutex::new(()),
+        scraped: Default::default(),
     });
     let mut tasks: BTreeMap<String, (Node, Task)> = BTreeMap::new();
-    let first = nodes();
-    let names = first.iter().map(|node| node.name.clone());
+    let mut current = nodes();
+    let names = current.iter().map(|node| node.name.clone());
     shared.gatherer.progress.begin(names);
-    let mut found = Some(first);
-    while let Some(there) = found {
-        shared.nodes.store(there.len(), Ordering::Relaxed);
+    let _progress = EndOnDrop(&shared.gatherer.progress);
+    loop {
+        shared.nodes.store(current.len(), Ordering::Relaxed);
         let is_needed = (shared.gatherer.listener.as_ref()).is_some_and(|it| it.is_needed());
         (shared.is_listening).send_if_modified(|it| std::mem::replace(it, is_needed) != is_needed);
-        let mut there: BTreeMap<String, Node> = there
+        let mut there: BTreeMap<String, Node> = current
             .into_iter()
             .map(|node| (node.name.clone(), node))
             .collect();
@@ -69,15 +96,17 @@ pub(crate) async fn gather(
             !same
         });
         for (name, node) in there {
-            let task = tokio::spawn(follow(shared.clone(), node.clone()));
+            if tasks.get(&name).is_some_and(|(_, task)| task.is_finished()) {
+                tracing::error!(node = name, "scraping a node panicked; this is a bug");
+                // The other nodes' metrics must not wait for it.
+                shared.gatherer.progress.settled(&name);
+            }
+            shared.scraped.lock().insert(name.clone());
+            let task = caravel_host::spawn(follow(shared.clone(), node.clone()));
             tasks.insert(name, (node, AbortOnDropHandle::new(task)));
         }
-        let again = stop.run_until_cancelled(sleep(LOOK)).await;
-        found = again.map(|()| nodes());
-    }
-    shared.gatherer.progress.end();
-    for (name, (_, task)) in tasks {
-        end(&shared, &name, task).await;
+        sleep(LOOK).await;
+        current = nodes();
     }
 }
 
@@ -85,9 +114,9 @@ pub(crate) async fn gather(
 async fn end(shared: &Shared, name: &str, task: Task) {
     task.abort();
     let _ = task.await;
-    for reading in &shared.gatherer.readings {
-        reading.forget(name);
-    }
+    shared.scraped.lock().remove(name);
+    shared.forget(name);
+    shared.gatherer.progress.settled(name);
 }
 
 async fn follow(shared: Arc<Shared>, node: Node) {

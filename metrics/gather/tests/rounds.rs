@@ -1,4 +1,5 @@
 //! The gatherer among nodes of every kind, over real TLS on loopback.
+#![allow(clippy::disallowed_methods)]
 
 use caravel_auth::{Authority, authority::DEFAULT_ISSUER, certificate, tls};
 use caravel_gather::{Answer, Gatherer, Node, Progress, Reading, Unreadable};
@@ -15,7 +16,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_util::sync::CancellationToken;
 
 const MOST: usize = 1000;
 
@@ -158,16 +158,21 @@ async fn each_node_holds_up_only_itself() {
         listener: None,
     };
     assert!(!progress.is_known());
-    let stop = CancellationToken::new();
-    let running = tokio::spawn(gatherer.run(move || nodes.clone(), stop.clone()));
+    let running = tokio::spawn(gatherer.run(move || nodes.clone()));
     let known = async {
         while !progress.is_known() {
             sleep(Duration::from_millis(20)).await;
         }
     };
     timeout(Duration::from_secs(60), known).await.unwrap();
-    stop.cancel();
-    running.await.unwrap();
+    running.abort();
+    assert!(running.await.unwrap_err().is_cancelled());
+    let tasks_ended = async {
+        while Arc::strong_count(&told) > 1 {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), tasks_ended).await.unwrap();
     assert!(!progress.is_known());
     let told = told.0.lock();
     for (name, each, keeps_open) in [
@@ -183,5 +188,55 @@ async fn each_node_holds_up_only_itself() {
         assert!(each == "missed" || rounds.len() >= 2, "{name} {rounds:?}");
         let made = connections[name].load(Ordering::Relaxed);
         assert!(made == 1 || !keeps_open, "{name}: {made} connections");
+    }
+}
+
+/// Panics before any connection is opened.
+struct Panics;
+
+impl Reading for Panics {
+    fn path(&self) -> &'static str {
+        "/"
+    }
+
+    fn question(&self, _: &str) -> bytes::Bytes {
+        panic!("injected")
+    }
+
+    fn most(&self) -> usize {
+        0
+    }
+
+    fn take(&self, _: &str, _: Answer) -> Result<(), Unreadable> {
+        Ok(())
+    }
+
+    fn missed(&self, _: &str) {}
+
+    fn forget(&self, _: &str) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn metrics_wait_neither_for_a_deleted_node_nor_for_one_whose_scrape_panics() {
+    let authority = Authority::create("https://issuer.test").unwrap();
+    for times_listed in [1, usize::MAX] {
+        let progress = Arc::<Progress>::default();
+        let gatherer = Gatherer {
+            readings: vec![Arc::new(Panics)],
+            dialer: caravel_gather::Dialer::new(client(&authority)),
+            progress: progress.clone(),
+            hurry: Arc::default(),
+            listener: None,
+        };
+        let node = Node {
+            name: "n".to_owned(),
+            host: String::new(),
+            port: 0,
+        };
+        let mut lists = std::iter::repeat_n(vec![node], times_listed);
+        let running = tokio::spawn(gatherer.run(move || lists.next().unwrap_or_default()));
+        sleep(Duration::from_secs(10)).await;
+        assert!(progress.is_known(), "{times_listed}");
+        running.abort();
     }
 }

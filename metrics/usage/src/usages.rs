@@ -72,7 +72,7 @@ impl Reading for Usages {
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         let heard_ago = i64::try_from(answer.heard.elapsed().as_millis()).unwrap_or(0);
-        let now = jiff::Timestamp::now().as_millisecond() - heard_ago;
+        let now = caravel_host::clock::machine_now().as_millisecond() - heard_ago;
         let page = decode::page(&answer.body, now)?;
         let before = self.windows.read().get(node).cloned();
         let window = Window::next(before.as_deref(), &page, &answer);

@@ -4,7 +4,8 @@
 //! pod has failed for good. Reasons and messages follow pkg/kubelet/lifecycle/predicate.go.
 
 mod requests;
-pub(crate) mod sysctls;
+pub(crate) mod shutdown;
+mod sysctls;
 pub(crate) mod unsupported;
 
 use std::collections::BTreeMap;
@@ -13,8 +14,8 @@ use caravel_api::{ObjectMetaExt, Quantity};
 use caravel_pod::placement::{NodeRules, is_tolerated};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
+use crate::config::sysctls::Sysctls;
 pub(crate) use requests::Requests;
-pub use sysctls::Sysctls;
 
 /// Why a pod is not taken: `status.reason`, and what its event says.
 #[derive(Clone, Debug, PartialEq, Eq)]

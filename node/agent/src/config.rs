@@ -1,4 +1,13 @@
-//! What a node daemon is told at its start. Plain data: whoever reads flags and files fills it in.
+//! The node agent's configuration, which the program fills in from its flags and files.
+
+pub(crate) mod allocatable;
+mod cri_socket;
+pub(crate) mod daemon;
+pub(crate) mod drain;
+pub(crate) mod eviction;
+pub(crate) mod offline;
+pub mod rotation;
+pub(crate) mod sysctls;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -6,7 +15,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use caravel_net::Cidrs;
+use caravel_network_sync::{CniConfig, Residents};
 use k8s_openapi::api::core::v1::{Pod, Taint};
+
+use self::allocatable::SystemReserved;
+use self::daemon::DaemonState;
+use self::drain::Drain;
+use self::eviction::EvictionPolicy;
+use self::offline::OfflineMode;
+use self::sysctls::Sysctls;
 
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
@@ -20,7 +37,7 @@ pub struct NodeConfig {
     pub external_ips: Vec<IpAddr>,
     /// The API servers, and who this node is (`system:node:<name>`).
     pub client: caravel_client::Config,
-    pub offline: crate::OfflineMode,
+    pub offline: OfflineMode,
     /// Labels and taints of a node that registers for the first time; labels are also kept on a known one.
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
@@ -37,9 +54,11 @@ pub struct NodeConfig {
     /// Archives to import at the start; `data_dir/images` is always one of them.
     pub image_dirs: Vec<PathBuf>,
     /// When images that nobody uses are taken away.
-    pub image_thresholds: crate::ImageThresholds,
+    pub image_thresholds: ImageThresholds,
     /// `registries.yaml`; need not exist.
     pub registries: PathBuf,
+    /// Each program in it is the runtime handler of its name. `default` also runs the pods without a RuntimeClass.
+    pub runtimes_dir: PathBuf,
     pub image_settings: caravel_images::Settings,
     /// Whether images travel between this node and its peers, whatever the servers set.
     pub embedded_registry: bool,
@@ -54,7 +73,7 @@ pub struct NodeConfig {
     pub cluster_dns: IpAddr,
     /// Where pods reach whichever API server is ready: an address of this machine alone.
     pub api_for_pods: SocketAddr,
-    pub residents: crate::Residents,
+    pub residents: Residents,
     pub cni: CniConfig,
     /// Name of the bridge that pods hang on, at most 15 bytes.
     pub bridge: String,
@@ -77,32 +96,47 @@ pub struct NodeConfig {
     pub client_ca: String,
 
     pub manifests: Manifests,
-    pub eviction: crate::EvictionPolicy,
-    pub drain: crate::Drain,
+    pub eviction: EvictionPolicy,
+    pub drain: Drain,
+    pub daemon: DaemonState,
     pub max_pods: u32,
     /// The most processes and threads that one pod may have.
     pub pod_max_pids: Option<i64>,
     /// Kernel settings that pods may have beside the safe ones.
-    pub sysctls: crate::Sysctls,
-    pub reserved: crate::SystemReserved,
+    pub sysctls: Sysctls,
+    pub reserved: SystemReserved,
     pub lease_renew: Duration,
     /// How often a full node status goes out where nothing changed.
     pub status_report: Duration,
 }
 
 impl NodeConfig {
-    /// Whether a plugin takes the place of the built-in network.
-    pub(crate) fn has_plugin_network(&self) -> bool {
-        self.cni.mode == NetworkMode::Cni
+    pub fn network(&self) -> caravel_network_sync::Settings {
+        caravel_network_sync::Settings {
+            name: self.name.clone(),
+            node_ip: self.node_ip,
+            second_ip: self.second_ip,
+            listen: self.listen,
+            data_dir: self.data_dir.clone(),
+            run_dir: self.run_dir.clone(),
+            program: self.program.clone(),
+            cluster_domain: self.cluster_domain.clone(),
+            cluster_cidr: self.cluster_cidr,
+            cluster_dns: self.cluster_dns,
+            api_for_pods: self.api_for_pods,
+            cni: self.cni.clone(),
+            bridge: self.bridge.clone(),
+            mtu: self.mtu,
+            vxlan_port: self.vxlan_port,
+            wireguard_port: self.wireguard_port,
+            tunnels: self.tunnels,
+            allow_blocked_pods: self.allow_blocked_pods,
+        }
     }
 
-    /// The address of cluster DNS in pods' `resolv.conf`.
-    pub(crate) fn nameserver(&self) -> IpAddr {
-        if self.cni.services {
-            self.cluster_dns
-        } else {
-            caravel_network::plugin::dns_alias(self.cluster_dns)
-        }
+    /// Whether the API is the node's offline cache.
+    pub(crate) fn is_offline(&self) -> bool {
+        matches!(self.offline, OfflineMode::Active(_))
     }
 
     pub fn node_ips(&self) -> impl Iterator<Item = IpAddr> + use<> {
@@ -113,29 +147,19 @@ impl NodeConfig {
     pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
         self.kubelet_dir.join("pods").join(uid)
     }
-
-    /// Holds a file for each pod that has an address.
-    pub(crate) fn address_dir(&self) -> PathBuf {
-        self.data_dir.join("network")
-    }
 }
 
-/// Who connects pods.
+/// Percent of the image file system in use: above `high` images are deleted until it is `low`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NetworkMode {
-    Builtin,
-    /// The built-in network, and then plugins.
-    Chained,
-    Cni,
+pub struct ImageThresholds {
+    pub high: u8,
+    pub low: u8,
 }
 
-#[derive(Clone, Debug)]
-pub struct CniConfig {
-    pub mode: NetworkMode,
-    pub plugins: caravel_cni::Settings,
-    /// Whether the node implements them, or leaves them to a plugin.
-    pub services: bool,
-    pub network_policy: bool,
+impl Default for ImageThresholds {
+    fn default() -> Self {
+        Self { high: 85, low: 80 }
+    }
 }
 
 /// Where the manifests of static pods are.
@@ -145,5 +169,5 @@ pub struct Manifests {
     pub directory: PathBuf,
     pub url: Option<url::Url>,
     /// The pods of a manifest, with the API's defaults, or what the API would refuse them with.
-    pub decode: fn(&[u8]) -> Result<Vec<Pod>, String>,
+    pub decode: fn(&[u8]) -> anyhow::Result<Vec<Pod>>,
 }

@@ -6,6 +6,7 @@ mod env_file;
 pub(crate) mod expand;
 pub(crate) mod handler;
 pub(crate) mod hosts;
-pub(crate) mod image_volumes;
+pub(crate) mod label;
+pub(crate) mod node_info;
 pub(crate) mod qos;
 pub(crate) mod spec;

@@ -10,4 +10,36 @@ mod service;
 mod stats;
 mod streams;
 
-pub(crate) use listener::serve;
+use std::sync::Arc;
+
+use caravel_cri::events::Feed;
+use caravel_image_peers::ImagePeers;
+use caravel_images::ImageStore;
+use caravel_node_state::events::Events;
+use caravel_node_state::health::Health;
+use caravel_node_state::pods::Pods;
+use caravel_runtime::Runtime;
+use caravel_supervisor::Component;
+use tokio::sync::watch;
+
+use crate::config::NodeConfig;
+use crate::pressure::image_collection::ImageCollector;
+
+pub(crate) struct CriServer {
+    pub config: Arc<NodeConfig>,
+    pub runtime: Arc<dyn Runtime>,
+    pub transitions: Feed,
+    pub images: ImageStore,
+    pub image_peers: Arc<ImagePeers>,
+    pub collector: ImageCollector,
+    pub pods: Pods,
+    pub health: watch::Sender<Health>,
+    pub events: Events,
+}
+
+impl CriServer {
+    /// The component is auxiliary: the node runs pods without the socket.
+    pub fn component(self) -> Component {
+        Component::restarting("cri", Arc::new(self), listener::serve).auxiliary()
+    }
+}

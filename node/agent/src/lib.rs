@@ -1,45 +1,52 @@
-//! The node daemon: runs the pods that are bound to this machine and tells the API server how they fare.
+//! The node agent: runs the pods that are bound to this machine, and reports their status to the API server.
 //!
-//! One actor per pod: observe, decide (`pod::plan`, pure), do. Containers outlive this daemon; a restarted one finds
-//! them in the runtime's state directory and goes on. Runs no pod but those of the API server and of its own manifests.
-//! Behaviour, reasons and messages follow the kubelet's.
+//! It is a list of supervised components (`components`). Each pod has an actor that observes, decides (`pod::plan`, pure) and acts.
+//! Containers outlive the agent, and a restarted one recovers them from the runtime. Behaviour, reasons and messages follow the kubelet's.
+//!
+//! # Layers
+//!
+//! A module imports only from the layers below its own. `tests/tidy` checks this list.
+//!
+//! - `agent`, `preflight`: the entry points.
+//! - `components`: the list, in the order of the start.
+//! - `assembly`: each component's inputs.
+//! - `machine`, `cri`, `https`, `platform`: the Node object, the agent's own APIs, and the outside world.
+//! - `sources`: the pods of the API and of static manifests, each of which gets an actor.
+//! - `pressure`: eviction and image garbage collection.
+//! - `pod`: the lifecycle of one pod.
+//! - `admission`, `objects`, `probes`: whether a pod may run, the API objects that it uses, and its probe handlers.
+//! - `container`: a container's environment, resources and runtime spec.
+//! - `config`: the settings.
 
 mod admission;
+mod agent;
+mod assembly;
+mod components;
 mod config;
 mod container;
-mod context;
 mod cri;
-mod csi;
-mod devices;
-mod dra;
-mod image_peers;
-mod kept_logs;
+mod https;
 mod machine;
-mod metrics;
-mod offline;
-mod plugins;
+mod objects;
+mod platform;
 mod pod;
 pub mod preflight;
 mod pressure;
 mod probes;
-mod run;
-mod scraping;
-mod server;
 mod sources;
-mod spawn;
-mod status;
 
-pub use admission::Sysctls;
+pub use agent::{Agent, run};
+pub use assembly::AssemblyError;
 pub use caravel_logs::Retention;
-pub use config::{CniConfig, Manifests, NetworkMode, NodeConfig};
-pub use machine::allocatable::{Reservation, ReservationError, SystemReserved};
-pub use machine::drain::Drain;
-pub use machine::node::reported_node;
+pub use caravel_network_sync::{CniConfig, NetworkMode, Residents};
+pub use caravel_node_state::pods::{ContainerView, PodView, Pods};
+pub use config::allocatable::{Reservation, ReservationError, SystemReserved};
+pub use config::daemon::DaemonState;
+pub use config::drain::Drain;
+pub use config::eviction::{Amount, EvictionPolicy, Signal, ThresholdError};
+pub use config::offline::{CachedObjects, OfflineMode};
+pub use config::rotation;
+pub use config::sysctls::Sysctls;
+pub use config::{ImageThresholds, Manifests, NodeConfig};
 pub use machine::permissions::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, close_directories};
-pub use machine::residents::Residents;
-pub use machine::rotation;
-pub use offline::{CachedObjects, OfflineMode};
-pub use pressure::eviction::policy::{Amount, EvictionPolicy, Signal};
-pub use pressure::image_collection::ImageThresholds;
-pub use run::{run, run_with};
-pub use status::pods::{ContainerView, PodView, Pods};
+pub use platform::{NetworkBackend, Platform};

@@ -6,26 +6,22 @@
 pub(crate) mod actor;
 pub(crate) mod backoff;
 mod checkpoint;
-mod cni;
-pub(crate) mod image;
+mod conditions;
 mod kill;
-pub(crate) mod logs;
 pub(crate) mod marker;
 pub(crate) mod observed;
 pub(crate) mod order;
 mod patch;
+pub(crate) mod paths;
 pub(crate) mod phase;
 pub(crate) mod plan;
-mod probe;
 mod recovery;
 pub(crate) mod resize;
 mod restart_all;
-mod sandbox_files;
-mod start;
 pub(crate) mod status;
 pub(crate) mod steps;
-pub(crate) mod stop;
-mod storage;
+pub(crate) mod termination;
+mod unwind;
 
 #[cfg(test)]
 mod tests;

@@ -2,19 +2,12 @@
 
 use std::path::Path;
 
-use crate::machine::Machine;
-use crate::machine::allocatable::{ReservationError, SystemReserved};
-use crate::pressure::eviction::policy::EvictionPolicy;
-use crate::{csi, devices, dra};
+use caravel_node_state::machine::{LocalMachine, MachineInfo};
 
-/// # Errors
-/// A record of volumes, devices or claims is damaged.
-pub fn check_records(data_dir: &Path) -> anyhow::Result<()> {
-    csi::Csi::open(data_dir)?;
-    devices::Devices::open(data_dir)?;
-    dra::Dra::open(data_dir)?;
-    Ok(())
-}
+use crate::config::allocatable::{ReservationError, SystemReserved};
+use crate::config::eviction::EvictionPolicy;
+
+pub use caravel_node_plugins::check_records;
 
 /// # Errors
 /// The reservation leaves nothing of a resource.
@@ -24,5 +17,8 @@ pub fn check_reservation(
     kubelet_dir: &Path,
 ) -> Result<(), ReservationError> {
     let existing = kubelet_dir.ancestors().find(|path| path.exists());
-    reserved.check(&Machine::read(existing.unwrap_or(kubelet_dir)), eviction)
+    reserved.check(
+        &LocalMachine.read(existing.unwrap_or(kubelet_dir)),
+        eviction,
+    )
 }

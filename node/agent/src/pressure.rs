@@ -2,3 +2,4 @@
 
 pub(crate) mod eviction;
 pub(crate) mod image_collection;
+pub(crate) mod image_policy;

@@ -165,7 +165,7 @@ impl Attachments {
         request
             .capabilities
             .retain(|name, _| network.has_capability(name));
-        let id = hex::encode(rand::random::<[u8; 32]>());
+        let id = hex::encode(caravel_host::random::value::<[u8; 32]>());
         let record = Record {
             container_id: id.clone(),
             namespace: request.namespace.to_owned(),

@@ -3,7 +3,7 @@
 //! The node has connected the pod before any plugin runs, so this one only describes the interface.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
@@ -85,11 +85,11 @@ fn is_plugin(path: &Path) -> bool {
 
 fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let new = path.with_file_name(".caravel-cni.part");
-    fs::write(&new, text)?;
-    fs::set_permissions(&new, fs::Permissions::from_mode(mode))?;
-    fs::File::open(&new)?.sync_data()?;
-    fs::rename(new, path)
+    let mut new = caravel_host::files::Replacement::new(path, mode)?;
+    new.write_all(text.as_bytes())?;
+    new.file()
+        .set_permissions(fs::Permissions::from_mode(mode))?;
+    new.commit_content()
 }
 
 pub(crate) fn result(record: &Record, version: &str) -> Option<Value> {

@@ -2,6 +2,7 @@
 //!
 //! `config` selects a network configuration, `chain` runs its plugins through `invoke`, and `attachments` records each ADD before it
 //! runs, so that every ADD gets its DEL. `builtin` presents the built-in network as a plugin. Follows libcni and containerd's go-cni.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod attachments;
 pub mod builtin;

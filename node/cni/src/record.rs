@@ -1,6 +1,6 @@
 //! What a node stores about one attachment: all that its DEL needs, whatever has happened to the pod and the configuration since.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -84,11 +84,9 @@ impl Record {
                 .recursive(true)
                 .mode(0o700)
                 .create(directory)?;
-            let new = path.with_extension("new");
-            let mut file = File::create(&new)?;
-            file.write_all(&serde_json::to_vec(self)?)?;
-            file.sync_data()?;
-            fs::rename(new, &path)
+            let mut new = caravel_host::files::Replacement::new(&path, 0o644)?;
+            new.write_all(&serde_json::to_vec(self)?)?;
+            new.commit_content()
         };
         caravel_host::blocking(write).map_err(failed("write", &path))
     }

@@ -148,7 +148,7 @@ impl Request {
             .chunk_by_mut(same_set)
             .filter(|set| set.len() > 1)
         {
-            set.shuffle(&mut rand::rng());
+            set.shuffle(&mut caravel_host::random::rng());
         }
         let asked = &self.message;
         let datagram = asked.max_payload().min(MAX_DATAGRAM);

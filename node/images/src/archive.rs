@@ -13,6 +13,7 @@ use std::io::{self, BufReader};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use caravel_host::spawn_blocking;
 use futures::{StreamExt, TryStreamExt};
 
 use crate::blobs::Blobs;
@@ -20,7 +21,6 @@ use crate::compression::{BUFFER, Window, decompressed};
 use crate::image::Image;
 use crate::lease::Lease;
 use crate::rooted::clean;
-use crate::spawn::blocking;
 use crate::store::{ImageStore, StoreError};
 use crate::tarball::{Kind, Reader};
 use crate::unpack::{Names, PARALLEL_LAYERS};
@@ -56,12 +56,12 @@ impl ImageStore {
             source,
         };
         let store = self.clone();
-        let lease = blocking(move || store.inner.lease_all())
+        let lease = spawn_blocking(move || store.inner.lease_all())
             .await
             .map_err(in_store)?;
         let blobs = self.inner.blobs.clone();
         let archive = path.to_owned();
-        let found = blocking(move || {
+        let found = spawn_blocking(move || {
             let files = match read(&blobs, &archive) {
                 Ok(files) => files,
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -121,14 +121,14 @@ impl ImageStore {
         let directory = directory.to_owned();
         let changed = move || directory::changed(store.root(), &directory, store.is_sharing());
         let mut results = Vec::new();
-        for archive in blocking(changed).await {
+        for archive in spawn_blocking(changed).await {
             let result = self
                 .import_archive(&archive.path, !archive.was_imported)
                 .await;
             if let Ok(images) = &result {
                 let root = self.inner.root().to_owned();
                 let ids = images.iter().map(|image| image.id.clone()).collect();
-                blocking(move || directory::record(&root, archive, ids)).await;
+                spawn_blocking(move || directory::record(&root, archive, ids)).await;
             }
             results.push(result);
         }

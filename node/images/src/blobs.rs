@@ -156,6 +156,10 @@ pub(crate) struct BlobWriter {
 
 impl BlobWriter {
     /// Makes the blob visible under its digest.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "nothing is replaced, and the name is known only now"
+    )]
     pub fn finish(self) -> Result<String, BlobError> {
         let actual = format!("sha256:{}", hex::encode(self.hash.finalize()));
         let path = self.blobs.path(&actual)?;

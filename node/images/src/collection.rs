@@ -9,10 +9,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use caravel_host::clock;
 use rustix::fs::FlockOperation;
 
 use crate::lease::USERS;
-use crate::spawn::lock;
+use crate::mutex::lock;
 use crate::store::{ImageStore, StoreError};
 use crate::unpack::STAGED;
 
@@ -121,7 +122,7 @@ fn entries(directory: &Path) -> impl Iterator<Item = DirEntry> {
 /// Also if it is dated far in the future, after the clock was set back.
 fn is_abandoned(entry: &DirEntry) -> bool {
     let modified = entry.metadata().and_then(|metadata| metadata.modified());
-    modified.is_ok_and(|time| time.elapsed().unwrap_or_else(|ahead| ahead.duration()) > RESUMABLE)
+    modified.is_ok_and(|time| clock::distance(time, clock::kernel()) > RESUMABLE)
 }
 
 /// Bytes freed.
@@ -138,7 +139,7 @@ fn delete(path: PathBuf) -> Result<u64, StoreError> {
         let doomed = doomed
             .map(tempfile::TempDir::keep)
             .ok()
-            .filter(|doomed| fs::rename(&path, doomed).is_ok());
+            .filter(|doomed| caravel_host::files::rename(&path, doomed).is_ok());
         caravel_tree::remove(doomed.as_ref().unwrap_or(&path)).map(|()| bytes)
     });
     // A pull that has just ended may have removed it.

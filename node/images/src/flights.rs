@@ -7,8 +7,8 @@ use tokio::sync::OnceCell;
 
 use crate::credentials::Credential;
 use crate::image::Image;
+use crate::mutex::lock;
 use crate::sharing::Origin;
-use crate::spawn::lock;
 
 /// The kubelet's word for why a container waits for its image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 //!
 //! Accepts what containerd and the kubelet accept, but trusts no archive, registry or peer: every blob is verified against its digest,
 //! and every layer is unpacked beneath one directory with limits on entries and bytes.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod archive;
 mod blobs;
@@ -10,8 +11,11 @@ mod collection;
 mod compression;
 mod config_file;
 mod credentials;
+#[cfg(any(test, feature = "test-hooks"))]
+mod fake;
 mod flights;
 mod image;
+mod images;
 mod implied;
 mod index;
 mod ingest;
@@ -19,6 +23,7 @@ mod json;
 mod layer;
 mod lease;
 mod manifest;
+mod mutex;
 mod platform;
 mod pull;
 mod reference;
@@ -29,7 +34,6 @@ mod scratch;
 mod settings;
 mod sharing;
 mod space;
-mod spawn;
 mod store;
 mod tar_split;
 mod tarball;
@@ -40,8 +44,11 @@ pub use blobs::BlobError;
 pub use config_file::ConfigError;
 pub use credentials::keyring::{Credential, Keyring, KeyringError, Owner};
 pub use credentials::provider::{Account, Provider, ProviderError, Providers, TokenAttributes};
+#[cfg(any(test, feature = "test-hooks"))]
+pub use fake::FakeImages;
 pub use flights::{PullError, Pulled, Reason};
 pub use image::{Image, ImageConfig};
+pub use images::Images;
 pub use layer::{LayerError, Limits};
 pub use pull::PeerUse;
 pub use reference::{InvalidReference, Reference};

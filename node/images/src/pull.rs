@@ -7,6 +7,8 @@ mod download;
 mod failure;
 mod peers;
 mod shared;
+#[cfg(test)]
+mod suite_tests;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -19,13 +21,14 @@ use crate::image::Image;
 use crate::ingest;
 use crate::lease::Lease;
 use crate::manifest::Descriptor;
+use crate::mutex::lock;
 use crate::platform::{self, Documents};
 use crate::reference::{Reference, is_digest};
 use crate::repository::Repository;
 use crate::sharing::Peers;
-use crate::spawn::{blocking, lock};
 use crate::store::ImageStore;
 use crate::unpack::Names;
+use caravel_host::spawn_blocking;
 use failure::Failure;
 use peers::{Patience, Swarm};
 
@@ -99,7 +102,7 @@ impl ImageStore {
             message: format!("failed to pull and unpack image \"{name}\": {cause}"),
         };
         let store = self.clone();
-        let lease = blocking(move || store.inner.lease())
+        let lease = spawn_blocking(move || store.inner.lease())
             .await
             .map_err(|error| failed(error.to_string()))?;
         let mut failures = Vec::new();
@@ -165,7 +168,7 @@ impl ImageStore {
     ) -> Result<String, Failure> {
         let store = self.inner.clone();
         let lease = lease.clone();
-        blocking(move || {
+        spawn_blocking(move || {
             let _no_collection = store.lease_all()?;
             store.blobs.put(&config)?;
             let digest = store.blobs.put(&manifest)?;
@@ -186,7 +189,7 @@ impl ImageStore {
             }
             Ok::<_, Failure>(())
         };
-        if let Err(error) = blocking(keep).await {
+        if let Err(error) = spawn_blocking(keep).await {
             tracing::warn!(%error, "an image's index is not kept for peers");
         }
     }
@@ -260,7 +263,7 @@ impl Pull<'_> {
             .await?;
         self.store.keep_index(index).await;
         let documents = std::mem::take(&mut *lock(&self.documents));
-        blocking(move || {
+        spawn_blocking(move || {
             documents
                 .iter()
                 .for_each(|path| _ = std::fs::remove_file(path))
@@ -314,7 +317,7 @@ impl Pull<'_> {
         let store = self.store.clone();
         let lease = self.lease.clone();
         let reference = self.name.at(digest);
-        blocking(move || {
+        spawn_blocking(move || {
             let _no_collection = store.inner.lease_all()?;
             let manifest = store.inner.index()?.references.remove(&reference);
             if let Some(manifest) = &manifest {
@@ -339,7 +342,7 @@ impl Pull<'_> {
         lock(&self.documents).push(path.clone());
         let store = self.store.inner.clone();
         let lease = self.lease.clone();
-        Ok(blocking(move || store.pin(&lease, &path).map(|()| path)).await?)
+        Ok(spawn_blocking(move || store.pin(&lease, &path).map(|()| path)).await?)
     }
 
     async fn kept(&self, digest: &str) -> Result<Option<Vec<u8>>, Failure> {
@@ -350,14 +353,14 @@ impl Pull<'_> {
                 .ok()
                 .filter(|bytes| digest_of(bytes) == digest)
         };
-        Ok(blocking(read).await)
+        Ok(spawn_blocking(read).await)
     }
 
     /// Verifies `bytes`.
     async fn keep(&self, digest: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
         let path = self.document_path(digest).await?;
         let expected = digest.to_owned();
-        blocking(move || {
+        spawn_blocking(move || {
             download::verify(&expected, digest_of(&bytes))?;
             let write = || {
                 let mut file = std::fs::File::create(&path)?;

@@ -9,14 +9,15 @@ mod token;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use caravel_host::spawn_blocking;
 use reqwest::header::{ACCEPT, RANGE};
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
 
 use crate::credentials::Login;
 use crate::manifest::Descriptor;
+use crate::mutex::lock;
 use crate::reference::{Reference, is_digest};
 use crate::registries::Endpoint;
-use crate::spawn::{blocking, lock};
 pub(crate) use response::{Body, RegistryError};
 use response::{document, successful};
 use token::Challenge;
@@ -58,7 +59,7 @@ impl Repository {
         let url = format!("{}/{name}/", endpoint.url());
         let tls = endpoint.tls.clone();
         Ok(Self {
-            client: blocking(move || response::client(&tls)).await?,
+            client: spawn_blocking(move || response::client(&tls)).await?,
             url: url.parse().map_err(|_| RegistryError::Url(url))?,
             name,
             namespace: endpoint.is_mirror.then(|| image.registry.clone()),

@@ -22,10 +22,10 @@ use crate::index::Index;
 use crate::json;
 use crate::layer::LayerError;
 use crate::manifest::{Config, Document, MAX_DOCUMENT};
+use crate::mutex::lock;
 use crate::reference::{InvalidReference, Reference, is_digest};
 use crate::registries::Registries;
 use crate::settings::Settings;
-use crate::spawn::lock;
 
 /// Layers that one process unpacks at a time, at most.
 const MAX_UNPACKS: usize = 4;
@@ -362,10 +362,9 @@ impl Inner {
             path: path.clone(),
             source,
         };
-        let mut file = tempfile::NamedTempFile::new_in(&self.root).map_err(failed)?;
+        let mut file = caravel_host::files::Replacement::new(&path, 0o600).map_err(failed)?;
         serde_json::to_writer_pretty(&mut file, &index).map_err(|error| failed(error.into()))?;
-        file.as_file().sync_data().map_err(failed)?;
-        file.persist(&path).map_err(|error| failed(error.error))?;
+        file.commit_content().map_err(failed)?;
         let mut cache = lock(&self.cache);
         cache.read_at = None;
         Ok(())

@@ -9,14 +9,16 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, Weak};
 
+use caravel_host::spawn_blocking;
+
 use crate::blobs::Hashing;
 use crate::compression::{BUFFER, Window, decompressed, needs_larger_window};
 use crate::image::Image;
 use crate::layer::{self, LayerError};
 use crate::lease::Lease;
 use crate::manifest::Descriptor;
+use crate::mutex::lock;
 use crate::scratch::Scratch;
-use crate::spawn::{blocking, lock};
 use crate::store::{ImageStore, Inner, StoreError};
 use crate::tar_split::{Splitter, Tee};
 
@@ -27,7 +29,11 @@ const CHECK_SPACE: usize = 1 << 20;
 
 pub(crate) static STAGED: LazyLock<String> = LazyLock::new(|| {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    let boot = boot.unwrap_or_else(|_| jiff::Timestamp::now().as_nanosecond().to_string());
+    let boot = boot.unwrap_or_else(|_| {
+        caravel_host::clock::machine_now()
+            .as_nanosecond()
+            .to_string()
+    });
     format!(".staged-{}-", boot.trim())
 });
 
@@ -55,7 +61,7 @@ impl ImageStore {
     ) -> Result<Vec<(Descriptor, String)>, StoreError> {
         let store = self.clone();
         let manifest = manifest.to_owned();
-        let (document, config) = blocking(move || store.inner.documents(&manifest)).await?;
+        let (document, config) = spawn_blocking(move || store.inner.documents(&manifest)).await?;
         let mut layers = document.layers(&config).unwrap_or_default();
         let mut seen = std::collections::BTreeSet::new();
         layers.retain(|(_, diff)| seen.insert(*diff));
@@ -84,7 +90,7 @@ impl ImageStore {
             caller: Arc::downgrade(&caller),
             _lease: lease.clone(),
         };
-        blocking(move || {
+        spawn_blocking(move || {
             let _permit = permit;
             match job.run(Window::Usual) {
                 Err(StoreError::Layer {
@@ -112,7 +118,7 @@ impl ImageStore {
         let lease = lease.clone();
         let waiting = Arc::new(());
         let caller = Arc::downgrade(&waiting);
-        blocking(move || {
+        spawn_blocking(move || {
             let _lease = lease;
             let store = &store.inner;
             if !store
@@ -229,7 +235,8 @@ fn rename(from: &Path, to: &Path) -> io::Result<()> {
     if to.exists() {
         return Ok(());
     }
-    fs::rename(from, to).or_else(|error| if to.exists() { Ok(()) } else { Err(error) })
+    caravel_host::files::rename(from, to)
+        .or_else(|error| if to.exists() { Ok(()) } else { Err(error) })
 }
 
 struct Job {
@@ -284,7 +291,7 @@ impl Job {
             let save = || {
                 self.finish(splitter.into_inner(), &draft, window, &root)?;
                 fs::create_dir_all(store.tar_splits())?;
-                fs::rename(&draft, &record)
+                caravel_host::files::rename(&draft, &record)
             };
             if let Err(error) = save() {
                 tracing::warn!(layer = self.diff, %error, "layer cannot be sent to peers");

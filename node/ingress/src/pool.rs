@@ -80,7 +80,7 @@ impl Pool {
             backends,
             idle: Arc::default(),
             shared: http2::Connections::default(),
-            turn: rand::random::<u64>().into(),
+            turn: caravel_host::random::value::<u64>().into(),
         }
     }
 

@@ -7,7 +7,7 @@ use crate::shares::Account;
 use crate::wakes::rarely;
 
 pub(crate) fn connection(work: impl Future<Output = ()> + Send + 'static) {
-    drop(tokio::spawn(work));
+    drop(caravel_host::spawn(work));
 }
 
 /// As [`connection`], on a worker's thread.
@@ -33,7 +33,7 @@ pub(crate) fn serving(account: Arc<Account>, work: impl Future + Send + 'static)
 
 /// Runs `work` as a task, so that a large Ingress holds up neither connections nor certificates. It ends with the future.
 pub(crate) async fn source(work: impl Future<Output = ()> + Send + 'static) {
-    if let Err(error) = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(work)).await {
+    if let Err(error) = tokio_util::task::AbortOnDropHandle::new(caravel_host::spawn(work)).await {
         tracing::error!(%error, "the proxy no longer follows the cluster");
     }
 }

@@ -1,8 +1,7 @@
 //! The names of log files, live and kept, and how one is moved or shortened.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
@@ -92,7 +91,7 @@ pub(crate) fn move_tail(
 ) -> io::Result<u64> {
     let source = File::open(from)?;
     let size = source.metadata()?.len();
-    if size <= max_bytes && fs::rename(from, to).is_ok() {
+    if size <= max_bytes && caravel_host::files::rename(from, to).is_ok() {
         source.set_modified(kept.into())?;
         return Ok(size);
     }
@@ -111,16 +110,10 @@ pub(crate) fn move_tail(
 /// Readers see the old file or the whole new one. Nothing is flushed: a power cut may lose kept logs.
 pub(crate) fn replace<T>(
     path: &Path,
-    write: impl FnOnce(&mut File) -> io::Result<T>,
+    write: impl FnOnce(&mut &File) -> io::Result<T>,
 ) -> io::Result<T> {
-    let mut partial = path.as_os_str().to_owned();
-    partial.push(PARTIAL);
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let result = write(&mut options.open(&partial)?)
-        .and_then(|value| fs::rename(&partial, path).map(|()| value));
-    if result.is_err() {
-        let _ = fs::remove_file(&partial);
-    }
-    result
+    let new = caravel_host::files::Replacement::new(path, 0o600)?;
+    let value = write(&mut new.file())?;
+    new.commit_unflushed()?;
+    Ok(value)
 }

@@ -1,9 +1,11 @@
 //! Keeps the logs of deleted pods and earlier container runs, and searches them with those of running pods (ADR 68).
 //!
-//! Everything here blocks on files. The agent decides on which threads it runs.
+//! The archive and its searches block on files. Their callers decide on which threads they run.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod archive;
 mod files;
+mod kept_logs;
 mod quota;
 mod record;
 mod search;
@@ -11,5 +13,6 @@ mod search;
 mod testing;
 
 pub use archive::{Archive, DIRECTORY, Retention};
+pub use kept_logs::KeptLogs;
 pub use record::PodRecord;
 pub use search::Search;

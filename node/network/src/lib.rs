@@ -5,9 +5,13 @@
 //! reached only through `links` (netlink) and `services::nft`. Pods hang on one bridge, each with a
 //! /32 or /128 address and the bridge as its gateway, so that every packet crosses the host's IP stack and
 //! Service translation can be undone on the way back without bridge netfilter.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod announce;
+mod attacher;
 pub mod encryption;
+#[cfg(any(test, feature = "test-hooks"))]
+mod fake;
 pub mod firewall;
 pub mod ipam;
 mod leave;
@@ -28,6 +32,9 @@ mod syntax;
 pub mod sysctl;
 pub mod tunnel;
 
+pub use attacher::Attacher;
+#[cfg(any(test, feature = "test-hooks"))]
+pub use fake::FakeNetwork;
 pub use leave::{disconnect, leave};
 pub use monitor::Monitor;
 pub use pods::{Attached, NetworkConfig, NetworkError, PodNetwork};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use caravel_net::Family;
 use caravel_net::node::DNS_PORT;
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 use crate::netns;
@@ -84,7 +84,7 @@ impl Targets {
 
 async fn connects(address: SocketAddr) -> bool {
     matches!(
-        timeout(ATTEMPT * ATTEMPTS, TcpStream::connect(address)).await,
+        timeout(ATTEMPT * ATTEMPTS, caravel_host::net::connect(address)).await,
         Ok(Ok(_))
     )
 }

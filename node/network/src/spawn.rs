@@ -4,5 +4,5 @@ use std::future::Future;
 
 /// Runs a netlink connection until every handle to it is dropped.
 pub(crate) fn drive(connection: impl Future<Output = ()> + Send + 'static) {
-    tokio::spawn(connection);
+    caravel_host::spawn(connection);
 }

@@ -1,11 +1,11 @@
 //! The cache on disk: one file, encrypted with XChaCha20-Poly1305 and replaced atomically. Format: `docs/adr/055-*`. Everything blocks.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use caravel_client::fence::Cluster;
+use caravel_host::files;
 use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use serde::{Deserialize, Serialize};
@@ -98,7 +98,7 @@ impl CacheFile {
             return Err(io::Error::other(message));
         }
         let cipher = self.cipher().or_else(|_| self.create_key())?;
-        let nonce: [u8; NONCE] = rand::random();
+        let nonce: [u8; NONCE] = caravel_host::random::value();
         let payload = Payload {
             msg: &json,
             aad: HEADER,
@@ -114,7 +114,10 @@ impl CacheFile {
 
     /// Deletes the key too, which makes the freed blocks unreadable. Without a cache, the key may be another data directory's.
     pub fn delete(&self) -> io::Result<()> {
-        if self.path.exists() || temporary(&self.path).exists() {
+        if self.path.exists()
+            || files::is_unfinished(&self.path)
+            || old_temporary(&self.path).exists()
+        {
             let key = remove(&self.key);
             remove(&self.path).and(key)?;
         }
@@ -129,7 +132,7 @@ impl CacheFile {
     }
 
     fn create_key(&self) -> io::Result<XChaCha20Poly1305> {
-        let key: [u8; 32] = rand::random();
+        let key: [u8; 32] = caravel_host::random::value();
         let created = fs::create_dir_all(directory(&self.key))
             .and_then(|()| replace(&self.key, &[hex::encode(key).as_bytes(), b"\n"]));
         created.map_err(|error| {
@@ -143,27 +146,22 @@ fn directory(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
 }
 
-fn temporary(path: &Path) -> PathBuf {
+/// An earlier release may have left this file behind.
+fn old_temporary(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
 
 fn replace(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-    let temporary = temporary(path);
-    drop(fs::remove_file(&temporary));
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true).mode(0o600);
-    let mut file = options.open(&temporary)?;
-    parts.iter().try_for_each(|part| file.write_all(part))?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    File::open(directory(path))?.sync_all()
+    let mut new = files::Replacement::new(path, 0o600)?;
+    parts.iter().try_for_each(|part| new.write_all(part))?;
+    new.commit()
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    drop(fs::remove_file(temporary(path)));
-    match fs::remove_file(path) {
+    drop(fs::remove_file(old_temporary(path)));
+    match files::remove(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result.and_then(|()| File::open(directory(path))?.sync_all()),
+        result => result.and_then(|()| files::flush_directory(directory(path))),
     }
 }
 
@@ -250,7 +248,8 @@ mod tests {
     fn a_failed_write_leaves_no_outdated_cache() {
         let directory = tempfile::tempdir().unwrap();
         let (file, own, snapshot) = saved(directory.path());
-        fs::create_dir(temporary(&file.path)).unwrap();
+        fs::remove_file(&file.key).unwrap();
+        fs::create_dir(&file.key).unwrap();
         assert!(file.save(&own, &snapshot).is_err());
         assert!(!file.path.exists());
     }

@@ -29,6 +29,7 @@ const URGENT_EVERY: Duration = Duration::from_secs(2);
 /// Of namespaces that are left out.
 const MAX_WARNINGS: usize = 20;
 
+#[derive(Clone)]
 pub struct Recorder {
     pub file: CacheFile,
     pub node: String,

@@ -80,8 +80,12 @@ impl LocalServer {
             .with_no_client_auth()
             .with_single_cert(vec![certificate.der().clone()], key)?;
         tls.alpn_protocols = vec![b"h2".to_vec()];
-        let tokens = [Consumer::Agent, Consumer::Dns, Consumer::Ingress]
-            .map(|consumer| (consumer, hex::encode(rand::random::<[u8; 32]>())));
+        let tokens = [Consumer::Agent, Consumer::Dns, Consumer::Ingress].map(|consumer| {
+            (
+                consumer,
+                hex::encode(caravel_host::random::value::<[u8; 32]>()),
+            )
+        });
         Ok(Self {
             url: format!("https://{}", listener.local_addr()?),
             listener,

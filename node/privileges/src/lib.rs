@@ -1,6 +1,7 @@
 //! Takes from a daemon the privileges that it does not need: its user, its capabilities and system calls (ADR 45).
 //!
 //! Capabilities and seccomp filters belong to a thread, so they are set before the process starts a second one.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod process;
 mod seccomp;

@@ -102,7 +102,7 @@ impl Hierarchy {
     pub fn create(&self, group: &str) -> io::Result<()> {
         self.create_leaf(group)?;
         if let Hierarchy::V2 { root } = self {
-            delegate(&root.join(group.trim_start_matches('/')))?;
+            delegate(&root.join(group.trim_start_matches('/')));
         }
         Ok(())
     }
@@ -121,7 +121,7 @@ impl Hierarchy {
                 if matches!(self, Hierarchy::V2 { .. })
                     && let Some(parent) = directory.parent()
                 {
-                    delegate(parent)?;
+                    delegate(parent);
                 }
             }
         }
@@ -167,20 +167,20 @@ impl Hierarchy {
     }
 
     /// Keeps a container from swapping past its limit and, in version 2, has the kernel kill all its processes together.
-    pub fn confine_memory(&self, group: &str, limit: Option<i64>) {
+    pub fn confine_memory(&self, group: &str, limit: Option<i64>) -> io::Result<()> {
         let settings = match self {
             Hierarchy::V2 { .. } => vec![("memory.oom.group", 1), ("memory.swap.max", 0)],
             Hierarchy::V1 { .. } => {
+                let limit = limit.map(|limit| if limit > 0 { limit } else { -1 });
                 Vec::from_iter(limit.map(|limit| ("memory.memsw.limit_in_bytes", limit)))
             }
         };
         let Some(directory) = self.directory("memory", group) else {
-            return;
+            return Ok(());
         };
-        for (file, value) in settings {
-            // A kernel that does not account for swap has no such file.
-            let _ = fs::write(directory.join(file), value.to_string());
-        }
+        settings
+            .into_iter()
+            .try_for_each(|(file, value)| write_if_supported(&directory.join(file), value))
     }
 
     /// All processes in the group and below it.
@@ -285,17 +285,26 @@ fn remove_tree(directory: &Path) -> io::Result<()> {
 
 /// Version 2: children get a controller only when their parent hands it on. Controllers that this
 /// kernel or a container's manager keeps back are skipped one by one.
-fn delegate(directory: &Path) -> io::Result<()> {
+fn delegate(directory: &Path) {
     let available = fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
     for controller in available.split_whitespace() {
         if ["cpu", "cpuset", "io", "memory", "pids", "hugetlb"].contains(&controller) {
-            let _ = fs::write(
-                directory.join("cgroup.subtree_control"),
-                format!("+{controller}"),
-            );
+            let file = directory.join("cgroup.subtree_control");
+            if let Err(error) = fs::write(&file, format!("+{controller}")) {
+                tracing::warn!(controller, file = %file.display(), %error, "cannot enable a cgroup controller");
+            }
         }
     }
-    Ok(())
+}
+
+/// A kernel without a feature, such as swap accounting, lacks its file or refuses it as unsupported.
+fn write_if_supported(file: &Path, value: i64) -> io::Result<()> {
+    match fs::write(file, value.to_string()) {
+        Err(error) if error.kind() != io::ErrorKind::Unsupported && file.exists() => {
+            Err(named(file, error))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn named(path: &Path, error: io::Error) -> io::Error {
@@ -460,5 +469,15 @@ mod tests {
             let found = Hierarchy::parse(&mounts.concat());
             assert_eq!(matches!(found, Hierarchy::V2 { .. }), is_v2, "{mounts:?}");
         }
+    }
+
+    #[test]
+    fn a_refused_swap_limit_is_an_error_and_a_missing_file_is_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().to_owned();
+        fs::create_dir_all(root.join("refusing/memory.swap.max")).unwrap();
+        let hierarchy = Hierarchy::V2 { root };
+        assert!(hierarchy.confine_memory("missing", None).is_ok());
+        assert!(hierarchy.confine_memory("refusing", None).is_err());
     }
 }

@@ -152,7 +152,12 @@ fn remove_stale_sockets(dir: &Path) {
         .flatten()
         .flatten()
     {
-        let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+        let modified = || entry.metadata().ok()?.modified().ok();
+        let age = || {
+            caravel_host::clock::kernel()
+                .duration_since(modified()?)
+                .ok()
+        };
         if entry.file_name().as_encoded_bytes().starts_with(b"tenant-") && age() > Some(STALE) {
             let _ = std::fs::remove_file(entry.path());
         }

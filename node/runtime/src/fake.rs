@@ -1,28 +1,44 @@
-//! A runtime in memory, for the daemon's tests and for simulations. Containers run until `finish`
-//! ends them or they are killed; exec answers what the test has arranged.
-//!
-//! It is public for the agent's tests: behind a feature, this crate and its dependents would be compiled twice.
+//! A runtime in memory, for tests and the simulated cluster. `deploy/caravel/tests/runtime_suite.rs` holds it to the real one.
 
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use jiff::Timestamp;
+use caravel_host::clock::machine_now;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use crate::cgroup::pod_group;
-use crate::runtime::{ExecOutput, Runtime, RuntimeError, Session};
+use crate::runtime::{ExitCode, Runtime, RuntimeError, Session};
 use crate::spec::{ContainerSpec, ExecSpec, Resources, SandboxSpec};
 use crate::state::{
     Container, ContainerExit, ContainerState, Exit, Sandbox, Started, Stats, Written,
 };
 
-type Answer = Box<dyn Fn(&str, &[String]) -> ExecOutput + Send + Sync>;
+/// The processes in a [`Fake`]'s containers. By default they run until they are killed, and every command succeeds.
+#[async_trait]
+pub trait Programs: Send + Sync {
+    async fn start(&self, _spec: &ContainerSpec) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
+    /// Only SIGKILL ends a container by itself. For any other exit, call [`Fake::finish`].
+    fn signal(&self, _id: &str, _signal: i32) {}
+
+    fn exec(&self, _id: &str, _args: &[String]) -> ExitCode {
+        Box::pin(std::future::ready(Ok(0)))
+    }
+
+    fn stats(&self, _id: &str) -> Stats {
+        Stats::default()
+    }
+}
+
+impl Programs for () {}
 
 pub struct Fake {
     state: Mutex<State>,
     exits: broadcast::Sender<ContainerExit>,
-    answer: Mutex<Answer>,
+    programs: Box<dyn Programs>,
 }
 
 #[derive(Default)]
@@ -30,41 +46,53 @@ struct State {
     sandboxes: BTreeMap<String, Sandbox>,
     containers: BTreeMap<String, Container>,
     next_pid: i32,
-    /// Refuse the next start with this sentence.
-    refuse: Option<String>,
 }
 
 impl Default for Fake {
     fn default() -> Self {
-        Fake {
-            state: Mutex::default(),
-            exits: broadcast::channel(1024).0,
-            answer: Mutex::new(Box::new(|_, _| ExecOutput {
-                code: 0,
-                output: Vec::new(),
-            })),
-        }
+        Self::new(())
     }
 }
 
 impl Fake {
-    /// Ends a container by itself.
-    pub fn finish(&self, id: &str, code: i32, oom: bool) {
-        self.end(id, code, None, oom);
+    pub fn new(programs: impl Programs + 'static) -> Self {
+        Self {
+            state: Mutex::default(),
+            exits: broadcast::channel(1024).0,
+            programs: Box::new(programs),
+        }
     }
 
-    pub fn refuse_next_start(&self, message: &str) {
-        self.state.lock().refuse = Some(message.to_owned());
+    /// Records that a container's process has exited.
+    pub fn finish(&self, id: &str, code: i32) {
+        self.end(id, code, None);
     }
 
-    pub fn answer_exec(
-        &self,
-        answer: impl Fn(&str, &[String]) -> ExecOutput + Send + Sync + 'static,
-    ) {
-        *self.answer.lock() = Box::new(answer);
+    /// Keeps only what the real runtime has on disk: a record of each container's run.
+    pub fn reboot(&self) {
+        let mut state = self.state.lock();
+        state.sandboxes.clear();
+        for container in state.containers.values_mut() {
+            let ContainerSpec {
+                id,
+                pod_uid,
+                labels,
+                ..
+            } = std::mem::take(&mut container.spec);
+            container.spec = ContainerSpec {
+                id,
+                pod_uid,
+                labels,
+                ..ContainerSpec::default()
+            };
+            container.earlier_boot = true;
+            if let ContainerState::Running(started) = container.state {
+                container.state = ContainerState::Interrupted(exit(started, 255, None));
+            }
+        }
     }
 
-    fn end(&self, id: &str, code: i32, signal: Option<i32>, oom: bool) {
+    fn end(&self, id: &str, code: i32, signal: Option<i32>) {
         let mut state = self.state.lock();
         let Some(container) = state.containers.get_mut(id) else {
             return;
@@ -72,17 +100,21 @@ impl Fake {
         let ContainerState::Running(started) = container.state else {
             return;
         };
-        container.state = ContainerState::Exited(Exit {
-            code,
-            signal,
-            oom,
-            started_at: started.started_at,
-            finished_at: Timestamp::now(),
-        });
+        container.state = ContainerState::Exited(exit(started, code, signal));
         let _ = self.exits.send(ContainerExit {
             id: id.to_owned(),
             pod_uid: container.spec.pod_uid.clone(),
         });
+    }
+}
+
+fn exit(started: Started, code: i32, signal: Option<i32>) -> Exit {
+    Exit {
+        code,
+        signal,
+        oom: false,
+        started_at: started.started_at,
+        finished_at: machine_now(),
     }
 }
 
@@ -100,7 +132,7 @@ impl Runtime for Fake {
             pause: None,
             shm: path("shm"),
             cgroup: pod_group("/fake", spec.qos, &spec.pod_uid),
-            created_at: Timestamp::now(),
+            created_at: machine_now(),
             spec: spec.clone(),
         };
         Ok(state
@@ -115,10 +147,10 @@ impl Runtime for Fake {
         if state
             .containers
             .values()
-            .any(|container| container.spec.pod_uid == pod_uid)
+            .any(|container| container.spec.pod_uid == pod_uid && container.state.is_running())
         {
             return Err(RuntimeError::Refused(format!(
-                "sandbox of pod {pod_uid} still has containers"
+                "sandbox of pod {pod_uid} still has running containers"
             )));
         }
         state.sandboxes.remove(pod_uid);
@@ -130,24 +162,19 @@ impl Runtime for Fake {
     }
 
     async fn start(&self, spec: ContainerSpec) -> Result<Started, RuntimeError> {
-        let mut state = self.state.lock();
-        if !state.sandboxes.contains_key(&spec.pod_uid) {
+        if !self.state.lock().sandboxes.contains_key(&spec.pod_uid) {
             return Err(RuntimeError::NoSandbox(spec.pod_uid));
         }
-        if state.containers.contains_key(&spec.id) {
+        if self.state.lock().containers.contains_key(&spec.id) {
             return Err(RuntimeError::Exists(spec.id));
         }
-        if let Some(message) = state.refuse.take() {
-            return Err(RuntimeError::Start {
-                id: spec.id,
-                message,
-            });
-        }
+        self.programs.start(&spec).await?;
+        let mut state = self.state.lock();
         state.next_pid += 1;
         let started = Started {
             pid: state.next_pid,
             start_time: 1,
-            started_at: Timestamp::now(),
+            started_at: machine_now(),
         };
         let id = spec.id.clone();
         state.containers.insert(
@@ -174,14 +201,24 @@ impl Runtime for Fake {
         Ok(self.state.lock().containers.values().cloned().collect())
     }
 
+    async fn container(&self, id: &str) -> Result<Option<Container>, RuntimeError> {
+        Ok(self.state.lock().containers.get(id).cloned())
+    }
+
     async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError> {
-        self.state(id).await?;
-        self.end(id, 128 + signal, Some(signal), false);
+        if self.state(id).await?.is_running() {
+            self.programs.signal(id, signal);
+        }
+        if signal == libc::SIGKILL {
+            self.end(id, 128 + signal, Some(signal));
+        }
         Ok(())
     }
 
     async fn remove(&self, id: &str) -> Result<(), RuntimeError> {
-        self.end(id, 137, Some(9), false);
+        if self.state(id).await.is_ok() {
+            self.signal(id, libc::SIGKILL).await?;
+        }
         self.state.lock().containers.remove(id);
         Ok(())
     }
@@ -190,15 +227,14 @@ impl Runtime for Fake {
         if !self.state(id).await?.is_running() {
             return Err(RuntimeError::NotRunning(id.to_owned()));
         }
-        let said = (self.answer.lock())(id, &spec.args);
         Ok(Session {
             stdin: spec
                 .stdin
                 .then(|| Box::new(tokio::io::sink()) as crate::runtime::Input),
-            stdout: Some(Box::new(std::io::Cursor::new(said.output))),
+            stdout: Some(Box::new(tokio::io::empty())),
             stderr: None,
             resize: None,
-            exit: Box::pin(std::future::ready(Ok(said.code))),
+            exit: self.programs.exec(id, &spec.args),
         })
     }
 
@@ -207,7 +243,7 @@ impl Runtime for Fake {
     }
 
     async fn stats(&self, id: &str) -> Result<Stats, RuntimeError> {
-        self.state(id).await.map(|_| Stats::default())
+        self.state(id).await.map(|_| self.programs.stats(id))
     }
 
     async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
@@ -215,10 +251,21 @@ impl Runtime for Fake {
     }
 
     async fn pod_stats(&self, pod_uid: &str) -> Result<Stats, RuntimeError> {
-        let known = self.state.lock().sandboxes.contains_key(pod_uid);
-        known
-            .then(Stats::default)
-            .ok_or_else(|| RuntimeError::NoSandbox(pod_uid.to_owned()))
+        let state = self.state.lock();
+        if !state.sandboxes.contains_key(pod_uid) {
+            return Err(RuntimeError::NoSandbox(pod_uid.to_owned()));
+        }
+        let mut total = Stats::default();
+        for container in state
+            .containers
+            .values()
+            .filter(|container| container.spec.pod_uid == pod_uid)
+        {
+            let stats = self.programs.stats(container.id());
+            total.cpu_nanos += stats.cpu_nanos;
+            total.memory_working_set += stats.memory_working_set;
+        }
+        Ok(total)
     }
 
     async fn update(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {

@@ -7,6 +7,7 @@
 //! finds them by scanning the state directory.
 //!
 //! This crate must not depend on the Pod type: its inputs are plain values.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod host;
 pub mod runtime;
@@ -34,6 +35,7 @@ mod diagnosis;
 pub mod exec_helper;
 mod executor;
 mod external;
+#[cfg(any(test, feature = "test-hooks"))]
 pub mod fake;
 pub mod logs;
 mod oci;

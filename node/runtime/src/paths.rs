@@ -68,10 +68,7 @@ pub fn safe_name(name: &str) -> bool {
 
 /// Writes a file so that a reader sees the old or the new content, never a part.
 pub fn write_atomic(path: &Path, content: &[u8]) -> std::io::Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
-    std::fs::write(&temporary, content)?;
-    std::fs::rename(&temporary, path)
+    caravel_host::files::replace_unflushed(path, content, 0o644)
 }
 
 /// A JSON file's value; None when there is no such file.

@@ -3,10 +3,11 @@
 //! The record is on disk before the container starts, so a run is never forgotten. Format: `docs/adr/013-*`.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::Path;
 
+use caravel_host::files;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -51,8 +52,8 @@ impl Record {
     /// Blocks until the record is on disk.
     pub fn save(&self, layer: &Path) -> io::Result<()> {
         fs::create_dir_all(layer)?;
-        write_durably(layer, FILE, &serde_json::to_vec(self)?)?;
-        layer.parent().map_or(Ok(()), sync)
+        files::replace(layer.join(FILE), serde_json::to_vec(self)?, 0o644)?;
+        layer.parent().map_or(Ok(()), files::flush_directory)
     }
 
     /// The container as it is known after a reboot. `found_at` stands in for an interruption time that could not be saved.
@@ -86,24 +87,11 @@ pub(crate) fn load_exit(layer: &Path) -> Option<Exit> {
 
 /// Blocks until the exit status is on disk.
 pub(crate) fn save_exit(layer: &Path, exit: &Exit) -> io::Result<()> {
-    write_durably(layer, EXIT, &serde_json::to_vec(exit)?)
+    files::replace(layer.join(EXIT), serde_json::to_vec(exit)?, 0o644)
 }
 
 /// The kernel's random identifier of this boot; empty if it cannot be read.
 pub(crate) fn boot_id() -> String {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id");
     text.unwrap_or_default().trim().to_owned()
-}
-
-fn write_durably(directory: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let temporary = directory.join(format!("{name}.tmp"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&temporary, directory.join(name))?;
-    sync(directory)
-}
-
-fn sync(directory: &Path) -> io::Result<()> {
-    File::open(directory)?.sync_all()
 }

@@ -108,7 +108,7 @@ pub fn create(
         pause: None,
         shm,
         cgroup: group,
-        created_at: jiff::Timestamp::now(),
+        created_at: caravel_host::clock::machine_now(),
         spec,
     })
 }

@@ -85,7 +85,7 @@ impl Shims {
             std::fs::create_dir_all(&dir)
                 .map_err(RuntimeError::io(format!("creating {}", dir.display())))?;
         }
-        let (boot_id, opened_at) = (record::boot_id(), Timestamp::now());
+        let (boot_id, opened_at) = (record::boot_id(), caravel_host::clock::machine_now());
         let of_thread = (paths.clone(), boot_id.clone());
         background::on_own_thread(move || {
             recovery::recover(&of_thread.0, &of_thread.1, opened_at);
@@ -408,7 +408,7 @@ impl Runtime for Shims {
             message,
         };
         let (record, layer) = (
-            Record::new(&spec, &self.boot_id, Timestamp::now()),
+            Record::new(&spec, &self.boot_id, caravel_host::clock::machine_now()),
             self.paths.layer(&id),
         );
         let report = match background::on_own_thread(move || record.save(&layer)).await {

@@ -7,6 +7,7 @@
 //!
 //! Upstream: `k8s.io/apimachinery/pkg/util/{httpstream,remotecommand}`, `k8s.io/kubelet/pkg/cri/streaming`,
 //! `moby/spdystream`.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod command;
 mod half_close;

@@ -16,5 +16,5 @@ pub(crate) fn until_gone(
 
 /// One half of a connection, or one forwarded connection.
 pub(crate) fn half(work: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-    tokio::spawn(work).abort_handle()
+    caravel_host::spawn(work).abort_handle()
 }

@@ -2,6 +2,7 @@
 //!
 //! Such a tree has any depth and changes while it is read. Nothing here recurses, builds a path, follows a symlink below the top or
 //! enters a mount, and a million levels take fewer than 80 open files. Use it in place of `std::fs::remove_dir_all`. Every function blocks.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod mounts;
 mod remove;

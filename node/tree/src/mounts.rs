@@ -10,7 +10,7 @@ use std::path::PathBuf;
 /// # Errors
 /// What the system said.
 pub fn table() -> io::Result<Vec<u8>> {
-    std::fs::read("/proc/self/mountinfo")
+    std::fs::read("/proc/thread-self/mountinfo")
 }
 
 /// Each mount point of a table, with its line.

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use caravel_host::PerHost;
 use nix::mount::{MntFlags, umount2};
 
 use crate::error::{Cause, io as failed};
@@ -53,9 +54,9 @@ enum State {
     Done(Result<(), Cause>, Instant),
 }
 
-static OPERATIONS: Mutex<BTreeMap<Key, State>> = Mutex::new(BTreeMap::new());
-static FINISHED: Condvar = Condvar::new();
-static WAITERS: AtomicUsize = AtomicUsize::new(0);
+static OPERATIONS: PerHost<Mutex<BTreeMap<Key, State>>> = PerHost::new(Mutex::default);
+static FINISHED: PerHost<Condvar> = PerHost::new(Condvar::new);
+static WAITERS: PerHost<AtomicUsize> = PerHost::new(AtomicUsize::default);
 
 fn operations() -> MutexGuard<'static, BTreeMap<Key, State>> {
     OPERATIONS.lock().unwrap_or_else(PoisonError::into_inner)
@@ -63,7 +64,7 @@ fn operations() -> MutexGuard<'static, BTreeMap<Key, State>> {
 
 /// Runs `work` on a new thread. `finish` turns its result into the state to keep.
 fn start<T>(
-    all: &mut BTreeMap<Key, State>,
+    mut all: MutexGuard<'_, BTreeMap<Key, State>>,
     key: &Key,
     work: impl FnOnce() -> T + Send + 'static,
     finish: impl FnOnce(T) -> Option<State> + Send + 'static,
@@ -76,8 +77,10 @@ fn start<T>(
         return Err(io::Error::other(why));
     }
     let own = key.clone();
-    let thread = std::thread::Builder::new().name("volume".into());
-    thread.spawn(move || {
+    all.insert(key.clone(), State::Running);
+    // On a simulated host the work runs in this thread, and takes the lock.
+    drop(all);
+    let started = caravel_host::spawn_detached("volume", move || {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
         let mut all = operations();
         if let Some(State::Cancelled(top)) = all.get(&own) {
@@ -92,9 +95,11 @@ fn start<T>(
             None => all.remove(&own),
         };
         FINISHED.notify_all();
-    })?;
-    all.insert(key.clone(), State::Running);
-    Ok(())
+    });
+    if started.is_err() {
+        operations().remove(key);
+    }
+    started
 }
 
 /// Takes back a mount that was finished after its pod, and the directories that it created.
@@ -122,10 +127,10 @@ pub(crate) fn run(
             (Operation::MountLocal, Ok(())) => Some(State::Mounted),
             (_, result) => Some(State::Done(result, Instant::now())),
         };
-        start(&mut all, &key, work, keep).map_err(failed("start an operation on", path))?;
+        start(all, &key, work, keep).map_err(failed("start an operation on", path))?;
         let is_patient = WAITERS.fetch_add(1, Ordering::Relaxed) < MAX_WAITERS;
         let wait = if is_patient { WAIT } else { SHORT_WAIT };
-        let waited = FINISHED.wait_timeout_while(all, wait, is_running);
+        let waited = FINISHED.wait_timeout_while(operations(), wait, is_running);
         all = waited.unwrap_or_else(PoisonError::into_inner).0;
         WAITERS.fetch_sub(1, Ordering::Relaxed);
     }
@@ -168,10 +173,10 @@ where
     T: Send + 'static,
     W: FnOnce() -> T + Send + 'static,
 {
-    let (key, mut all) = ((operation, path.to_owned()), operations());
+    let (key, all) = ((operation, path.to_owned()), operations());
     let (sender, receiver) = tokio::sync::oneshot::channel();
     if !all.contains_key(&key) {
-        let _ = start(&mut all, &key, work, |result| {
+        let _ = start(all, &key, work, |result| {
             let _ = sender.send(result);
             None
         });
@@ -205,5 +210,19 @@ mod tests {
         drop(FINISHED.wait_while(operations(), |all| matches!(all[&key], State::Running)));
         assert!(matches!(retry(), Err(Cause::NoFileSystem(_))));
         assert!(retry().is_ok());
+    }
+
+    #[test]
+    fn each_simulated_host_runs_its_own_operations_inline() {
+        for seed in [1, 2] {
+            let _entered = caravel_host::simulation::Host::new(seed).enter();
+            let (sender, receiver) = std::sync::mpsc::channel();
+            let mount = move || {
+                sender.send(std::thread::current().id()).unwrap();
+                Ok(())
+            };
+            run(Operation::MountLocal, Path::new("/simulated"), mount).unwrap();
+            assert_eq!(receiver.try_recv(), Ok(std::thread::current().id()));
+        }
     }
 }

@@ -43,7 +43,7 @@ enum Step {
 pub(crate) fn mount(
     device: &Device<'_>,
     target: &Path,
-    mounter: &mut dyn Mounter,
+    mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
     let path = device.path;
     let file = File::open(path).map_err(io("open", path))?;

@@ -15,7 +15,7 @@ use crate::setup::create;
 const DIRECTORY: &str = "volumes/kubernetes.io~image";
 
 /// Where the volume is mounted, if it is. A pod keeps the image that it got first.
-pub fn mounted(pod_dir: &Path, volume: &str, mounter: &mut dyn Mounter) -> Option<PathBuf> {
+pub fn mounted(pod_dir: &Path, volume: &str, mounter: &dyn Mounter) -> Option<PathBuf> {
     let target = pod_dir.join(DIRECTORY).join(volume);
     mounter
         .below(&target)
@@ -32,7 +32,7 @@ pub fn mount(
     pod_dir: &Path,
     volume: &str,
     layers: &[PathBuf],
-    mounter: &mut dyn Mounter,
+    mounter: &dyn Mounter,
 ) -> Result<PathBuf, Cause> {
     let target = pod_dir.join(DIRECTORY).join(volume);
     create(&target)?;
@@ -81,11 +81,11 @@ mod tests {
     fn a_repeated_layer_is_mounted_once_and_remembered() {
         let dir = tempfile::tempdir().unwrap();
         let (pod, layer) = (dir.path().join("pod"), dir.path().to_owned());
-        let (twice, mut mounter) = ([layer.clone(), layer], FakeMounter::default());
-        assert_eq!(mounted(&pod, "v", &mut mounter), None);
-        let target = mount(&pod, "v", &twice, &mut mounter).unwrap();
-        assert_eq!(mounter.mounts[&target].matches("/proc/").count(), 3);
-        assert_eq!(mounted(&pod, "v", &mut mounter), Some(target));
+        let (twice, mounter) = ([layer.clone(), layer], FakeMounter::default());
+        assert_eq!(mounted(&pod, "v", &mounter), None);
+        let target = mount(&pod, "v", &twice, &mounter).unwrap();
+        assert_eq!(mounter.mounts()[&target].matches("/proc/").count(), 3);
+        assert_eq!(mounted(&pod, "v", &mounter), Some(target));
         assert_eq!(layers(&pod), twice);
     }
 }

@@ -9,6 +9,8 @@ mod deadline;
 mod device;
 pub mod downward;
 mod error;
+#[cfg(any(test, feature = "test-hooks"))]
+mod fake;
 mod host_path;
 pub mod image;
 mod local;
@@ -30,7 +32,9 @@ pub use caravel_tree::usage;
 pub use deadline::{Operation, detached};
 pub use downward::Facts;
 pub use error::{Cause, VolumeError};
-pub use mounter::{FakeMounter, FileSystem, KernelMounter, Mounter};
+#[cfg(any(test, feature = "test-hooks"))]
+pub use fake::FakeMounter;
+pub use mounter::{FileSystem, KernelMounter, Mounter};
 pub use needs::{Claimed, Needs, Objects, TokenRequest, env_needs, needs};
 pub use ownership::apply_fs_group;
 pub use persistent::source as bound_volume;

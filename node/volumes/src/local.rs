@@ -21,7 +21,7 @@ pub(crate) fn mount(
     options: &[String],
     (pod, read_only): (&Pod, bool),
     target: &Path,
-    mounter: &mut dyn Mounter,
+    mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
     let path = Path::new(&source.path);
     let found = match fs::metadata(path) {

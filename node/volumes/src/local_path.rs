@@ -10,6 +10,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use crate::mounter::Mounter;
 use crate::quota;
 
 /// The name of every root of volumes.
@@ -31,7 +32,12 @@ pub struct Directory {
 ///
 /// # Errors
 /// A name that is no single part of a path, or what the system said.
-pub fn make(root: &Path, name: &str, bytes: Option<u64>) -> io::Result<Directory> {
+pub fn make(
+    root: &Path,
+    name: &str,
+    bytes: Option<u64>,
+    mounter: &dyn Mounter,
+) -> io::Result<Directory> {
     let path = place(root, name)?;
     create(root)?;
     // Only pods reach the volumes, through their own mounts.
@@ -39,7 +45,7 @@ pub fn make(root: &Path, name: &str, bytes: Option<u64>) -> io::Result<Directory
     create(&path)?;
     fs::set_permissions(&path, Permissions::from_mode(0o777))?;
     let (parent, directory) = (File::open(root)?, File::open(&path)?);
-    let is_limited = match bytes.filter(|_| quota::is_available(&parent)) {
+    let is_limited = match bytes.filter(|_| mounter.supports_quotas(&parent)) {
         None => false,
         Some(bytes) if fs::read_dir(&path)?.next().is_none() => {
             quota::assign(&directory, bytes).map(|()| true)?
@@ -76,10 +82,10 @@ pub fn is_marked(root: &Path) -> bool {
 ///
 /// # Errors
 /// As [`make`].
-pub fn resize(root: &Path, name: &str, bytes: u64) -> io::Result<Directory> {
+pub fn resize(root: &Path, name: &str, bytes: u64, mounter: &dyn Mounter) -> io::Result<Directory> {
     let path = place(root, name)?;
-    let is_limited =
-        quota::is_available(&File::open(root)?) && quota::resize(&File::open(&path)?, Some(bytes))?;
+    let is_limited = mounter.supports_quotas(&File::open(root)?)
+        && quota::resize(&File::open(&path)?, Some(bytes))?;
     Ok(Directory { path, is_limited })
 }
 
@@ -94,7 +100,8 @@ pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
         found => found?,
     };
     let going = root.join(GOING);
-    let attempt = || create(&going).and_then(|()| fs::rename(&path, going.join(name)));
+    let attempt =
+        || create(&going).and_then(|()| caravel_host::files::rename(&path, going.join(name)));
     // A purge removes that directory when it is empty.
     let has_lost_race = |it: &io::Result<()>| {
         it.as_ref()
@@ -161,7 +168,7 @@ mod tests {
     use super::*;
 
     fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
-        super::make(root, name, Some(1 << 20)).map(|it| it.path)
+        super::make(root, name, Some(1 << 20), &crate::KernelMounter).map(|it| it.path)
     }
 
     fn remove(root: &Path, name: &str) -> io::Result<PathBuf> {

@@ -1,6 +1,6 @@
 //! The kernel's mount table as far as volumes need it: an edge with a fake.
 
-use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
@@ -12,33 +12,35 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use crate::deadline::{self, Operation};
 use crate::error::Cause;
+use crate::quota;
 
 /// The argument of [`Mounter::with_deadline`].
-pub type Work = Box<dyn FnOnce(&mut dyn Mounter) -> Result<(), Cause> + Send>;
+pub type Work = Box<dyn FnOnce(&dyn Mounter) -> Result<(), Cause> + Send>;
 
 /// Mounts and unmounts. Both are idempotent.
-pub trait Mounter: Send {
+pub trait Mounter: Send + Sync {
     /// A file system in memory at `target`, of at most `bytes` (none: half of the machine's memory).
-    fn tmpfs(&mut self, target: &Path, bytes: Option<u64>) -> io::Result<()>;
+    fn tmpfs(&self, target: &Path, bytes: Option<u64>) -> io::Result<()>;
     /// What `source` refers to, at `target` too.
-    fn bind(&mut self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()>;
+    fn bind(&self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()>;
     /// A file system of another kind, with options in the kernel's words.
-    fn file_system(&mut self, what: &FileSystem, target: &Path) -> io::Result<()>;
+    fn file_system(&self, what: &FileSystem, target: &Path) -> io::Result<()>;
     /// Everything mounted at or below `top`, deepest first. The paths begin with `top`, also if a symlink leads there.
-    fn below(&mut self, top: &Path) -> io::Result<Vec<PathBuf>>;
+    fn below(&self, top: &Path) -> io::Result<Vec<PathBuf>>;
     /// Takes the topmost mount off `target`.
-    fn unmount(&mut self, target: &Path) -> io::Result<()>;
+    fn unmount(&self, target: &Path) -> io::Result<()>;
+    /// Whether the directories that are created in `parent` can have project quotas.
+    fn supports_quotas(&self, parent: &File) -> bool;
     /// Runs `work`, which a dead server or disk may block. Fails with [`Cause::Blocked`] if it takes too long; call again for its result.
-    fn with_deadline(&mut self, operation: Operation, path: &Path, work: Work)
-    -> Result<(), Cause>;
+    fn with_deadline(&self, operation: Operation, path: &Path, work: Work) -> Result<(), Cause>;
 
     /// As `unmount`, where releasing the file system may block.
-    fn unmount_external(&mut self, target: &Path) -> io::Result<()> {
+    fn unmount_external(&self, target: &Path) -> io::Result<()> {
         self.unmount(target)
     }
 
     /// Reads only the mount table, so it never waits for the file system.
-    fn is_mounted(&mut self, target: &Path) -> io::Result<bool> {
+    fn is_mounted(&self, target: &Path) -> io::Result<bool> {
         Ok(self.below(target)?.iter().any(|it| it == target))
     }
 }
@@ -85,7 +87,11 @@ fn as_in_mount_table(path: &Path) -> PathBuf {
 pub struct KernelMounter;
 
 impl Mounter for KernelMounter {
-    fn tmpfs(&mut self, target: &Path, bytes: Option<u64>) -> io::Result<()> {
+    fn supports_quotas(&self, parent: &File) -> bool {
+        quota::is_available(parent)
+    }
+
+    fn tmpfs(&self, target: &Path, bytes: Option<u64>) -> io::Result<()> {
         // Every pod has one, and the mount table grows with the pods. This path is the node's own, so it cannot block.
         let found = statx(CWD, target, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
         if found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
@@ -110,7 +116,7 @@ impl Mounter for KernelMounter {
         }
     }
 
-    fn bind(&mut self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()> {
+    fn bind(&self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()> {
         if self.is_mounted(target)? {
             return Ok(());
         }
@@ -125,7 +131,7 @@ impl Mounter for KernelMounter {
         .map_err(io::Error::from)
     }
 
-    fn file_system(&mut self, what: &FileSystem, target: &Path) -> io::Result<()> {
+    fn file_system(&self, what: &FileSystem, target: &Path) -> io::Result<()> {
         if self.is_mounted(target)? {
             return Ok(());
         }
@@ -139,7 +145,7 @@ impl Mounter for KernelMounter {
         .map_err(io::Error::from)
     }
 
-    fn below(&mut self, top: &Path) -> io::Result<Vec<PathBuf>> {
+    fn below(&self, top: &Path) -> io::Result<Vec<PathBuf>> {
         let (table, real) = (caravel_tree::mounts::table()?, as_in_mount_table(top));
         let mut found: Vec<PathBuf> = caravel_tree::mounts::mount_points(&table)
             .filter_map(|(path, _)| {
@@ -151,25 +157,20 @@ impl Mounter for KernelMounter {
         Ok(found)
     }
 
-    fn unmount(&mut self, target: &Path) -> io::Result<()> {
+    fn unmount(&self, target: &Path) -> io::Result<()> {
         match umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    fn with_deadline(
-        &mut self,
-        operation: Operation,
-        path: &Path,
-        work: Work,
-    ) -> Result<(), Cause> {
-        deadline::run(operation, path, || work(&mut KernelMounter))
+    fn with_deadline(&self, operation: Operation, path: &Path, work: Work) -> Result<(), Cause> {
+        deadline::run(operation, path, || work(&KernelMounter))
     }
 
     /// In another process if possible. The last unmount flushes the file system and cannot be killed: a thread blocked there would keep
     /// the daemon from exiting, and its ports and locks from the next daemon.
-    fn unmount_external(&mut self, target: &Path) -> io::Result<()> {
+    fn unmount_external(&self, target: &Path) -> io::Result<()> {
         // Lazily, without resolving the path, and without a helper program.
         let umount = Command::new("umount")
             .args(["-l", "-c", "-i"])
@@ -178,111 +179,6 @@ impl Mounter for KernelMounter {
         match umount {
             Ok(output) if output.status.success() => Ok(()),
             _ => self.unmount(target),
-        }
-    }
-}
-
-/// A mount table in memory.
-#[derive(Debug, Default)]
-pub struct FakeMounter {
-    /// What is mounted where.
-    pub mounts: BTreeMap<PathBuf, String>,
-}
-
-impl Mounter for FakeMounter {
-    fn tmpfs(&mut self, target: &Path, bytes: Option<u64>) -> io::Result<()> {
-        std::fs::metadata(target)?;
-        self.mounts
-            .entry(target.to_owned())
-            .or_insert_with(|| match bytes {
-                Some(bytes) => format!("tmpfs size={bytes}"),
-                None => "tmpfs".into(),
-            });
-        Ok(())
-    }
-
-    fn bind(&mut self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()> {
-        std::fs::metadata(target)?;
-        let source = std::fs::read_link(format!("/proc/self/fd/{}", source.as_raw_fd()))?;
-        self.mounts
-            .entry(target.to_owned())
-            .or_insert_with(|| format!("bind {}", source.display()));
-        Ok(())
-    }
-
-    fn file_system(&mut self, what: &FileSystem, target: &Path) -> io::Result<()> {
-        std::fs::metadata(target)?;
-        self.mounts
-            .entry(target.to_owned())
-            .or_insert_with(|| format!("{} {} {}", what.kind, what.source, what.options));
-        Ok(())
-    }
-
-    fn below(&mut self, top: &Path) -> io::Result<Vec<PathBuf>> {
-        Ok(self
-            .mounts
-            .keys()
-            .rev()
-            .filter(|m| m.starts_with(top))
-            .cloned()
-            .collect())
-    }
-
-    fn unmount(&mut self, target: &Path) -> io::Result<()> {
-        self.mounts.remove(target);
-        Ok(())
-    }
-
-    fn with_deadline(&mut self, _: Operation, _: &Path, work: Work) -> Result<(), Cause> {
-        work(self)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::fd::AsFd;
-
-    use super::*;
-
-    fn suite(mut mounter: impl Mounter) {
-        let disk = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(disk.path().join("real/pod")).unwrap();
-        std::os::unix::fs::symlink("real", disk.path().join("link")).unwrap();
-        for top in ["real/pod", "link/pod"] {
-            mount_and_unmount(&mut mounter, &disk.path().join(top));
-        }
-    }
-
-    fn mount_and_unmount(mounter: &mut impl Mounter, top: &Path) {
-        let (a, b) = (top.join("a b"), top.join("c"));
-        std::fs::create_dir_all(&a).unwrap();
-        std::fs::create_dir_all(&b).unwrap();
-        for _ in 0..2 {
-            mounter.tmpfs(&a, Some(1 << 20)).unwrap();
-        }
-        let source = std::fs::File::open(&a).unwrap();
-        for _ in 0..2 {
-            mounter.bind(source.as_fd(), &b).unwrap();
-        }
-        assert!(mounter.tmpfs(&top.join("none"), None).is_err());
-        assert_eq!(mounter.below(top).unwrap(), [b.clone(), a.clone()]);
-        mounter.unmount_external(&b).unwrap();
-        assert!(!mounter.is_mounted(&b).unwrap());
-        for path in [&b, &a, &a] {
-            mounter.unmount(path).unwrap();
-        }
-        assert!(mounter.below(top).unwrap().is_empty());
-    }
-
-    #[test]
-    fn suite_on_the_fake() {
-        suite(FakeMounter::default());
-    }
-
-    #[test]
-    fn suite_on_the_kernel() {
-        if !caravel_support::skip::without_root() {
-            suite(KernelMounter);
         }
     }
 }

@@ -30,14 +30,14 @@ pub(crate) fn mount(
     source: &NFSVolumeSource,
     options: &[String],
     target: &Path,
-    mounter: &mut dyn Mounter,
+    mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
     if (mounter.is_mounted(target)).map_err(failed("look up", target))? {
         return Ok(());
     }
     std::fs::create_dir_all(target).map_err(failed("create", target))?;
     let (source, options, own) = (source.clone(), options.to_vec(), target.to_owned());
-    let work = move |it: &mut dyn Mounter| {
+    let work = move |it: &dyn Mounter| {
         negotiate(&source, &options, &own, it).map_err(|error| match error.raw_os_error() {
             Some(ENODEV) => Cause::NoFileSystem("nfs"),
             _ => Cause::Server {
@@ -53,7 +53,7 @@ fn negotiate(
     source: &NFSVolumeSource,
     options: &[String],
     target: &Path,
-    mounter: &mut dyn Mounter,
+    mounter: &dyn Mounter,
 ) -> io::Result<()> {
     let server = reach(&source.server, port(options))?;
     let (mut refusal, mut last) = (None, io::Error::from(io::ErrorKind::Unsupported));

@@ -22,7 +22,7 @@ pub(crate) fn setup(
     volume: &Volume,
     name: &str,
     objects: &Objects,
-    mounter: &mut dyn Mounter,
+    mounter: &dyn Mounter,
 ) -> Result<PathBuf, Cause> {
     let (spec, named) = source(pod, volume, name, objects)?;
     if spec.volume_mode.as_deref() == Some("Block") {
@@ -49,9 +49,8 @@ pub(crate) fn setup(
         let read_only = claim.is_some_and(|claim| claim.read_only == Some(true));
         let (pod, own) = (pod.clone(), target.clone());
         let options = spec.mount_options.unwrap_or_default();
-        let work = move |it: &mut dyn Mounter| {
-            local::mount(&source, &options, (&pod, read_only), &own, it)
-        };
+        let work =
+            move |it: &dyn Mounter| local::mount(&source, &options, (&pod, read_only), &own, it);
         mounter.with_deadline(Operation::MountLocal, &target, Box::new(work))?;
         return Ok(target);
     }
@@ -175,7 +174,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::mounter::FakeMounter;
+    use crate::FakeMounter;
 
     fn objects(phase: &str, source: Value) -> Objects {
         let mut spec = json!({"claimRef": {"uid": "u"}});
@@ -234,8 +233,8 @@ mod tests {
                 format!("{gone}failed to fetch PVC from API server: persistentvolumeclaims \"c\" not found"),
             ),
         ] {
-            let mut mounter = FakeMounter::default();
-            let got = setup(dir.path(), &pod, volume, "c", &objects, &mut mounter);
+            let mounter = FakeMounter::default();
+            let got = setup(dir.path(), &pod, volume, "c", &objects, &mounter);
             let said = match got {
                 Ok(path) => path.display().to_string(),
                 Err(cause) => cause.of("v").to_string(),

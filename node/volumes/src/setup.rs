@@ -31,7 +31,7 @@ pub fn setup(
     pod: &Pod,
     objects: &Objects,
     facts: &Facts,
-    mounter: &mut dyn Mounter,
+    mounter: &dyn Mounter,
 ) -> Result<BTreeMap<String, PathBuf>, VolumeError> {
     let group = fs_group(pod);
     volumes(pod)
@@ -95,7 +95,7 @@ fn one(
     objects: &Objects,
     facts: &Facts,
     group: Option<u32>,
-    mounter: &mut dyn Mounter,
+    mounter: &dyn Mounter,
 ) -> Result<PathBuf, Cause> {
     if let Some(path) = objects.published.get(&volume.name) {
         return Ok(path.clone());
@@ -142,7 +142,7 @@ fn empty_dir(
     source: &EmptyDirVolumeSource,
     pod: &Pod,
     group: Option<u32>,
-    mounter: &mut dyn Mounter,
+    mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
     let fresh = !dir.exists();
     let unknown =
@@ -221,7 +221,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::mounter::FakeMounter;
+    use crate::FakeMounter;
     use crate::teardown;
 
     #[test]
@@ -240,9 +240,9 @@ mod tests {
         )
         .unwrap();
         let mut objects = Objects::default();
-        let mut mounter = FakeMounter::default();
+        let mounter = FakeMounter::default();
         let facts = Facts::default();
-        let missing = setup(&pod_dir, &pod, &objects, &facts, &mut mounter).unwrap_err();
+        let missing = setup(&pod_dir, &pod, &objects, &facts, &mounter).unwrap_err();
         assert_eq!(
             missing.to_string(),
             "MountVolume.SetUp failed for volume \"conf\" : configmap \"cm\" not found"
@@ -254,9 +254,9 @@ mod tests {
             "s".into(),
             Arc::new(serde_json::from_value(json!({"data": {"k": "djE="}})).unwrap()),
         );
-        let first = setup(&pod_dir, &pod, &objects, &facts, &mut mounter).unwrap();
+        let first = setup(&pod_dir, &pod, &objects, &facts, &mounter).unwrap();
         assert_eq!(
-            setup(&pod_dir, &pod, &objects, &facts, &mut mounter).unwrap(),
+            setup(&pod_dir, &pod, &objects, &facts, &mounter).unwrap(),
             first
         );
         assert_eq!(
@@ -264,7 +264,7 @@ mod tests {
             pod_dir.join("volumes/kubernetes.io~configmap/conf")
         );
         assert_eq!(
-            mounter.mounts.values().cloned().collect::<Vec<_>>(),
+            mounter.mounts().values().cloned().collect::<Vec<_>>(),
             ["tmpfs size=1048576", "tmpfs size=16777216"]
         );
         assert!(
@@ -277,8 +277,8 @@ mod tests {
         assert_eq!(fs::read_to_string(first["conf"].join("a")).unwrap(), "2");
 
         fs::write(host.join("mine"), "stays").unwrap();
-        teardown(&pod_dir, &mut mounter).unwrap();
-        assert!(!pod_dir.exists() && mounter.mounts.is_empty());
+        teardown(&pod_dir, &mounter).unwrap();
+        assert!(!pod_dir.exists() && mounter.mounts().is_empty());
         assert_eq!(fs::read_to_string(host.join("mine")).unwrap(), "stays");
     }
 
@@ -296,7 +296,7 @@ mod tests {
                 &source,
                 &Pod::default(),
                 None,
-                &mut FakeMounter::default(),
+                &FakeMounter::default(),
             )
             .unwrap();
             assert_eq!(

@@ -31,7 +31,7 @@ pub fn sub_path(
     container: &str,
     index: usize,
     sub: &str,
-    mounter: &mut dyn Mounter,
+    mounter: &dyn Mounter,
 ) -> Result<PathBuf, Cause> {
     if Path::new(sub) == Path::new(".") {
         return Ok(volume.to_owned());
@@ -46,12 +46,12 @@ pub fn sub_path(
         return bind(volume, &sub, &target, mounter).map(|()| target);
     }
     let (volume, own) = (volume.to_owned(), target.clone());
-    let work = move |it: &mut dyn Mounter| bind(&volume, &sub, &own, it);
+    let work = move |it: &dyn Mounter| bind(&volume, &sub, &own, it);
     mounter.with_deadline(Operation::SubPath, &target, Box::new(work))?;
     Ok(target)
 }
 
-fn bind(volume: &Path, sub: &str, target: &Path, mounter: &mut dyn Mounter) -> Result<(), Cause> {
+fn bind(volume: &Path, sub: &str, target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     let part = match open_inside(volume, sub) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             make_inside(volume, sub).and_then(|()| open_inside(volume, sub))
@@ -135,7 +135,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     use super::*;
-    use crate::mounter::FakeMounter;
+    use crate::FakeMounter;
 
     #[test]
     fn new_directories_have_the_volumes_mode() {
@@ -157,11 +157,11 @@ mod tests {
         symlink("dir/file", volume.join("link")).unwrap();
         symlink("../../../etc", volume.join("out")).unwrap();
         symlink("/etc/passwd", volume.join("absolute")).unwrap();
-        let mut mounter = FakeMounter::default();
+        let mounter = FakeMounter::default();
         let mut index = 0;
         let mut try_it = |sub: &str| {
             index += 1;
-            sub_path(&pod, "v", &volume, "c", index, sub, &mut mounter)
+            sub_path(&pod, "v", &volume, "c", index, sub, &mounter)
         };
         for good in ["dir", "dir/file", "link", "new/deep", ".", "./"] {
             assert!(try_it(good).is_ok(), "{good}");
@@ -171,7 +171,7 @@ mod tests {
             assert!(try_it(bad).is_err(), "{bad}");
         }
         let bound: Vec<_> = mounter
-            .mounts
+            .mounts()
             .values()
             .map(|m| m.rsplit('/').next().unwrap().to_owned())
             .collect();

@@ -13,7 +13,7 @@ use crate::mounter::{Mounter, is_external};
 ///
 /// # Errors
 /// When something cannot be unmounted or deleted; trying again later is right.
-pub fn teardown(pod_dir: &Path, mounter: &mut dyn Mounter) -> io::Result<Vec<PathBuf>> {
+pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf>> {
     let mut blocked = Vec::new();
     for mounted in mounter.below(pod_dir)? {
         if !is_external(&mounted) {
@@ -21,7 +21,7 @@ pub fn teardown(pod_dir: &Path, mounter: &mut dyn Mounter) -> io::Result<Vec<Pat
             continue;
         }
         let target = mounted.clone();
-        let work = move |it: &mut dyn Mounter| {
+        let work = move |it: &dyn Mounter| {
             (it.unmount_external(&target)).map_err(failed("unmount", &target))
         };
         match mounter.with_deadline(Operation::Unmount, &mounted, Box::new(work)) {

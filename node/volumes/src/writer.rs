@@ -22,7 +22,7 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
     {
         return Ok(false);
     }
-    let stamp = jiff::Timestamp::now()
+    let stamp = caravel_host::clock::machine_now()
         .strftime("..%Y_%m_%d_%H_%M_%S.%9f")
         .to_string();
     let fresh = dir.join(&stamp);
@@ -41,7 +41,7 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
     }
     symlink(&stamp, &link).map_err(failed("link", &link))?;
     let data = dir.join(DATA);
-    fs::rename(&link, &data).map_err(failed("replace", &data))?;
+    caravel_host::files::rename(&link, &data).map_err(failed("replace", &data))?;
     let wanted: BTreeSet<&str> = files.keys().filter_map(|p| p.split('/').next()).collect();
     for name in &wanted {
         let visible = dir.join(name);

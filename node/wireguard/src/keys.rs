@@ -28,7 +28,7 @@ impl PublicKey {
 
 impl PrivateKey {
     pub fn generate() -> Self {
-        Self(rand::random::<[u8; 32]>().into())
+        Self(caravel_host::random::value::<[u8; 32]>().into())
     }
 
     pub fn public(&self) -> PublicKey {

@@ -76,7 +76,10 @@ impl Mesh {
             private_key,
             public_key,
             id: public_key.id(),
-            token_key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
+            token_key: hmac::Key::new(
+                hmac::HMAC_SHA256,
+                &caravel_host::random::value::<[u8; 32]>(),
+            ),
             peers: HashMap::new(),
         }
     }
@@ -111,7 +114,7 @@ impl Mesh {
             send_key,
             receive_key,
             path: PathState::default(),
-            own_epoch: rand::random::<u64>() | 1,
+            own_epoch: caravel_host::random::value::<u64>() | 1,
             epoch: 0,
             latest_ping: 0,
             new_epoch_from: 0,

@@ -101,9 +101,7 @@ impl Service {
             peers: self.underlay.mesh.read().status(),
         };
         if reported.as_ref() != Some(&status) {
-            let part = file.with_extension("part");
-            std::fs::write(&part, serde_json::to_vec(&status)?)?;
-            std::fs::rename(part, file)?;
+            caravel_host::files::replace_unflushed(file, serde_json::to_vec(&status)?, 0o644)?;
             *reported = Some(status);
         }
         Ok(())

@@ -15,6 +15,5 @@ pub(crate) fn thread(
         let panicked = |_| io::Error::other(format!("the thread {name} panicked"));
         _ = failures.try_send(catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked));
     };
-    let builder = std::thread::Builder::new().name(name.to_owned());
-    builder.spawn(watched).map(drop)
+    caravel_host::spawn_thread(name, watched).map(drop)
 }

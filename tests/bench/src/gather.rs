@@ -16,7 +16,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 
 #[derive(ClapArgs)]
 pub struct Args {
@@ -41,11 +40,9 @@ pub async fn run(args: Args) -> Result<()> {
         hurry: Arc::default(),
         listener: None,
     };
-    let stop = CancellationToken::new();
-    let _end = stop.clone().drop_guard();
     let (memory, started) = (resident()?, Instant::now());
     let there = nodes.clone();
-    tokio::spawn(gatherer.run(move || there.clone(), stop));
+    tokio::spawn(gatherer.run(move || there.clone()));
     while !progress.is_known() {
         sleep(Duration::from_millis(50)).await;
     }

@@ -206,7 +206,7 @@ impl<'a> Field<'a> {
                 let is = self.date(&name).await?;
                 ensure!(
                     (is - seconds).abs() < 600,
-                    "the clock of {name} differs by {is} s and not by {seconds} s"
+                    "the clock of {name} differs by {is} s and not by {seconds} s; only a program with the feature test-hooks can move it"
                 );
                 self.load
                     .mark(format!("moved the clock of {name} by {seconds} s"), false);

@@ -86,6 +86,9 @@ struct RunArgs {
     pace: u64,
     #[arg(long, default_value_t = 30)]
     watchers: usize,
+    /// A scenario to skip.
+    #[arg(long)]
+    except: Vec<String>,
     /// Names of scenarios; none means all.
     scenarios: Vec<String>,
 }
@@ -126,7 +129,7 @@ fn exit(well: bool) -> ExitCode {
 }
 
 async fn all(args: &RunArgs) -> anyhow::Result<ExitCode> {
-    for name in &args.scenarios {
+    for name in args.scenarios.iter().chain(&args.except) {
         let known = SCENARIOS.iter().any(|scenario| scenario.name == name);
         anyhow::ensure!(
             known,
@@ -159,6 +162,10 @@ async fn all(args: &RunArgs) -> anyhow::Result<ExitCode> {
     for scenario in SCENARIOS.iter().filter(|scenario| wanted(scenario.name)) {
         if scenario.servers != servers {
             println!("skip {}: needs {} servers", scenario.name, scenario.servers);
+            continue;
+        }
+        if args.except.iter().any(|name| name == scenario.name) {
+            println!("skip {}: excluded from this run", scenario.name);
             continue;
         }
         let begun = Instant::now();

@@ -2,6 +2,7 @@
 
 pub mod circles;
 pub mod codec;
+pub mod layers;
 pub mod markdown;
 pub mod paths;
 
@@ -87,6 +88,9 @@ pub fn complaints(path: &str, text: &str) -> Vec<(usize, String)> {
         }
         let spawns = [
             "tokio::spawn(",
+            "host::spawn(",
+            "spawn_thread(",
+            "spawn_detached(",
             "task::spawn(",
             "thread::spawn(",
             "runtime.spawn(",
@@ -94,7 +98,11 @@ pub fn complaints(path: &str, text: &str) -> Vec<(usize, String)> {
         ]
         .iter()
         .any(|s| code.contains(s));
-        if spawns
+        let imports_spawn = code.starts_with("use caravel_host::")
+            && code
+                .split([':', '{', '}', ',', ';', ' '])
+                .any(|word| word == "spawn");
+        if (spawns || imports_spawn)
             && !matches!(name, "spawn.rs" | "main.rs")
             && !SPAWNERS.lines().any(|file| file == path)
         {
@@ -115,6 +123,26 @@ mod tests {
         let clean = "//! A file.\nfn f() {}\n#[cfg(test)]\nmod tests { fn t() { x.unwrap(); } }\n";
         for (path, text, expected) in [
             ("a/src/lease.rs", clean.to_owned(), ""),
+            (
+                "a/src/lease.rs",
+                "//! x\ncaravel_host::spawn(f);\n".to_owned(),
+                "tasks are started",
+            ),
+            (
+                "a/src/lease.rs",
+                "//! x\nuse caravel_host::{net, spawn};\n".to_owned(),
+                "tasks are started",
+            ),
+            (
+                "a/src/lease.rs",
+                "//! x\nuse caravel_host::spawn_blocking;\n".to_owned(),
+                "",
+            ),
+            (
+                "a/src/spawn.rs",
+                "//! x\ncaravel_host::spawn(f);\n".to_owned(),
+                "",
+            ),
             ("a/src/utils.rs", clean.to_owned(), "name the file"),
             ("a/src/lease.rs", "fn f() {}\n".to_owned(), "open with"),
             (

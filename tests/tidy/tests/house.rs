@@ -1,6 +1,6 @@
 //! Every source file of the workspace keeps the house rules.
 
-use caravel_test_tidy::{circles, paths};
+use caravel_test_tidy::{circles, layers, paths};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
@@ -35,6 +35,15 @@ fn texts(dir: &Path) -> BTreeMap<String, String> {
         (name.display().to_string(), read_to_string(file).unwrap())
     };
     files.iter().map(read).collect()
+}
+
+/// A crate's files without its tests, named as [`circles::graph`] needs them.
+fn product_texts(member: &str) -> BTreeMap<String, String> {
+    let mut texts = texts(&top().join(member).join("src"));
+    texts.retain(|file, _| !file.ends_with("tests") && !file.contains("tests/"));
+    let root = texts.remove("lib").or_else(|| texts.remove("main"));
+    texts.insert(circles::ROOT.into(), root.unwrap_or_default());
+    texts
 }
 
 fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
@@ -93,10 +102,7 @@ fn no_import_circle_is_new() {
     let known = read_to_string(&list).unwrap();
     let (mut all, mut new) = (CIRCLES_HEAD.to_owned(), String::new());
     for member in members() {
-        let mut texts = texts(&top().join(&member).join("src"));
-        texts.retain(|file, _| !file.ends_with("tests") && !file.contains("tests/"));
-        let root = texts.remove("lib").or_else(|| texts.remove("main"));
-        texts.insert(circles::ROOT.into(), root.unwrap_or_default());
+        let texts = product_texts(&member);
         for circle in circles::circles(&circles::graph(&texts)) {
             let start = format!("{member}: ");
             let line = format!(
@@ -176,6 +182,50 @@ fn every_dependency_is_used() {
     );
 }
 
+/// A crate may depend on those in its own folder and in the folders before it. Its tests may depend on any.
+const LAYERS: [&str; 6] = ["proto", "metrics", "control", "node", "deploy", "tests"];
+
+#[test]
+fn dependencies_between_folders_point_one_way() {
+    let layer = |path: &str| {
+        let is_inside = |folder: &&str| Path::new(path).starts_with(folder);
+        let layer = LAYERS.iter().position(is_inside);
+        layer.unwrap_or_else(|| panic!("{path} is in none of {LAYERS:?}"))
+    };
+    let paths: BTreeMap<String, String> = members()
+        .into_iter()
+        .map(|path| {
+            (
+                manifest(&path)["package"]["name"]
+                    .as_str()
+                    .unwrap()
+                    .to_owned(),
+                path,
+            )
+        })
+        .collect();
+    let mut upward = Vec::new();
+    for member in paths.values() {
+        let manifest = manifest(member);
+        let dependencies = ["dependencies", "build-dependencies"]
+            .into_iter()
+            .filter_map(|table| manifest.get(table)?.as_table())
+            .flat_map(toml::Table::keys)
+            .filter_map(|name| paths.get(name));
+        for dependency in dependencies {
+            if layer(dependency) > layer(member) {
+                upward.push(format!("{member} depends on {dependency}"));
+            }
+        }
+    }
+    assert!(
+        upward.is_empty(),
+        "dependencies must follow {}; move a crate, or the code that they share:\n{}",
+        LAYERS.join(" <- "),
+        upward.join("\n")
+    );
+}
+
 /// The last column names Rust tests, or scripts of `tests/e2e`.
 #[test]
 fn every_share_and_budget_has_its_test() {
@@ -223,4 +273,14 @@ fn yaml_has_one_reader() {
             );
         }
     }
+}
+
+#[test]
+fn the_agents_modules_import_only_downward() {
+    let texts = product_texts("node/agent");
+    let violations = layers::violations(&texts[circles::ROOT], &circles::graph(&texts));
+    assert!(
+        violations.is_empty(),
+        "against the layers in node/agent/src/lib.rs: {violations:#?}"
+    );
 }

@@ -15,7 +15,7 @@ use rcgen::{CertificateParams, CertificateSigningRequestParams, Issuer, KeyPair}
 use serde_json::{Value, json};
 
 use crate::ledger::DAY;
-use crate::transport::Transport;
+use crate::transport::{SendError, Transport};
 
 #[derive(Default)]
 pub struct FakeCa {
@@ -221,7 +221,7 @@ impl FakeCa {
 }
 
 impl Transport for FakeCa {
-    fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, String>> {
+    fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, SendError>> {
         let fault = self.state.lock().fault_for(&request);
         let response = match fault {
             Some(Fault::Error(status, kind, retry_after)) => {

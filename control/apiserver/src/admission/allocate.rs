@@ -263,7 +263,7 @@ fn allocate_ports(
 }
 
 fn free_port(write: &Admission<'_>, taken: &[u16]) -> Option<u16> {
-    node_port_order::candidates(&write.api.node_ports, &mut rand::rng())
+    node_port_order::candidates(&write.api.node_ports, &mut caravel_host::random::rng())
         .find(|port| !taken.contains(port) && write.snapshot.entry(&port_key(*port)).is_none())
 }
 

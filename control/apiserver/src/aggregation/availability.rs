@@ -12,6 +12,7 @@ use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_registry::aggregation::{available, group_version, set_available};
 use caravel_schema::openapi::{Document, Extension};
+use futures::FutureExt as _;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::Request;
@@ -19,6 +20,7 @@ use http_body_util::{BodyExt, Limited};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, interval, sleep, timeout};
@@ -34,6 +36,8 @@ const MOST_BYTES: usize = 16 << 20;
 
 /// Never returns. A slow backend holds up no other.
 pub(crate) async fn follow(server: &Arc<ApiServer>) {
+    // An APIService may have been deleted since this loop last ran.
+    server.backends.lock().clear();
     let (mut followed, mut checks, mut look) =
         (BTreeSet::new(), FuturesUnordered::new(), interval(LOOK));
     loop {
@@ -43,14 +47,27 @@ pub(crate) async fn follow(server: &Arc<ApiServer>) {
         }
         for api in remotes(&server.store.snapshot()) {
             if followed.insert(name(&api).to_owned()) {
-                checks.push(follow_one(server, api));
+                checks.push(follow_guarded(server, api));
             }
         }
     }
 }
 
-/// Until the APIService is changed or gone; returns its name.
-async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
+/// Returns the APIService's name. A panic only delays the next check of this backend.
+async fn follow_guarded(server: &Arc<ApiServer>, api: Arc<APIService>) -> String {
+    let name = name(&api).to_owned();
+    let checks = AssertUnwindSafe(follow_one(server, api).boxed());
+    let has_panicked = checks.catch_unwind().await.is_err();
+    server.backends.lock().remove(&name);
+    if has_panicked {
+        tracing::error!(name, "checking an APIService panicked; this is a bug");
+        sleep(WELL).await;
+    }
+    name
+}
+
+/// Returns when the APIService is changed or deleted.
+async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) {
     let (group, version) = group_version(&first);
     let name = name(&first).to_owned();
     let (mut due, mut openapi_due) = (Instant::now(), Instant::now());
@@ -110,8 +127,6 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) -> String {
             due = Instant::now() + LOOK;
         }
     }
-    server.backends.lock().remove(&name);
-    name
 }
 
 /// Checks a backend that has served a request ahead of its first periodic check, so that the client then finds its resources

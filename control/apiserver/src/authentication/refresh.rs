@@ -9,6 +9,7 @@ use super::settings::{self, ConfigFile};
 use crate::server::ApiServer;
 use caravel_api::field::abbreviated;
 use caravel_exporter::warnings::Warning;
+use caravel_host::Backoff;
 use futures::future::{self, Either};
 use std::pin::pin;
 use std::sync::Arc;
@@ -78,7 +79,8 @@ async fn reload(api: &ApiServer, file: &mut ConfigFile) {
 
 async fn follow(api: &ApiServer, provider: &Provider) {
     let issuer = &provider.issuer.url;
-    let (mut backoff, mut discovered) = (MIN_INTERVAL, None::<Instant>);
+    let mut backoff = Backoff::new(MIN_INTERVAL, MAX_BACKOFF);
+    let mut discovered = None::<Instant>;
     let mut warning = None;
     loop {
         let began = Instant::now();
@@ -103,8 +105,8 @@ async fn follow(api: &ApiServer, provider: &Provider) {
             if changed {
                 tracing::error!(%issuer, %error, "oidc: cannot fetch the provider's keys; retrying");
             }
-            sleep(backoff).await;
-            (backoff, discovered) = (MAX_BACKOFF.min(backoff * 2), None);
+            sleep(backoff.next_delay()).await;
+            discovered = None;
             continue;
         }
         if changed {
@@ -113,7 +115,7 @@ async fn follow(api: &ApiServer, provider: &Provider) {
         if discover {
             discovered = Some(began);
         }
-        backoff = MIN_INTERVAL;
+        backoff.reset();
         sleep(MIN_INTERVAL).await;
         let _ = timeout(MAX_INTERVAL - MIN_INTERVAL, provider.stale.notified()).await;
     }

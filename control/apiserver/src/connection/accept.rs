@@ -79,23 +79,20 @@ where
         });
         // hyper has shown the request to the service by now.
         if self.placement.wants_dedicated() {
-            tokio::spawn(task);
+            caravel_host::spawn(task);
         } else {
             self.workers.spawn(task);
         }
     }
 }
 
-/// Ends answers that are not taken, and forgets old pages, until `shutdown`.
-async fn sweep(api: Arc<ApiServer>, shutdown: CancellationToken) {
+/// Ends answers that are not taken, and forgets old pages.
+pub(crate) async fn sweep(api: Arc<ApiServer>) {
     let mut ticks = tokio::time::interval(SWEEP);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            _ = ticks.tick() => {}
-        }
-        super::wrong_clocks::expire(std::time::Instant::now());
+        ticks.tick().await;
+        api.wrong_clocks.expire(std::time::Instant::now());
         let ended = api.sweep();
         if ended > 0 {
             tracing::warn!(
@@ -120,13 +117,16 @@ pub(crate) async fn serve(
     let tracker = TaskTracker::new();
     let pacer = Arc::new(Pacer::new(cores));
     // Not in the tracker: responses need it until the end of the grace period.
-    let mut pacing = tokio::task::JoinSet::new();
+    let mut tasks = caravel_supervisor::Tasks::default();
     let running = pacer.clone();
-    pacing.spawn(async move { running.run().await });
-    tracker.spawn(sweep(api.clone(), shutdown.clone()));
+    tasks.spawn("pacer", async move { running.run().await });
+    if let Some(audit) = &api.audit {
+        tasks.spawn("audit-log", audit.writer_ended());
+    }
     loop {
         let accepted = tokio::select! {
             () = shutdown.cancelled() => break,
+            ended = tasks.first_end() => return Err(std::io::Error::other(ended)),
             accepted = listener.accept() => accepted,
         };
         let (stream, address) = match accepted {
@@ -204,7 +204,7 @@ async fn connection(
     let Some(stream) = client.end.run_until_cancelled(handshake).await else {
         return Ok(());
     };
-    let stream = stream?.inspect_err(|error| super::wrong_clocks::note(address.ip(), error))?;
+    let stream = stream?.inspect_err(|error| api.wrong_clocks.note(address.ip(), error))?;
     let certificates = stream
         .get_ref()
         .1
@@ -324,7 +324,7 @@ pub(crate) fn tunnel(
 ) {
     let revoked = CLIENT.try_with(|(authority, peer)| authority.revoked(peer.certificates.clone()));
     let revoked = OptionFuture::from(revoked.ok());
-    tokio::spawn(async move {
+    caravel_host::spawn(async move {
         let both = tokio::time::timeout(HANDSHAKE, futures::future::try_join(client, node)).await;
         let (client, node) = match both {
             Ok(Ok(both)) => both,
@@ -347,13 +347,10 @@ pub(crate) fn tunnel(
 
 /// Drives one connection to a node until it ends.
 pub(crate) fn drive(work: impl Future<Output = ()> + Send + 'static) {
-    tokio::spawn(work);
+    caravel_host::spawn(work);
 }
 
 /// Writes audit records until the server is gone; a thread, for disks block.
 pub(crate) fn audit(writer: audit::Writer) -> std::io::Result<()> {
-    std::thread::Builder::new()
-        .name("audit-log".to_owned())
-        .spawn(|| writer.run())
-        .map(drop)
+    caravel_host::spawn_thread("audit-log", || writer.run()).map(drop)
 }

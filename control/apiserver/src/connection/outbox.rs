@@ -173,7 +173,7 @@ impl Outbox {
             due: AtomicUsize::new(0),
             moved: AtomicU64::new(0),
         });
-        let shard = &self.answers[rand::random_range(0..SHARDS)];
+        let shard = &self.answers[caravel_host::random::range(0..SHARDS)];
         shard.lock().push(Arc::downgrade(&answer));
         response.map(|body| {
             let sending = TrackedBody {

@@ -242,7 +242,7 @@ mod tests {
         while written.load(Relaxed) < 2 * streams {
             yield_now().await;
         }
-        let request = tokio::spawn(async move {
+        let request = caravel_host::spawn(async move {
             let before = written.load(Relaxed);
             for _ in 0..10 {
                 yield_now().await;

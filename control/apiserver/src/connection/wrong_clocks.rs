@@ -14,33 +14,36 @@ const MAX_CLIENTS: usize = 8;
 const LISTED_FOR: Duration = Duration::from_secs(40);
 const REMEDY: &str = "synchronize its clock with NTP (systemd-timesyncd or chrony)";
 
-static LISTED: Mutex<BTreeMap<IpAddr, (Instant, Warning)>> = Mutex::new(BTreeMap::new());
+#[derive(Default)]
+pub(crate) struct WrongClocks(Mutex<BTreeMap<IpAddr, (Instant, Warning)>>);
 
-/// Takes the error of any failed handshake.
-pub(super) fn note(client: IpAddr, error: &std::io::Error) {
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    if cause
-        != Some(&rustls::Error::AlertReceived(
-            AlertDescription::CertificateExpired,
-        ))
-    {
-        return;
+impl WrongClocks {
+    /// Takes the error of any failed handshake.
+    pub fn note(&self, client: IpAddr, error: &std::io::Error) {
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        if cause
+            != Some(&rustls::Error::AlertReceived(
+                AlertDescription::CertificateExpired,
+            ))
+        {
+            return;
+        }
+        let client = client.to_canonical();
+        let mut listed = self.0.lock();
+        if let Some((at, _)) = listed.get_mut(&client) {
+            *at = Instant::now();
+        } else if listed.len() < MAX_CLIENTS {
+            let message = format!(
+                "the machine at {client} refuses the API's certificate as expired, so its clock is probably months ahead"
+            );
+            tracing::warn!("{message}: {REMEDY}");
+            listed.insert(client, (Instant::now(), Warning::notice(message, REMEDY)));
+        }
     }
-    let client = client.to_canonical();
-    let mut listed = LISTED.lock();
-    if let Some((at, _)) = listed.get_mut(&client) {
-        *at = Instant::now();
-    } else if listed.len() < MAX_CLIENTS {
-        let message = format!(
-            "the machine at {client} refuses the API's certificate as expired, so its clock is probably months ahead"
-        );
-        tracing::warn!("{message}: {REMEDY}");
-        listed.insert(client, (Instant::now(), Warning::notice(message, REMEDY)));
-    }
-}
 
-pub(super) fn expire(now: Instant) {
-    LISTED.lock().retain(|_, (at, _)| now < *at + LISTED_FOR);
+    pub fn expire(&self, now: Instant) {
+        self.0.lock().retain(|_, (at, _)| now < *at + LISTED_FOR);
+    }
 }
 
 #[cfg(test)]
@@ -49,15 +52,16 @@ mod tests {
 
     #[test]
     fn only_expiry_is_listed_for_a_few_clients_and_for_a_while() {
+        let clocks = WrongClocks::default();
         let alert = |alert| std::io::Error::other(rustls::Error::AlertReceived(alert));
-        note([192, 0, 2, 1].into(), &alert(AlertDescription::UnknownCA));
-        assert!(LISTED.lock().is_empty());
+        clocks.note([192, 0, 2, 1].into(), &alert(AlertDescription::UnknownCA));
+        assert!(clocks.0.lock().is_empty());
         for host in 1..100 {
             let expired = alert(AlertDescription::CertificateExpired);
-            note([192, 0, 2, host].into(), &expired);
+            clocks.note([192, 0, 2, host].into(), &expired);
         }
-        assert_eq!(LISTED.lock().len(), MAX_CLIENTS);
-        expire(Instant::now() + LISTED_FOR);
-        assert!(LISTED.lock().is_empty());
+        assert_eq!(clocks.0.lock().len(), MAX_CLIENTS);
+        clocks.expire(Instant::now() + LISTED_FOR);
+        assert!(clocks.0.lock().is_empty());
     }
 }

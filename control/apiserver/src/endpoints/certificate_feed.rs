@@ -74,7 +74,7 @@ pub(crate) async fn serve(
     api.outbox.room()?;
     let snapshot = freshness::current(&api.store).await?;
     recipient.check(&snapshot)?;
-    let lifetime = Duration::from_secs(LIFETIME + rand::random_range(0..LIFETIME));
+    let lifetime = Duration::from_secs(LIFETIME + caravel_host::random::range(0..LIFETIME));
     let certificates = WatchFilter::default().when("has a certificate or users", is_urgent);
     let range = Secret::resource_type().prefix(None);
     let secrets = api

@@ -83,6 +83,37 @@ pub(crate) fn is_ready(api: &ApiServer) -> bool {
         .all(|(_, check)| check(api).is_ok())
 }
 
+/// The name of each check of an endpoint, and its problem if it fails.
+///
+/// Only `/healthz` checks the components: a failing controller must neither take a server out of a load balancer nor have it killed.
+fn results(api: &ApiServer, kind: &str, shows_reasons: bool) -> Vec<(String, Option<String>)> {
+    let mut results: Vec<_> = CHECKS
+        .iter()
+        .chain(if kind == "readyz" { READY } else { &[] })
+        .map(|(name, check)| ((*name).to_owned(), check(api).err().map(str::to_owned)))
+        .collect();
+    if kind == "healthz" {
+        for status in api.components.list() {
+            let problem = match status.problem() {
+                Some(_) if !shows_reasons => Some("reason withheld".to_owned()),
+                problem => problem,
+            };
+            results.push((status.name, problem));
+        }
+    }
+    results
+}
+
+/// `/debug/components`
+pub(crate) fn components(api: &ApiServer) -> Result<Response<Body>, ApiError> {
+    let json = serde_json::to_vec(&api.components.list()).map_err(ApiError::internal)?;
+    Ok(respond::plain(
+        StatusCode::OK,
+        "application/json",
+        json.into(),
+    ))
+}
+
 /// `/livez`, `/readyz`, `/healthz` and the single checks below them.
 pub(crate) fn check(
     api: &ApiServer,
@@ -93,26 +124,29 @@ pub(crate) fn check(
     let mut parts = path.trim_start_matches('/').splitn(2, '/');
     let kind = parts.next().unwrap_or_default();
     let only = parts.next();
-    let checks = CHECKS
-        .iter()
-        .chain(if kind == "readyz" { READY } else { &[] });
+    // Everybody may read the whole list, and a panic's message may quote any object.
+    let shows_reasons = only.is_some() && !context.user.is_anonymous();
+    let checks = results(api, kind, shows_reasons).into_iter();
     let excluded: Vec<&str> = context.query.all("exclude").collect();
     let (mut lines, mut failed, mut found) = (String::new(), false, false);
-    for (name, check) in checks.filter(|(name, _)| only.is_none_or(|only| only == *name)) {
+    for (name, problem) in checks.filter(|(name, _)| only.is_none_or(|only| only == *name)) {
         found = true;
-        if excluded.contains(name) {
+        if excluded.contains(&name.as_str()) {
             lines.push_str(&format!("[+]{name} excluded: ok\n"));
             continue;
         }
-        let result = check(api);
-        let status = if result.is_ok() { "success" } else { "error" };
+        let status = if problem.is_none() {
+            "success"
+        } else {
+            "error"
+        };
         api.series
             .health_checks
-            .with_label_values(&[*name, kind, status])
+            .with_label_values(&[name.as_str(), kind, status])
             .inc();
-        match result {
-            Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
-            Err(why) => {
+        match problem {
+            None => lines.push_str(&format!("[+]{name} ok\n")),
+            Some(why) => {
                 failed = true;
                 tracing::warn!(check = name, why, "health check failed");
                 lines.push_str(&format!("[-]{name} failed: {why}\n"));
@@ -178,16 +212,16 @@ pub(crate) fn slis(api: &ApiServer) -> Response<Body> {
     let mut counts = String::new();
     let total = "kubernetes_healthchecks_total";
     caravel_exporter::text::family(&mut counts, total, "counter", "Results of health checks.");
-    for (kind, more) in [("healthz", &[][..]), ("livez", &[]), ("readyz", READY)] {
-        for (name, check) in CHECKS.iter().chain(more) {
-            let passes = u8::from(check(api).is_ok());
+    for kind in ["healthz", "livez", "readyz"] {
+        for (name, problem) in results(api, kind, false) {
+            let passes = u8::from(problem.is_none());
             page +=
                 &format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {passes}\n");
             for status in ["success", "error"] {
                 let count = api
                     .series
                     .health_checks
-                    .with_label_values(&[*name, kind, status])
+                    .with_label_values(&[name.as_str(), kind, status])
                     .get();
                 counts += &format!(
                     "{total}{{name=\"{name}\",status=\"{status}\",type=\"{kind}\"}} {count}\n"

@@ -65,7 +65,7 @@ pub(crate) async fn serve(
 ) -> Result<Response<Body>, ApiError> {
     api.outbox.room()?;
     let snapshot = freshness::current(&api.store).await?;
-    let lifetime = Duration::from_secs(LIFETIME + rand::random_range(0..LIFETIME));
+    let lifetime = Duration::from_secs(LIFETIME + caravel_host::random::range(0..LIFETIME));
     let policies = NetworkPolicy::resource_type().prefix(None);
     let pods = Pod::resource_type().prefix(None);
     let has_policies = snapshot.count(&policies) > 0;

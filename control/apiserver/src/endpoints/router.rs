@@ -125,6 +125,7 @@ async fn page(
             "application/json",
             caravel_exporter::warnings::report().await.into(),
         )),
+        "debug" if path == caravel_supervisor::PATH => health::components(api),
         "metrics" if path == "/metrics/state" => health::state(api).await,
         "metrics" if path == "/metrics/resources" => pod_resources::serve(api).await,
         "caravel" if path == caravel_pod::policy_feed::PATH => {

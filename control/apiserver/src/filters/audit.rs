@@ -79,6 +79,11 @@ pub(crate) struct Log {
 }
 
 impl Log {
+    pub(crate) fn writer_ended(&self) -> impl Future<Output = ()> + use<> {
+        let jobs = self.jobs.clone();
+        async move { jobs.closed().await }
+    }
+
     /// The queue, its other end, and the counter of what could not be written.
     pub(crate) fn new(
         registry: &Registry,

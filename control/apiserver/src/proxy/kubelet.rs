@@ -76,7 +76,7 @@ pub(crate) async fn send(
     node: &Target,
     request: Request<Body>,
 ) -> Result<Response<hyper::body::Incoming>, KubeletError> {
-    let stream = Box::new(connect(dialer, node).await?.stream);
+    let stream = connect(dialer, node).await?.stream;
     send_over(stream, &node.into(), request).await
 }
 
@@ -196,7 +196,7 @@ pub(crate) async fn forward(
     target: &str,
     original: Request<Body>,
 ) -> Result<Response<Body>, KubeletError> {
-    let stream = Box::new(connect(dialer, node).await?.stream);
+    let stream = connect(dialer, node).await?.stream;
     forward_over(stream, &node.into(), target, original).await
 }
 

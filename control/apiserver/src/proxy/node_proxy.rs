@@ -348,7 +348,7 @@ pub(crate) async fn proxy(
     };
     let connection = kubelet::connect(&api.dialer, &endpoint).await;
     let (stream, is_tunnelled, (from, until)) = connection
-        .map(|it| (Box::new(it.stream), it.is_tunnelled, it.validity))
+        .map(|it| (it.stream, it.is_tunnelled, it.validity))
         .map_err(unreachable)?;
     let response = kubelet::forward_over(stream, &(&endpoint).into(), &path, request).await;
     let mut response = response.map_err(unreachable)?;

@@ -45,7 +45,7 @@ pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -
             })
         }));
     }
-    found.shuffle(&mut rand::rng());
+    found.shuffle(&mut caravel_host::random::rng());
     found
 }
 

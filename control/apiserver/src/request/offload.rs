@@ -6,12 +6,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::sync::LazyLock;
 use std::time::Duration;
 
-use caravel_host::blocking;
 use caravel_host::fair::{FairPermit, FairSemaphore};
 use caravel_host::shares::{Permit, Pool};
+use caravel_host::{Backoff, PerHost, blocking};
 use serde_json::Value;
 
 use crate::request::holder::Holder;
@@ -51,7 +50,7 @@ struct Permits {
     streams: Pool<Holder>,
 }
 
-static PERMITS: LazyLock<Permits> = LazyLock::new(|| {
+static PERMITS: PerHost<Permits> = PerHost::new(|| {
     let cores = caravel_host::cores();
     Permits {
         medium: FairSemaphore::new((2 * cores).max(16)),
@@ -62,13 +61,12 @@ static PERMITS: LazyLock<Permits> = LazyLock::new(|| {
 
 /// A stream is not polled while its client does not read. In a semaphore's queue it would be given a permit and keep it.
 async fn stream_permit(pool: &Pool<Holder>, holder: Holder) -> Permit<Holder> {
-    let mut pause = Duration::from_millis(1);
+    let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(64));
     loop {
         if let Ok(permit) = pool.take(holder.clone(), 1) {
             return permit;
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(Duration::from_millis(64));
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
@@ -203,14 +201,14 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn the_only_worker_serves_others_during_a_large_request() {
-        let large = tokio::spawn(scope(async {
+        let large = caravel_host::spawn(scope(async {
             let mut meter = Meter::default();
             for _ in 0..2 * MEDIUM {
                 meter.add(1).await;
             }
             tokio::task::yield_now().await;
             let (sender, receiver) = std::sync::mpsc::channel();
-            tokio::spawn(async move { sender.send(()) });
+            caravel_host::spawn(async move { sender.send(()) });
             receiver.recv_timeout(Duration::from_secs(60))
         }));
         assert_eq!(large.await.unwrap(), Ok(()));

@@ -6,7 +6,6 @@ use caravel_net::{Cidrs, Family, nth, number};
 use caravel_store::{Change, Entry, Expect, Snapshot};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
-use rand::Rng;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -52,7 +51,7 @@ impl ServiceRange {
     /// A free address. The lower band (at most 256) is left to those who choose their own, as long as there is another.
     pub(crate) fn free(self, snapshot: &Snapshot) -> Option<IpAddr> {
         let low = (self.size() / 16).clamp(16, 256).min(self.size() / 2);
-        let start = rand::rng().random_range(low..self.end());
+        let start = caravel_host::random::range(low..self.end());
         (start..self.end())
             .chain(low..start)
             .chain(1..low)

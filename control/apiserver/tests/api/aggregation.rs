@@ -38,7 +38,7 @@ async fn backend(authority: Arc<Authority>) -> u16 {
     let acceptor = tokio_rustls::TlsAcceptor::from(config);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
+    caravel_host::spawn(async move {
         for number in 1.. {
             let (stream, _) = listener.accept().await.unwrap();
             let stream = acceptor.accept(stream).await.unwrap();
@@ -53,7 +53,7 @@ async fn backend(authority: Arc<Authority>) -> u16 {
             });
             let stream = hyper_util::rt::TokioIo::new(stream);
             let http = hyper::server::conn::http1::Builder::new();
-            tokio::spawn(http.serve_connection(stream, service));
+            caravel_host::spawn(http.serve_connection(stream, service));
         }
     });
     port

@@ -86,7 +86,7 @@ async fn two(stop: &CancellationToken) -> [Arc<ApiServer>; 2] {
     let serving = tls::server_config(&serving.cert_pem, &serving.key_pem).unwrap();
     let leader = server(&store, &authority, "leader", LeaderLocation::Here);
     let (api, stop) = (leader.clone(), stop.clone());
-    tokio::spawn(async move { api.serve(listener, serving, stop).await });
+    caravel_host::spawn(async move { api.serve(listener, serving, stop).await });
     [
         leader,
         server(&store, &authority, "other", LeaderLocation::At(address)),
@@ -250,7 +250,7 @@ async fn without_a_leader_nobody_guesses() {
     // Who is taken for the leader hangs up.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let nobody: SocketAddr = listener.local_addr().unwrap();
-    tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+    caravel_host::spawn(async move { while listener.accept().await.is_ok() {} });
     for leads in [LeaderLocation::Nobody, LeaderLocation::At(nobody)] {
         let api = server(&store, &authority, "other", leads);
         let got = ask(&api, "admin", "GET", &format!("{ROOT}/toys"), JSON).await;

@@ -14,7 +14,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::served::{Served, served};
 use crate::server as whole;
@@ -50,7 +49,7 @@ impl Served {
 async fn who_says_nothing_is_sent_away() {
     let served = served().await;
     // No TLS at all.
-    let mut silent = TcpStream::connect(served.address).await.unwrap();
+    let mut silent = caravel_host::net::connect(served.address).await.unwrap();
     let mut read = Vec::new();
     let closed = tokio::time::timeout(NEVER, silent.read_to_end(&mut read)).await;
     assert!(closed.is_ok(), "a handshake has a deadline");
@@ -396,7 +395,7 @@ async fn a_stream_that_is_not_read_ends_alone() {
         .handshake(TokioIo::new(stream))
         .await
         .unwrap();
-    tokio::spawn(connection);
+    caravel_host::spawn(connection);
     let mut ask = async |path: &str| {
         let uri = format!("https://localhost{path}");
         let request = Request::get(uri).body(http_body_util::Empty::<Bytes>::new());

@@ -31,11 +31,11 @@ impl Node {
             let (sender, connection) = http2::handshake(TokioExecutor::new(), stream)
                 .await
                 .unwrap();
-            tokio::spawn(connection);
+            caravel_host::spawn(connection);
             Self::Http2(sender)
         } else {
             let (sender, connection) = http1::handshake(stream).await.unwrap();
-            tokio::spawn(connection);
+            caravel_host::spawn(connection);
             Self::Http1(sender)
         }
     }

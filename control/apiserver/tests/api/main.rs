@@ -1,4 +1,5 @@
 //! Tests over a whole API server, in one program so that it is linked once.
+#![allow(clippy::disallowed_methods)]
 
 mod admission;
 mod aggregation;

@@ -44,6 +44,8 @@ pub async fn served_on(workers: &Handle) -> Served {
     let stop = CancellationToken::new();
     let (serving, ending) = (api.clone(), stop.clone());
     let listener = listener.into_std().unwrap();
+    workers.spawn(api.clone().run_housekeeping());
+    workers.spawn(api.clone().check_api_services());
     workers.spawn(async move {
         let listener = TcpListener::from_std(listener).unwrap();
         serving.serve(listener, tls, ending).await
@@ -82,7 +84,7 @@ impl Served {
             }
         };
         config.alpn_protocols = vec![protocol.to_vec()];
-        let stream = TcpStream::connect(self.address).await.unwrap();
+        let stream = caravel_host::net::connect(self.address).await.unwrap();
         socket2::SockRef::from(&stream)
             .set_recv_buffer_size(128 * 1024)
             .unwrap();

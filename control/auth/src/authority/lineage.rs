@@ -156,7 +156,7 @@ mod tests {
         let first = Authority::create(DEFAULT_ISSUER).unwrap();
         let mut last = load(first.to_pem());
         for _ in 0..5 {
-            let next = load(last.renewed(SystemTime::now()).unwrap());
+            let next = load(last.renewed(caravel_host::clock::machine()).unwrap());
             assert_ne!(next.ca_hash(), last.ca_hash());
             assert!(accepts(&first, &next) && accepts(&next, &first));
             let served = next.issue_server(&[], &[]).unwrap().cert_pem;

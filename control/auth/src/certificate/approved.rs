@@ -163,7 +163,7 @@ mod tests {
             serves: false,
             key_encipherment: false,
         };
-        let now = SystemTime::now();
+        let now = caravel_host::clock::machine();
         let ca = Ca::create("ca", now).unwrap();
         let leaf = parse_pem(&ca.sign_approved(&approved, now, 2 * CA_VALIDITY).unwrap()).remove(0);
         let verifier = crate::tls::chain_verifier(&[ca.der().clone()]).unwrap();

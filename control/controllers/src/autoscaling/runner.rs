@@ -2,21 +2,21 @@
 //! available: normally every 15 seconds, and at once when a node reports a change of load.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{ApiError, Kind, ObjectName, clock, time};
 use caravel_store::{Epoch, Event, EventKind, Store, WatchItem};
+use caravel_supervisor::{Busy, TaskEnded, Tasks, busy};
 use futures::FutureExt;
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use parking_lot::Mutex;
-use rand::Rng;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
 
 use super::api::{self, Api};
 use super::decide::{Decision, Observed, decide};
@@ -58,56 +58,46 @@ struct Shared {
     events: mpsc::Sender<EventRecord>,
 }
 
-/// Scales whatever has an autoscaler while this replica leads, until `cancel`.
-pub async fn run(
-    store: Store,
-    executor: Arc<dyn Executor>,
-    api: Arc<dyn Api>,
-    tuning: Tuning,
-    timelines: Arc<Timelines>,
-    signals: Arc<Signals>,
-    cancel: CancellationToken,
-) {
-    let mut leadership = store.leadership();
-    loop {
-        let epoch = *leadership.borrow_and_update();
-        let mut leader_tasks = JoinSet::new();
-        if let Some(epoch) = epoch {
-            let (events, records) = mpsc::channel(recorder::WAITING);
-            let shared = Shared {
-                store: store.clone(),
-                executor: executor.clone(),
-                api: api.clone(),
-                tuning: tuning.clone(),
-                timelines: timelines.clone(),
-                signals: signals.clone(),
-                epoch,
-                began: Instant::now(),
-                selectors: Mutex::default(),
-                events,
-            };
-            leader_tasks.spawn(recorder::record(
-                store.clone(),
-                executor.clone(),
-                epoch,
-                records,
-            ));
-            leader_tasks.spawn(control(Arc::new(shared)));
-        }
-        let ended = tokio::select! {
-            () = cancel.cancelled() => true,
-            changed = leadership.changed() => changed.is_err(),
-        };
-        leader_tasks.shutdown().await;
-        timelines.clear();
-        signals.clear();
-        if ended {
-            return;
-        }
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.timelines.clear();
+        self.signals.clear();
     }
 }
 
-async fn control(shared: Arc<Shared>) {
+/// The inputs of the HorizontalPodAutoscaler controller.
+#[derive(Clone)]
+pub struct Autoscaler {
+    pub store: Store,
+    pub executor: Arc<dyn Executor>,
+    pub api: Arc<dyn Api>,
+    pub tuning: Tuning,
+    pub timelines: Arc<Timelines>,
+    pub signals: Arc<Signals>,
+}
+
+impl Autoscaler {
+    /// Runs for one leadership. It returns only if one of its loops has failed.
+    pub async fn run(self, epoch: Epoch) -> TaskEnded {
+        let mut tasks = Tasks::default();
+        let shared = Shared {
+            events: recorder::start(&mut tasks, &self.store, self.executor.clone(), epoch),
+            store: self.store,
+            executor: self.executor,
+            api: self.api,
+            tuning: self.tuning,
+            timelines: self.timelines,
+            signals: self.signals,
+            epoch,
+            began: Instant::now(),
+            selectors: Mutex::default(),
+        };
+        tasks.spawn("evaluations", control(Arc::new(shared)));
+        tasks.first_end().await
+    }
+}
+
+async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
     let mut queue = Queue::default();
     let mut memories: BTreeMap<ObjectName, Memory> = BTreeMap::new();
     let mut workers: JoinSet<(ObjectName, Option<Evaluated>)> = JoinSet::new();
@@ -128,7 +118,7 @@ async fn control(shared: Arc<Shared>) {
             let name = ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone());
             queue.later(
                 &name,
-                Instant::now() + warm_up + spread.mul_f64(rand::rng().random()),
+                Instant::now() + warm_up + spread.mul_f64(caravel_host::random::value()),
             );
         }
         drop(snapshot);
@@ -139,6 +129,7 @@ async fn control(shared: Arc<Shared>) {
                     shared.clone(),
                     memories.remove(&name),
                     name,
+                    busy(),
                 ));
             }
             let due = queue.next_due();
@@ -168,7 +159,7 @@ async fn control(shared: Arc<Shared>) {
                         memories.extend(looked.memory.map(|memory| (name, memory)));
                     }
                     Ok((name, None)) => queue.done(&name, true, None, Instant::now()),
-                    Err(error) => tracing::error!(%error, "a look at an autoscaler ended badly"),
+                    Err(error) => return Err(error),
                 },
                 () = sleep_until(due) => {}
             }
@@ -198,6 +189,7 @@ async fn evaluate_guarded(
     shared: Arc<Shared>,
     memory: Option<Memory>,
     name: ObjectName,
+    _round: Busy,
 ) -> (ObjectName, Option<Evaluated>) {
     let looking = AssertUnwindSafe(evaluate(&shared, memory, &name)).catch_unwind();
     let why = match timeout(LOOK, looking).await {
@@ -368,7 +360,7 @@ fn next(seen: &Observed, period: Duration, now: Timestamp) -> Duration {
         .filter_map(|sample| Duration::try_from(now.duration_since(sample.at)).ok());
     // One that is older will not be measured again soon: its node is silent.
     let oldest = ages.filter(|age| *age < period).max().unwrap_or_default();
-    (period - oldest).max(period / 3) + period.mul_f64(rand::rng().random_range(0.02..0.08))
+    (period - oldest).max(period / 3) + period.mul_f64(caravel_host::random::range(0.02..0.08))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ impl Offload {
             return catch_unwind(AssertUnwindSafe(work)).map_err(|_payload| Panicked);
         }
         let permit = self.0.acquire(&namespace.to_owned()).await;
-        let done = tokio::task::spawn_blocking(move || {
+        let done = caravel_host::try_spawn_blocking(move || {
             let _permit = permit;
             work()
         });

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use caravel_api::ObjectName;
 use caravel_exporter::QueueMetric;
+use caravel_host::Backoff;
 use tokio::time::Instant;
 
 const FIRST_DELAY: Duration = Duration::from_millis(5);
@@ -116,9 +117,7 @@ impl Queue {
             }
         } else {
             let failures = self.failures.entry(key.clone()).or_default();
-            let delay = FIRST_DELAY
-                .saturating_mul(1 << (*failures).min(16))
-                .min(LONGEST_DELAY);
+            let delay = Backoff::new(FIRST_DELAY, LONGEST_DELAY).delay(*failures + 1);
             // Only a retry counts. Otherwise a burst of events would reach the longest delay within milliseconds.
             if !self.delays.contains_key(key) {
                 *failures += 1;

@@ -3,12 +3,14 @@
 //! Events are best effort: a refused one is dropped, never retried, and never delays a controller.
 
 use std::collections::{HashMap, VecDeque};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName, time};
 use caravel_store::{Epoch, Store};
-use futures::StreamExt as _;
+use caravel_supervisor::Tasks;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use k8s_openapi::api::core::v1::Event;
 use tokio::sync::mpsc;
 
@@ -21,8 +23,25 @@ pub const WAITING: usize = 1024;
 /// Namespaces with a write in flight.
 const NAMESPACES: usize = 64;
 
+/// Starts a recorder as one of `tasks`.
+pub fn start(
+    tasks: &mut Tasks,
+    store: &Store,
+    executor: Arc<dyn Executor>,
+    epoch: Epoch,
+) -> mpsc::Sender<EventRecord> {
+    let (events, records) = mpsc::channel(WAITING);
+    let recording = record(store.clone(), executor, epoch, records);
+    tasks.spawn("events", async {
+        recording.await;
+        // The loop that held the sender has ended, and its failure is the one to report.
+        std::future::pending::<()>().await;
+    });
+    events
+}
+
 /// Writes records until all senders are gone: one at a time in each namespace, so that a slow webhook delays no other.
-pub async fn record(
+async fn record(
     store: Store,
     executor: Arc<dyn Executor>,
     epoch: Epoch,
@@ -30,7 +49,8 @@ pub async fn record(
 ) {
     let mut correlator = Correlator::default();
     let mut write = |record: EventRecord| {
-        let nonce = u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or_default();
+        let nonce =
+            u64::try_from(caravel_host::clock::machine_now().as_nanosecond()).unwrap_or_default();
         let action = match correlator.correlate(&record, time::now(), nonce) {
             EventWrite::Spam => None,
             EventWrite::New(event) => Some(Action::create(&*event)),
@@ -38,10 +58,13 @@ pub async fn record(
         };
         let executor = executor.clone();
         async move {
-            if let Some(action) = action
-                && let Err(error) = executor.apply(epoch, &record.component, action).await
-            {
-                tracing::debug!(%record, %error, "an event was not written");
+            if let Some(action) = action {
+                let write = executor.apply(epoch, &record.component, action);
+                match AssertUnwindSafe(write).catch_unwind().await {
+                    Ok(Ok(_)) => {}
+                    Ok(Err(error)) => tracing::debug!(%record, %error, "an event was not written"),
+                    Err(_) => tracing::error!(%record, "writing an event panicked; this is a bug"),
+                }
             }
             record.about.namespace
         }

@@ -2,16 +2,19 @@
 //! executes the plan, and waits until its own writes are visible before that key is reconciled again.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{ObjectName, clock, time};
 use caravel_store::{Epoch, Store, Undecodable};
+use caravel_supervisor::{Busy, TaskEnded, Tasks, busy};
+use futures::FutureExt as _;
 use jiff::Timestamp;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 
 use crate::CONTROLLERS;
 use crate::cluster::Cluster;
@@ -48,14 +51,14 @@ struct Leadership {
     clock_set: watch::Sender<()>,
 }
 
-/// Runs every controller while this replica leads, until `cancel`.
+/// Runs every controller for one leadership. It returns only if one of its loops has failed.
 pub async fn run(
     store: Store,
     executor: Arc<dyn Executor>,
     settings: Settings,
-    cancel: CancellationToken,
-) {
-    run_controllers(CONTROLLERS, store, executor, settings, cancel).await;
+    epoch: Epoch,
+) -> TaskEnded {
+    run_controllers(CONTROLLERS, store, executor, settings, epoch).await
 }
 
 /// As [`run`], with another list of controllers (a test's).
@@ -64,66 +67,38 @@ pub async fn run_controllers(
     store: Store,
     executor: Arc<dyn Executor>,
     settings: Settings,
-    cancel: CancellationToken,
-) {
+    epoch: Epoch,
+) -> TaskEnded {
+    tracing::info!(
+        ?epoch,
+        controllers = controllers.len(),
+        "this server leads: starting the controllers"
+    );
+    let mut tasks = Tasks::default();
+    let leader = Arc::new(Leadership {
+        store: store.clone(),
+        events: recorder::start(&mut tasks, &store, executor.clone(), epoch),
+        executor: Arc::new(MeteredExecutor {
+            inner: executor,
+            store: store.clone(),
+            metrics: settings.metrics.clone(),
+        }),
+        sightings: RevisionClock::new(settings.sight()),
+        settings,
+        epoch,
+        since: time::now(),
+        offload: Offload::new(),
+        clock_set: watch::Sender::new(()),
+    });
+    tasks.spawn("revision-clock", listen(leader.clone()));
+    tasks.spawn("wall-clock", watch_clock(leader.clone()));
+    let mut wakes = Wakes::default();
     for controller in controllers {
-        // Known on every server, and empty where it does not lead.
-        drop(settings.queues.of(controller.name));
+        let inbox = wakes.subscribe(controller);
+        tasks.spawn(controller.name, control(controller, leader.clone(), inbox));
     }
-    let mut leadership = store.leadership();
-    loop {
-        let epoch = *leadership.borrow_and_update();
-        let mut tasks = JoinSet::new();
-        if let Some(epoch) = epoch {
-            tracing::info!(
-                ?epoch,
-                controllers = controllers.len(),
-                "this server leads: starting the controllers"
-            );
-            let (events, records) = mpsc::channel(recorder::WAITING);
-            let leader = Arc::new(Leadership {
-                store: store.clone(),
-                executor: Arc::new(MeteredExecutor {
-                    inner: executor.clone(),
-                    store: store.clone(),
-                    metrics: settings.metrics.clone(),
-                }),
-                settings: settings.clone(),
-                epoch,
-                since: time::now(),
-                sightings: RevisionClock::new(settings.sight()),
-                offload: Offload::new(),
-                events,
-                clock_set: watch::Sender::new(()),
-            });
-            tasks.spawn(recorder::record(
-                store.clone(),
-                executor.clone(),
-                epoch,
-                records,
-            ));
-            tasks.spawn(listen(leader.clone()));
-            tasks.spawn(watch_clock(leader.clone()));
-            let mut wakes = Wakes::default();
-            for controller in controllers {
-                tasks.spawn(control(
-                    controller,
-                    leader.clone(),
-                    wakes.subscribe(controller),
-                ));
-            }
-            tasks.spawn(wakes.follow(store.clone()));
-        }
-        let ended = tokio::select! {
-            () = cancel.cancelled() => true,
-            changed = leadership.changed() => changed.is_err(),
-            never = settings.metrics.progress.watch(&mut tasks) => match never {},
-        };
-        tasks.shutdown().await;
-        if ended {
-            return;
-        }
-    }
+    tasks.spawn("wakes", wakes.follow(store));
+    tasks.first_end().await
 }
 
 /// No node is silent while none can write: without a majority, or with full disks. Afterwards each has its whole time again.
@@ -186,7 +161,24 @@ struct ReconcileResult {
     took: Duration,
 }
 
-async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox: Arc<Inbox>) {
+impl ReconcileResult {
+    fn failed(key: ObjectName, last: Last, began: Instant) -> Self {
+        Self {
+            key,
+            last,
+            success: false,
+            progressed: false,
+            again: None,
+            took: began.elapsed(),
+        }
+    }
+}
+
+async fn control(
+    controller: &'static Controller,
+    leader: Arc<Leadership>,
+    inbox: Arc<Inbox>,
+) -> Result<Infallible, JoinError> {
     let mut queue = Queue::default();
     let metric = leader.settings.queues.of(controller.name);
     let mut last: BTreeMap<ObjectName, Last> = BTreeMap::new();
@@ -198,7 +190,7 @@ async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox
         while let Some(key) = queue.take(controller.workers) {
             metric.waited(queue.last_wait());
             let last = last.remove(&key).unwrap_or_default();
-            workers.spawn(work(controller, leader.clone(), key, last));
+            workers.spawn(work_guarded(controller, leader.clone(), key, last, busy()));
         }
         queue.tell(&metric);
         // The ages of running reconciles are metrics.
@@ -213,27 +205,42 @@ async fn control(controller: &'static Controller, leader: Arc<Leadership>, inbox
                 queue.wake(Instant::now());
                 keys.into_iter().for_each(|key| queue.add(key));
             }
-            Some(worked) = workers.join_next(), if !workers.is_empty() => match worked {
-                Ok(worked) => {
-                    metric.worked(worked.took);
-                    leader.settings.metrics.progress.record_run();
-                    if !worked.last.is_empty() {
-                        last.insert(worked.key.clone(), worked.last);
-                    }
-                    if worked.progressed {
-                        queue.forget(&worked.key);
-                    }
-                    queue.done(&worked.key, worked.success, worked.again, Instant::now());
+            Some(worked) = workers.join_next(), if !workers.is_empty() => {
+                let worked = worked?;
+                metric.worked(worked.took);
+                leader.settings.metrics.progress.record_run();
+                if !worked.last.is_empty() {
+                    last.insert(worked.key.clone(), worked.last);
                 }
-                Err(error) => {
-                    tracing::error!(controller = controller.name, %error, "a worker ended badly");
-                    leader.settings.metrics.progress.record_panic();
+                if worked.progressed {
+                    queue.forget(&worked.key);
                 }
-            },
+                queue.done(&worked.key, worked.success, worked.again, Instant::now());
+            }
             Ok(()) = clock_set.changed() => queue.wake_all(),
             () = sleep_until(due) => {}
         }
     }
+}
+
+/// A panic while the plan is executed fails only its key, which is retried with back-off.
+async fn work_guarded(
+    controller: &'static Controller,
+    leader: Arc<Leadership>,
+    key: ObjectName,
+    last: Last,
+    round: Busy,
+) -> ReconcileResult {
+    let began = Instant::now();
+    let work = work(controller, leader.clone(), key.clone(), last, round);
+    if let Ok(result) = AssertUnwindSafe(work).catch_unwind().await {
+        return result;
+    }
+    tracing::error!(controller = controller.name, %key, "executing a plan panicked; this is a bug");
+    leader.settings.metrics.progress.record_panic();
+    // The next decision must see what was written.
+    let _ = leader.store.fresh_snapshot().await;
+    ReconcileResult::failed(key, Last::default(), began)
 }
 
 async fn work(
@@ -241,6 +248,7 @@ async fn work(
     leader: Arc<Leadership>,
     key: ObjectName,
     mut last: Last,
+    round: Busy,
 ) -> ReconcileResult {
     let began = Instant::now();
     let decision = {
@@ -253,15 +261,10 @@ async fn work(
         leader.settings.metrics.progress.record_panic();
         None
     });
+    // Writes may wait for webhooks or a quorum, which is no stall.
+    drop(round);
     let Some(plan) = plan else {
-        return ReconcileResult {
-            key,
-            last,
-            success: false,
-            progressed: false,
-            again: None,
-            took: began.elapsed(),
-        };
+        return ReconcileResult::failed(key, last, began);
     };
     last.since.retain(|what, _| plan.waits.contains(what));
     for what in plan.waits {
@@ -339,249 +342,4 @@ fn instant(at: Timestamp) -> Instant {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use caravel_api::{Kind, ObjectName, time};
-    use caravel_store::{Snapshot, Store};
-    use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-    use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Event, Namespace, Pod, PodCondition};
-    use tokio_util::sync::CancellationToken;
-
-    use crate::fake::FakeExecutor;
-    use crate::testing::{cluster, eventually};
-    use crate::{Action, Executor, Settings};
-
-    const OBJECTS: &str = "
-{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: n}, spec: {finalizers: [kubernetes]}, status: {phase: Active}}
----
-{apiVersion: v1, kind: Node, metadata: {name: n1, uid: n1}}
----
-{apiVersion: v1, kind: Service, metadata: {name: web, namespace: a, uid: s}, spec: {selector: {app: web}, ports: [{port: 80}]}}
----
-apiVersion: apps/v1
-kind: Deployment
-metadata: {name: web, namespace: a, uid: d, generation: 1}
-spec:
-  replicas: 3
-  progressDeadlineSeconds: 600
-  selector: {matchLabels: {app: web}}
-  strategy: {type: RollingUpdate}
-  template: {metadata: {labels: {app: web}}, spec: {containers: [{name: c, image: v1}]}}
-";
-
-    /// Runs every pod at once, and ends those that are deleted.
-    async fn make_believe_node(store: Store, executor: Arc<FakeExecutor>) {
-        let mut revisions = store.revisions();
-        let epoch = store.leadership().borrow().expect("a memory store leads");
-        loop {
-            let snapshot = store.snapshot();
-            for pod in snapshot.all::<Pod>(None).filter_map(Result::ok) {
-                if pod
-                    .status
-                    .as_ref()
-                    .is_some_and(|status| status.pod_ip.is_some())
-                {
-                    continue;
-                }
-                let mut pod = (*pod).clone();
-                let status = pod.status.get_or_insert_default();
-                status.phase = Some("Running".to_owned());
-                status.pod_ip = Some("10.42.0.9".to_owned());
-                let ready = PodCondition {
-                    type_: "Ready".to_owned(),
-                    status: "True".to_owned(),
-                    last_transition_time: Some(time::time(time::now())),
-                    ..PodCondition::default()
-                };
-                status.conditions = Some(vec![ready]);
-                let _ = executor
-                    .apply(epoch, "n1", Action::update_status(&pod))
-                    .await;
-            }
-            if revisions.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
-    fn images(snapshot: &Snapshot) -> Vec<String> {
-        let pods = snapshot.all::<Pod>(Some("a")).filter_map(Result::ok);
-        let mut images: Vec<String> = pods
-            .filter_map(|pod| pod.spec.as_ref()?.containers[0].image.clone())
-            .collect();
-        images.sort();
-        images
-    }
-
-    fn deployment(snapshot: &Snapshot) -> Arc<Deployment> {
-        snapshot.get(&ObjectName::new("a", "web")).unwrap().unwrap()
-    }
-
-    fn settled(snapshot: &Snapshot) -> bool {
-        let status = deployment(snapshot).status.clone().unwrap_or_default();
-        let wanted = deployment(snapshot).spec.replicas;
-        status.observed_generation == deployment(snapshot).metadata.generation
-            && (
-                status.replicas,
-                status.available_replicas,
-                status.updated_replicas,
-            ) == (wanted, wanted, wanted)
-    }
-
-    #[tokio::test]
-    async fn a_deployment_lives_rolls_and_goes_with_its_namespace() {
-        let (store, executor) = cluster(&[OBJECTS]).await;
-        let cancel = CancellationToken::new();
-        let settings = Settings {
-            root_ca: "CA".to_owned(),
-            ..Settings::default()
-        };
-        let controllers = tokio::spawn(super::run(
-            store.clone(),
-            executor.clone(),
-            settings,
-            cancel.clone(),
-        ));
-        let node = tokio::spawn(make_believe_node(store.clone(), executor.clone()));
-        let epoch = store.leadership().borrow().unwrap();
-
-        eventually(&store, "three pods run", |snapshot| {
-            images(snapshot) == ["v1", "v1", "v1"] && settled(snapshot)
-        })
-        .await;
-        eventually(&store, "the service shows them", |snapshot| {
-            let endpoints = snapshot
-                .get::<Endpoints>(&ObjectName::new("a", "web"))
-                .unwrap();
-            endpoints.is_some_and(|endpoints| {
-                endpoints
-                    .subsets
-                    .iter()
-                    .flatten()
-                    .flat_map(|subset| subset.addresses.iter().flatten())
-                    .count()
-                    == 3
-            })
-        })
-        .await;
-        eventually(&store, "the CA is published", |snapshot| {
-            snapshot
-                .get::<ConfigMap>(&ObjectName::new("a", "kube-root-ca.crt"))
-                .unwrap()
-                .is_some()
-        })
-        .await;
-        eventually(&store, "it is told", |snapshot| {
-            let messages: Vec<String> = snapshot
-                .all::<Event>(Some("a"))
-                .filter_map(|event| event.unwrap().message.clone())
-                .collect();
-            messages.iter().any(|message| {
-                message.starts_with("Scaled up replica set web-")
-                    && message.ends_with(" from 0 to 3")
-            }) && messages
-                .iter()
-                .filter(|message| message.starts_with("Created pod: web-"))
-                .count()
-                == 3
-        })
-        .await;
-
-        let mut new = (*deployment(&store.snapshot())).clone();
-        new.spec.template.spec.as_mut().unwrap().containers[0].image = Some("v2".to_owned());
-        new.metadata.resource_version = None;
-        executor
-            .apply(epoch, "test", Action::update(&new))
-            .await
-            .unwrap();
-        eventually(&store, "the new image is rolled out", |snapshot| {
-            images(snapshot) == ["v2", "v2", "v2"] && settled(snapshot)
-        })
-        .await;
-        eventually(&store, "the old set is kept at nothing", |snapshot| {
-            let mut sizes: Vec<_> = snapshot
-                .all::<ReplicaSet>(Some("a"))
-                .map(|set| set.unwrap().spec.replicas)
-                .collect();
-            sizes.sort();
-            sizes == [Some(0), Some(3)]
-        })
-        .await;
-
-        let namespace = store
-            .snapshot()
-            .get::<Namespace>(&ObjectName::cluster("a"))
-            .unwrap()
-            .unwrap();
-        executor
-            .apply(epoch, "test", Action::delete(&*namespace))
-            .await
-            .unwrap();
-        eventually(
-            &store,
-            "the namespace is gone with all that was in it",
-            |snapshot| {
-                snapshot
-                    .entry(&Namespace::resource_type().key("", "a"))
-                    .is_none()
-                    && snapshot.count(&Pod::resource_type().prefix(None)) == 0
-            },
-        )
-        .await;
-        cancel.cancel();
-        controllers.await.unwrap();
-        node.abort();
-    }
-    #[tokio::test]
-    async fn a_refused_pod_is_told_of_and_tried_again() {
-        let (store, executor) = cluster(&[OBJECTS]).await;
-        *executor.refuse.lock() = Some((
-            "create pod".to_owned(),
-            caravel_api::ApiError::forbidden_because("", "pods", "", "exceeded quota"),
-        ));
-        let cancel = CancellationToken::new();
-        let controllers = tokio::spawn(super::run(
-            store.clone(),
-            executor.clone(),
-            Settings::default(),
-            cancel.clone(),
-        ));
-        let condition = |snapshot: &Snapshot| {
-            let status = deployment(snapshot).status.clone().unwrap_or_default();
-            let failure = status
-                .conditions
-                .into_iter()
-                .flatten()
-                .find(|condition| condition.type_.as_deref() == Some("ReplicaFailure"));
-            failure.map(|failure| {
-                format!(
-                    "{} {}",
-                    failure.reason.unwrap_or_default(),
-                    failure.message.unwrap_or_default()
-                )
-            })
-        };
-        eventually(&store, "the failure is a condition", |snapshot| {
-            condition(snapshot).as_deref() == Some("FailedCreate pods is forbidden: exceeded quota")
-        })
-        .await;
-        eventually(&store, "the failure is an event", |snapshot| {
-            let messages: Vec<String> = snapshot
-                .all::<Event>(Some("a"))
-                .filter_map(|event| event.unwrap().message.clone())
-                .collect();
-            messages.contains(&"Error creating: pods is forbidden: exceeded quota".to_owned())
-        })
-        .await;
-        *executor.refuse.lock() = None;
-        eventually(
-            &store,
-            "the pods are made and the condition goes",
-            |snapshot| images(snapshot).len() == 3 && condition(snapshot).is_none(),
-        )
-        .await;
-        cancel.cancel();
-        controllers.await.unwrap();
-    }
-}
+mod tests;

@@ -63,9 +63,13 @@ impl Wakes {
             };
             let all = wakes.clone();
             // Panics are caught for each wake.
-            let everything = offload.run("", move || all.dispatch_all(&snapshot));
+            let everything = async {
+                let _round = caravel_supervisor::busy();
+                offload.run("", move || all.dispatch_all(&snapshot)).await
+            };
             let changes = async {
                 while let Some(events) = next_batch(&mut watch).await {
+                    let _round = caravel_supervisor::busy();
                     let wakes = wakes.clone();
                     let cluster = Cluster::from(store.snapshot());
                     let _ = offload

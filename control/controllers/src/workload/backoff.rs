@@ -4,6 +4,7 @@
 //! Upstream does this only for DaemonSets (`failedPodsBackoff`).
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use caravel_api::time;
 use jiff::Timestamp;
@@ -42,8 +43,10 @@ impl Backoff {
     pub fn try_replace(self, plan: &mut Plan, key: &str, now: Timestamp) -> bool {
         let mut times = 1;
         if let Some(tried) = plan.tried.get(key).copied() {
-            let delay = 1 << tried.times.saturating_sub(1).min(10);
-            let due = time::after(tried.last, self.longest_seconds.min(delay));
+            let longest = Duration::from_secs(self.longest_seconds.unsigned_abs());
+            let delay =
+                caravel_host::Backoff::new(Duration::from_secs(1), longest).delay(tried.times);
+            let due = time::after(tried.last, delay.as_secs().cast_signed());
             if due > now {
                 plan.again(due);
                 return false;

@@ -117,6 +117,7 @@ pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
     )
 }
 
+/// serde offers only the text of an error, so this and its helpers parse it. The tests decode real input for each form.
 fn explain(resource_type: &ResourceType, json: &[u8], cause: &serde_json::Error) -> DecodeError {
     if cause.is_syntax() || cause.is_eof() || cause.is_io() {
         return DecodeError::Syntax {
@@ -323,6 +324,14 @@ mod tests {
             secret.contains("illegal base64 data at input byte 3"),
             "{secret}"
         );
+        for (data, offset) in [("YQ=", 0), ("YWJjZ", 0), ("YR==", 1)] {
+            let json = format!(r#"{{"data":{{"user":"{data}"}}}}"#);
+            let error = body::<Secret>(json.as_bytes()).unwrap_err().to_string();
+            assert!(
+                error.contains(&format!("illegal base64 data at input byte {offset}")),
+                "{error}"
+            );
+        }
         let value = value::<Deployment>(serde_json::json!({"spec": {"replicas": "3"}}))
             .unwrap_err()
             .to_string();

@@ -1,6 +1,7 @@
 //! The field types of a resource, from the built-in schema or from its CRD.
 
 use caravel_api::ResourceType;
+use caravel_schema::strict::Violation;
 use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
 use caravel_yaml::Step;
 
@@ -26,6 +27,12 @@ pub fn is_string(ty: TypeRef<'_>, path: &[Step<'_>]) -> bool {
 
 /// What a strict decoder would refuse in a body: `unknown field "spec.foo"`, `duplicate field "spec.replicas"`.
 pub fn unknown_fields(resource_type: &ResourceType, json: &[u8]) -> Vec<String> {
+    let violations = strict_violations(resource_type, json);
+    violations.iter().map(ToString::to_string).collect()
+}
+
+/// The typed form of [`unknown_fields`].
+pub fn strict_violations(resource_type: &ResourceType, json: &[u8]) -> Vec<Violation> {
     match custom::rules(resource_type) {
         Some(rules) => rules.unknown(json),
         None => caravel_schema::unknown_fields(json, types(resource_type)),

@@ -48,6 +48,8 @@ pub struct StepExecutor {
 
 impl StepExecutor {
     pub async fn carry_out(self, Step { pod, work }: Step) -> (Arc<Pod>, Outcome) {
+        #[cfg(test)]
+        crate::engine::quarantine::inject_panic("step", &name_of(&*pod));
         let extenders = &self.config.extenders;
         let outcome = match work {
             Work::Bind(node) => {
@@ -232,7 +234,7 @@ impl StepExecutor {
         }
     }
 
-    fn emit(&self, record: EventRecord) {
+    pub fn emit(&self, record: EventRecord) {
         // Events are best effort: when too many wait, this one is dropped.
         if self.events.try_send(record).is_err() {
             tracing::debug!("an event was dropped");

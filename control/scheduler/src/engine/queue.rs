@@ -292,8 +292,7 @@ impl Default for BackOff {
 
 impl BackOff {
     fn after(self, attempts: u32) -> Duration {
-        let factor = 2u32.saturating_pow(attempts.saturating_sub(1));
-        self.first.saturating_mul(factor).min(self.last)
+        caravel_host::Backoff::new(self.first, self.last).delay(attempts)
     }
 }
 

@@ -2,24 +2,27 @@
 //!
 //! Runs only while this replica leads, under that leadership's epoch. The only place of this crate that spawns.
 
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::Kind;
+use caravel_api::{Kind, ObjectName};
+use caravel_controllers::engine::action::name_of;
 use caravel_controllers::{Executor, engine::recorder};
-use caravel_store::{Event, EventKind, Gone, Store, Watch, WatchError, WatchItem};
+use caravel_store::{Epoch, Event, EventKind, Gone, Store, Watch, WatchError, WatchItem};
+use caravel_supervisor::{TaskEnded, Tasks};
+use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
-use tokio::sync::mpsc;
 use tokio::task::{Id, JoinError, JoinSet};
-use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::config::Config;
 use crate::engine::executor::{AsScheduler, StepExecutor};
+use crate::engine::reporting;
 use crate::engine::step::Outcome;
 use crate::engine::window::Window;
 use crate::metrics::Metrics;
@@ -29,51 +32,39 @@ use crate::scheduler::Scheduler;
 const IN_A_ROW: usize = 32;
 const IN_A_ROW_AT_MOST: Duration = Duration::from_millis(10);
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
+/// How long other pods' writes may finish after a panic.
+const FINISH_WRITES: Duration = Duration::from_secs(1);
 
-/// Schedules while this replica leads, until `cancel`.
-pub async fn run(
-    store: Store,
-    executor: Arc<dyn Executor>,
-    config: Arc<Config>,
-    metrics: Arc<Metrics>,
-    cancel: CancellationToken,
-) {
-    let mut leadership = store.leadership();
-    loop {
-        let epoch = *leadership.borrow_and_update();
-        let mut leader_tasks = JoinSet::new();
-        if let Some(epoch) = epoch {
-            let (events, records) = mpsc::channel(recorder::WAITING);
-            leader_tasks.spawn(recorder::record(
-                store.clone(),
-                Arc::new(AsScheduler(executor.clone())),
-                epoch,
-                records,
-            ));
-            leader_tasks.spawn(schedule(StepExecutor {
-                store: store.clone(),
-                executor: executor.clone(),
-                config: config.clone(),
-                metrics: metrics.clone(),
-                epoch,
-                events,
-                turns: Arc::default(),
-            }));
-        }
-        let ended = tokio::select! {
-            () = cancel.cancelled() => true,
-            changed = leadership.changed() => changed.is_err(),
-            never = metrics.progress.watch(&mut leader_tasks) => match never {},
+/// The inputs of the scheduler.
+#[derive(Clone)]
+pub struct Runner {
+    pub store: Store,
+    pub executor: Arc<dyn Executor>,
+    pub config: Arc<Config>,
+    pub metrics: Arc<Metrics>,
+}
+
+impl Runner {
+    /// Schedules for one leadership. It returns only if one of its loops has failed.
+    pub async fn run(self, epoch: Epoch) -> TaskEnded {
+        let mut tasks = Tasks::default();
+        let as_scheduler = Arc::new(AsScheduler(self.executor.clone()));
+        let context = StepExecutor {
+            events: recorder::start(&mut tasks, &self.store, as_scheduler, epoch),
+            store: self.store,
+            executor: self.executor,
+            config: self.config,
+            metrics: self.metrics,
+            epoch,
+            turns: Arc::default(),
         };
-        leader_tasks.shutdown().await;
-        if ended {
-            return;
-        }
+        tasks.spawn("scheduling", schedule(context));
+        tasks.first_end().await
     }
 }
 
-/// A pod and the outcome of its step.
-type StepResult = (Arc<Pod>, Outcome);
+/// A pod, and the outcome or the panic of its step.
+type StepResult = (Arc<Pod>, std::thread::Result<Outcome>);
 
 struct Watches {
     pods: Watch,
@@ -83,32 +74,82 @@ struct Watches {
     devices: Vec<Watch>,
 }
 
+/// Rebuilds the scheduler's state whenever a watch expires or a pod causes a panic. Any other panic fails the component.
 async fn schedule(context: StepExecutor) {
+    let mut scheduler = Scheduler::new(context.config.clone(), context.metrics.clone());
     loop {
-        let mut scheduler = Scheduler::new(context.config.clone(), context.metrics.clone());
-        match begin(&context, &mut scheduler).await {
-            Ok(mut watches) => {
-                context.metrics.progress.record_run();
-                let mut writes = JoinSet::new();
-                // Tenants choose how long attempts and changes take.
-                let scheduling = work(&context, &mut scheduler, &mut watches, &mut writes);
-                if caravel_host::offload(scheduling).await.is_err() {
-                    tracing::warn!(
-                        "the scheduler fell behind the store's changes and looks at everything again"
-                    );
-                }
-                // An abandoned allocation could be committed after the next snapshot, and its devices be chosen again.
-                let mut left = scheduler.claim_writes();
-                while left > 0
-                    && let Some(ended) = writes.join_next().await
-                {
-                    left -= usize::from(matches!(ended, Ok((_, Outcome::Claimed(_)))));
-                }
-            }
-            Err(error) => {
-                tracing::debug!(?error, "the scheduler cannot watch yet");
-                sleep(WATCH_AGAIN).await;
-            }
+        let mut writes = JoinSet::new();
+        let scheduling = until_watch_expires(&context, &mut scheduler, &mut writes);
+        let result = AssertUnwindSafe(scheduling).catch_unwind().await;
+        // An abandoned allocation could be committed after the next snapshot, and its devices be chosen again.
+        let mut left = scheduler.claim_writes();
+        while left > 0
+            && let Some(ended) = writes.join_next().await
+        {
+            left -= usize::from(matches!(ended, Ok((_, Ok(Outcome::Claimed(_))))));
+        }
+        if let Err(panic) = result {
+            context.metrics.progress.record_panic();
+            let Some(pod) = scheduler.suspect.take() else {
+                resume_unwind(panic);
+            };
+            let finished = async { while writes.join_next().await.is_some() {} };
+            _ = timeout(FINISH_WRITES, finished).await;
+            quarantine(&context, &mut scheduler, &pod);
+        }
+        drop(writes);
+        scheduler.reset();
+        tokio::task::yield_now().await;
+    }
+}
+
+async fn until_watch_expires(
+    context: &StepExecutor,
+    scheduler: &mut Scheduler,
+    writes: &mut JoinSet<StepResult>,
+) {
+    let mut watches = match begin(context, scheduler).await {
+        Ok(watches) => watches,
+        Err(error) => {
+            tracing::debug!(?error, "the scheduler cannot watch yet");
+            return sleep(WATCH_AGAIN).await;
+        }
+    };
+    context.metrics.progress.record_run();
+    // Tenants choose how long attempts and changes take.
+    let scheduling = work(context, scheduler, &mut watches, writes);
+    if caravel_host::offload(scheduling).await.is_err() {
+        tracing::warn!(
+            "the scheduler fell behind the store's changes and looks at everything again"
+        );
+    }
+}
+
+fn quarantine(context: &StepExecutor, scheduler: &mut Scheduler, name: &ObjectName) {
+    let message = "the scheduler panicked on this pod; this is a bug";
+    tracing::error!(pod = %name, "{message}");
+    let snapshot = context.store.snapshot();
+    let key = Pod::resource_type().key(&name.namespace, &name.name);
+    if let Some(entry) = snapshot.entry(&key) {
+        scheduler
+            .quarantine
+            .record_panic(&entry, &snapshot, Instant::now());
+        if let Ok(pod) = entry.decode::<Pod>() {
+            context.emit(reporting::failed(&pod, message));
+        }
+    }
+}
+
+fn retry_quarantined(context: &StepExecutor, scheduler: &mut Scheduler) {
+    let now = Instant::now();
+    if scheduler
+        .quarantine
+        .next_due()
+        .is_some_and(|due| due <= now)
+    {
+        let snapshot = context.store.snapshot();
+        for pod in scheduler.quarantine.release() {
+            scheduler.pod_changed(&pod, false, &snapshot, now);
         }
     }
 }
@@ -172,6 +213,7 @@ async fn work(
         while let Some(wrote) = writes.try_join_next_with_id() {
             ended(context, scheduler, &mut window, wrote);
         }
+        retry_quarantined(context, scheduler);
         scheduler.flush(Instant::now());
         let idle = schedule_some(context, scheduler, writes, &mut window);
         scheduler.publish_metrics();
@@ -289,7 +331,9 @@ fn schedule_some(
     while steps < IN_A_ROW && !window.is_full(Instant::now()) {
         let began = Instant::now();
         if let Some(step) = scheduler.next_step() {
-            let write = writes.spawn(context.clone().carry_out(step));
+            let pod = step.pod.clone();
+            let write = AssertUnwindSafe(context.clone().carry_out(step)).catch_unwind();
+            let write = writes.spawn(write.map(|result| (pod, result.map(|(_, outcome)| outcome))));
             window.start(write.id(), began);
             steps += 1;
         } else if began > until {
@@ -311,9 +355,11 @@ fn ended(
 ) {
     window.finish(&wrote.as_ref().map_or_else(JoinError::id, |(id, _)| *id));
     match wrote {
-        Ok((_, (pod, outcome))) => {
-            scheduler.ended(&pod, outcome, &context.store.snapshot(), Instant::now())
-        }
+        Ok((_, (pod, outcome))) => scheduler.on_pod(name_of(&*pod), |scheduler| {
+            // Only a rebuild frees all that a step without an outcome holds.
+            let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
+            scheduler.ended(&pod, outcome, &context.store.snapshot(), Instant::now());
+        }),
         Err(error) => tracing::error!(%error, "a write ended badly"),
     }
 }

@@ -47,7 +47,9 @@ impl Scheduler {
                 .is_some_and(|view| view.uses(claim.as_ref()));
             let reservation = self.reservations.get(&name).filter(|_| is_volume);
             if is_used || reservation.is_some_and(|held| held.volumes.contains(&entry.meta.name)) {
-                self.look_at_volumes(&name, snapshot, now);
+                self.on_pod(name.clone(), |scheduler| {
+                    scheduler.look_at_volumes(&name, snapshot, now)
+                });
             }
         }
     }
@@ -98,7 +100,17 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
+        if !self.quarantine.holds(entry, deleted, now) {
+            self.on_pod(entry.key.object(), |scheduler| {
+                scheduler.update_pod(entry, deleted, snapshot, now)
+            });
+        }
+    }
+
+    fn update_pod(&mut self, entry: &Arc<Entry>, deleted: bool, snapshot: &Snapshot, now: Instant) {
         let name = entry.key.object();
+        #[cfg(test)]
+        crate::engine::quarantine::inject_panic("change", &name);
         self.selecting_namespaces.remove(&name);
         self.tracker.gated.remove(&name);
         let pod = match (!deleted).then(|| entry.decode::<Pod>()) {

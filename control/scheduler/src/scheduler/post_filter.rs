@@ -40,7 +40,7 @@ impl Scheduler {
                 .values()
                 .flatten()
                 .for_each(|victim| budgets.spend(victim));
-            let start = rand::random_range(0..=refusal.nodes);
+            let start = caravel_host::random::range(0..=refusal.nodes);
             candidates(profile, &view, &self.cluster, refusal, &budgets, start)
                 .inspect_err(|_| self.drop_nomination(&view.name, now))
         };

@@ -5,7 +5,8 @@ mod median;
 use caravel_api::clock::{self, Reading};
 use caravel_auth::signing_time;
 use caravel_exporter::warnings::Warning;
-use caravel_peers::{GrpcTransport, roster};
+use caravel_host::PerHost;
+use caravel_peers::{CallFailure, GrpcTransport, roster};
 use caravel_store::{Store, Target};
 use futures::future::join_all;
 use median::Clock;
@@ -23,7 +24,7 @@ const ALONE: Duration = Duration::from_secs(15);
 const SET_CLOCK: &str = "synchronize the clocks with NTP (systemd-timesyncd or chrony)";
 
 /// Whether another server's clock was set at the last comparison.
-static PEER_HAS_DATE: AtomicBool = AtomicBool::new(false);
+static PEER_HAS_DATE: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 
 /// False while the cluster's time is only the latest that a server has seen, which may be months ago.
 pub(crate) fn knows_date() -> bool {
@@ -50,7 +51,7 @@ impl Clocks {
         }
     }
 
-    pub async fn follow(mut self) -> ! {
+    pub async fn follow(mut self) -> std::convert::Infallible {
         loop {
             self.compare(PERIOD).await;
             let compared = Instant::now();
@@ -84,8 +85,8 @@ impl Clocks {
                         latest: latest.now(),
                     }));
                 }
-                Ok(Err(error)) if !error.contains("tcp connect error") => {
-                    let cause = refusal(&self.name(member.id), &error);
+                Ok(Err(failure)) if failure != CallFailure::NotConnected => {
+                    let cause = refusal(&self.name(member.id), failure);
                     let known = failed_before.remove(&member.id).flatten();
                     self.failing.insert(member.id, cause.or(known));
                 }
@@ -122,13 +123,13 @@ impl Clocks {
     }
 }
 
-/// A server's clock and the latest time that it has seen; `None` from an earlier release. An error is text, with all its causes.
+/// A server's clock and the latest time that it has seen; `None` from an earlier release.
 async fn read(
     transport: &GrpcTransport,
     target: Target,
-) -> Result<Option<(Reading, Reading)>, String> {
+) -> Result<Option<(Reading, Reading)>, CallFailure> {
     let response = transport.observe(&target).await;
-    let response = response.map_err(|status| format!("{:#}", anyhow::Error::new(status)))?;
+    let response = response.map_err(|status| CallFailure::of(&status))?;
     let reading = |ms: Option<u64>| {
         let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms?));
         time.map(Reading::new)
@@ -166,14 +167,16 @@ fn own_problem(has_peers: bool) -> Option<&'static str> {
     }
 }
 
-/// The cause, if a date made the TLS handshake with a server fail. Only the text of rustls's errors gets here.
-fn refusal(name: &str, error: &str) -> Option<String> {
-    let (what, theirs, ours) = if error.contains("alert: CertificateExpired") {
-        ("refuses this server's certificate as", "ahead", "behind")
-    } else if error.contains("invalid peer certificate: certificate expired") {
-        ("presents a certificate that has", "behind", "ahead")
-    } else {
-        return None;
+/// The cause, if a date made the TLS handshake with a server fail.
+fn refusal(name: &str, failure: CallFailure) -> Option<String> {
+    let (what, theirs, ours) = match failure {
+        CallFailure::OwnCertificateExpired => {
+            ("refuses this server's certificate as", "ahead", "behind")
+        }
+        CallFailure::PeerCertificateExpired => {
+            ("presents a certificate that has", "behind", "ahead")
+        }
+        CallFailure::NotConnected | CallFailure::Other => return None,
     };
     Some(format!(
         "server {name} {what} expired: its clock is months {theirs}, or this server's is {ours}"
@@ -183,25 +186,22 @@ fn refusal(name: &str, error: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rustls::pki_types::UnixTime;
-    use rustls::{AlertDescription, CertificateError, Error};
 
     #[test]
     fn a_handshake_that_failed_by_a_date_names_the_clock() {
-        let expired = CertificateError::ExpiredContext {
-            time: UnixTime::now(),
-            not_after: UnixTime::since_unix_epoch(Duration::ZERO),
-        };
-        for (error, expected) in [
-            (expired.into(), Some("its clock is months behind")),
+        for (failure, expected) in [
             (
-                Error::AlertReceived(AlertDescription::CertificateExpired),
+                CallFailure::PeerCertificateExpired,
+                Some("its clock is months behind"),
+            ),
+            (
+                CallFailure::OwnCertificateExpired,
                 Some("its clock is months ahead"),
             ),
-            (CertificateError::UnknownIssuer.into(), None),
+            (CallFailure::Other, None),
         ] {
-            let found = refusal("two", &format!("transport error: {error}"));
-            assert_eq!(found.is_some(), expected.is_some(), "{error}");
+            let found = refusal("two", failure);
+            assert_eq!(found.is_some(), expected.is_some(), "{failure:?}");
             assert!(
                 found
                     .zip(expected)

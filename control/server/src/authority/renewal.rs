@@ -43,6 +43,7 @@ pub(crate) fn check_clock(warning: &mut Option<Warning>) {
 }
 
 /// This server's certificate for the other servers, and where it is used.
+#[derive(Clone)]
 pub(crate) struct PeerCertificate {
     pub store: Store,
     pub transport: Arc<GrpcTransport>,
@@ -69,7 +70,7 @@ impl PeerCertificate {
         self.transport.speak_as(self.store.identity(), tls.clone());
         tracing::info!("renewed the peer certificate");
         let etc = self.etc.clone();
-        tokio::task::spawn_blocking(move || enrollment::save_tls(&etc, &tls)).await?
+        caravel_host::try_spawn_blocking(move || enrollment::save_tls(&etc, &tls)).await?
     }
 
     pub fn clocks(&self) -> Clocks {
@@ -84,7 +85,7 @@ impl PeerCertificate {
         loop {
             tokio::select! {
                 done = &mut waiting => return done,
-                never = &mut clocks => never,
+                never = &mut clocks => match never {},
                 () = tokio::time::sleep(PERIOD) => {}
             }
             check_clock(&mut clock_warning);

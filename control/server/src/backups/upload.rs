@@ -5,6 +5,7 @@ use super::{file_name, list};
 use crate::event::Recorder;
 use anyhow::{Context as _, Result, ensure};
 use caravel_exporter::warnings::Warning;
+use caravel_host::Backoff;
 use caravel_store::backup::BackupHead;
 use sha2::{Digest as _, Sha256};
 use std::io::Read as _;
@@ -12,8 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
 
-const MIN_BACKOFF: Duration = Duration::from_secs(2);
-const MAX_BACKOFF: Duration = Duration::from_secs(300);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
 pub(super) type Saved = (BackupHead, PathBuf);
 
@@ -33,7 +33,7 @@ pub(super) async fn follow(
     events: &Recorder,
     mut saved: watch::Receiver<Option<Saved>>,
 ) {
-    let mut backoff = MIN_BACKOFF;
+    let mut backoff = BACKOFF;
     let mut warning = None;
     loop {
         let newest = saved.borrow_and_update().clone();
@@ -49,11 +49,10 @@ pub(super) async fn follow(
             ));
             let reason = "SnapshotUploadFailed";
             events.warning(&events.server, reason, &message).await;
-            tokio::time::sleep(backoff).await;
-            backoff = MAX_BACKOFF.min(backoff * 2);
+            tokio::time::sleep(backoff.next_delay()).await;
             continue;
         }
-        backoff = MIN_BACKOFF;
+        backoff.reset();
         drop(warning.take());
         if saved.changed().await.is_err() {
             return;
@@ -76,7 +75,7 @@ async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Re
         .any(|it| it.name == name && Some(it.bytes) == bytes)
     {
         let checked = path.clone();
-        let checked = tokio::task::spawn_blocking(move || check(&checked)).await?;
+        let checked = caravel_host::try_spawn_blocking(move || check(&checked)).await?;
         checked.with_context(|| format!("{} is not uploaded", path.display()))?;
         remote.upload(&name, &path).await?;
         let message = format!("Uploaded {}", config.url(&name.to_string()));

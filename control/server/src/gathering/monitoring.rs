@@ -5,6 +5,7 @@ use caravel_controllers::EventRecord;
 use caravel_monitors::Monitors;
 use caravel_store::Store;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
@@ -16,17 +17,17 @@ const PERIOD: Duration = Duration::from_secs(5);
 const REPEAT: Duration = Duration::from_secs(1800);
 const IDENTITY: &str = "system:apiserver";
 
-pub(super) struct Monitoring<'a> {
-    store: &'a Store,
-    adapter: &'a Adapter,
+pub(super) struct Monitoring {
+    store: Store,
+    adapter: Arc<Adapter>,
     events: Sender<EventRecord>,
     monitors: Monitors,
     /// By the monitor's uid and the message.
     reported: HashMap<(Option<String>, String), Instant>,
 }
 
-impl<'a> Monitoring<'a> {
-    pub fn new(store: &'a Store, adapter: &'a Adapter, events: Sender<EventRecord>) -> Self {
+impl Monitoring {
+    pub fn new(store: Store, adapter: Arc<Adapter>, events: Sender<EventRecord>) -> Self {
         Self {
             store,
             adapter,
@@ -44,6 +45,7 @@ impl<'a> Monitoring<'a> {
     }
 
     pub async fn refresh(&mut self) {
+        let _round = caravel_supervisor::busy();
         // Where a Prometheus is the source, the monitors are its own.
         let Some(nodes) = self.adapter.nodes() else {
             return;

@@ -8,7 +8,7 @@ pub(super) async fn select(
     mut monitors: Monitors,
     snapshot: Snapshot,
 ) -> Result<(Monitors, Selection), JoinError> {
-    tokio::task::spawn_blocking(move || {
+    caravel_host::try_spawn_blocking(move || {
         let selection = monitors.select(&snapshot);
         (monitors, selection)
     })

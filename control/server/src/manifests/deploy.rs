@@ -106,7 +106,7 @@ impl Deploy<'_> {
         progress: &mut Progress,
     ) -> Result<Outcome, Failure> {
         let path = path.to_owned();
-        let loaded = tokio::task::spawn_blocking(move || load(&path, stamp)).await;
+        let loaded = caravel_host::try_spawn_blocking(move || load(&path, stamp)).await;
         let Some((checksum, all)) = loaded.map_err(Failure::unreadable)?? else {
             return Ok(Outcome::Incomplete);
         };

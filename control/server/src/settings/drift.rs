@@ -9,6 +9,7 @@ use crate::config::ServerConfig;
 use caravel_exporter::warnings::{Entry, Severity, Warning};
 use caravel_store::Store;
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// The number of periods between two checks of all nodes.
@@ -37,7 +38,12 @@ impl Follower {
         follower
     }
 
-    pub async fn run(&mut self) {
+    pub async fn run(&mut self, stop: CancellationToken) {
+        stop.run_until_cancelled(self.follow()).await;
+        self.check();
+    }
+
+    async fn follow(&mut self) {
         loop {
             for _ in 0..NODES_EVERY {
                 tokio::time::sleep(PERIOD).await;

@@ -3,7 +3,7 @@
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
 use crate::datastore_quota::QuotaMonitor;
-use crate::simulation::Server;
+use crate::simulation::{Nodes, Server};
 use crate::stored_objects::{self, Selection};
 use caravel_api::{KeyRange, Kind as _};
 use caravel_apiserver::DeleteOptions;
@@ -17,7 +17,10 @@ use serde_json::json;
 #[tokio::test]
 async fn a_full_namespace_is_refused_and_can_still_delete() {
     let store = Store::memory().await.unwrap();
-    let api = Server::start(store.clone()).await.unwrap().api();
+    let api = Server::start(store.clone(), Nodes::default())
+        .await
+        .unwrap()
+        .api();
     let monitor = |bytes| {
         let config = ServerConfig {
             datastore_quota: Some(bytes),
@@ -75,7 +78,10 @@ async fn a_full_namespace_is_refused_and_can_still_delete() {
 #[tokio::test]
 async fn a_stopped_server_loses_only_the_selected_service_and_its_allocations() {
     let store = Store::memory().await.unwrap();
-    let api = Server::start(store.clone()).await.unwrap().api();
+    let api = Server::start(store.clone(), Nodes::default())
+        .await
+        .unwrap()
+        .api();
     for (name, number) in [("web", 1), ("web-2", 2)] {
         let ports = json!([{"port": 80, "nodePort": 30_000 + number}]);
         let spec =

@@ -3,5 +3,5 @@
 pub(super) fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> tokio::task::JoinHandle<T> {
-    tokio::task::spawn_blocking(work)
+    caravel_host::try_spawn_blocking(work)
 }

@@ -66,7 +66,7 @@ pub(crate) struct Encryptor {
 impl Encryptor {
     pub fn new(ring: KeyRing) -> Self {
         let mut prefix = [0; 16];
-        rand::rng().fill_bytes(&mut prefix);
+        caravel_host::random::rng().fill_bytes(&mut prefix);
         Encryptor {
             ring: RwLock::new(ring),
             prefix,

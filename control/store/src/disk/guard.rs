@@ -10,9 +10,9 @@
 //! survives a killed process, and is synced within [`SYNC_EVERY`]. A power failure may leave it
 //! that far behind, which weakens the check but never makes it wrong.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -46,14 +46,8 @@ pub(crate) struct Guard {
 impl Guard {
     /// Makes the file for a new disk. It gets its name once it is complete; the caller syncs the directory.
     pub fn create(path: &Path, identity: Identity) -> io::Result<Self> {
-        let partial = path.with_extension("new");
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&partial)?;
+        let new = caravel_host::files::Replacement::new(path, 0o600)?;
+        let file = new.file().try_clone()?;
         let now = GuardRecord {
             identity,
             vote: None,
@@ -72,7 +66,7 @@ impl Guard {
             guard.write()?;
             guard.file.sync_all()?;
         }
-        fs::rename(partial, path)?;
+        new.commit_unflushed()?;
         guard.slot = 0;
         guard.dirty = false;
         Ok(guard)

@@ -33,6 +33,7 @@ mod install;
 mod queue;
 mod reclaim;
 pub(crate) mod reencrypt;
+#[cfg(any(test, feature = "test-hooks"))]
 pub(crate) mod simulated;
 
 pub(crate) use behind::{Behind, COMMITTED_AFTER, Redone};
@@ -184,6 +185,7 @@ impl Writer {
         self.install.as_ref().map(|install| install.written)
     }
 
+    #[cfg(any(test, feature = "test-hooks"))]
     pub fn is_stopping(&self) -> bool {
         self.stopping
     }

@@ -458,7 +458,7 @@ fn decrypted(file: &Path, config: &StoreConfig, name: &str, error: EncryptionErr
 }
 
 fn new_identity(config: &StoreConfig) -> Identity {
-    let mut random = rand::rng();
+    let mut random = caravel_host::random::rng();
     let new = (u128::from(random.next_u64()) << 64) | u128::from(random.next_u64());
     Identity {
         cluster: config.cluster.unwrap_or(new),

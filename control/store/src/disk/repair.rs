@@ -137,9 +137,9 @@ fn install(writer: &mut Writer, received: Received) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Links;
     use crate::config::{BackendKind, Limits, StoreConfig};
     use crate::disk::open::OpenError;
-    use crate::replication::peer::Links;
     use crate::store::Store;
     use crate::txn::{Change, Expect, Txn};
     use caravel_api::{Encoded, Key, Revision};

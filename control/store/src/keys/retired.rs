@@ -40,7 +40,7 @@ pub fn add(dir: &Path, keys: &Keys) -> Result<usize, KeyError> {
     let retired = dir.join(RETIRED);
     for (id, key) in &missing {
         make_dir(&retired)?;
-        write(&retired, &retired_path(dir, *id, key), key)?;
+        write(&retired_path(dir, *id, key), key)?;
     }
     Ok(missing.len())
 }

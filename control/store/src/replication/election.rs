@@ -17,7 +17,7 @@ pub(crate) async fn run(raft: Raft, mut metrics: Roles, detector: Arc<Detector>)
         let server = metrics.borrow_and_update().clone();
         let timer = async {
             let timing = detector.timing;
-            let random = rand::random_range(timing.election_min..=timing.election_max);
+            let random = caravel_host::random::range(timing.election_min..=timing.election_max);
             // An election in progress needs a round trip for the votes, and one for the first heartbeat.
             let voters = server.membership_config.voter_ids();
             let farthest = voters.map(|id| detector.round_trip(id)).max();

@@ -43,7 +43,7 @@ struct Waiting {
 impl Default for Forwarded {
     fn default() -> Self {
         Forwarded {
-            life: rand::random(),
+            life: caravel_host::random::value(),
             waiting: Mutex::default(),
             settled: AtomicU64::default(),
         }

@@ -141,7 +141,7 @@ pub(crate) fn higher(
     }
 }
 
-/// Why this replica stopped by its own decision: it was sent something that it does not know.
+/// Why this replica stopped by its own decision: it was sent something that it does not know, or one of its tasks panicked.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Halt(watch::Sender<Option<String>>);
 

@@ -203,3 +203,18 @@ async fn an_entry_that_cannot_be_applied_stops_the_replica_and_is_not_skipped() 
         assert!(refused.to_string().contains(expected), "{refused}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_in_a_background_task_fails_the_store() {
+    let store = Store::memory().await.unwrap();
+    store
+        .inner
+        .tasks
+        .spawn("test", async { panic!("injected") });
+    let reason = timeout(Duration::from_secs(60), store.failure()).await;
+    assert_eq!(
+        reason.unwrap(),
+        "the store's test task panicked; this is a bug"
+    );
+    assert!(!store.status().healthy);
+}

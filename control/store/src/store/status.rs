@@ -108,7 +108,9 @@ impl Store {
             full: self.inner.alarm.as_ref().and_then(Alarm::text),
             disk_busy: match &self.inner.io {
                 IoHandle::Thread(jobs) => jobs.busy_for(),
-                IoHandle::Inline(_) | IoHandle::Task(_) => Duration::ZERO,
+                IoHandle::Inline(_) => Duration::ZERO,
+                #[cfg(any(test, feature = "test-hooks"))]
+                IoHandle::Task(_) => Duration::ZERO,
             },
             distant: match metrics.state {
                 ServerState::Leader => self.inner.detector.distant(),

@@ -1,5 +1,6 @@
 //! The task of a router that selects by fields: it decodes each event once, for all watchers and outside Raft's apply loop.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 
 use caravel_api::{KeyRange, Revision};
@@ -21,7 +22,7 @@ pub(super) fn start_dispatcher(
         router,
         published,
     );
-    Dispatcher(tokio::spawn(task).abort_handle())
+    Dispatcher(caravel_host::spawn(task).abort_handle())
 }
 
 async fn run(
@@ -62,7 +63,7 @@ fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
     }
     let topics: Vec<_> = events
         .iter()
-        .map(|event| topics_of(&attributes, event))
+        .map(|event| catch_unwind(AssertUnwindSafe(|| topics_of(&attributes, event))))
         .collect();
     let mut woken = Vec::new();
     {
@@ -75,7 +76,13 @@ fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
             router.skip_to(history.floor);
         }
         for (event, topics) in events.iter().zip(topics) {
-            router.route(event.revision, topics, history.floor);
+            if let Ok(topics) = topics {
+                router.route(event.revision, topics, history.floor);
+            } else {
+                tracing::error!(key = %event.entry.key, "a watch filter panicked; this is a bug");
+                // The watchers read the unfiltered ring up to here, so none of them misses the event.
+                router.skip_to(event.revision.max(router.routed));
+            }
         }
         router.take_woken(&mut woken);
     }

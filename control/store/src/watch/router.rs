@@ -127,7 +127,7 @@ impl Router {
         }
     }
 
-    /// The events up to `floor` were lost before they could be routed.
+    /// The events up to `floor` cannot be routed.
     pub fn skip_to(&mut self, floor: Revision) {
         self.routed = floor;
         for (id, topic) in &mut self.topics {

@@ -297,3 +297,20 @@ async fn the_history_of_all_kinds_has_a_total_and_a_quiet_kind_keeps_its_own() {
     assert_eq!(kept(PODS), Ok(5));
     assert_eq!(kept("/registry/core/kind0/"), Err(Gone));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_filter_that_panics_on_one_event_loses_none() {
+    let hub = small_hub();
+    let filter = WatchFilter::default().when("panics", |event| {
+        assert_ne!(event.revision.0, 2, "injected");
+        true
+    });
+    let mut watch = hub
+        .watch(KeyRange::prefix(PODS), filter, Revision(0))
+        .unwrap();
+    (1..=3).for_each(|revision| change(&hub, revision, 1));
+    dispatched().await;
+    for revision in 1..=3 {
+        assert_eq!(next_revision(&mut watch), Ok(Some(revision)));
+    }
+}

@@ -48,7 +48,7 @@ impl Transport for Pipelined {
     ) -> Result<Appended, RPCError<TypeConfig>> {
         let (sender, answers) = mpsc::unbounded();
         let (inner, target) = (self.inner.clone(), to.clone());
-        tokio::spawn(async move {
+        caravel_host::spawn(async move {
             while let Some(request) = requests.next().await {
                 let previous = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id);
@@ -150,14 +150,14 @@ async fn answers_from_before_a_read_do_not_confirm_a_deposed_leader() {
             held[&(old, id)].send_replace(true);
         }
         let store = cluster.stores[&old].clone();
-        tokio::spawn(async move { store.commit(put("b", Expect::Any)).await });
+        caravel_host::spawn(async move { store.commit(put("b", Expect::Any)).await });
         sleep(MOMENT).await;
         cluster.links.isolate(old);
         let new = cluster.leader(Some(old)).await;
         cluster.commit(new, put("c", Expect::Any)).await;
 
         let store = cluster.stores[&old].clone();
-        let read = tokio::spawn(async move {
+        let read = caravel_host::spawn(async move {
             if from_follower {
                 store.peer().read_index().await.is_ok()
             } else {

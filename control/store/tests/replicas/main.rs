@@ -1,4 +1,5 @@
 //! Three replicas in one process: forwarding, barriers, fail-over, and catching up by log and by snapshot.
+#![allow(clippy::disallowed_methods)]
 
 mod late_answers;
 mod recovery;

@@ -1,4 +1,5 @@
 //! The store through its public API. These tests are one program, because each program compiles Raft again.
+#![allow(clippy::disallowed_methods)]
 
 mod contract;
 mod levels;

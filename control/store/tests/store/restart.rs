@@ -381,7 +381,7 @@ async fn keys_and_identity_must_be_the_right_ones() {
     assert!(matches!(inside, Err(OpenError::Config(_))));
 
     let keys = dir.path().join("keys");
-    fs::rename(&keys, dir.path().join("kept")).unwrap();
+    caravel_host::files::rename(&keys, dir.path().join("kept")).unwrap();
     assert!(matches!(
         refused(dir.path(), "other keys").await,
         OpenError::Keys(_)
@@ -396,7 +396,7 @@ async fn keys_and_identity_must_be_the_right_ones() {
     let text = refused(dir.path(), "other keys").await.to_string();
     assert!(text.contains("keys in"), "{text}");
     fs::remove_dir_all(&keys).unwrap();
-    fs::rename(dir.path().join("kept"), &keys).unwrap();
+    caravel_host::files::rename(dir.path().join("kept"), &keys).unwrap();
     let store = Store::open(config(dir.path())).await.unwrap();
     assert_eq!(contents(&store).len(), 1);
     store.shutdown().await;

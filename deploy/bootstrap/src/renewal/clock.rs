@@ -30,7 +30,7 @@ impl Sample {
         Ok(Self {
             server: DateTimeParser::new().parse_timestamp(date)?.into(),
             unauthorized: response.status() == http::StatusCode::UNAUTHORIZED,
-            local: SystemTime::now(),
+            local: caravel_host::clock::machine(),
             at: Instant::now(),
         })
     }
@@ -48,22 +48,12 @@ impl Sample {
 /// Sleeps for `period`, or until shortly after this machine's clock differs from `before`.
 pub(super) async fn sleep_unless_set(period: Duration, before: Reading) {
     let set = async {
-        while distance(before.now(), SystemTime::now()) <= STEP {
+        while distance(before.now(), caravel_host::clock::machine()) <= STEP {
             tokio::time::sleep(TICK).await;
         }
         tokio::time::sleep(SETTLE).await;
     };
     let _ = tokio::time::timeout(period, set).await;
-}
-
-/// The remedy, if an error says that a server's certificate was refused. Clients pass on only the text of rustls's errors.
-pub(super) fn tls_remedy(error: &str) -> Option<&'static str> {
-    let (_, cause) = error.split_once("invalid peer certificate: ")?;
-    if cause.starts_with("certificate expired") || cause.starts_with("certificate not valid yet") {
-        return Some("this machine's clock or the server's is wrong: synchronize both with NTP");
-    }
-    let is_foreign = cause.starts_with("UnknownIssuer") || cause.starts_with("BadSignature");
-    is_foreign.then_some("the server has another CA than this node: to join its cluster, delete tls in node-data-dir and restart with a new token")
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! The loop that renews a running node's certificates by the servers' clock, and reports why it cannot.
 
 use super::Renewal;
-use super::clock::{Sample, sleep_unless_set, tls_remedy};
+use super::clock::{Sample, sleep_unless_set};
+use super::remedy::tls_remedy;
 use crate::joining::Identity;
 use caravel_api::clock::Reading;
 use caravel_auth::authn::certificate_user;
@@ -38,7 +39,7 @@ impl Renewal<'_> {
         let mut logged: Option<Instant> = None;
         let mut reached = Instant::now();
         loop {
-            let began = Reading::new(SystemTime::now());
+            let began = Reading::new(caravel_host::clock::machine());
             let sampled = Sample::take(client).await;
             let cut_off = match &sampled {
                 Ok(_) => {
@@ -53,10 +54,12 @@ impl Renewal<'_> {
             };
             let sample = sampled.as_ref().ok().copied();
             let unauthorized = sample.is_some_and(|it| it.unauthorized);
-            let mut failure = sampled
-                .err()
-                .filter(|error| tls_remedy(&format!("{error:#}")).is_some());
-            if unauthorized || self.is_due(old, sample.map_or_else(SystemTime::now, |it| it.server))
+            let mut failure = sampled.err().filter(|error| tls_remedy(error).is_some());
+            if unauthorized
+                || self.is_due(
+                    old,
+                    sample.map_or_else(caravel_host::clock::machine, |it| it.server),
+                )
             {
                 // The server whose clock was read comes first.
                 let mut servers = Vec::from_iter(sample.map(|_| balancer.to_owned()));
@@ -113,9 +116,9 @@ fn problem(
     } else {
         "remove the cause; the node retries by itself"
     };
+    let remedy = failure.as_ref().and_then(tls_remedy).unwrap_or(remedy);
     let failure = failure.map(|it| format!("the node's certificates cannot be renewed: {it:#}"));
     let message = failure.or(cut_off)?;
-    let remedy = tls_remedy(&message).unwrap_or(remedy);
     Some((message, remedy))
 }
 
@@ -137,22 +140,23 @@ fn outlasts(new: &str, old: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use anyhow::anyhow;
 
     #[test]
     fn each_lasting_failure_has_its_remedy() {
-        let expired = "invalid peer certificate: certificate expired: verification time";
+        let expired = anyhow!(rustls::Error::from(rustls::CertificateError::Expired));
         for (failure, cut_off, expected) in [
             (None, Some("no server responds"), "majority"),
             (
-                Some("cannot be reached"),
+                Some(anyhow!("cannot be reached")),
                 Some("no server responds"),
                 "majority",
             ),
             (Some(expired), Some("no server responds"), "clock"),
-            (Some("disk full"), None, "remove the cause"),
+            (Some(anyhow!("disk full")), None, "remove the cause"),
         ] {
-            let found = problem(failure.map(anyhow::Error::msg), cut_off.map(str::to_owned));
-            assert!(found.unwrap().1.contains(expected), "{failure:?}");
+            let found = problem(failure, cut_off.map(str::to_owned));
+            assert!(found.unwrap().1.contains(expected), "{expected}");
         }
         assert_eq!(problem(None, None), None);
     }

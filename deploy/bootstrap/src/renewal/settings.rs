@@ -5,6 +5,7 @@
 use super::{Renewal, spread};
 use crate::joining::Identity;
 use caravel_client::Api;
+use caravel_host::Backoff;
 use caravel_net::Cidrs;
 use caravel_net::node::pod_ranges;
 use caravel_rpc::cluster::v1::ClusterConfig;
@@ -31,13 +32,15 @@ impl Renewal<'_> {
         let events = Api::<ServiceCIDR>::all(client).watcher(selection);
         let mut objects = events.default_backoff().applied_objects().boxed();
         let mut published = own.clone();
-        let mut wait = spread(old);
+        let mut backoff = Backoff::new(spread(old), LONGEST_WAIT);
+        let mut wait = backoff.next_delay();
         loop {
             tokio::select! {
                 Some(object) = objects.next() => match object {
                     Ok(object) => {
                         published.clone_from(object.annotations().get(NODE_SETTINGS).unwrap_or(&own));
-                        wait = spread(old);
+                        backoff.reset();
+                        wait = backoff.next_delay();
                     }
                     Err(error) => tracing::debug!(%error, "watch the cluster's settings"),
                 },
@@ -50,7 +53,7 @@ impl Renewal<'_> {
                             Err(error) => tracing::warn!("the cluster's settings are not refreshed yet: {error:#}"),
                         }
                     }
-                    wait = (wait * 2).min(LONGEST_WAIT);
+                    wait = backoff.next_delay();
                 }
                 else => return std::future::pending().await,
             }

@@ -9,6 +9,7 @@ use caravel_auth::certificate::{
 use caravel_auth::token::KEY_ID;
 use caravel_auth::validity::Validity;
 use caravel_client::Api;
+use caravel_host::Backoff;
 use futures::StreamExt as _;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::Node;
@@ -72,8 +73,9 @@ pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) 
     }
     let patch = json!({"metadata": {"annotations": annotations}});
     let nodes = Api::<Node>::all(client);
-    let mut retry = RETRY;
+    let mut backoff = Backoff::new(RETRY, REPEAT);
     loop {
+        let retry = backoff.next_delay();
         let patched = Box::pin(patch_own(&nodes, &identity.node, address, &patch));
         let wait = match tokio::time::timeout(REPEAT, patched).await {
             Ok(Ok(())) if trusted.len() == 1 => REPEAT_RARELY,
@@ -84,7 +86,6 @@ pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) 
             }
             Err(_) => retry,
         };
-        retry = (retry * 2).min(REPEAT);
         tokio::time::sleep(wait).await;
     }
 }

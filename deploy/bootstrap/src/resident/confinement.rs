@@ -7,10 +7,8 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 
 /// Prefixes of the variables that it inherits. The others may hold a join token or a proxy's password.
-const INHERITED: [&str; 9] = [
+const INHERITED: [&str; 7] = [
     "CARAVEL_LOG",
-    "CARAVEL_SLOW_POLLS",
-    "CARAVEL_TEST_CLOCK",
     "CARAVEL_WORKER_THREADS",
     "LD_LIBRARY_PATH",
     "LOCALDOMAIN",
@@ -70,6 +68,7 @@ pub(super) fn environment() -> impl Iterator<Item = (OsString, OsString)> {
     std::env::vars_os().filter(|(name, _)| {
         INHERITED
             .iter()
+            .chain(caravel_host::TEST_VARIABLES)
             .any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
     })
 }

@@ -3,9 +3,10 @@
 //! `COMMAND.d` holds what the daemon gives the process, and only root writes it. `COMMAND.d/out` is the process's own. The daemon trusts
 //! nothing in there, and never writes through it.
 
+use caravel_host::files::Replacement;
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use std::fs::{self, OpenOptions, Permissions};
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
@@ -37,7 +38,7 @@ impl Directory {
                     lchown(&link, self.user, self.user)?;
                     // After a rollback, an older one may be in the way.
                     drop(fs::remove_dir_all(out.join(name)));
-                    fs::rename(&link, out.join(name))?;
+                    caravel_host::files::rename(&link, out.join(name))?;
                 }
                 Err(_) => {}
             }
@@ -48,11 +49,11 @@ impl Directory {
 
     /// Replaces a file for the process to read.
     pub fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        let part = self.path.join("part");
-        fs::write(&part, content)?;
-        // The directory keeps other users out.
-        fs::set_permissions(&part, Permissions::from_mode(0o644))?;
-        fs::rename(part, self.path.join(name))
+        let mut new = Replacement::new(self.path.join(name), 0o644)?;
+        new.write_all(content)?;
+        // The process must be able to read it under any umask. The directory keeps other users out.
+        new.file().set_permissions(Permissions::from_mode(0o644))?;
+        new.commit_unflushed()
     }
 
     /// Makes `name` equal to `source`, also in its absence.
@@ -69,7 +70,7 @@ impl Directory {
         let out = self.path.join(OUT);
         // Renamed first, so that a newer one is not removed unread.
         let taken = out.join("taken");
-        fs::rename(out.join(name), &taken).ok()?;
+        caravel_host::files::rename(out.join(name), &taken).ok()?;
         let file = OpenOptions::new()
             .read(true)
             .custom_flags(O_NOFOLLOW | O_NONBLOCK)

@@ -2,7 +2,7 @@
 
 use crate::cli::duration::parse as duration;
 use anyhow::Context as _;
-use caravel_agent::{Amount, EvictionPolicy, Signal};
+use caravel_agent::{Amount, EvictionPolicy, Signal, ThresholdError};
 use clap::Args;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,14 +60,14 @@ impl EvictionArgs {
     }
 }
 
-fn amount(text: &str, operator: char) -> Result<(Signal, Amount), String> {
+fn amount(text: &str, operator: char) -> Result<(Signal, Amount), ThresholdError> {
     let (signal, value) = Signal::split(text, operator)?;
     Ok((signal, value.parse()?))
 }
 
-fn period(text: &str) -> Result<(Signal, Duration), String> {
+fn period(text: &str) -> anyhow::Result<(Signal, Duration)> {
     let (signal, value) = Signal::split(text, '=')?;
-    Ok((signal, duration(value)?))
+    Ok((signal, duration(value).map_err(anyhow::Error::msg)?))
 }
 
 #[cfg(test)]

@@ -113,7 +113,8 @@ fn namespace(text: &str) -> Result<String, &'static str> {
 }
 
 fn time(text: &str) -> Result<Timestamp, &'static str> {
-    time_at(text, &Zoned::now()).ok_or("expected a duration such as 30m or 2d, a date such as 2026-01-02, or a time such as 2026-01-02T15:04:05Z")
+    let now = caravel_host::clock::machine_now().to_zoned(jiff::tz::TimeZone::system());
+    time_at(text, &now).ok_or("expected a duration such as 30m or 2d, a date such as 2026-01-02, or a time such as 2026-01-02T15:04:05Z")
 }
 
 fn time_at(text: &str, now: &Zoned) -> Option<Timestamp> {

@@ -170,7 +170,7 @@ fn when(seconds: i64) -> String {
 }
 
 fn table(shown: &[CertificateStatus]) -> String {
-    let now = Timestamp::now().as_second();
+    let now = caravel_host::clock::machine_now().as_second();
     let mut text = format!("{:<28} {:<22} DAYS LEFT\n", "CERTIFICATE", "EXPIRES");
     for one in shown {
         let (ends, left) = match &one.span {

@@ -8,7 +8,7 @@ pub async fn run(mut args: ServerArgs) -> anyhow::Result<ExitCode> {
     // A reset does not need the token file of the first start.
     args.join.clear();
     let config = crate::daemons::server::config(args)?;
-    match tokio::task::spawn_blocking(move || reset::run(&config)).await?? {
+    match caravel_host::spawn_blocking(move || reset::run(&config)).await? {
         Reset::NotNeeded => println!("this server is already the only member of its cluster"),
         Reset::Done { kept, old } => {
             println!(

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 pub async fn run(command: DatastoreCommand) -> anyhow::Result<ExitCode> {
-    tokio::task::spawn_blocking(move || execute(command)).await??;
+    caravel_host::spawn_blocking(move || execute(command)).await?;
     Ok(ExitCode::SUCCESS)
 }
 

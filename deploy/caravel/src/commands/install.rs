@@ -330,18 +330,11 @@ fn perform(step: &InstallAction) -> anyhow::Result<()> {
 
 /// After a power failure, `to` is the old file or the whole new one.
 fn replace(to: &Path, mut content: impl std::io::Read, mode: u32) -> std::io::Result<()> {
-    let directory = to.with_file_name(".");
-    let mut file = tempfile::Builder::new()
-        .prefix(".caravel-")
-        .suffix(".part")
-        .tempfile_in(&directory)?;
-    std::io::copy(&mut content, file.as_file_mut())?;
-    file.as_file()
+    let new = caravel_host::files::Replacement::new(to, 0o600)?;
+    std::io::copy(&mut content, &mut new.file())?;
+    new.file()
         .set_permissions(fs::Permissions::from_mode(mode))?;
-    file.as_file().sync_all()?;
-    // Closed first: a program that is open for writing cannot be executed.
-    file.into_temp_path().persist(to)?;
-    fs::File::open(directory)?.sync_all()
+    new.commit()
 }
 
 fn take(step: &InstallAction) -> anyhow::Result<()> {

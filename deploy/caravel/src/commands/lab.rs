@@ -140,7 +140,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
         }
         LabCommand::Relay { dir, from, to } => {
             let layout = layout(&dir)?;
-            tokio::task::spawn_blocking(move || delay::relay(&layout, &from, &to)).await??;
+            caravel_host::spawn_blocking(move || delay::relay(&layout, &from, &to)).await?;
         }
         LabCommand::Heal { dir, pair } => {
             let layout = layout(&dir)?;
@@ -196,10 +196,10 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
 async fn take_down(layout: &Layout) -> anyhow::Result<()> {
     let (begun, mut progress) = (Instant::now(), Progress::begin());
     let lab = layout.clone();
-    let mut done = tokio::task::spawn_blocking(move || down::down(&lab));
+    let mut done = std::pin::pin!(caravel_host::spawn_blocking(move || down::down(&lab)));
     loop {
         tokio::select! {
-            done = &mut done => return done?,
+            done = &mut done => return done,
             () = tokio::time::sleep(Duration::from_millis(500)) => progress.at(|| {
                 format!("stopping it and deleting its files: {} s", begun.elapsed().as_secs())
             }),

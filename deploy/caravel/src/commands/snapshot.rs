@@ -55,13 +55,13 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
             location,
         } => {
             let file = fetch(file, location.into_config()?).await?;
-            let read = tokio::task::spawn_blocking(move || {
+            let read = caravel_host::spawn_blocking(move || {
                 let mut progress = Progress::begin();
                 backups::read((*file).as_ref(), &keys, &mut |stage| {
                     said(&mut progress, stage)
                 })
             });
-            let summary = words(&read.await??.head);
+            let summary = words(&read.await?.head);
             eprintln!("The snapshot is valid: {summary}");
             // Scripts match this line.
             if !std::io::stdout().is_terminal() {
@@ -78,7 +78,7 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
             let bucket = server.s3.clone().if_selected(s3)?;
             let config = server::config(*server)?;
             let file = fetch(file, bucket).await?;
-            let restored = tokio::task::spawn_blocking(move || {
+            let restored = caravel_host::spawn_blocking(move || {
                 let asked = Restore {
                     file: (*file).as_ref(),
                     keys: keys.as_deref(),
@@ -87,7 +87,7 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 let mut progress = Progress::begin();
                 backups::restore(&config, asked, &mut |stage| said(&mut progress, stage))
             });
-            let (head, aside) = restored.await??;
+            let (head, aside) = restored.await?;
             println!("restored: {}", words(&head));
             if let Some(aside) = aside {
                 println!("the old datastore is now {}", aside.display());
@@ -137,12 +137,7 @@ async fn save(
     let info = first.info.context("the server sent no snapshot header")?;
     let path = file.unwrap_or_else(|| backups::file_name(&head(&info)).into());
     let writing = || format!("write {}", path.display());
-    // It has a new name and the mode 0600, and is deleted after any error.
-    let mut out = tempfile::Builder::new()
-        .prefix("caravel-")
-        .suffix(".snapshot.part")
-        .tempfile_in(path.with_file_name("."))
-        .with_context(writing)?;
+    let mut out = caravel_host::files::Replacement::new(&path, 0o600).with_context(writing)?;
     let (mut bytes, mut progress) = (0, Progress::begin());
     let mut piece = first.piece;
     loop {
@@ -159,12 +154,7 @@ async fn save(
             Err(status) => return Err(member::refused(&status)),
         }
     }
-    out.as_file().sync_all().with_context(writing)?;
-    out.persist(&path)
-        .map_err(|failed| failed.error)
-        .with_context(writing)?;
-    // Not every file system can sync a directory.
-    _ = std::fs::File::open(path.with_file_name(".")).and_then(|directory| directory.sync_all());
+    out.commit().with_context(writing)?;
     drop(progress);
     eprintln!(
         "Saved {} ({:.1} MiB): {}",

@@ -91,7 +91,7 @@ pub async fn make(
         description.len()
     );
     let (kubeconfig, secrets) = admin_api(admin).await?;
-    let now = SystemTime::now()
+    let now = caravel_host::clock::machine()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs();
@@ -115,7 +115,7 @@ pub async fn admin_api(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, Api<Sec
 
 fn remaining(at: u64) -> u64 {
     at.saturating_sub(
-        SystemTime::now()
+        caravel_host::clock::machine()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default()
             .as_secs(),

@@ -2,8 +2,9 @@
 
 use caravel_network::announce::{Announcements, Delivery, announce};
 use caravel_network::links::Links;
-use caravel_server::ServerConfig;
 use caravel_server::settings::RestartNeeded;
+use caravel_server::{QuorumContact, ServerConfig};
+use caravel_supervisor::{Component, supervise};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::os::unix::process::CommandExt as _;
@@ -49,46 +50,70 @@ async fn run_with_address(config: ServerConfig, shutdown: CancellationToken) -> 
         )
         .until_restart();
     }
-    let (name, contact) = (
-        format!("server {}", config.name),
-        config.quorum_contact.subscribe(),
-    );
-    let longest = CONTACT.max(Duration::from_millis(config.election_ms.saturating_mul(4)));
-    let (wanted, owned) = (
-        watch::Sender::<Announcements>::default(),
-        watch::Sender::<BTreeSet<IpAddr>>::default(),
-    );
-    let follow = async {
-        let mut holds = false;
-        loop {
-            let last = *contact.borrow();
-            let is_in_touch =
-                last.is_some_and(|it| it.began.elapsed() < longest + it.allowance * 2);
-            let addresses = is_in_touch.then_some((address, None)).into_iter().collect();
-            let new = Announcements {
-                addresses,
-                generation: last.map(|it| it.generation),
-                ..Announcements::default()
-            };
-            wanted.send_if_modified(|it| std::mem::replace(it, new.clone()) != new);
-            if holds == owned.borrow().is_empty() {
-                holds = !holds;
-                tracing::info!(%address, holds, "the API's address has moved");
-            }
-            tokio::time::sleep(TICK).await;
-        }
-    };
     let stop = shutdown.child_token();
+    let candidate = Candidate {
+        name: format!("server {}", config.name),
+        address,
+        contact: config.quorum_contact.subscribe(),
+        longest: CONTACT.max(Duration::from_millis(config.election_ms.saturating_mul(4))),
+        stop: stop.clone(),
+    };
+    let component = Component::restarting("api-address", candidate, Candidate::run).graceful();
+    let statuses = config.components.clone();
     let server = async {
         let _stop = stop.clone().drop_guard();
         caravel_server::run(config, shutdown).await
     };
-    let hold = async {
+    let (served, held) = tokio::join!(server, supervise(vec![component], &statuses, stop.clone()));
+    served.and(held.map_err(Into::into))
+}
+
+#[derive(Clone)]
+struct Candidate {
+    name: String,
+    address: IpAddr,
+    contact: watch::Receiver<Option<QuorumContact>>,
+    /// The age at which a contact no longer counts.
+    longest: Duration,
+    stop: CancellationToken,
+}
+
+impl Candidate {
+    async fn run(self) -> anyhow::Result<()> {
+        let Self {
+            name,
+            address,
+            contact,
+            longest,
+            stop,
+        } = self;
+        let (wanted, owned) = (
+            watch::Sender::<Announcements>::default(),
+            watch::Sender::<BTreeSet<IpAddr>>::default(),
+        );
+        let follow = async {
+            let mut holds = false;
+            loop {
+                let last = *contact.borrow();
+                let is_in_touch =
+                    last.is_some_and(|last| last.began.elapsed() < longest + last.allowance * 2);
+                let addresses = is_in_touch.then_some((address, None)).into_iter().collect();
+                let new = Announcements {
+                    addresses,
+                    generation: last.map(|last| last.generation),
+                    ..Announcements::default()
+                };
+                wanted.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
+                if holds == owned.borrow().is_empty() {
+                    holds = !holds;
+                    tracing::info!(%address, holds, "the API's address has moved");
+                }
+                tokio::time::sleep(TICK).await;
+            }
+        };
         tokio::select! {
             () = follow => Ok(()),
-            ended = announce(&name, Delivery::Local, wanted.subscribe(), &owned, stop.cancelled()) => ended,
+            ended = announce(&name, Delivery::Local, wanted.subscribe(), &owned, stop.cancelled()) => Ok(ended?),
         }
-    };
-    let (served, held) = tokio::join!(server, Box::pin(hold));
-    served.and(held.map_err(Into::into))
+    }
 }

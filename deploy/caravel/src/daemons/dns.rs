@@ -15,12 +15,13 @@ use caravel_lab::process::Process;
 use caravel_net::node::DNS_PORT;
 use caravel_network::services::DnsPorts;
 use caravel_privileges::Service;
+use caravel_supervisor::Component;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 /// Of each kind.
 const MAX_PROBLEMS: usize = 10;
@@ -65,7 +66,6 @@ pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
 async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow::Result<()> {
     let file = OwnFiles(&args.kubeconfig).status();
     let pid = std::process::id();
-    let part = file.with_extension(format!("status-{pid}"));
     loop {
         status.changed().await?;
         let now = status.borrow_and_update().clone();
@@ -102,8 +102,9 @@ async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow:
             metrics_port: args.metrics.map_or(0, |address| address.port()),
             problems: of_settings.chain(of_file).collect(),
         };
-        let written = std::fs::write(&part, serde_json::to_vec(&serving)?);
-        if let Err(error) = written.and_then(|()| std::fs::rename(&part, &file)) {
+        let written =
+            caravel_host::files::replace_unflushed(&file, serde_json::to_vec(&serving)?, 0o644);
+        if let Err(error) = written {
             tracing::warn!(%error, file = %file.display(), "the DNS server's status is not written");
         }
     }
@@ -138,13 +139,8 @@ fn serving_ports(
     }
 }
 
-/// Keeps the DNS server running until `shutdown`; the process goes on after it.
-pub fn keep(
-    config: &NodeConfig,
-    client: Config,
-    memory_limit: u64,
-    shutdown: CancellationToken,
-) -> impl Future<Output = ()> + use<> {
+/// Keeps the DNS server running. The process outlives the daemon.
+pub fn component(config: &NodeConfig, client: Config, memory_limit: u64) -> Component {
     let residents = config.residents.clone();
     let wanted = *residents.dns_ports.borrow();
     let address = |port| SocketAddr::new(config.cluster_dns, port);
@@ -166,9 +162,16 @@ pub fn keep(
         },
         reloads_ca: false,
         grace: Duration::from_secs(5),
-        residents: residents.clone(),
+        residents,
     };
-    let file = config.run_dir.join("dns.status");
+    Component::restarting("dns", Arc::new(resident), move |resident| {
+        supervise(resident, wanted)
+    })
+}
+
+async fn supervise(resident: Arc<Resident>, wanted: DnsPorts) -> std::convert::Infallible {
+    let residents = &resident.residents;
+    let file = resident.run_dir.join("dns.status");
     let mut problems = Vec::new();
     let mut warnings = Vec::new();
     let has_taken_over = move || {
@@ -198,7 +201,7 @@ pub fn keep(
         }
         matches!(listening, Some((_, true))) && *residents.translated_to.borrow() == Some(wanted)
     };
-    Box::pin(resident.keep_with(|| true, has_taken_over, shutdown))
+    resident.run(|| true, has_taken_over).await
 }
 
 #[cfg(test)]

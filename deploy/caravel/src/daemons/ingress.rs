@@ -7,10 +7,11 @@ use caravel_bootstrap::resident::confinement::Confinement;
 use caravel_bootstrap::resident::{OwnFiles, Resident};
 use caravel_client::{Config, Kubeconfig, connect};
 use caravel_privileges::Service;
+use caravel_supervisor::Component;
 use futures::StreamExt as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
     let text = caravel_yaml::read_file(&args.kubeconfig)
@@ -35,13 +36,12 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
     Box::pin(caravel_ingress::run(config, shutdown)).await
 }
 
-/// Keeps the proxy running while an Ingress needs it, until `shutdown`. The proxy exits by itself when none does.
-pub fn keep(
+/// Keeps the proxy running while an Ingress needs it. The proxy exits by itself when none does.
+pub fn component(
     config: &NodeConfig,
     proxy_client: Config,
     memory_limit: u64,
-    shutdown: CancellationToken,
-) -> anyhow::Result<impl Future<Output = ()> + use<>> {
+) -> anyhow::Result<Component> {
     let client = connect::multiplexed_client(&config.client, &config.client.servers[0])?;
     let arguments = vec![
         format!("--node={}", config.name),
@@ -57,7 +57,7 @@ pub fn keep(
         client: proxy_client,
         confinement: Confinement {
             inputs: vec![(
-                config.bridge_addresses_file(),
+                config.network().bridge_addresses_file(),
                 caravel_ingress::BRIDGE_ADDRESSES,
             )],
             shared: caravel_ingress::SHARED_FILES,
@@ -67,24 +67,26 @@ pub fn keep(
         residents: config.residents.clone(),
         grace: caravel_ingress::LONGEST_EXIT + Duration::from_secs(5),
     };
-    let (node, run_dir) = (config.name.to_string(), config.run_dir.clone());
-    Ok(Box::pin(async move {
-        let needed = AtomicBool::new(false);
-        let mut was_excluded = false;
-        let follow = caravel_ingress::demand(&client, &node).for_each(|demand| {
-            needed.store(demand == caravel_ingress::Demand::Needed, Ordering::Relaxed);
-            let is_excluded = demand == caravel_ingress::Demand::Excluded;
-            if is_excluded && !was_excluded {
-                terminate(&run_dir);
-            }
-            was_excluded = is_excluded;
-            std::future::ready(())
-        });
-        tokio::select! {
-            () = follow => {}
-            () = resident.keep_while(|| needed.load(Ordering::Relaxed), shutdown) => {}
+    let inputs = (Arc::new(resident), client, config.name.clone());
+    Ok(Component::restarting("ingress", inputs, supervise).auxiliary())
+}
+
+async fn supervise((resident, client, node): (Arc<Resident>, kube::Client, String)) {
+    let needed = AtomicBool::new(false);
+    let mut was_excluded = false;
+    let follow = caravel_ingress::demand(&client, &node).for_each(|demand| {
+        needed.store(demand == caravel_ingress::Demand::Needed, Ordering::Relaxed);
+        let is_excluded = demand == caravel_ingress::Demand::Excluded;
+        if is_excluded && !was_excluded {
+            terminate(&resident.run_dir);
         }
-    }))
+        was_excluded = is_excluded;
+        std::future::ready(())
+    });
+    tokio::select! {
+        () = follow => {}
+        never = resident.run(|| needed.load(Ordering::Relaxed), || true) => match never {},
+    }
 }
 
 /// For a node that the class does not select. The proxy and its predecessor close their ports, and let open requests finish.

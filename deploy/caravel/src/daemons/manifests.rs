@@ -1,12 +1,13 @@
 //! Decodes static pod manifests by the API server's rules, which the node agent does not depend on.
 
+use anyhow::{Context as _, bail};
 use caravel_api::Kind;
 use caravel_yaml::Step;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 
 /// The pods in YAML or JSON: one, several documents, or a list.
-pub fn decode(bytes: &[u8]) -> Result<Vec<Pod>, String> {
+pub fn decode(bytes: &[u8]) -> anyhow::Result<Vec<Pod>> {
     let is_string = |path: &[Step<'_>]| {
         let in_pod = path.strip_prefix(&[Step::Key("items".into()), Step::Item]);
         caravel_registry::is_string(
@@ -15,8 +16,8 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Pod>, String> {
         )
     };
     let mut pods = Vec::new();
-    for json in caravel_yaml::documents_to_json(bytes, &is_string).map_err(|e| e.to_string())? {
-        let mut value: Value = serde_json::from_slice(&json).map_err(|error| error.to_string())?;
+    for json in caravel_yaml::documents_to_json(bytes, &is_string)? {
+        let mut value: Value = serde_json::from_slice(&json)?;
         match value["kind"].as_str() {
             Some("Pod") => pods.push(pod(value)?),
             Some("PodList" | "List") => {
@@ -24,7 +25,7 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Pod>, String> {
                     pods.push(pod(item.take())?);
                 }
             }
-            _ => return Err("kind must be Pod or PodList".into()),
+            _ => bail!("kind must be Pod or PodList"),
         }
     }
     let keys = caravel_yaml::check_keys_of_documents(bytes);
@@ -35,16 +36,16 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Pod>, String> {
     Ok(pods)
 }
 
-fn pod(value: Value) -> Result<Pod, String> {
+fn pod(value: Value) -> anyhow::Result<Pod> {
     let (resource_type, rules) = (
         Pod::resource_type(),
         caravel_registry::resource(Pod::resource_type()),
     );
     let unknown = caravel_registry::unknown_fields(resource_type, value.to_string().as_bytes());
     if !unknown.is_empty() {
-        return Err(unknown.join(", "));
+        bail!(unknown.join(", "));
     }
-    let mut pod = rules.from_value(value).map_err(|error| error.to_string())?;
+    let mut pod = rules.from_value(value)?;
     pod.meta_mut()
         .namespace
         .get_or_insert_with(|| "default".into());
@@ -52,9 +53,9 @@ fn pod(value: Value) -> Result<Pod, String> {
     let errors = rules.validate(&*pod);
     if !errors.is_empty() {
         let name = pod.meta().name.as_deref().unwrap_or_default();
-        return Err(caravel_api::ApiError::invalid(resource_type, name, &errors).message);
+        bail!(caravel_api::ApiError::invalid(resource_type, name, &errors).message);
     }
-    pod.typed::<Pod>().cloned().ok_or_else(|| "no Pod".into())
+    pod.typed::<Pod>().cloned().context("no Pod")
 }
 
 #[cfg(test)]
@@ -75,11 +76,7 @@ mod tests {
             ("# none\n".to_owned(), 0),
             (String::new(), 0),
         ] {
-            assert_eq!(
-                decode(text.as_bytes()).map(|pods| pods.len()),
-                Ok(count),
-                "{text}"
-            );
+            assert_eq!(decode(text.as_bytes()).unwrap().len(), count, "{text}");
         }
         let pod = decode(POD.as_bytes()).unwrap().remove(0);
         assert_eq!(pod.spec.unwrap().restart_policy.as_deref(), Some("Always"));
@@ -94,7 +91,7 @@ mod tests {
             ("[", "[[", "line"),
         ] {
             let why = decode(POD.replace(from, to).as_bytes()).unwrap_err();
-            assert!(why.contains(expected), "{to}: {why}");
+            assert!(why.to_string().contains(expected), "{to}: {why}");
         }
     }
 }

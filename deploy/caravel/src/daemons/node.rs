@@ -2,16 +2,16 @@
 
 pub mod inputs;
 mod offline;
+mod reload;
 
 use crate::cli::{MemoryLimitArgs, NodeArgs, NodeSettings, Overlay};
 use crate::daemons::balancer::{DRAIN, MEMORY_LIMIT};
 use anyhow::Context as _;
-use caravel_agent::{Drain, NodeConfig, OfflineMode};
+use caravel_agent::{DaemonState, Drain, NodeConfig, OfflineMode};
 use caravel_auth::join::JoinToken;
 use caravel_bootstrap::address::lasting;
 use caravel_bootstrap::joining::{Identity, Joining, identity};
 use caravel_bootstrap::pinned_cluster;
-use caravel_bootstrap::renewal::Renewal;
 use caravel_bootstrap::resident::Resident;
 use caravel_bootstrap::resident::confinement::Confinement;
 use caravel_bootstrap::servers::Servers;
@@ -19,14 +19,17 @@ use caravel_bootstrap::signals;
 use caravel_client::{Config, Credential};
 use caravel_net::{Cidrs, Family};
 use caravel_privileges::Service;
+use caravel_supervisor::{Component, Statuses, supervise};
+use reload::{AddressWatch, CertificateRotation, Reload};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// How long the way to the servers may take to be open before the daemon tries all the same.
 const WAY_WITHIN: Duration = Duration::from_secs(5);
 
-pub async fn run(mut args: NodeArgs) -> anyhow::Result<()> {
+pub async fn run(mut args: NodeArgs, state: DaemonState) -> anyhow::Result<()> {
     args.settings.embedded_registry = args.embedded_registry;
     let token = inputs::token(&args)?;
     let shutdown = CancellationToken::new();
@@ -36,7 +39,7 @@ pub async fn run(mut args: NodeArgs) -> anyhow::Result<()> {
         shutdown.clone(),
     );
     tokio::select! {
-        result = join_and_run(args.settings, &args.server, token, drain, shutdown.clone()) => result,
+        result = join_and_run(args.settings, &args.server, token, drain, &state, shutdown.clone()) => result,
         // Only while joining; the daemon itself ends in order.
         () = ended_while_joining(shutdown) => Ok(()),
     }
@@ -67,6 +70,7 @@ pub async fn join_and_run(
     servers: &[String],
     token: Option<JoinToken>,
     drain: Drain,
+    state: &DaemonState,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     caravel_runtime::reset_umask();
@@ -75,11 +79,7 @@ pub async fn join_and_run(
         mut address,
         route,
     } = inputs::read(&settings, servers).await?;
-    let towards = || route.as_deref().and_then(inputs::socket_of);
-    let (interface, external_ips) = (
-        settings.node_interface.as_deref(),
-        &settings.node_external_ip,
-    );
+    let external_ips = &settings.node_external_ip;
     let first = address;
     let joining = Joining {
         node: &name,
@@ -94,13 +94,17 @@ pub async fn join_and_run(
     };
     // With new certificates or a new address the daemon begins anew in this process: its containers do not notice.
     loop {
-        let renewal = Renewal {
-            dir: &tls,
+        let (reload, mut reloads) = tokio::sync::mpsc::channel(2);
+        let rotation = CertificateRotation {
+            dir: tls.clone(),
             address,
-            external_ips,
-            servers,
-            token: token.as_ref(),
+            external_ips: external_ips.clone(),
+            servers: servers.to_vec(),
+            token: token.clone(),
+            balancer_port: settings.balancer_port,
+            reload: reload.clone(),
         };
+        let renewal = rotation.renewal();
         identity = tokio::select! {
             identity = Box::pin(renewal.at_start(identity)) => identity,
             () = shutdown.cancelled() => return Ok(()),
@@ -110,60 +114,85 @@ pub async fn join_and_run(
             && ranges.is_some_and(|it| it.of(Family::of(address).other()).is_some());
         let second_ip = (settings.node_ip.get(1).copied())
             .or(lasting(address, false).await.filter(|_| detects));
-        let again = shutdown.child_token();
-        let running = run_as(
-            &settings,
-            &name,
-            (address, second_ip),
-            &identity,
+        let address_watch = AddressWatch {
+            address,
+            second_ip,
+            detects_address: settings.node_ip.is_empty(),
+            detects_second_ip: detects,
+            first,
+            interface: settings.node_interface.clone(),
+            route: route.clone(),
+            reload,
+        };
+        let triggers = vec![
+            rotation.component(identity.clone()),
+            address_watch.component(),
+        ];
+        let mut config = config(
+            settings.clone(),
+            name.clone(),
+            address,
+            identity.clone(),
             servers,
-            &drain,
-            again.clone(),
-        );
-        let mut running = Box::pin(running);
+            drain.clone(),
+        )?;
+        config.second_ip = second_ip;
+        config.daemon = state.clone();
+        let stop = shutdown.child_token();
+        let mut running = Box::pin(run_as(&settings, config, &identity, stop.clone()));
         let next = async {
-            let next = tokio::select! {
-                () = caravel_bootstrap::address::second_moved(address, second_ip), if detects => (identity.clone(), address),
-                new = Box::pin(renewal.when_services_are_signed(&identity)) => (new, address),
-                new = Box::pin(renewal.when_outdated(&identity, settings.balancer_port)) => (new, address),
-                new = caravel_bootstrap::address::moved(address, first, interface, towards), if settings.node_ip.is_empty() => (identity.clone(), new),
-            };
-            // A daemon that is stopping its pods is not interrupted.
-            match drain.is_requested() {
-                true => std::future::pending().await,
-                false => next,
+            match reloads.recv().await {
+                // A daemon that is stopping its pods is not interrupted.
+                Some(reload) if !drain.is_requested() => Ok(reload),
+                _ => std::future::pending().await,
             }
         };
         let next = tokio::select! {
             result = &mut running => return result,
-            next = Box::pin(next) => next,
+            next = beside(triggers, &state.statuses, next) => next?,
         };
-        again.cancel();
-        if let Err(error) = (&mut running).await {
+        stop.cancel();
+        if let Err(error) = running.await {
             tracing::warn!("the daemon under the old certificates: {error:#}");
         }
-        drop(running);
-        (identity, address) = next;
+        // Both triggers may have fired.
+        for reload in std::iter::once(next).chain(reloads.try_recv()) {
+            match reload {
+                Reload::Identity(new) => identity = *new,
+                Reload::Address(new) => address = new,
+            }
+        }
     }
+}
+
+/// Supervises `components` for as long as `work` runs. The end of an essential one cancels `work`.
+pub async fn beside<T>(
+    components: Vec<Component>,
+    statuses: &Statuses,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let stop = CancellationToken::new();
+    let work = async {
+        let result = work.await;
+        stop.cancel();
+        Ok(result)
+    };
+    let ((), result) = tokio::try_join!(supervise(components, statuses, stop.clone()), work)?;
+    result
 }
 
 /// The daemon under one identity, until `shutdown`.
 async fn run_as(
     settings: &NodeSettings,
-    name: &str,
-    (address, second_ip): (IpAddr, Option<IpAddr>),
+    mut config: NodeConfig,
     identity: &Identity,
-    servers: &[String],
-    drain: &Drain,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     let tls = settings.node_data_dir.join("tls");
     let way = SocketAddr::from(([127, 0, 0, 1], settings.balancer_port));
     let (services, limits) = (identity.services.clone(), &settings.memory_limits);
     let has_offline_cache = settings.offline_cache;
-    let (settings, name, identity) = (settings.clone(), name.to_owned(), identity.clone());
-    let mut config = config(settings, name, address, identity, servers, drain.clone())?;
-    config.second_ip = second_ip;
+    let statuses = config.daemon.statuses.clone();
     if config.node_ips().any(|it| it.is_ipv6()) {
         config.listen.set_ip(Family::V6.unspecified());
     }
@@ -194,22 +223,17 @@ async fn run_as(
         limits: limits.clone(),
     };
     let pinned = servers.cluster_file();
-    // The balancer goes on without us; only its keeper ends here.
-    let (result, (), ()) = tokio::join!(
-        async {
-            until_open(way).await;
-            let result = if has_offline_cache {
-                Box::pin(offline::run(parts, pinned, shutdown.clone())).await
-            } else {
-                Box::pin(parts.run(shutdown.clone())).await
-            };
-            shutdown.cancel();
-            result
-        },
-        balancer.keep(shutdown.clone()),
-        servers.keep(&client, port, balancer_status, shutdown.clone()),
-    );
-    result
+    let mut components = vec![balancer];
+    components.extend(servers.components(&client, port, balancer_status));
+    let clients = async {
+        until_open(way).await;
+        if has_offline_cache {
+            Box::pin(offline::run(parts, pinned, shutdown)).await
+        } else {
+            Box::pin(parts.run(shutdown)).await
+        }
+    };
+    beside(components, &statuses, Box::pin(clients)).await
 }
 
 /// The clients of the API on a node: the agent, the DNS server and the Ingress proxy.
@@ -222,29 +246,32 @@ struct Parts {
 }
 
 impl Parts {
-    /// Until `stop`, which it also cancels if the agent fails. The DNS server and the proxy go on; only their keepers end.
+    /// Until `stop`, which it also cancels if the agent fails. The DNS server and the proxy keep running.
     async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, limits) = (self.agent, self.limits);
-        let dns = super::dns::keep(&config, self.dns, limits.dns_memory_limit, stop.clone());
-        let ingress_limit = limits.ingress_memory_limit;
-        let ingress = super::ingress::keep(&config, self.ingress, ingress_limit, stop.clone())?;
-        let wireguard = super::wireguard::keep(&config, stop.clone());
-        let agent = async {
-            let result = Box::pin(caravel_agent::run(config, stop.clone())).await;
-            stop.cancel();
-            result
-        };
-        tokio::join!(agent, dns, ingress, wireguard).0
+        let _stop = stop.clone().drop_guard();
+        let residents = vec![
+            super::dns::component(&config, self.dns, limits.dns_memory_limit),
+            super::ingress::component(&config, self.ingress, limits.ingress_memory_limit)?,
+            super::wireguard::component(&config),
+        ];
+        let statuses = config.daemon.statuses.clone();
+        beside(
+            residents,
+            &statuses,
+            Box::pin(caravel_agent::run(config, stop)),
+        )
+        .await
     }
 }
 
-fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident {
+fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Component {
     const SERVERS: &str = "servers.json";
     let arguments = vec![
         format!("--listen={way},{}", config.api_for_pods),
         format!("--servers={SERVERS}"),
     ];
-    Resident {
+    let resident = Resident {
         command: "balancer",
         arguments: Box::new(move || arguments.clone()),
         program: config.program.clone(),
@@ -264,13 +291,16 @@ fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Resident
         reloads_ca: true,
         residents: config.residents.clone(),
         grace: DRAIN + Duration::from_secs(5),
-    }
+    };
+    Component::restarting("api-balancer", Arc::new(resident), |resident| async move {
+        resident.run(|| true, || true).await
+    })
 }
 
 /// The daemon's first request shall not come too early, and then wait for its second try.
 async fn until_open(way: SocketAddr) {
     let open = async {
-        while tokio::net::TcpStream::connect(way).await.is_err() {
+        while caravel_host::net::connect(way).await.is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -306,6 +336,7 @@ fn config(
         .parse()
         .with_context(|| format!("the cluster's DNS address {:?}", identity.dns_ip))?;
     Ok(NodeConfig {
+        runtimes_dir: "/etc/caravel/runtimes".into(),
         image_thresholds: inputs::image_thresholds(&settings)?,
         sysctls: inputs::sysctls(&settings)?,
         name,
@@ -359,6 +390,7 @@ fn config(
         },
         eviction: settings.eviction.into_policy()?,
         drain,
+        daemon: DaemonState::default(),
         pod_max_pids: Some(settings.pod_max_pids).filter(|most| *most > 0),
         max_pods: settings.max_pods,
         reserved: caravel_agent::SystemReserved::new(&settings.system_reserved),

@@ -94,13 +94,13 @@ pub fn send(report: &Report) {
 }
 
 /// Runs `daemon`, and reports its status for as long as the installer listens.
-pub async fn during<T>(daemon: impl Future<Output = T>) -> T {
+pub async fn during<T>(state: &caravel_agent::DaemonState, daemon: impl Future<Output = T>) -> T {
     let report = async {
         while installer().is_some() {
             send(&Report::Status(Status {
                 is_serving: caravel_server::preflight::is_serving(),
                 overruled: caravel_server::preflight::overruled_settings(),
-                node: caravel_agent::reported_node().map(NodeStatus::from),
+                node: state.reported_node().map(NodeStatus::from),
                 warnings: warnings::active(),
             }));
             tokio::time::sleep(PERIOD).await;

@@ -3,11 +3,12 @@
 use crate::cli::UpArgs;
 use crate::{daemons::node, daemons::server};
 use anyhow::Context as _;
-use caravel_agent::Drain;
+use caravel_agent::{DaemonState, Drain};
 use caravel_auth::join::JoinToken;
 use caravel_bootstrap::address::of_interface;
 use caravel_bootstrap::{control_plane_label, signals};
 use caravel_client::{Kubeconfig, connect};
+use caravel_supervisor::Component;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
@@ -38,7 +39,7 @@ pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::Serv
     Ok(config)
 }
 
-pub async fn run(mut args: UpArgs) -> anyhow::Result<()> {
+pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
     let config = server_config(&args).await?;
     let detected = server::detects_address(&args.server).then_some(config.advertise);
     let interface = args.node.node_interface.clone();
@@ -64,24 +65,29 @@ pub async fn run(mut args: UpArgs) -> anyhow::Result<()> {
         tracing::info!("kubectl --kubeconfig {} get nodes", kubeconfig.display());
         let name = node::inputs::name(&args.node)?;
         let identity = caravel_bootstrap::joining::identity_file(&args.node.node_data_dir);
-        let label = Box::pin(control_plane_label::keep(
-            &kubeconfig,
-            &own,
-            &name,
-            &identity,
-        ));
+        let label = Component::restarting(
+            "control-plane-label",
+            (kubeconfig, own, name, identity),
+            |(kubeconfig, server, node, identity)| async move {
+                Box::pin(control_plane_label::run(
+                    &kubeconfig,
+                    &server,
+                    &node,
+                    &identity,
+                ))
+                .await
+            },
+        );
         let urls = [url];
         let node = Box::pin(node::join_and_run(
             args.node,
             &urls,
             Some(token),
             drain,
+            &state,
             shutdown.clone(),
         ));
-        tokio::select! {
-            result = node => result,
-            never = label => match never {},
-        }
+        node::beside(vec![label.auxiliary()], &state.statuses, node).await
     };
     // Either's failure ends both.
     let both = async {

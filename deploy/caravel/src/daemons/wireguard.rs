@@ -7,10 +7,11 @@ use caravel_bootstrap::resident::confinement::Confinement;
 use caravel_bootstrap::resident::{OwnFiles, Resident};
 use caravel_client::{Config, Credential};
 use caravel_privileges::{Capability, Service};
+use caravel_supervisor::Component;
 use caravel_wireguard::{Implementation, PrivateKey};
 use nix::sys::signal::Signal;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// In the process's working directory.
 const CONFIG: &str = "config.json";
@@ -49,9 +50,9 @@ pub fn run(args: &WireGuardArgs) -> anyhow::Result<()> {
         .context("WireGuard")
 }
 
-/// Keeps the process running while the daemon has a configuration for it, until `shutdown`. It exits by itself when there is none.
-pub fn keep(config: &NodeConfig, shutdown: CancellationToken) -> impl Future<Output = ()> + use<> {
-    let config_file = config.wireguard_config_file();
+/// Keeps the process running while the daemon has a configuration for it. It exits by itself when there is none.
+pub fn component(config: &NodeConfig) -> Component {
+    let config_file = config.network().wireguard_config_file();
     let resident = Resident {
         command: "wireguard",
         arguments: Box::new(Vec::new),
@@ -66,7 +67,7 @@ pub fn keep(config: &NodeConfig, shutdown: CancellationToken) -> impl Future<Out
         },
         confinement: Confinement {
             inputs: vec![
-                (config.wireguard_key_file(), KEY),
+                (config.network().wireguard_key_file(), KEY),
                 (config_file.clone(), CONFIG),
             ],
             ..Confinement::new(Service::WireGuard, &config.cgroup_parent, MEMORY_LIMIT)
@@ -75,5 +76,8 @@ pub fn keep(config: &NodeConfig, shutdown: CancellationToken) -> impl Future<Out
         residents: config.residents.clone(),
         grace: EXIT_WITHIN,
     };
-    Box::pin(resident.keep_while(move || config_file.exists(), shutdown))
+    let inputs = (Arc::new(resident), config_file);
+    Component::restarting("wireguard", inputs, |(resident, config_file)| async move {
+        resident.run(|| config_file.exists(), || true).await
+    })
 }

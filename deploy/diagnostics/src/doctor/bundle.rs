@@ -7,7 +7,6 @@ use anyhow::Context as _;
 use caravel_client::{Kubeconfig, connect};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -65,7 +64,13 @@ pub async fn write(
     let mut files = vec![
         ("findings.json".to_owned(), format!("{findings:#}\n")),
         ("servers.txt".to_owned(), format!("{:#?}\n", facts.servers)),
-        ("members.txt".to_owned(), format!("{:#?}\n", facts.members)),
+        (
+            "members.txt".to_owned(),
+            format!(
+                "{:#?}\n",
+                facts.members.as_ref().map_err(ToString::to_string)
+            ),
+        ),
         (
             "program.txt".to_owned(),
             format!("caravel {}\n", env!("CARGO_PKG_VERSION")),
@@ -101,7 +106,7 @@ fn pack(file: &Path, files: &[(String, String)]) -> std::io::Result<()> {
         .mode(0o600)
         .open(file)?;
     let mut archive = tar::Builder::new(GzEncoder::new(out, Compression::default()));
-    let now = Timestamp::now().as_second();
+    let now = caravel_host::clock::machine_now().as_second();
     for (name, text) in files {
         let text = redact(text);
         let mut header = tar::Header::new_gnu();

@@ -68,7 +68,7 @@ fn silent(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Machine> {
 
 async fn check(Machine { role, name, url }: Machine) -> Option<Finding> {
     let date = tokio::time::timeout(PER_MACHINE, date(&url)).await.ok()??;
-    let ahead = date.as_millisecond() - Timestamp::now().as_millisecond();
+    let ahead = date.as_millisecond() - caravel_host::clock::machine_now().as_millisecond();
     (ahead.abs() > TOLERANCE_MS).then(|| Finding {
         severity: Severity::Problem,
         code: "clock-skew",

@@ -11,7 +11,6 @@ use caravel_rpc::cluster::v1::{HealthRequest, HealthResponse, Member, MembersReq
 use futures::future::join_all;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
-use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -55,13 +54,30 @@ impl NodeFacts {
     }
 }
 
+/// Why no server listed the members.
+#[derive(Debug, thiserror::Error)]
+pub enum MembersError {
+    #[error("{0:#}")]
+    Connect(anyhow::Error),
+    #[error("{}", member::refused(.0))]
+    Refused(tonic::Status),
+    #[error("no response within {} s", WITHIN.as_secs())]
+    TimedOut,
+}
+
+impl MembersError {
+    pub fn has_code(&self, code: tonic::Code) -> bool {
+        matches!(self, Self::Refused(status) if status.code() == code)
+    }
+}
+
 /// Everything that was seen.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Facts {
     /// Seconds since 1970.
     pub now: i64,
     /// The members, by any server; or why nobody told.
-    pub members: Result<Vec<Member>, String>,
+    pub members: Result<Vec<Member>, MembersError>,
     pub servers: Vec<Server>,
     pub nodes: Result<Vec<NodeFacts>, String>,
     /// Of the authority and the administrator.
@@ -71,10 +87,10 @@ pub struct Facts {
 }
 
 /// The members, and how each of them does.
-pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, String>, Vec<Server>) {
+pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, MembersError>, Vec<Server>) {
     let members = match timeout(WITHIN, members(kubeconfig)).await {
-        Ok(members) => members.map_err(|error| format!("{error:#}")),
-        Err(_) => Err(format!("no response within {} s", WITHIN.as_secs())),
+        Ok(members) => members,
+        Err(_) => Err(MembersError::TimedOut),
     };
     let there = members.iter().flatten().filter(|one| member::is_there(one));
     let servers = join_all(there.map(|member| server(kubeconfig, member))).await;
@@ -93,7 +109,7 @@ pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
     let ((members, servers), nodes) = tokio::join!(servers(kubeconfig), nodes);
     let own = certificate::own(kubeconfig).into_iter();
     Facts {
-        now: Timestamp::now().as_second(),
+        now: caravel_host::clock::machine_now().as_second(),
         members,
         servers,
         nodes,
@@ -104,13 +120,12 @@ pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
     }
 }
 
-async fn members(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<Member>> {
-    let channel = grpc::channel(&kubeconfig.config()).await?;
+async fn members(kubeconfig: &Kubeconfig) -> Result<Vec<Member>, MembersError> {
+    let channel = grpc::channel(&kubeconfig.config())
+        .await
+        .map_err(|error| MembersError::Connect(error.into()))?;
     let answer = ClusterClient::new(channel).members(MembersRequest {}).await;
-    Ok(answer
-        .map_err(|status| member::refused(&status))?
-        .into_inner()
-        .members)
+    Ok(answer.map_err(MembersError::Refused)?.into_inner().members)
 }
 
 async fn server(kubeconfig: &Kubeconfig, member: &Member) -> Server {
@@ -121,9 +136,9 @@ async fn server(kubeconfig: &Kubeconfig, member: &Member) -> Server {
             .await
             .map_err(|error| error.to_string())?;
         let mut client = ClusterClient::new(channel);
-        let asked = Timestamp::now().as_millisecond();
+        let asked = caravel_host::clock::machine_now().as_millisecond();
         let answer = client.health(HealthRequest {}).await;
-        let answered = Timestamp::now().as_millisecond();
+        let answered = caravel_host::clock::machine_now().as_millisecond();
         let health = answer.map_err(|status| status.message().to_owned())?;
         let health = health.into_inner();
         let theirs = i64::try_from(health.unix_ms).unwrap_or(0);

@@ -3,7 +3,6 @@
 use super::facts::{Facts, NodeFacts, Server};
 use super::node_remedies;
 use crate::certificate::Span;
-use crate::member;
 use caravel_rpc::cluster::v1::Alarm;
 use caravel_rpc::cluster::v1::alarm::Kind;
 use caravel_rpc::cluster::v1::member::Role;
@@ -95,12 +94,12 @@ impl Findings {
 
 fn quorum(facts: &Facts, found: &mut Findings) {
     if let Err(why) = &facts.members {
-        let (message, remedy) = if member::is_forbidden(why) {
+        let (message, remedy) = if why.has_code(tonic::Code::PermissionDenied) {
             (
                 "doctor needs an administrator's kubeconfig",
                 "run it as root on a server, or pass --kubeconfig",
             )
-        } else if member::is_unauthenticated(why) {
+        } else if why.has_code(tonic::Code::Unauthenticated) {
             (
                 "the server rejected the kubeconfig's credentials",
                 "check the user of the kubeconfig's context, or run doctor as root on a server",

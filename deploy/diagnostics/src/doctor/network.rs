@@ -99,7 +99,7 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
     }
     let clients = settled(&api, "client", RUN, |it| pods::report(it).is_some());
     let kubelet = async |node: &String| {
-        let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz"))
+        let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz/ping"))
             .body(Vec::new())
             .ok()?;
         let answered = tokio::time::timeout(REQUEST, client.request_text(request)).await;

@@ -1,8 +1,8 @@
 //! Names local-path directories that no PersistentVolume refers to, as after restoring a snapshot that is older than they are.
 
+use super::daemons::from_nodes;
 use super::facts::Facts;
 use super::findings::{Finding, Severity};
-use super::warnings::from_nodes;
 use caravel_api::storage::{LOCAL_PATH, local_path_parameters};
 use caravel_client::{Api, Kubeconfig, connect};
 use k8s_openapi::api::core::v1::PersistentVolume;

@@ -19,7 +19,7 @@ pub async fn report(kubeconfig: &Kubeconfig) -> anyhow::Result<Value> {
         "term": newest.map(|it| it.term),
         "objects": newest.map(|it| it.objects),
         "lastBackup": backup,
-        "now": jiff::Timestamp::now().as_second(),
+        "now": caravel_host::clock::machine_now().as_second(),
         "servers": servers.iter().map(|it| server(it, leader)).collect::<Vec<_>>(),
     }))
 }

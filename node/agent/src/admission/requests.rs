@@ -20,7 +20,7 @@ pub(super) fn amount(name: &str, quantity: &Quantity) -> i64 {
 impl Requests {
     pub fn of(pod: &Pod) -> Self {
         let list = pod.spec.iter().flat_map(caravel_pod::resources::requests);
-        let list = list.filter(|it| !crate::dra::references::covers(pod, &it.0));
+        let list = list.filter(|it| !caravel_node_plugins::is_provided_by_claim(pod, &it.0));
         Self(
             list.map(|(name, quantity)| (name.clone(), amount(&name, &quantity)))
                 .collect(),

@@ -8,16 +8,22 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::container::apparmor::DISABLED;
 
-pub(crate) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), String> {
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unsupported {
+    #[error("Caravel does not support {0}, and does not run the pod without it")]
+    Feature(String),
+    #[error("{DISABLED}")]
+    AppArmor,
+}
+
+pub(crate) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), Unsupported> {
     // A pod that an earlier release started with the field ignored also starts after a reboot.
     let statuses = pod.status.iter().flat_map(|it| &it.container_statuses);
     if statuses.flatten().any(|it| it.container_id.is_some()) {
         return Ok(());
     }
     if let Some(feature) = unsupported::of_pod(pod) {
-        return Err(format!(
-            "Caravel does not support {feature}, and does not run the pod without it"
-        ));
+        return Err(Unsupported::Feature(feature.to_string()));
     }
     let mut containers = pod.spec.iter().flat_map(spec::containers);
     containers.try_for_each(|it| can_confine(pod, it, has_apparmor))
@@ -28,7 +34,7 @@ pub(crate) fn admit_ephemeral(
     pod: &Pod,
     container: &Container,
     has_apparmor: bool,
-) -> Result<(), String> {
+) -> Result<(), Unsupported> {
     let ephemeral = pod.spec.iter().flat_map(|it| &it.ephemeral_containers);
     match ephemeral.flatten().any(|it| it.name == container.name) {
         true => can_confine(pod, container, has_apparmor),
@@ -36,9 +42,9 @@ pub(crate) fn admit_ephemeral(
     }
 }
 
-fn can_confine(pod: &Pod, container: &Container, has_apparmor: bool) -> Result<(), String> {
+fn can_confine(pod: &Pod, container: &Container, has_apparmor: bool) -> Result<(), Unsupported> {
     match of_container(pod, container) {
-        Some(Profile::Localhost(_)) if !has_apparmor => Err(DISABLED.into()),
+        Some(Profile::Localhost(_)) if !has_apparmor => Err(Unsupported::AppArmor),
         _ => Ok(()),
     }
 }

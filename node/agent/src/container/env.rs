@@ -73,7 +73,9 @@ pub(crate) fn environment(
         let value = match (&variable.value, &variable.value_from) {
             (_, Some(source)) => {
                 let value = match &source.file_key_ref {
-                    Some(file) => files.value(file).map_err(EnvError)?,
+                    Some(file) => files
+                        .value(file)
+                        .map_err(|error| EnvError(error.to_string()))?,
                     None => from(pod, container, namespace, source, objects, facts)?,
                 };
                 let Some(value) = value else { continue };

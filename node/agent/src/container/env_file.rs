@@ -11,6 +11,33 @@ use k8s_openapi::api::core::v1::{Container, FileKeySelector, Pod};
 /// Of the files of one container together. Many paths can lead to one file.
 const MAX_BYTES: usize = 16 << 20;
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EnvFileError {
+    #[error("cannot find the emptyDir volume {0:?} referenced by FileKeyRef")]
+    NoVolume(String),
+    #[error("couldn't parse env file {path:?}: {source}")]
+    Read { path: String, source: ReadError },
+    #[error("environment variable key {key:?} not found in file {path:?}")]
+    NoKey { key: String, path: String },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReadError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("the container's env files exceed {} MiB", MAX_BYTES >> 20)]
+    TooLarge,
+    #[error(transparent)]
+    Syntax(#[from] SyntaxError),
+}
+
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("invalid environment variable format at line {line}: {reason}")]
+pub(super) struct SyntaxError {
+    line: usize,
+    reason: &'static str,
+}
+
 /// The files of one container, each read once.
 pub(super) struct EnvFiles<'a> {
     pod: &'a Pod,
@@ -25,7 +52,7 @@ pub(super) struct EnvFiles<'a> {
 /// The variables before the first invalid line, which is an error only for a key that was not found by then.
 struct Parsed {
     values: HashMap<String, String>,
-    error: Option<String>,
+    error: Option<SyntaxError>,
 }
 
 impl<'a> EnvFiles<'a> {
@@ -48,14 +75,17 @@ impl<'a> EnvFiles<'a> {
     }
 
     /// None if the key is optional, and missing or empty. Blocks.
-    pub fn value(&mut self, source: &'a FileKeySelector) -> Result<Option<Vec<u8>>, String> {
+    pub fn value(&mut self, source: &'a FileKeySelector) -> Result<Option<Vec<u8>>, EnvFileError> {
         let FileKeySelector {
             key,
             path,
             volume_name,
             optional,
         } = source;
-        let unparsed = |why: String| format!("couldn't parse env file {path:?}: {why}");
+        let unparsed = |source: ReadError| EnvFileError::Read {
+            path: path.clone(),
+            source,
+        };
         let parsed = match self.files.entry((volume_name, path)) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
@@ -63,19 +93,12 @@ impl<'a> EnvFiles<'a> {
                 let mut all = self.pod.spec.iter().flat_map(|it| &it.volumes).flatten();
                 let is_empty_dir = all.any(|it| it.name == *volume_name && it.empty_dir.is_some());
                 let volume = self.volumes.get(volume_name).filter(|_| is_empty_dir);
-                let volume = volume.ok_or_else(|| {
-                    format!(
-                        "cannot find the emptyDir volume {volume_name:?} referenced by FileKeyRef"
-                    )
-                })?;
+                let volume = volume.ok_or_else(|| EnvFileError::NoVolume(volume_name.clone()))?;
                 let text = caravel_runtime::read_inside(volume, path)
-                    .map_err(|error| unparsed(error.to_string()))?;
+                    .map_err(|error| unparsed(error.into()))?;
                 self.bytes += text.len();
                 if self.bytes > MAX_BYTES {
-                    return Err(unparsed(format!(
-                        "the container's env files exceed {} MiB",
-                        MAX_BYTES >> 20
-                    )));
+                    return Err(unparsed(ReadError::TooLarge));
                 }
                 new.insert(Parsed::new(&text, &self.wanted))
             }
@@ -83,9 +106,10 @@ impl<'a> EnvFiles<'a> {
         match parsed.get(key).map_err(unparsed)? {
             found if !found.is_empty() => Ok(Some(found.into())),
             _ if *optional == Some(true) => Ok(None),
-            _ => Err(format!(
-                "environment variable key {key:?} not found in file {path:?}"
-            )),
+            _ => Err(EnvFileError::NoKey {
+                key: key.clone(),
+                path: path.clone(),
+            }),
         }
     }
 }
@@ -105,22 +129,24 @@ impl Parsed {
     }
 
     /// The first value of the key. Empty if there is none.
-    fn get(&self, key: &str) -> Result<&str, String> {
+    fn get(&self, key: &str) -> Result<&str, ReadError> {
         match (self.values.get(key), &self.error) {
             (Some(value), _) => Ok(value),
-            (None, Some(error)) => Err(error.clone()),
+            (None, Some(error)) => Err(ReadError::Syntax(*error)),
             (None, None) => Ok(""),
         }
     }
 }
 
 /// Passes on each `KEY='value'`.
-fn parse(text: &str, mut found: impl FnMut(&str, String)) -> Result<(), String> {
+fn parse(text: &str, mut found: impl FnMut(&str, String)) -> Result<(), SyntaxError> {
     let blank = [' ', '\t'];
     let mut lines = text.trim_start_matches('\u{feff}').lines().zip(1..);
     while let Some((line, number)) = lines.next() {
-        let invalid =
-            |why: &str| format!("invalid environment variable format at line {number}: {why}");
+        let invalid = |reason| SyntaxError {
+            line: number,
+            reason,
+        };
         let line = line.trim_start_matches(blank);
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -176,10 +202,16 @@ mod tests {
         }));
         let mut files = EnvFiles::new(&pod, &pod.spec.as_ref().unwrap().containers[0], &volumes);
         for source in sources[..5].iter().cycle().take(100) {
-            assert_eq!(files.value(source), Ok(Some(b"v".into())));
+            assert_eq!(files.value(source).unwrap(), Some(b"v".into()));
         }
         assert_eq!(files.bytes, 5 * text.len());
-        assert!(files.value(&sources[5]).unwrap_err().contains("16 MiB"));
+        assert!(
+            files
+                .value(&sources[5])
+                .unwrap_err()
+                .to_string()
+                .contains("16 MiB")
+        );
     }
 
     #[test]
@@ -200,7 +232,7 @@ mod tests {
             ("K='a'\nB", Ok("a")),
         ] {
             match (Parsed::new(text, &["K"].into()).get("K"), expected) {
-                (Err(error), Err(part)) => assert!(error.contains(part), "{error}"),
+                (Err(error), Err(part)) => assert!(error.to_string().contains(part), "{error}"),
                 (found, expected) => assert_eq!(found.ok(), expected.ok(), "{text}"),
             }
         }

@@ -19,6 +19,15 @@ pub(crate) enum ExpandError {
     NotText,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("{field}[{index}] {error}")]
+pub(crate) struct ElementError {
+    field: &'static str,
+    index: usize,
+    #[source]
+    error: ExpandError,
+}
+
 /// Replaces each `$(NAME)` that `value` knows; `$$` is a dollar; everything else stays as it is written.
 pub(crate) fn expand<'a>(
     text: &str,
@@ -68,17 +77,21 @@ pub(crate) fn expand_text<'a>(
 
 /// Expands the list `field` of a container. The error names the element, never a value.
 pub(crate) fn expand_all<'a>(
-    field: &str,
+    field: &'static str,
     list: &[String],
     value: impl Fn(&str) -> Option<&'a [u8]>,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, ElementError> {
     let mut total = 0;
     let expanded = list.iter().enumerate().map(|(index, text)| {
         let text = expand_text(text, &value).and_then(|text| {
             total += text.len();
             (total <= TOTAL).then_some(text).ok_or(ExpandError::TooMuch)
         });
-        text.map_err(|error| format!("{field}[{index}] {error}"))
+        text.map_err(|error| ElementError {
+            field,
+            index,
+            error,
+        })
     });
     expanded.collect()
 }
@@ -87,7 +100,7 @@ pub(crate) fn expand_all<'a>(
 pub(crate) fn probe_command(
     container: &Container,
     command: &[String],
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, ElementError> {
     let variables = container.env.iter().flatten();
     let values: std::collections::HashMap<&str, &str> = variables
         .map(|variable| {
@@ -153,7 +166,7 @@ mod tests {
             ("a\0", 1, "args[0] contains a NUL"),
         ] {
             let error = expand_all("args", &vec![text.to_owned(); count], value).unwrap_err();
-            assert!(error.starts_with(want), "{error}");
+            assert!(error.to_string().starts_with(want), "{error}");
         }
     }
 }

@@ -3,39 +3,57 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use caravel_node_state::api::{Api, message};
 use k8s_openapi::api::core::v1::{NodeRuntimeHandler, NodeRuntimeHandlerFeatures, Pod};
 use k8s_openapi::api::node::v1::RuntimeClass;
 
-use crate::context::NodeContext;
-use crate::sources::api::told;
-
-/// Each program in it is the handler of its name. `default` also runs the pods without a class.
-const DIRECTORY: &str = "/etc/caravel/runtimes";
 /// Names for ordinary Linux containers, which the node runs itself unless the directory has one.
 const BUILT_IN: [&str; 4] = ["caravel", "crun", "runc", "youki"];
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandlerError {
+    #[error("read RuntimeClass {name:?}: {}", message(source))]
+    Class {
+        name: String,
+        source: Box<kube::Error>,
+    },
+    #[error("no runtime for {handler:?} is configured: this node has {}; link its program as {}/{handler}", names.join(", "), directory.display())]
+    Unknown {
+        handler: String,
+        names: Vec<String>,
+        directory: PathBuf,
+    },
+}
+
 /// None for the node's own. A pod that asks for a sandbox such as gVisor's must not run as an ordinary container.
-pub(crate) async fn runtime(context: &NodeContext, pod: &Pod) -> Result<Option<PathBuf>, String> {
+pub(crate) async fn runtime(
+    directory: &Path,
+    api: &Api,
+    pod: &Pod,
+) -> Result<Option<PathBuf>, HandlerError> {
     let name = (pod.spec.as_ref()).and_then(|spec| spec.runtime_class_name.as_deref());
     let Some(name) = name.filter(|name| !name.is_empty()) else {
-        return Ok(default());
+        return Ok(default(directory));
     };
-    let classes = caravel_client::Api::<RuntimeClass>::all(context.api.client());
-    let class = context.api.request(classes.get(name)).await;
-    let class = class.map_err(|error| format!("read RuntimeClass {name:?}: {}", told(&error)))?;
-    find(Path::new(DIRECTORY), &class.handler)
+    let classes = caravel_client::Api::<RuntimeClass>::all(api.client());
+    let class = api.request(classes.get(name)).await;
+    let class = class.map_err(|error| HandlerError::Class {
+        name: name.to_owned(),
+        source: Box::new(error),
+    })?;
+    find(directory, &class.handler)
 }
 
 /// The external runtime of pods without a class.
-pub(crate) fn default() -> Option<PathBuf> {
-    let default = Path::new(DIRECTORY).join("default");
+pub(crate) fn default(directory: &Path) -> Option<PathBuf> {
+    let default = directory.join("default");
     default.symlink_metadata().is_ok().then_some(default)
 }
 
 /// The Node's `status.runtimeHandlers`. The default one has no name. What an external runtime can do is unknown.
-pub(crate) fn all() -> Vec<NodeRuntimeHandler> {
-    let mut external = installed(Path::new(DIRECTORY));
-    external.extend(default().map(|_| String::new()));
+pub(crate) fn all(directory: &Path) -> Vec<NodeRuntimeHandler> {
+    let mut external = installed(directory);
+    external.extend(default(directory).map(|_| String::new()));
     let built_in = BUILT_IN.into_iter().chain([""]).map(String::from);
     let names = BTreeSet::from_iter(built_in.chain(external.clone()));
     let handler = |name: String| NodeRuntimeHandler {
@@ -55,7 +73,7 @@ fn installed(directory: &Path) -> Vec<String> {
         .collect()
 }
 
-fn find(directory: &Path, handler: &str) -> Result<Option<PathBuf>, String> {
+fn find(directory: &Path, handler: &str) -> Result<Option<PathBuf>, HandlerError> {
     let mut names = installed(directory);
     if names.iter().any(|it| it == handler) {
         return Ok(Some(directory.join(handler)));
@@ -66,11 +84,11 @@ fn find(directory: &Path, handler: &str) -> Result<Option<PathBuf>, String> {
     names.extend(BUILT_IN.map(String::from));
     names.sort();
     names.dedup();
-    Err(format!(
-        "no runtime for {handler:?} is configured: this node has {}; link its program as {}/{handler}",
-        names.join(", "),
-        directory.display()
-    ))
+    Err(HandlerError::Unknown {
+        handler: handler.to_owned(),
+        names,
+        directory: directory.to_owned(),
+    })
 }
 
 #[cfg(test)]
@@ -78,16 +96,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_default_runtime_comes_from_the_given_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let (directory, program) = (directory.path(), directory.path().join("default"));
+        assert_eq!(default(directory), None);
+        assert!(all(directory)[0].features.is_some());
+        std::fs::write(&program, "").unwrap();
+        assert_eq!(default(directory), Some(program));
+        assert!(all(directory)[0].features.is_none());
+    }
+
+    #[test]
     fn a_handler_is_a_program_in_the_directory_or_built_in() {
         let directory = tempfile::tempdir().unwrap();
         let (directory, crun) = (directory.path(), directory.path().join("crun"));
         std::os::unix::fs::symlink("/uninstalled", &crun).unwrap();
-        assert_eq!(find(directory, "crun"), Ok(Some(crun)));
-        assert_eq!(find(directory, "runc"), Ok(None));
+        assert_eq!(find(directory, "crun").unwrap(), Some(crun));
+        assert_eq!(find(directory, "runc").unwrap(), None);
         for handler in ["runsc", "../crun", ""] {
             assert!(
                 find(directory, handler)
                     .unwrap_err()
+                    .to_string()
                     .contains("has caravel, crun, runc, youki;")
             );
         }

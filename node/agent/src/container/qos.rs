@@ -13,7 +13,7 @@ use caravel_runtime::{Qos, Resources};
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-use crate::machine::huge_pages;
+use caravel_node_state::machine::huge_pages;
 
 const MIN_SHARES: i64 = 2;
 const MAX_SHARES: i64 = 262_144;

@@ -15,12 +15,12 @@ use k8s_openapi::api::core::v1::{
     Container, PersistentVolumeClaimVolumeSource, Pod, PodSpec, SeccompProfile, Volume, VolumeMount,
 };
 
-use crate::admission::sysctls::dotted;
+use crate::config::sysctls::dotted;
 use crate::container::env::Environment;
 use crate::container::expand::expand_all;
+use crate::container::label;
+use crate::container::label::pod_format;
 use crate::container::qos;
-use crate::pod::observed::label;
-use crate::pod::status::pod_format;
 
 /// Why no spec can be made, with the container's waiting reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,10 +31,17 @@ pub(crate) struct SpecError {
 }
 
 impl SpecError {
-    pub fn config(message: impl Into<String>) -> Self {
+    pub fn create(cause: impl std::fmt::Display) -> Self {
+        Self {
+            reason: "CreateContainerError",
+            message: cause.to_string(),
+        }
+    }
+
+    pub fn config(cause: impl std::fmt::Display) -> Self {
         Self {
             reason: "CreateContainerConfigError",
-            message: message.into(),
+            message: cause.to_string(),
         }
     }
 }

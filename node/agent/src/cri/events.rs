@@ -1,7 +1,6 @@
 //! The stream of `GetContainerEvents`. It does its work only while its client reads.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use caravel_cri::events::{Event, Feed, Stage, Tracker, Transition};
 use caravel_kubelet::cri::ContainerEvent;
@@ -11,11 +10,10 @@ use futures::stream::BoxStream;
 use tokio::sync::{broadcast, mpsc};
 use tonic::Status;
 
-use super::inventory;
-use crate::context::NodeContext;
+use super::inventory::Inventory;
 
 struct Subscription {
-    context: Arc<NodeContext>,
+    inventory: Inventory,
     transitions: mpsc::Receiver<Transition>,
     exits: broadcast::Receiver<ContainerExit>,
     tracker: Tracker,
@@ -23,16 +21,16 @@ struct Subscription {
 }
 
 pub(super) async fn subscribe(
-    context: Arc<NodeContext>,
+    inventory: Inventory,
     feed: &Feed,
 ) -> Result<BoxStream<'static, Result<ContainerEvent, Status>>, Status> {
     let full = || Status::resource_exhausted("too many clients are watching events");
     // Before the snapshot, so that nothing falls between the two.
     let transitions = feed.subscribe().ok_or_else(full)?;
-    let exits = context.runtime.exits();
+    let exits = inventory.runtime.exits();
     let subscription = Subscription {
-        tracker: Tracker::new(&inventory::all(&context).await?),
-        context,
+        tracker: Tracker::new(&inventory.all().await?),
+        inventory,
         transitions,
         exits,
         due: VecDeque::new(),
@@ -62,7 +60,7 @@ impl Subscription {
             self.due.extend(self.tracker.apply(transition));
         };
         let ids = self.tracker.containers_of(&event.pod);
-        let snapshot = inventory::only(&self.context, Some(&event.pod), &ids).await?;
+        let snapshot = self.inventory.only(Some(&event.pod), &ids).await?;
         // Its exit may have overtaken its start.
         let has_exited =
             (snapshot.container(&event.id)).is_ok_and(|found| !found.state.is_running());
@@ -71,6 +69,6 @@ impl Subscription {
             self.due
                 .extend(self.tracker.apply(Transition::Exited { id }));
         }
-        Ok(event.message(&snapshot, jiff::Timestamp::now()))
+        Ok(event.message(&snapshot, caravel_host::clock::machine_now()))
     }
 }

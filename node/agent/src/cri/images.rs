@@ -4,20 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_cri::{image, stats};
+use caravel_host::spawn_blocking;
 use caravel_images::{Image, PeerUse, Reference, StoreError};
 use caravel_kubelet::cri::image_service_server::ImageService;
 use caravel_kubelet::cri::{self, Empty, ImageRequest};
+use caravel_node_server::stats::walks::Walks;
 use caravel_runtime::Written;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::inventory::READERS;
-use crate::context::NodeContext;
-use crate::pressure::image_collection::{Collector, RemovalError};
-use crate::server::stats::walks::Walks;
-use crate::sources::credentials;
-use crate::spawn::blocking;
+use super::CriServer;
+use crate::objects::credentials;
+use crate::pressure::image_collection::CollectionError;
 
 /// How long `ImageFsInfo` waits for a measurement. Clients call it whenever they connect.
 const PATIENCE: Duration = Duration::from_millis(200);
@@ -27,8 +26,8 @@ const MAX_PULLS: usize = 4;
 type Reply<T> = Result<Response<T>, Status>;
 
 pub(super) struct Images {
-    context: Arc<NodeContext>,
-    collector: Arc<Collector>,
+    server: Arc<CriServer>,
+    readers: Arc<Semaphore>,
     walks: Walks,
     pulls: Semaphore,
 }
@@ -38,17 +37,17 @@ fn failed(error: StoreError) -> Status {
 }
 
 impl Images {
-    pub fn new(context: Arc<NodeContext>, collector: Arc<Collector>) -> Self {
+    pub fn new(server: Arc<CriServer>, readers: Arc<Semaphore>) -> Self {
         Self {
-            context,
-            collector,
+            server,
+            readers,
             walks: Walks::default(),
             pulls: Semaphore::new(MAX_PULLS),
         }
     }
 
     fn find(&self, request: ImageRequest) -> Result<Option<Image>, Status> {
-        let images = self.context.images.list().map_err(failed)?;
+        let images = self.server.images.list().map_err(failed)?;
         let name = request.image.unwrap_or_default().image;
         Ok(image::find(&images, &name)?.cloned())
     }
@@ -60,14 +59,14 @@ impl ImageService for Images {
         &self,
         request: Request<cri::ListImagesRequest>,
     ) -> Reply<cri::ListImagesResponse> {
-        let _turn = READERS.acquire().await;
+        let _permit = self.readers.acquire().await;
         let filter = request.into_inner().filter.unwrap_or_default();
-        let all = self.context.images.list().map_err(failed)?;
+        let all = self.server.images.list().map_err(failed)?;
         let found = match filter.image.unwrap_or_default().image.as_str() {
             "" => Vec::from_iter(&all),
             name => image::matching(&all, name)?,
         };
-        let pinned = self.context.images.pinned();
+        let pinned = self.server.images.pinned();
         let images = found.iter().map(|found| image::describe(found, &pinned));
         let images = images.collect();
         Ok(Response::new(cri::ListImagesResponse { images }))
@@ -78,8 +77,8 @@ impl ImageService for Images {
         &self,
         request: Request<ImageRequest>,
     ) -> Reply<cri::ImageStatusResponse> {
-        let _turn = READERS.acquire().await;
-        let store = &self.context.images;
+        let _permit = self.readers.acquire().await;
+        let store = &self.server.images;
         let verbose = request.get_ref().verbose;
         let mut response = cri::ImageStatusResponse::default();
         if let Some(found) = self.find(request.into_inner())? {
@@ -102,10 +101,10 @@ impl ImageService for Images {
         let reference = reference
             .map_err(|error| Status::invalid_argument(format!("{:.1200}", error.to_string())))?;
         let own = image::credential(&request.auth.unwrap_or_default(), &reference)?;
-        let _turn = self.pulls.acquire().await;
-        let of_node = credentials::of_node(&self.context, &reference).await;
+        let _permit = self.pulls.acquire().await;
+        let of_node = credentials::of_node(self.server.images.settings(), &reference).await;
         let logins = Vec::from_iter(own.into_iter().chain(of_node));
-        let peers = &self.context.image_peers;
+        let peers = &self.server.image_peers;
         let usage = if peers.is_on() {
             PeerUse::Layers(
                 peers.session(|problem| tracing::warn!(problem, "pull for a CRI client")),
@@ -113,7 +112,7 @@ impl ImageService for Images {
         } else {
             PeerUse::Nothing
         };
-        let pulled = self.context.images.pull_with(&name, &logins, usage).await;
+        let pulled = self.server.images.pull_with(&name, &logins, usage).await;
         let image_ref = pulled
             .map_err(|error| Status::unknown(error.message))?
             .image
@@ -122,15 +121,15 @@ impl ImageService for Images {
     }
 
     async fn remove_image(&self, request: Request<ImageRequest>) -> Reply<Empty> {
-        let _turn = READERS.acquire().await;
+        let _permit = self.readers.acquire().await;
         if let Some(found) = self.find(request.into_inner())? {
-            let removed = self.collector.remove(&self.context, found).await;
+            let removed = self.server.collector.remove(found).await;
             removed.map_err(|error| match error {
-                RemovalError::InUse | RemovalError::Pinned => {
+                CollectionError::InUse | CollectionError::Pinned => {
                     Status::failed_precondition(error.to_string())
                 }
-                RemovalError::PodsUnknown => Status::unavailable(error.to_string()),
-                RemovalError::Failed(message) => Status::unknown(message),
+                CollectionError::PodsUnknown => Status::unavailable(error.to_string()),
+                _ => Status::unknown(error.to_string()),
             })?;
         }
         Ok(Response::new(Empty {}))
@@ -138,15 +137,15 @@ impl ImageService for Images {
 
     /// Until the store has been measured, the sum of its images' compressed sizes stands in.
     async fn image_fs_info(&self, _: Request<Empty>) -> Reply<cri::ImageFsInfoResponse> {
-        let store = &self.context.images;
+        let store = &self.server.images;
         let directory = store.directory().to_owned();
         let walk = async {
-            Some(blocking(move || caravel_runtime::cgroup::stats::disk(&directory)).await)
+            Some(spawn_blocking(move || caravel_runtime::cgroup::stats::disk(&directory)).await)
         };
         let used = match self.walks.size("", Instant::now() + PATIENCE, walk).await {
             Some(used) => used,
             None => {
-                let _turn = READERS.acquire().await;
+                let _permit = self.readers.acquire().await;
                 let images = store.list().map_err(failed)?;
                 let bytes = images
                     .iter()
@@ -155,7 +154,7 @@ impl ImageService for Images {
                 Written { bytes, inodes: 0 }
             }
         };
-        let usage = stats::file_system(store.directory(), used, jiff::Timestamp::now());
+        let usage = stats::file_system(store.directory(), used, caravel_host::clock::machine_now());
         Ok(Response::new(cri::ImageFsInfoResponse {
             image_filesystems: vec![usage],
         }))

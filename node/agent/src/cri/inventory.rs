@@ -7,18 +7,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use caravel_cri::{Container, Sandbox, Snapshot, sandbox_id};
-use caravel_runtime::RuntimeError;
+use caravel_images::ImageStore;
+use caravel_node_state::pods::Pods;
+use caravel_runtime::{Runtime, RuntimeError};
 use k8s_openapi::api::core::v1::{self, Pod};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
+use crate::container::label;
 use crate::container::qos;
-use crate::context::NodeContext;
-use crate::pod::observed::label;
 use crate::pod::order;
 
-/// Clients take turns, and leave the daemon's other threads to pods.
-pub(super) static READERS: Semaphore = Semaphore::const_new(2);
 const ID_DIGITS: usize = 64;
 
 type Labels = BTreeMap<String, String>;
@@ -37,140 +36,150 @@ pub(super) fn is_whole_id(id: &str) -> bool {
     id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Blocks, as do the others here.
-pub(super) async fn all(context: &NodeContext) -> Result<Snapshot, Status> {
-    let _turn = READERS.acquire().await;
-    let containers = context.runtime.list().await.map_err(status)?;
-    let sandboxes = context.runtime.sandboxes().await.map_err(status)?;
-    Ok(assemble(context, sandboxes, containers))
+/// Its methods block.
+#[derive(Clone)]
+pub(super) struct Inventory {
+    pub runtime: Arc<dyn Runtime>,
+    pub images: ImageStore,
+    pub pods: Pods,
+    pub pod_logs: PathBuf,
+    /// Limits the calls that read at a time.
+    pub readers: Arc<Semaphore>,
 }
 
-/// Those of the containers that exist, their sandboxes, and the sandbox of `pod`.
-pub(super) async fn only(
-    context: &NodeContext,
-    pod: Option<&str>,
-    ids: &[String],
-) -> Result<Snapshot, Status> {
-    let _turn = READERS.acquire().await;
-    let mut containers = Vec::new();
-    for id in ids {
-        containers.extend(context.runtime.container(id).await.map_err(status)?);
+impl Inventory {
+    pub(super) async fn all(&self) -> Result<Snapshot, Status> {
+        let _permit = self.readers.acquire().await;
+        let containers = self.runtime.list().await.map_err(status)?;
+        let sandboxes = self.runtime.sandboxes().await.map_err(status)?;
+        Ok(self.assemble(sandboxes, containers))
     }
-    let of_containers = containers.iter().map(|found| found.spec.pod_uid.as_str());
-    let pods: BTreeSet<&str> = of_containers.chain(pod).collect();
-    let mut sandboxes = Vec::new();
-    for uid in pods {
-        sandboxes.extend(context.runtime.sandbox_of(uid).await.map_err(status)?);
-    }
-    Ok(assemble(context, sandboxes, containers))
-}
 
-/// Enough to find one sandbox, perhaps without its containers.
-pub(super) async fn for_sandbox(context: &NodeContext, prefix: &str) -> Result<Snapshot, Status> {
-    let mut pods = context.pods.list().into_iter();
-    if let Some(view) = pods.find(|view| sandbox_id(&view.uid) == prefix) {
-        let snapshot = only(context, Some(view.uid.as_str()), &[]).await?;
-        if !snapshot.sandboxes.is_empty() {
-            return Ok(snapshot);
+    /// Reads those of the containers that exist, their sandboxes, and the sandbox of `pod`.
+    pub(super) async fn only(&self, pod: Option<&str>, ids: &[String]) -> Result<Snapshot, Status> {
+        let _permit = self.readers.acquire().await;
+        let mut containers = Vec::new();
+        for id in ids {
+            containers.extend(self.runtime.container(id).await.map_err(status)?);
         }
+        let of_containers = containers.iter().map(|found| found.spec.pod_uid.as_str());
+        let pods: BTreeSet<&str> = of_containers.chain(pod).collect();
+        let mut sandboxes = Vec::new();
+        for uid in pods {
+            sandboxes.extend(self.runtime.sandbox_of(uid).await.map_err(status)?);
+        }
+        Ok(self.assemble(sandboxes, containers))
     }
-    all(context).await
-}
 
-/// Enough to find one container. Agents inspect each by its whole ID, which must not read all the others.
-pub(super) async fn for_container(context: &NodeContext, prefix: &str) -> Result<Snapshot, Status> {
-    if is_whole_id(prefix) {
-        only(context, None, &[prefix.to_owned()]).await
-    } else {
-        all(context).await
-    }
-}
-
-fn assemble(
-    context: &NodeContext,
-    of_runtime: Vec<caravel_runtime::Sandbox>,
-    found: Vec<caravel_runtime::Container>,
-) -> Snapshot {
-    let mut sandboxes = BTreeMap::new();
-    for runtime in of_runtime {
-        let described = Sandbox {
-            created_at: runtime.created_at,
-            runtime: Some(runtime.clone()),
-            ..sandbox(context, &runtime.spec.pod_uid, &runtime.spec.labels)
-        };
-        sandboxes.insert(runtime.spec.pod_uid, Arc::new(described));
-    }
-    let mut image_ids = BTreeMap::new();
-    let mut containers = Vec::new();
-    for caravel_runtime::Container {
-        mut spec, state, ..
-    } in found
-    {
-        let of_earlier_boot = || {
-            let mut sandbox = sandbox(context, &spec.pod_uid, &spec.labels);
-            if let caravel_runtime::ContainerState::Exited(exit)
-            | caravel_runtime::ContainerState::Interrupted(exit) = &state
-            {
-                sandbox.created_at = exit.started_at;
+    /// Reads enough to find one sandbox, perhaps without its containers.
+    pub(super) async fn for_sandbox(&self, prefix: &str) -> Result<Snapshot, Status> {
+        let mut pods = self.pods.list().into_iter();
+        if let Some(view) = pods.find(|view| sandbox_id(&view.uid) == prefix) {
+            let snapshot = self.only(Some(view.uid.as_str()), &[]).await?;
+            if !snapshot.sandboxes.is_empty() {
+                return Ok(snapshot);
             }
-            Arc::new(sandbox)
-        };
-        let sandbox = sandboxes.entry(spec.pod_uid.clone());
-        let sandbox = sandbox.or_insert_with(of_earlier_boot).clone();
-        let label = |key: &str| spec.labels.get(key).cloned().unwrap_or_default();
-        let name = label(label::CONTAINER);
-        let attempt = label(label::RESTART).parse().unwrap_or(0);
-        let image_ref = label(label::IMAGE_ID);
-        let image_id = image_ids.entry(image_ref.clone()).or_insert_with(|| {
-            let image = context.images.get(&image_ref).ok().flatten();
-            image.map_or_else(|| image_ref.clone(), |image| image.id)
-        });
-        let image_asked = label(label::ASKED);
-        let image_name = label(label::IMAGE);
-        let pod = sandbox.pod.as_deref();
-        let declared = pod.and_then(|pod| declaration(pod, &name));
-        if let Some(resized) = pod.and_then(|pod| resized(pod, &spec.id)) {
-            spec.resources.cpu_shares = resized.cpu_shares;
-            spec.resources.cpu_quota = resized.cpu_quota;
-            spec.resources.memory_limit = resized.memory_limit;
         }
-        containers.push(Container {
-            log: log_directory(context, &sandbox).join(format!("{name}/{attempt}.log")),
-            image_id: image_id.clone(),
-            sandbox,
-            name,
-            attempt,
-            spec,
-            state,
-            declared,
-            image_asked,
-            image_name,
-            image_ref,
-        });
+        self.all().await
     }
-    Snapshot {
-        sandboxes: sandboxes.into_values().collect(),
-        containers,
-    }
-}
 
-fn sandbox(context: &NodeContext, uid: &str, labels: &Labels) -> Sandbox {
-    let view = context.pods.by_uid(uid);
-    let ips = view.iter().flat_map(|view| [view.ip, view.second_ip]);
-    Sandbox {
-        id: sandbox_id(uid),
-        uid: uid.to_owned(),
-        namespace: labels.get(label::NAMESPACE).cloned().unwrap_or_default(),
-        name: labels.get(label::POD).cloned().unwrap_or_default(),
-        ips: ips.flatten().collect(),
-        pod: view.map(|view| view.pod.clone()),
-        ..Sandbox::default()
+    /// Reads enough to find one container. Agents inspect each by its whole ID, which must not read all the others.
+    pub(super) async fn for_container(&self, prefix: &str) -> Result<Snapshot, Status> {
+        if is_whole_id(prefix) {
+            self.only(None, &[prefix.to_owned()]).await
+        } else {
+            self.all().await
+        }
     }
-}
 
-pub(super) fn log_directory(context: &NodeContext, sandbox: &Sandbox) -> PathBuf {
-    let name = format!("{}_{}_{}", sandbox.namespace, sandbox.name, sandbox.uid);
-    context.config.pod_logs.join(name)
+    fn assemble(
+        &self,
+        of_runtime: Vec<caravel_runtime::Sandbox>,
+        found: Vec<caravel_runtime::Container>,
+    ) -> Snapshot {
+        let mut sandboxes = BTreeMap::new();
+        for runtime in of_runtime {
+            let described = Sandbox {
+                created_at: runtime.created_at,
+                runtime: Some(runtime.clone()),
+                ..self.sandbox(&runtime.spec.pod_uid, &runtime.spec.labels)
+            };
+            sandboxes.insert(runtime.spec.pod_uid, Arc::new(described));
+        }
+        let mut image_ids = BTreeMap::new();
+        let mut containers = Vec::new();
+        for caravel_runtime::Container {
+            mut spec, state, ..
+        } in found
+        {
+            let of_earlier_boot = || {
+                let mut sandbox = self.sandbox(&spec.pod_uid, &spec.labels);
+                if let caravel_runtime::ContainerState::Exited(exit)
+                | caravel_runtime::ContainerState::Interrupted(exit) = &state
+                {
+                    sandbox.created_at = exit.started_at;
+                }
+                Arc::new(sandbox)
+            };
+            let sandbox = sandboxes.entry(spec.pod_uid.clone());
+            let sandbox = sandbox.or_insert_with(of_earlier_boot).clone();
+            let label = |key: &str| spec.labels.get(key).cloned().unwrap_or_default();
+            let name = label(label::CONTAINER);
+            let attempt = label(label::RESTART).parse().unwrap_or(0);
+            let image_ref = label(label::IMAGE_ID);
+            let image_id = image_ids.entry(image_ref.clone()).or_insert_with(|| {
+                let image = self.images.get(&image_ref).ok().flatten();
+                image.map_or_else(|| image_ref.clone(), |image| image.id)
+            });
+            let image_asked = label(label::ASKED);
+            let image_name = label(label::IMAGE);
+            let pod = sandbox.pod.as_deref();
+            let declared = pod.and_then(|pod| declaration(pod, &name));
+            if let Some(resized) = pod.and_then(|pod| resized(pod, &spec.id)) {
+                spec.resources.cpu_shares = resized.cpu_shares;
+                spec.resources.cpu_quota = resized.cpu_quota;
+                spec.resources.memory_limit = resized.memory_limit;
+            }
+            containers.push(Container {
+                log: self
+                    .log_directory(&sandbox)
+                    .join(format!("{name}/{attempt}.log")),
+                image_id: image_id.clone(),
+                sandbox,
+                name,
+                attempt,
+                spec,
+                state,
+                declared,
+                image_asked,
+                image_name,
+                image_ref,
+            });
+        }
+        Snapshot {
+            sandboxes: sandboxes.into_values().collect(),
+            containers,
+        }
+    }
+
+    fn sandbox(&self, uid: &str, labels: &Labels) -> Sandbox {
+        let view = self.pods.by_uid(uid);
+        let ips = view.iter().flat_map(|view| [view.ip, view.second_ip]);
+        Sandbox {
+            id: sandbox_id(uid),
+            uid: uid.to_owned(),
+            namespace: labels.get(label::NAMESPACE).cloned().unwrap_or_default(),
+            name: labels.get(label::POD).cloned().unwrap_or_default(),
+            ips: ips.flatten().collect(),
+            pod: view.map(|view| view.pod.clone()),
+            ..Sandbox::default()
+        }
+    }
+
+    pub(super) fn log_directory(&self, sandbox: &Sandbox) -> PathBuf {
+        let name = format!("{}_{}_{}", sandbox.namespace, sandbox.name, sandbox.uid);
+        self.pod_logs.join(name)
+    }
 }
 
 fn declaration(pod: &Pod, name: &str) -> Option<v1::Container> {

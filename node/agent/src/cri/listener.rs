@@ -1,36 +1,30 @@
 //! Accepts root's connections to the CRI socket, and bounds what they hold.
 
 use std::convert::Infallible;
-use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::net;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_cri::budget::Budget;
-use caravel_cri::events::Feed;
 use caravel_kubelet::cri::image_service_server::ImageServiceServer;
 use caravel_kubelet::cri::runtime_service_server::RuntimeServiceServer;
+use caravel_node_plugins::AuthorityRewriter;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use parking_lot::Mutex;
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::UnixStream;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
 
+use super::CriServer;
 use super::images::Images;
 use super::service::Containers;
-use crate::context::NodeContext;
-use crate::plugins::authority::Rewritten;
-use crate::pressure::image_collection::Collector;
-use crate::spawn;
 
 /// Below the run directory. It has a directory to itself, which a pod can mount to see the socket of a restarted daemon.
 const SOCKET: &str = "cri/cri.sock";
@@ -42,9 +36,15 @@ const MAX_REQUEST: usize = 256 << 10;
 const SEND_BUFFER: usize = 32 << 10;
 /// A connection is pinged after this much silence, and closed if it then stays silent as long.
 const PING: Duration = Duration::from_secs(60);
+/// At most this many calls read at a time, which leaves the daemon's other threads to pods.
+const MAX_READERS: usize = 2;
 
-/// The agent runs again in this process after a certificate renewal or an address change. Pods that mount the socket's file keep it.
-static BOUND: Mutex<Option<(PathBuf, net::UnixListener)>> = Mutex::new(None);
+#[derive(Debug, thiserror::Error)]
+#[error("cannot serve the CRI on {}: {source}", path.display())]
+pub(super) struct ListenError {
+    path: PathBuf,
+    source: io::Error,
+}
 
 #[derive(Clone)]
 struct Services {
@@ -52,17 +52,13 @@ struct Services {
     images: ImageServiceServer<Images>,
 }
 
-/// A failure is logged: the node runs pods without the socket.
-pub(crate) async fn serve(context: Arc<NodeContext>, feed: Feed, collector: Arc<Collector>) {
-    let path = context.config.run_dir.join(SOCKET);
-    let listener = match caravel_host::blocking(|| listen(&path)) {
-        Ok(listener) => listener,
-        Err(error) => {
-            return tracing::error!(%error, socket = %path.display(), "cannot serve the CRI");
-        }
-    };
-    let runtime = RuntimeServiceServer::new(Containers::new(context.clone(), feed));
-    let images = ImageServiceServer::new(Images::new(context, collector));
+pub(super) async fn serve(server: Arc<CriServer>) -> Result<(), ListenError> {
+    let path = server.config.run_dir.join(SOCKET);
+    let listener = caravel_host::blocking(|| server.config.daemon.cri_socket.listen(&path));
+    let listener = listener.map_err(|source| ListenError { path, source })?;
+    let readers = Arc::new(Semaphore::new(MAX_READERS));
+    let runtime = RuntimeServiceServer::new(Containers::new(server.clone(), readers.clone()));
+    let images = ImageServiceServer::new(Images::new(server, readers));
     let services = Services {
         runtime: runtime.max_decoding_message_size(MAX_REQUEST),
         images: images.max_decoding_message_size(MAX_REQUEST),
@@ -82,7 +78,7 @@ pub(crate) async fn serve(context: Arc<NodeContext>, feed: Feed, collector: Arc<
                 }
                 Ok((stream, _)) => {
                     let budget = budget.for_another_connection();
-                    spawn::step(&mut connections, connection(stream, services.clone(), budget));
+                    connections.spawn( connection(stream, services.clone(), budget));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accepting a CRI connection");
@@ -91,28 +87,6 @@ pub(crate) async fn serve(context: Arc<NodeContext>, feed: Feed, collector: Arc<
             },
         }
     }
-}
-
-fn listen(path: &Path) -> io::Result<UnixListener> {
-    let mut bound = BOUND.lock();
-    let listener = match bound.take() {
-        Some((earlier, listener)) if earlier == path && path.exists() => listener,
-        _ => bind(path)?,
-    };
-    *bound = Some((path.to_owned(), listener.try_clone()?));
-    UnixListener::from_std(listener)
-}
-
-fn bind(path: &Path) -> io::Result<net::UnixListener> {
-    let directory = path.parent().unwrap_or(path);
-    fs::create_dir_all(directory)?;
-    fs::set_permissions(directory, Permissions::from_mode(0o700))?;
-    // A `hostPath` volume may have put a directory there.
-    let _ = fs::remove_file(path).or_else(|_| fs::remove_dir(path));
-    let listener = net::UnixListener::bind(path)?;
-    listener.set_nonblocking(true)?;
-    fs::set_permissions(path, Permissions::from_mode(0o600))?;
-    Ok(listener)
 }
 
 async fn connection(stream: UnixStream, services: Services, budget: Budget) {
@@ -127,7 +101,7 @@ async fn connection(stream: UnixStream, services: Services, budget: Budget) {
         .max_send_buf_size(SEND_BUFFER)
         .keep_alive_interval(PING)
         .keep_alive_timeout(PING)
-        .serve_connection(TokioIo::new(Rewritten::new(stream)), service);
+        .serve_connection(TokioIo::new(AuthorityRewriter::new(stream)), service);
     if let Err(error) = served.await {
         tracing::debug!(%error, "CRI connection");
     }

@@ -3,42 +3,53 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_cri::events::Feed;
 use caravel_cri::{Container, info};
 use caravel_kubelet::cri::runtime_config_response::{CgroupDriver, Linux};
 use caravel_kubelet::cri::runtime_service_server::RuntimeService;
 use caravel_kubelet::cri::{self, Empty, IdRequest, InspectRequest, StreamUrl};
+use caravel_node_state::events::Kind;
+use caravel_node_state::health::Part;
 use futures::stream::BoxStream;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
+use super::inventory::{self, Inventory};
 use super::stats::Meter;
 use super::streams::Streams;
-use super::{events, inventory};
-use crate::context::NodeContext;
-use crate::machine::health::Part;
-use crate::pod::observed::label;
+use super::{CriServer, events};
+use crate::container::label;
 use crate::pod::plan::LONGEST_GRACE;
-use crate::pod::stop;
-use crate::status::events::Kind;
+use crate::pod::steps::stop;
 
 type Reply<T> = Result<Response<T>, Status>;
 
 pub(super) struct Containers {
-    context: Arc<NodeContext>,
-    feed: Feed,
+    server: Arc<CriServer>,
+    inventory: Inventory,
     meter: Meter,
     streams: Streams,
 }
 
 impl Containers {
-    pub fn new(context: Arc<NodeContext>, feed: Feed) -> Self {
+    pub fn new(server: Arc<CriServer>, readers: Arc<Semaphore>) -> Self {
+        let CriServer {
+            config,
+            runtime,
+            pods,
+            ..
+        } = &*server;
         Self {
-            meter: Meter::new(context.clone()),
-            streams: Streams::new(context.runtime.clone()),
-            context,
-            feed,
+            inventory: Inventory {
+                runtime: runtime.clone(),
+                images: server.images.clone(),
+                pods: pods.clone(),
+                pod_logs: config.pod_logs.clone(),
+                readers,
+            },
+            meter: Meter::new(runtime.clone(), pods.clone(), config.data_dir.clone()),
+            streams: Streams::new(runtime.clone()),
+            server,
         }
     }
 
@@ -57,7 +68,7 @@ impl Containers {
         let pod = container.sandbox.pod.clone();
         if let Some(pod) = &pod {
             let message = format!("Stopping container {name} at the request of a CRI client");
-            (self.context.events).container(pod, name, Kind::Normal, "Killing", message);
+            (self.server.events).container(pod, name, Kind::Normal, "Killing", message);
         }
         let signal = container.spec.labels.get(label::STOP_SIGNAL);
         let order = stop::Order {
@@ -70,14 +81,14 @@ impl Containers {
         };
         let grace = Duration::from_secs(grace_seconds.clamp(0, LONGEST_GRACE).unsigned_abs());
         let (_kept, deadline) = watch::channel(Instant::now() + grace);
-        match stop::stop(&self.context, order, deadline).await {
+        match stop::stop(&*self.server.runtime, &self.server.events, order, deadline).await {
             Ok(()) | Err(caravel_runtime::RuntimeError::NoContainer(_)) => Ok(()),
             Err(error) => Err(inventory::status(error)),
         }
     }
 
     async fn running(&self, prefix: &str) -> Result<Container, Status> {
-        let snapshot = inventory::for_container(&self.context, prefix).await?;
+        let snapshot = self.inventory.for_container(prefix).await?;
         snapshot.running_container(prefix).cloned()
     }
 }
@@ -104,7 +115,7 @@ impl RuntimeService for Containers {
     }
 
     async fn status(&self, request: Request<cri::StatusRequest>) -> Reply<cri::StatusResponse> {
-        let problems = self.context.health.borrow().problems.clone();
+        let problems = self.server.health.borrow().problems.clone();
         let conditions = [
             (&[Part::Runtime][..], "RuntimeReady", "RuntimeNotReady"),
             (
@@ -122,7 +133,7 @@ impl RuntimeService for Containers {
                 message: problem.cloned().unwrap_or_default(),
             }
         });
-        let config = &self.context.config;
+        let config = &self.server.config;
         let config = serde_json::json!({
             "rootDir": config.data_dir.to_string_lossy(),
             "stateDir": config.run_dir.to_string_lossy(),
@@ -147,7 +158,7 @@ impl RuntimeService for Containers {
         &self,
         request: Request<cri::ListPodSandboxRequest>,
     ) -> Reply<cri::ListPodSandboxResponse> {
-        let snapshot = inventory::all(&self.context).await?;
+        let snapshot = self.inventory.all().await?;
         let selected = snapshot.select_sandboxes(&request.into_inner().filter.unwrap_or_default());
         let items = selected.iter().map(|sandbox| sandbox.summary()).collect();
         Ok(Response::new(cri::ListPodSandboxResponse { items }))
@@ -159,13 +170,13 @@ impl RuntimeService for Containers {
     ) -> Reply<cri::PodSandboxStatusResponse> {
         let InspectRequest { id, verbose } = request.into_inner();
         let snapshot = if verbose {
-            inventory::all(&self.context).await?
+            self.inventory.all().await?
         } else {
-            inventory::for_sandbox(&self.context, &id).await?
+            self.inventory.for_sandbox(&id).await?
         };
         let sandbox = snapshot.sandbox(&id)?;
         let info = verbose.then(|| {
-            let logs = inventory::log_directory(&self.context, sandbox);
+            let logs = self.inventory.log_directory(sandbox);
             info::of_sandbox(
                 sandbox,
                 snapshot.containers_of(sandbox),
@@ -181,7 +192,7 @@ impl RuntimeService for Containers {
     /// Kills the pod's containers. Its namespaces and its address stay, where a kubelet would create them again.
     async fn stop_pod_sandbox(&self, request: Request<IdRequest>) -> Reply<Empty> {
         let id = request.into_inner().id;
-        let snapshot = inventory::all(&self.context).await?;
+        let snapshot = self.inventory.all().await?;
         if let Some(sandbox) = unless_deleted(snapshot.sandbox(&id), &id)? {
             for container in Vec::from_iter(snapshot.containers_of(sandbox)) {
                 self.stop(container, 0).await?;
@@ -195,7 +206,7 @@ impl RuntimeService for Containers {
         request: Request<cri::ListContainersRequest>,
     ) -> Reply<cri::ListContainersResponse> {
         let filter = request.into_inner().filter.unwrap_or_default();
-        let snapshot = inventory::for_container(&self.context, &filter.id).await?;
+        let snapshot = self.inventory.for_container(&filter.id).await?;
         let selected = snapshot.select_containers(&filter);
         let containers = selected.into_iter().map(Container::summary).collect();
         Ok(Response::new(cri::ListContainersResponse { containers }))
@@ -206,15 +217,15 @@ impl RuntimeService for Containers {
         request: Request<InspectRequest>,
     ) -> Reply<cri::ContainerStatusResponse> {
         let InspectRequest { id, verbose } = request.into_inner();
-        let snapshot = inventory::for_container(&self.context, &id).await?;
+        let snapshot = self.inventory.for_container(&id).await?;
         let container = snapshot.container(&id)?;
-        let user = self.context.runtime.user(container.id()).await;
+        let user = self.server.runtime.user(container.id()).await;
         let mut response = cri::ContainerStatusResponse {
             status: Some(container.status(user.as_ref())),
             ..Default::default()
         };
         if verbose {
-            let bundle = self.context.runtime.bundle(container.id()).await;
+            let bundle = self.server.runtime.bundle(container.id()).await;
             response.info = info::of_container(container, bundle.as_deref(), user.as_ref());
         }
         Ok(Response::new(response))
@@ -222,7 +233,7 @@ impl RuntimeService for Containers {
 
     async fn stop_container(&self, request: Request<cri::StopContainerRequest>) -> Reply<Empty> {
         let request = request.into_inner();
-        let snapshot = inventory::for_container(&self.context, &request.id).await?;
+        let snapshot = self.inventory.for_container(&request.id).await?;
         let container = unless_deleted(snapshot.container(&request.id).cloned(), &request.id)?;
         drop(snapshot);
         if let Some(container) = container {
@@ -248,7 +259,7 @@ impl RuntimeService for Containers {
         request: Request<cri::ListContainerStatsRequest>,
     ) -> Reply<cri::ListContainerStatsResponse> {
         let filter = request.into_inner().filter.unwrap_or_default();
-        let snapshot = inventory::for_container(&self.context, &filter.id).await?;
+        let snapshot = self.inventory.for_container(&filter.id).await?;
         let selected = snapshot.select_containers(&cri::ContainerFilter {
             id: filter.id,
             sandbox_id: filter.sandbox_id,
@@ -263,7 +274,7 @@ impl RuntimeService for Containers {
         &self,
         request: Request<IdRequest>,
     ) -> Reply<cri::PodSandboxStatsResponse> {
-        let snapshot = inventory::all(&self.context).await?;
+        let snapshot = self.inventory.all().await?;
         let sandbox = snapshot.ready_sandbox(&request.get_ref().id)?;
         let stats = self.meter.sandboxes(&snapshot, vec![sandbox]).await.pop();
         let stats = stats.ok_or_else(|| Status::not_found("the sandbox has been deleted"))?;
@@ -277,7 +288,7 @@ impl RuntimeService for Containers {
         request: Request<cri::ListPodSandboxStatsRequest>,
     ) -> Reply<cri::ListPodSandboxStatsResponse> {
         let filter = request.into_inner().filter.unwrap_or_default();
-        let snapshot = inventory::all(&self.context).await?;
+        let snapshot = self.inventory.all().await?;
         let selected = snapshot.select_sandboxes(&cri::SandboxFilter {
             id: filter.id,
             labels: filter.labels,
@@ -291,7 +302,7 @@ impl RuntimeService for Containers {
         &self,
         _: Request<Empty>,
     ) -> Reply<Self::GetContainerEventsStream> {
-        let events = events::subscribe(self.context.clone(), &self.feed).await;
+        let events = events::subscribe(self.inventory.clone(), &self.server.transitions).await;
         events.map(Response::new)
     }
 
@@ -317,7 +328,7 @@ impl RuntimeService for Containers {
 
     async fn port_forward(&self, request: Request<cri::PortForwardRequest>) -> Reply<StreamUrl> {
         let request = request.into_inner();
-        let snapshot = inventory::for_sandbox(&self.context, &request.id).await?;
+        let snapshot = self.inventory.for_sandbox(&request.id).await?;
         let sandbox = snapshot.ready_sandbox(&request.id)?;
         (self.streams.port_forward(sandbox, &request.ports)).map(Response::new)
     }

@@ -1,34 +1,37 @@
 //! Reads the statistics of the containers and sandboxes that a CRI client has selected.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_cri::stats::{self, Sample, count};
 use caravel_cri::{Container, Sandbox, Snapshot};
 use caravel_kubelet::cri;
-use caravel_runtime::Stats;
-use jiff::Timestamp;
+use caravel_node_server::stats::network_use;
+use caravel_node_server::stats::rates::Rates;
+use caravel_node_server::stats::walks::Walks;
+use caravel_node_state::pods::Pods;
+use caravel_runtime::{Runtime, Stats};
 use tokio::time::Instant;
-
-use crate::context::NodeContext;
-use crate::server::stats::network_use;
-use crate::server::stats::usage::Rates;
-use crate::server::stats::walks::Walks;
 
 /// How long a call waits for the sizes of writable layers. crictl gives up after 2 s.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 pub(super) struct Meter {
-    context: Arc<NodeContext>,
+    runtime: Arc<dyn Runtime>,
+    pods: Pods,
+    data_dir: PathBuf,
     rates: Rates,
     walks: Walks,
 }
 
 impl Meter {
-    pub fn new(context: Arc<NodeContext>) -> Self {
+    pub fn new(runtime: Arc<dyn Runtime>, pods: Pods, data_dir: PathBuf) -> Self {
         Self {
-            context,
+            runtime,
+            pods,
+            data_dir,
             rates: Rates::default(),
             walks: Walks::default(),
         }
@@ -58,7 +61,7 @@ impl Meter {
             let Some(runtime) = &sandbox.runtime else {
                 continue;
             };
-            let Ok(counters) = self.context.runtime.pod_stats(&sandbox.uid).await else {
+            let Ok(counters) = self.runtime.pod_stats(&sandbox.uid).await else {
                 continue;
             };
             let sample = self.sample(&sandbox.uid, counters);
@@ -85,12 +88,12 @@ impl Meter {
     ) -> Option<cri::ContainerStats> {
         container.pid()?;
         let id = container.id();
-        let sample = self.sample(id, self.context.runtime.stats(id).await.ok()?);
-        let runtime = self.context.runtime.clone();
+        let sample = self.sample(id, self.runtime.stats(id).await.ok()?);
+        let runtime = self.runtime.clone();
         let owned_id = id.to_owned();
         let walk = async move { runtime.written(&owned_id).await.ok() };
         let written = self.walks.size(id, deadline, walk).await;
-        let directory = &self.context.config.data_dir;
+        let directory = &self.data_dir;
         let layer = written.map(|written| stats::file_system(directory, written, sample.at));
         Some(stats::of_container(container, &sample, layer))
     }
@@ -99,7 +102,7 @@ impl Meter {
         self.rates
             .rate(id, stats.cpu_nanos, std::time::Instant::now());
         Sample {
-            at: Timestamp::now(),
+            at: caravel_host::clock::machine_now(),
             nanocores: self.rates.of(id),
             stats,
         }
@@ -107,7 +110,7 @@ impl Meter {
 
     fn prune(&self) {
         self.walks.prune();
-        let views = self.context.pods.list();
+        let views = self.pods.list();
         let containers = views.iter().flat_map(|view| view.containers.values());
         let ids = containers.filter_map(|container| container.id.as_deref());
         let known = BTreeSet::from_iter(ids.chain(views.iter().map(|view| view.uid.as_str())));

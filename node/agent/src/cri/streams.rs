@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use caravel_cri::{Container, Sandbox};
 use caravel_kubelet::cri::{self, StreamUrl};
+use caravel_node_server::commands::{self, Work};
+use caravel_node_server::forwarding;
 use caravel_runtime::runtime::Output;
 use caravel_runtime::{ExecSpec, Runtime, RuntimeError, Session};
 use caravel_streaming::StreamOptions;
@@ -15,8 +17,6 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::inventory;
-use crate::server::commands::{self, Work};
-use crate::server::forwarding;
 use url::Urls;
 
 /// `ExecSync` fails if stdout or stderr has more bytes.
@@ -141,7 +141,7 @@ impl Streams {
             ..ExecSpec::default()
         };
         let run = async {
-            let _turn = self.commands.acquire().await;
+            let _permit = self.commands.acquire().await;
             let session = self.runtime.exec(id, spec).await?;
             let (stdout, stderr, exit) =
                 tokio::join!(head(session.stdout), head(session.stderr), session.exit);

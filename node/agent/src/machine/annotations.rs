@@ -1,59 +1,72 @@
 //! Keeps the annotations on the Node by which other nodes and the leader know its place in the network and its free disk space.
 
-mod free_space;
+pub(crate) mod free_space;
 
-use std::sync::Arc;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use caravel_net::node::POD_NETWORK;
+use caravel_network_sync::NetworkMode;
+use caravel_node_state::annotations::Annotations;
+use caravel_node_state::api::Api;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::{ObjectRef, Store};
 
-use crate::NetworkMode;
-use crate::context::NodeContext;
-
 /// Finds what somebody else has changed, and repeats a failed write. It costs no request.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// Never returns.
-pub(crate) async fn keep(context: Arc<NodeContext>, nodes: Store<Node>) {
-    let mode = match context.config.cni.mode {
+/// The value of the annotation that names the pod network.
+fn pod_network(mode: NetworkMode) -> Option<String> {
+    match mode {
         NetworkMode::Builtin => None,
-        NetworkMode::Chained => Some("chained"),
-        NetworkMode::Cni => Some("cni"),
-    };
-    context.annotate(POD_NETWORK, mode.map(str::to_owned));
-    tokio::join!(write(&context, nodes), free_space::keep(&context));
+        NetworkMode::Chained => Some("chained".into()),
+        NetworkMode::Cni => Some("cni".into()),
+    }
 }
 
-async fn write(context: &NodeContext, nodes: Store<Node>) {
-    let (name, mut changes) = (&context.config.name, context.annotations.subscribe());
-    let mut was_changed = false;
-    loop {
-        let wanted = changes.borrow_and_update().clone();
-        if let Some(node) = nodes.get(&ObjectRef::new(name)) {
-            let has = |key: &str| node.metadata.annotations.as_ref()?.get(key);
-            let differs = wanted.iter().any(|(key, value)| has(key) != value.as_ref());
-            // The watch may not show the last write yet, which this one takes back.
-            if differs || was_changed {
-                let patch = serde_json::json!({"metadata": {"annotations": wanted}});
-                let (api, params) = (
-                    caravel_client::Api::<Node>::all(context.api.client()),
-                    PatchParams::default(),
-                );
-                let written = context
-                    .api
-                    .request(api.patch(name, &params, &Patch::Merge(&patch)))
-                    .await;
-                if let Err(error) = written {
-                    tracing::warn!(%error, "the node's annotations are not written");
+#[derive(Clone)]
+pub(crate) struct Annotator {
+    pub node: String,
+    pub network_mode: NetworkMode,
+    pub api: Api,
+    pub annotations: Annotations,
+    pub nodes: Store<Node>,
+}
+
+impl Annotator {
+    pub async fn run(self) -> Infallible {
+        self.annotations
+            .set(POD_NETWORK, pod_network(self.network_mode));
+        let name = &self.node;
+        let mut changes = self.annotations.subscribe();
+        let mut was_changed = false;
+        loop {
+            let wanted = changes.borrow_and_update().clone();
+            if let Some(node) = self.nodes.get(&ObjectRef::new(name)) {
+                let has = |key: &str| node.metadata.annotations.as_ref()?.get(key);
+                let differs = wanted.iter().any(|(key, value)| has(key) != value.as_ref());
+                // The watch may not show the last write yet, which this one takes back.
+                if differs || was_changed {
+                    let _round = caravel_supervisor::busy();
+                    let patch = serde_json::json!({"metadata": {"annotations": wanted}});
+                    let (api, params) = (
+                        caravel_client::Api::<Node>::all(self.api.client()),
+                        PatchParams::default(),
+                    );
+                    let written = self
+                        .api
+                        .request(api.patch(name, &params, &Patch::Merge(&patch)))
+                        .await;
+                    if let Err(error) = written {
+                        tracing::warn!(%error, "the node's annotations are not written");
+                    }
                 }
+                was_changed = differs;
             }
-            was_changed = differs;
+            was_changed &= tokio::time::timeout(PERIOD, changes.changed())
+                .await
+                .is_ok();
         }
-        was_changed &= tokio::time::timeout(PERIOD, changes.changed())
-            .await
-            .is_ok();
     }
 }

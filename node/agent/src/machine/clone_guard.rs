@@ -5,76 +5,49 @@
 use std::time::Duration;
 
 use caravel_net::node::{is_alive, other_machine};
+use caravel_node_state::api::Api;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
-use parking_lot::Mutex;
 
-use crate::context::NodeContext;
+use crate::config::NodeConfig;
+use crate::config::daemon::Original;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Conflict {
+    #[error(
+        "this machine is a clone of the node at {0}: delete tls in node-data-dir, and join with another node-name. To replace that node, stop it and restart this one"
+    )]
+    Clone(String),
+    #[error("the node may still be running at {0}: waiting for its Lease to expire")]
+    MayBeRunning(String),
+}
 
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// Outlives a reload of the daemon.
-static ORIGINAL: Mutex<Original> = Mutex::new(Original::Unseen);
-
-#[derive(Clone, Debug, PartialEq)]
-enum Original {
-    Unseen,
-    LastRenewed(MicroTime),
-    /// It has renewed its Lease since, so it keeps its name through its own reboots.
-    Exists,
-}
-
-impl Original {
-    fn observe(&mut self, renewed: MicroTime) {
-        match self {
-            Self::Unseen => *self = Self::LastRenewed(renewed),
-            Self::LastRenewed(first) if *first != renewed => *self = Self::Exists,
-            Self::LastRenewed(_) | Self::Exists => {}
-        }
-    }
-}
-
 /// Fails, after a pause, while `node` belongs to another machine.
-pub(super) async fn check(context: &NodeContext, node: &Node) -> kube::Result<()> {
-    let addresses = Vec::from_iter(context.config.node_ips());
-    let Some(other) = other_machine(node, &addresses, &context.machine.boot_id) else {
+pub(super) async fn check(
+    config: &NodeConfig,
+    boot_id: &str,
+    api: &Api,
+    node: &Node,
+) -> kube::Result<()> {
+    let addresses = Vec::from_iter(config.node_ips());
+    let Some(other) = other_machine(node, &addresses, boot_id) else {
         return Ok(());
     };
-    let leases = context.api.namespaced::<Lease>("kube-node-lease");
-    let lease = context
-        .api
-        .request(leases.get_opt(&context.config.name))
-        .await?;
+    let leases = api.namespaced::<Lease>("kube-node-lease");
+    let lease = api.request(leases.get_opt(&config.name)).await?;
+    let original = &config.daemon.original;
     if let Some(renewed) = lease.and_then(|lease| lease.spec?.renew_time) {
-        ORIGINAL.lock().observe(renewed);
+        original.lock().observe(renewed);
     }
-    let message = if *ORIGINAL.lock() == Original::Exists {
-        format!(
-            "this machine is a clone of the node at {other}: delete tls in node-data-dir, and join with another node-name. To replace that node, stop it and restart this one"
-        )
+    let conflict = if *original.lock() == Original::Exists {
+        Conflict::Clone(other.to_string())
     } else if is_alive(node) {
-        format!("the node may still be running at {other}: waiting for its Lease to expire")
+        Conflict::MayBeRunning(other.to_string())
     } else {
         return Ok(());
     };
-    context
-        .shutdown
-        .run_until_cancelled(tokio::time::sleep(PAUSE))
-        .await;
-    Err(kube::Error::Service(message.into()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_renewal_proves_that_the_original_exists() {
-        let mut original = Original::Unseen;
-        for (second, exists) in [(5, false), (5, false), (15, true), (15, true)] {
-            original.observe(MicroTime(jiff::Timestamp::from_second(second).unwrap()));
-            assert_eq!(original == Original::Exists, exists, "{second}");
-        }
-    }
+    tokio::time::sleep(PAUSE).await;
+    Err(kube::Error::Service(conflict.into()))
 }

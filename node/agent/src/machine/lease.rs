@@ -3,91 +3,87 @@
 //! It has its own thread and its own connection, so a node that is busy with pods stays Ready.
 //! Follows pkg/kubelet's use of component-helpers/apimachinery/lease.
 
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::time;
-use caravel_host::DedicatedThread;
+use caravel_host::{Backoff, DedicatedThread};
+use caravel_node_state::api::{Api, Connector, Transport, code};
+use caravel_node_state::heartbeat::Heartbeat;
+use caravel_supervisor::Statuses;
 use futures::FutureExt as _;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
 use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
 
-use super::heartbeat::Heartbeat;
-use crate::sources::api::{Api, Transport, code};
+use super::component_health::failed_reporter;
 
 const NAMESPACE: &str = "kube-node-lease";
 /// Seconds after which the node counts as gone.
 const DURATION: i32 = 40;
-/// After a first failure; doubled with each further one.
-const AGAIN: Duration = Duration::from_millis(200);
-/// The longest pause between failures: several of them must fit into the time after which the node counts as gone.
-const MOST: Duration = Duration::from_secs(7);
+/// Several retries must fit into the Lease's duration.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(7));
 
+#[derive(Clone)]
 pub(crate) struct Renewer {
     pub node: String,
-    pub client: caravel_client::Config,
+    pub connector: Arc<dyn Connector>,
     pub period: Duration,
     pub heartbeat: Arc<Mutex<Heartbeat>>,
+    pub statuses: Statuses,
 }
 
 impl Renewer {
-    /// Starts renewing at once, until `shutdown` or until the returned future is dropped.
-    pub fn start(
-        self,
-        shutdown: CancellationToken,
-    ) -> io::Result<impl Future<Output = ()> + use<>> {
+    /// Fails if its thread cannot be started.
+    pub async fn run(self) -> io::Result<Infallible> {
         let thread = DedicatedThread::start("lease")?;
-        let renewing = thread.run(shutdown.run_until_cancelled_owned(keep(self).boxed()));
-        Ok(async move {
-            renewing.await;
-            drop(thread);
-        })
+        Ok(thread.run(self.renew_periodically().boxed()).await)
     }
-}
 
-async fn keep(renewer: Renewer) {
-    let api = Api::connect(renewer.client, Transport::Exclusive).await;
-    let mut failures = 0;
-    let mut period = renewer.period;
-    loop {
-        failures = match renew(&api, &renewer.node).await {
-            Ok(lease) => {
-                // The servers shorten the Lease where they wait less long.
+    async fn renew_periodically(self) -> Infallible {
+        let api = Api::connect(self.connector.clone(), Transport::Exclusive).await;
+        let mut failures: u32 = 0;
+        let mut period = self.period;
+        loop {
+            failures = failures.saturating_add(1);
+            if let Some(lease) = self.try_renew(&api).await {
+                // Servers with a shorter grace period shorten the Lease.
                 let seconds = lease
                     .spec
                     .and_then(|spec| spec.lease_duration_seconds)
                     .unwrap_or(DURATION);
-                period = renewer
-                    .period
-                    .min(Duration::from_secs(seconds.max(1).unsigned_abs().into()) / 4);
-                0
+                let duration = Duration::from_secs(seconds.max(1).unsigned_abs().into());
+                period = self.period.min(duration / 4);
+                failures = 0;
             }
-            Err(error) => {
-                tracing::warn!(%error, "lease not renewed");
-                failures + 1
-            }
-        };
-        renewer
-            .heartbeat
-            .lock()
-            .record(failures == 0, std::time::Instant::now());
-        tokio::time::sleep(pause(period, failures)).await;
+            self.heartbeat
+                .lock()
+                .record(failures == 0, std::time::Instant::now());
+            tokio::time::sleep(pause(period, failures)).await;
+        }
+    }
+
+    async fn try_renew(&self, api: &Api) -> Option<Lease> {
+        if let Some(name) = failed_reporter(&self.statuses) {
+            tracing::warn!("lease not renewed: the component {name} is down");
+            return None;
+        }
+        let renewed = renew(api, &self.node).await;
+        renewed
+            .inspect_err(|error| tracing::warn!(%error, "lease not renewed"))
+            .ok()
     }
 }
 
-/// Until the next renewal, after so many failures in a row.
+/// The time until the next renewal, after so many failures in a row.
 fn pause(period: Duration, failures: u32) -> Duration {
     match failures {
         0 => period,
-        _ => AGAIN
-            .saturating_mul(1 << (failures - 1).min(8))
-            .min(MOST)
-            .min(period),
+        _ => RETRY.delay(failures).min(period),
     }
 }
 
@@ -100,7 +96,7 @@ async fn renew(api: &Api, name: &str) -> kube::Result<Lease> {
         .await
     {
         Err(error) if code(&error) == Some(404) => {
-            // Of the Node as it is now: with one that was deleted its Lease goes, too.
+            // The owner must be the current Node, or the Lease would be garbage collected.
             let nodes = caravel_client::Api::<Node>::all(api.client());
             let Some(node) = api.heartbeat(nodes.get_opt(name)).await? else {
                 return Ok(Lease::default());
@@ -159,16 +155,18 @@ mod tests {
             .unwrap();
         let renewer = Renewer {
             node: "a".into(),
-            client: caravel_client::Config {
+            connector: Arc::new(caravel_client::Config {
                 servers: vec![format!("https://{}", listener.local_addr().unwrap())],
                 ca: authority.ca_pem(),
                 credential: caravel_client::Credential::Anonymous,
                 namespace: None,
-            },
+            }),
+            statuses: Statuses::default(),
             period: Duration::from_millis(1),
             heartbeat: Arc::default(),
         };
-        let _renewing = renewer.start(CancellationToken::new()).unwrap();
+        let mut renewing = Box::pin(renewer.run());
+        assert!(futures::poll!(&mut renewing).is_pending());
         let _probe = listener.accept().unwrap();
         let mut connections = Vec::new();
         for _ in 0..3 {

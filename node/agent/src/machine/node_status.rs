@@ -1,4 +1,4 @@
-//! What the node says of itself: size, versions, addresses, images, conditions. Pure.
+//! Computes the Node's status: capacity, versions, addresses, images, conditions. Pure.
 //!
 //! Reasons and messages follow pkg/kubelet/nodestatus/setters.go.
 
@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 
 use caravel_api::{Quantity, time};
 use caravel_images::Image;
+use caravel_node_state::health::Health;
+use caravel_node_state::machine::{Machine, huge_pages};
 use caravel_tunnel::protocol::SETS_EXTERNAL_IP;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -14,12 +16,10 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-use crate::NodeConfig;
-use crate::machine::health::Health;
-use crate::machine::{Machine, huge_pages};
+use crate::config::NodeConfig;
 
 const RUNTIME: &str = concat!("caravel://", env!("CARGO_PKG_VERSION"));
-/// Images told of, largest first, as upstream.
+/// The status lists this many images, largest first, as upstream's does.
 const MAX_IMAGES: usize = 50;
 
 /// Labels that every node carries.
@@ -40,6 +40,20 @@ pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
         .map(|(k, v)| (k.to_owned(), v.to_owned()))
         .chain(config.labels.clone())
         .collect()
+}
+
+/// The Node as far as this machine knows it without a server.
+pub(crate) fn configured_node(config: &NodeConfig, machine: &Machine) -> Node {
+    let mut node = Node::default();
+    node.metadata.name = Some(config.name.clone());
+    node.metadata.labels = Some(labels(config));
+    node.status = Some(initial(config, machine, &Health::starting()));
+    node
+}
+
+/// The status of a Node that does not exist yet.
+pub(crate) fn initial(config: &NodeConfig, machine: &Machine, health: &Health) -> NodeStatus {
+    status(config, machine, &[], health, &Node::default(), time::now())
 }
 
 pub(crate) fn status(

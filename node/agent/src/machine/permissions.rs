@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::Context;
 
-use crate::NodeConfig;
+use crate::config::NodeConfig;
 
 /// The kubelet creates these below its directory, and drivers mount them as a `hostPath` that must exist.
 pub const PLUGIN_DIRECTORIES: [&str; 5] = [

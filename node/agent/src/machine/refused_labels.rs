@@ -2,47 +2,80 @@
 
 use std::collections::BTreeMap;
 
-/// The keys that a 403 or 422 response names: those reserved for administrators, and invalid ones.
-pub(super) fn refused(code: u16, message: &str, labels: &BTreeMap<String, String>) -> Vec<String> {
-    let reserved = message.split_once("labels: ").map_or("", |(_, keys)| keys);
-    let is_invalid = |text: &str| message.contains(&format!("labels: Invalid value: {text:?}"));
-    let is_refused = |(key, value): &(&String, &String)| match code {
-        403 => reserved.split([',', ' ']).any(|named| named == *key),
-        422 => is_invalid(key) || is_invalid(value),
-        _ => false,
-    };
-    labels
-        .iter()
-        .filter(is_refused)
-        .map(|(key, _)| key.clone())
-        .collect()
+use caravel_api::names::{label_value, qualified_name};
+use caravel_node_state::api::code;
+
+pub(super) type Labels = BTreeMap<String, String>;
+
+pub(super) fn is_refusal(error: &kube::Error) -> bool {
+    matches!(code(error), Some(403 | 422))
+}
+
+/// Tries each `configured` label that is invalid or may be reserved for administrators, and returns the refused keys.
+/// There are none if the Node is refused without these labels too.
+pub(super) async fn find<F: Future<Output = kube::Result<()>>>(
+    labels: &Labels,
+    configured: &Labels,
+    dry_run: impl Fn(Labels) -> F,
+) -> Vec<(String, kube::Error)> {
+    let (suspects, others): (Labels, Labels) = labels
+        .clone()
+        .into_iter()
+        .partition(|(key, value)| configured.contains_key(key) && is_suspect(key, value));
+    let mut refused = Vec::new();
+    if suspects.is_empty() || dry_run(others.clone()).await.is_err() {
+        return refused;
+    }
+    for (key, value) in suspects {
+        let mut labels = others.clone();
+        labels.insert(key.clone(), value);
+        if let Some(error) = dry_run(labels).await.err().filter(is_refusal) {
+            refused.push((key, error));
+        }
+    }
+    refused
+}
+
+fn is_suspect(key: &str, value: &str) -> bool {
+    key.contains("kubernetes.io/")
+        || key.contains("k8s.io/")
+        || !qualified_name(key).is_empty()
+        || !label_value(value).is_empty()
 }
 
 #[cfg(test)]
 mod tests {
-    #[test]
-    fn only_the_named_labels_are_refused() {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_reserved_or_invalid_label_that_causes_the_refusal_is_dropped() {
+        const ROLE: &str = "node-role.kubernetes.io/worker";
         let labels = [
-            ("node-role.kubernetes.io/worker", "true"),
+            (ROLE, "true"),
+            ("topology.kubernetes.io/zone", "a"),
             ("worker", "a b"),
+            ("team", "a"),
         ];
-        let labels = labels
-            .map(|(key, value)| (key.to_owned(), value.to_owned()))
-            .into();
-        for (code, message, expected) in [
-            (
-                403,
-                "is not allowed to modify labels: a, node-role.kubernetes.io/worker",
-                "node-role.kubernetes.io/worker",
-            ),
-            (
-                422,
-                r#"Node "a" is invalid: metadata.labels: Invalid value: "a b": a valid label must"#,
-                "worker",
-            ),
-            (403, r#"User "worker" cannot create resource "nodes""#, ""),
+        let labels = Labels::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        // The server responds with the code to a Node that has one of the keys.
+        for (code, keys, expected) in [
+            (403, vec![ROLE], vec![ROLE]),
+            (422, vec!["worker"], vec!["worker"]),
+            (403, vec![ROLE, "worker"], vec![ROLE, "worker"]),
+            (403, vec!["team"], vec![]),
+            (503, vec![ROLE], vec![]),
         ] {
-            assert_eq!(super::refused(code, message, &labels).join(" "), expected);
+            let dry_run = |labels: Labels| {
+                let status = serde_json::json!({"status": "Failure", "code": code});
+                let error = kube::Error::Api(serde_json::from_value(status).unwrap());
+                let is_refused = keys.iter().any(|key| labels.contains_key(*key));
+                std::future::ready(if is_refused { Err(error) } else { Ok(()) })
+            };
+            let found = find(&labels, &labels, dry_run).await;
+            assert_eq!(
+                Vec::from_iter(found.into_iter().map(|(key, _)| key)),
+                expected
+            );
         }
     }
 }

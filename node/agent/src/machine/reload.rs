@@ -1,28 +1,51 @@
 //! Follows the files that configure images: `registries.yaml` and the directories of archives. A change needs no restart.
 
+use std::convert::Infallible;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use caravel_exporter::warnings::Warning;
 use caravel_images::{ImageStore, Registries};
+use caravel_node_state::events::Events;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
+
+use super::gate::OpenOnDrop;
 
 /// Covers what inotify misses: a directory that appears later, or the target of a symlink.
 const PERIOD: Duration = Duration::from_secs(30);
 /// Editors save in several steps.
 const SETTLE: Duration = Duration::from_millis(300);
 
-/// Never returns. `imported` turns true after the archives that were there at the start.
-pub(crate) async fn follow(
-    images: ImageStore,
-    registries: PathBuf,
-    directories: Vec<PathBuf>,
-    imported: watch::Sender<bool>,
-    invalid: impl Fn(String),
-) {
+#[derive(Clone)]
+pub(crate) struct ImageFiles {
+    pub node: String,
+    pub node_events: Events,
+    pub images: ImageStore,
+    pub registries: PathBuf,
+    pub directories: Vec<PathBuf>,
+    /// Becomes true after the archives that were there at the start. Only pods whose image is missing wait for that.
+    pub imported: watch::Sender<bool>,
+}
+
+impl ImageFiles {
+    pub async fn run(self) -> Infallible {
+        let _gate = OpenOnDrop(self.imported.clone());
+        caravel_host::offload(Box::pin(follow(self))).await
+    }
+}
+
+async fn follow(inputs: ImageFiles) -> Infallible {
+    let ImageFiles {
+        node,
+        node_events,
+        images,
+        registries,
+        directories,
+        imported,
+    } = inputs;
     let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
     let events = events.and_then(|descriptor| caravel_runtime::async_fd(descriptor).ok());
     let (mut loaded, mut archives) = (None, None);
@@ -66,7 +89,7 @@ pub(crate) async fn follow(
                     tracing::error!("{message}");
                     let remedy = format!("correct {}", registries.display());
                     registries_warning = Some(Warning::problem(&message, remedy));
-                    invalid(message);
+                    node_events.warn_node(&node, "InvalidRegistries", message);
                 }
             }
         }
@@ -90,7 +113,7 @@ async fn import(images: &ImageStore, directories: &[PathBuf]) -> Vec<Warning> {
         for result in images.import_directory(directory).await {
             match result {
                 Ok(images) => {
-                    tracing::info!(images = ?images.iter().flat_map(|i| &i.references).collect::<Vec<_>>(), "imported")
+                    tracing::info!(images = ?images.iter().flat_map(|image| &image.references).collect::<Vec<_>>(), "imported")
                 }
                 Err(error) => {
                     tracing::error!(%error, "archive not imported");

@@ -8,18 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_node_plugins::Csi;
+use caravel_node_state::health::{self, Health, Part};
+use caravel_node_state::pods::{PodView, Pods, is_static};
 use caravel_pod::spec::priority;
 use k8s_openapi::api::core::v1::Pod;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::OfflineMode;
-use crate::admission::Refusal;
-use crate::context::NodeContext;
-use crate::machine::health::{self, Health, Part};
+use crate::admission::shutdown::is_replaced;
+use crate::config::drain::Drain;
+use crate::config::offline::OfflineMode;
 use crate::pod::plan;
-use crate::sources::static_pods::is_static;
-use crate::status::pods::PodView;
-use crate::status::termination::{Cause, Demand, Termination};
+use crate::pod::termination::{Cause, Demand, Termination};
 
 /// Beyond a grace period: the minimum that sidecars and hooks get, and the time to notice an exit.
 const SLACK: Duration = Duration::from_secs(5);
@@ -29,79 +30,98 @@ const REPORT: Duration = Duration::from_secs(5);
 const UNMOUNT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Waits for the machine's shutdown and stops the pods then. Returns early if only the daemon stops.
-pub(crate) async fn drain_on_request(context: Arc<NodeContext>) {
-    let drain = &context.config.drain;
-    if drain.grace.is_zero() {
-        return;
-    }
-    let work = async {
-        let _pending = drain.pending.lock().await;
-        drain.requested.cancelled().await;
-        stop_pods(&context, drain.grace).await;
-    };
-    context.shutdown.run_until_cancelled(work).await;
+#[derive(Clone)]
+pub(crate) struct GracefulShutdown {
+    pub drain: Drain,
+    pub offline: OfflineMode,
+    pub pods: Pods,
+    pub demands: watch::Sender<BTreeMap<String, Demand>>,
+    pub csi: Csi,
+    pub health: watch::Sender<Health>,
+    pub reported_health: watch::Receiver<Health>,
 }
 
-async fn stop_pods(context: &NodeContext, budget: Duration) {
-    let problem = "node is shutting down".to_owned();
-    health::report(&context.health, Part::Shutdown, Some(problem));
-    let deadline = Instant::now() + budget;
-    let mut stopped = BTreeSet::new();
-    let has_cache = !matches!(context.config.offline, OfflineMode::Disabled);
-    loop {
-        let mut by_priority: BTreeMap<i32, Vec<Arc<PodView>>> = BTreeMap::new();
-        for view in context.pods.list() {
-            if !stopped.contains(&view.uid) {
-                let priority = view.pod.spec.as_ref().map_or(0, priority);
-                by_priority.entry(priority).or_default().push(view);
+impl GracefulShutdown {
+    /// Waits for the machine's shutdown, and returns when the pods have stopped.
+    pub async fn run(self) {
+        let _pending = self.drain.pending.lock().await;
+        self.drain.requested.cancelled().await;
+        self.stop_pods(self.drain.grace).await;
+    }
+
+    async fn stop_pods(&self, budget: Duration) {
+        let problem = "node is shutting down".to_owned();
+        health::report(&self.health, Part::Shutdown, Some(problem));
+        let deadline = Instant::now() + budget;
+        let mut stopped = BTreeSet::new();
+        let has_cache = !matches!(self.offline, OfflineMode::Disabled);
+        loop {
+            let mut by_priority: BTreeMap<i32, Vec<Arc<PodView>>> = BTreeMap::new();
+            for view in self.pods.list() {
+                if !stopped.contains(&view.uid) {
+                    let priority = view.pod.spec.as_ref().map_or(0, priority);
+                    by_priority.entry(priority).or_default().push(view);
+                }
             }
+            let wanted: Vec<i64> = by_priority
+                .values()
+                .map(|group| longest_grace(group))
+                .collect();
+            let Some((priority, group)) = by_priority.pop_first() else {
+                break;
+            };
+            let left = deadline.saturating_duration_since(Instant::now());
+            let grace = share(left.as_secs_f64().round() as i64, &wanted);
+            tracing::info!(priority, pods = group.len(), grace, "stopping pods");
+            for view in &group {
+                stopped.insert(view.uid.clone());
+                let demand = demand(&view.pod, grace, has_cache);
+                self.demands
+                    .send_modify(|all| drop(all.insert(view.uid.clone(), demand)));
+            }
+            let until = Instant::now() + Duration::from_secs(grace.unsigned_abs());
+            let has_stopped = |view: &PodView| !stopped.contains(&view.uid) || !view.runs;
+            self.wait_for_all(until.min(deadline) + SLACK, has_stopped)
+                .await;
+            // While the drivers still run: they have a higher priority.
+            let until = (Instant::now() + UNMOUNT).min(deadline + SLACK);
+            let unmounted = futures::future::join_all(group.iter().map(|view| self.unmount(view)));
+            let _ = tokio::time::timeout_at(until, unmounted).await;
         }
-        let wanted: Vec<i64> = by_priority.values().map(|it| longest_grace(it)).collect();
-        let Some((priority, group)) = by_priority.pop_first() else {
-            break;
-        };
-        let left = deadline.saturating_duration_since(Instant::now());
-        let grace = share(left.as_secs_f64().round() as i64, &wanted);
-        tracing::info!(priority, pods = group.len(), grace, "stopping pods");
-        for view in &group {
-            stopped.insert(view.uid.clone());
-            context.demand(&view.uid, demand(&view.pod, grace, has_cache));
+        if matches!(self.offline, OfflineMode::Active(_)) {
+            return;
         }
-        let until = Instant::now() + Duration::from_secs(grace.unsigned_abs());
-        let has_stopped = |view: &PodView| !stopped.contains(&view.uid) || !view.runs;
-        wait_for_all(context, until.min(deadline) + SLACK, has_stopped).await;
-        // While the drivers still run: they have a higher priority.
-        let until = (Instant::now() + UNMOUNT).min(deadline + SLACK);
-        let unmounted = futures::future::join_all(group.iter().map(|it| unmount(context, it)));
-        let _ = tokio::time::timeout_at(until, unmounted).await;
+        let is_reported = |view: &PodView| !view.runs && view.reported;
+        let until = Instant::now() + REPORT;
+        self.wait_for_all(until, is_reported).await;
+        let mut node = self.reported_health.clone();
+        let _ = tokio::time::timeout_at(until, node.wait_for(Health::is_shutting_down)).await;
     }
-    if context.is_offline() {
-        return;
-    }
-    let is_reported = |view: &PodView| !view.runs && view.reported;
-    let until = Instant::now() + REPORT;
-    wait_for_all(context, until, is_reported).await;
-    let mut node = context.reported_health.subscribe();
-    let _ = tokio::time::timeout_at(until, node.wait_for(Health::is_shutting_down)).await;
-}
 
-async fn unmount(context: &NodeContext, view: &PodView) {
-    if context.pods.by_uid(&view.uid).is_none_or(|it| !it.runs) {
-        // A failure is an event, and the volume stays recorded for the next boot.
-        let _ = crate::csi::unpublish::all(context, &view.pod).await;
+    async fn unmount(&self, view: &PodView) {
+        if self
+            .pods
+            .by_uid(&view.uid)
+            .is_none_or(|current| !current.runs)
+        {
+            // A failure is an event, and the volume stays recorded for the next boot.
+            let _ = self.csi.unpublish(&view.pod).await;
+        }
     }
-}
 
-async fn wait_for_all(context: &NodeContext, until: Instant, holds: impl Fn(&PodView) -> bool) {
-    while Instant::now() < until && !context.pods.list().iter().all(|view| holds(view)) {
-        tokio::time::sleep(POLL).await;
+    async fn wait_for_all(&self, until: Instant, holds: impl Fn(&PodView) -> bool) {
+        while Instant::now() < until && !self.pods.list().iter().all(|view| holds(view)) {
+            tokio::time::sleep(POLL).await;
+        }
     }
 }
 
 fn longest_grace(group: &[Arc<PodView>]) -> i64 {
     let running = group.iter().filter(|view| view.runs);
-    running.map(|it| plan::grace(&it.pod)).max().unwrap_or(0)
+    running
+        .map(|view| plan::grace(&view.pod))
+        .max()
+        .unwrap_or(0)
 }
 
 /// The seconds that the first of the remaining groups gets: what the later ones leave, and at least an equal share.
@@ -109,7 +129,9 @@ fn share(left: i64, wanted: &[i64]) -> i64 {
     let Some((first, later)) = wanted.split_first() else {
         return 0;
     };
-    let reserved = later.iter().fold(0i64, |sum, it| sum.saturating_add(*it));
+    let reserved = later
+        .iter()
+        .fold(0i64, |sum, seconds| sum.saturating_add(*seconds));
     let groups = 1 + later.iter().filter(|seconds| **seconds > 0).count();
     let equal = left / i64::try_from(groups).unwrap_or(i64::MAX);
     left.saturating_sub(reserved).max(equal).min(*first)
@@ -119,7 +141,7 @@ fn demand(pod: &Pod, grace: i64, has_offline_cache: bool) -> Demand {
     let policy = pod
         .spec
         .as_ref()
-        .and_then(|it| it.restart_policy.as_deref());
+        .and_then(|spec| spec.restart_policy.as_deref());
     let of_manifest = pod.metadata.uid.as_deref().is_some_and(is_static);
     if of_manifest || (has_offline_cache || !is_replaced(pod)) && policy != Some("Never") {
         return Demand::Suspend(grace);
@@ -128,28 +150,6 @@ fn demand(pod: &Pod, grace: i64, has_offline_cache: bool) -> Demand {
         cause: Cause::Shutdown,
         message: "Pod was terminated in response to imminent node shutdown.".into(),
         grace,
-    })
-}
-
-/// Rejects a new pod that its controller can place on another node. Any other waits for the next boot.
-pub(crate) fn refusal(pod: &Pod) -> Option<Refusal> {
-    is_replaced(pod).then(|| Refusal {
-        reason: "NodeShutdown".into(),
-        message: "Pod was rejected as the node is shutting down.".into(),
-    })
-}
-
-fn is_replaced(pod: &Pod) -> bool {
-    let mut owners = pod.metadata.owner_references.iter().flatten();
-    owners.any(|owner| {
-        let kind = (owner.api_version.as_str(), owner.kind.as_str());
-        owner.controller == Some(true)
-            && matches!(
-                kind,
-                ("apps/v1", "ReplicaSet" | "StatefulSet")
-                    | ("batch/v1", "Job")
-                    | ("v1", "ReplicationController")
-            )
     })
 }
 

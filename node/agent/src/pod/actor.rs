@@ -1,8 +1,52 @@
-//! The shell around one pod: looks, plans, begins steps, tells the API server, waits for something to happen.
+//! The shell around one pod: it inspects the pod, reports its status, plans, starts the steps, and waits for a change.
 //!
-//! One task per pod; every step is a task of its set and ends with it. Level, not edge: whatever wakes it, it looks at
-//! everything again. What came of its steps is in `outcomes`.
+//! Each pod has one task, which owns the tasks of its steps. Every wake-up syncs the whole pod. `dispatch` starts the steps, and
+//! `outcomes` records their results.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_host::spawn_blocking;
+use caravel_node_state::api::code;
+use caravel_node_state::events::{Events, Kind};
+use caravel_node_state::health::Health;
+use caravel_node_state::metrics::{self, METRICS};
+use caravel_node_state::pods::Pods;
+use caravel_runtime::{Container as RuntimeContainer, ContainerExit, RuntimeError};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
+use tokio::sync::{broadcast, mpsc, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+
+use super::observed::{ImageState, Observed, ProbeType};
+use super::paths::PodPaths;
+use super::plan::{self, Step, plan};
+use super::resize::{Change, ResizeError};
+use super::status::{SHOW_PULL_ERROR, status};
+use super::steps::container_spec::Start;
+use super::steps::image::{ImagePuller, NoImage};
+use super::steps::logs::PodLogs;
+use super::steps::network::SandboxNetwork;
+use super::steps::probe::Verdict;
+use super::steps::sandbox::{CreatedSandbox, SandboxError, Sandboxes};
+use super::steps::start::{Containers, Running, StartError};
+use super::steps::status_writer::StatusWriter;
+use super::steps::storage::StorageMonitor;
+use super::steps::volumes::{Volumes, VolumesError};
+use super::unwind::{self, StepError};
+use super::{backoff, checkpoint, marker, order, recovery};
+use crate::admission::{Pending, Refusal};
+use crate::container::label;
+use crate::pod::termination::Demand;
+use crate::probes::handler::ActionError;
+use reported::Reported;
+
+mod cleanup;
+mod dispatch;
 mod inspect;
 mod node_stop;
 mod outcomes;
@@ -11,42 +55,6 @@ mod reported;
 mod resizing;
 mod view;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
-
-use caravel_api::ObjectMetaExt;
-use caravel_runtime::{Container as RuntimeContainer, ContainerExit};
-use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, PodStatus};
-use tokio::sync::{broadcast, mpsc, watch};
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::Instant;
-
-use super::backoff;
-use super::checkpoint;
-use super::logs;
-use super::marker;
-use super::observed::{ImageState, Observed, ProbeType, Stage, label};
-use super::order;
-use super::plan::{self, Step, plan};
-use super::probe::Verdict;
-use super::recovery;
-use super::resize::Change;
-use super::sandbox_files;
-use super::start;
-use super::status::{self, SHOW_PULL_ERROR, status};
-use super::steps;
-use crate::admission::{Pending, Refusal};
-use crate::container::image_volumes;
-use crate::context::NodeContext;
-use crate::metrics::{self, METRICS};
-use crate::sources::api::code;
-use crate::spawn;
-use crate::status::events::Kind;
-use reported::Reported;
-
 /// A status goes out at most this often, after a short burst.
 const WRITE_EVERY: Duration = Duration::from_millis(250);
 const BURST: u32 = 6;
@@ -54,8 +62,8 @@ const BURST: u32 = 6;
 const REPLACEMENT: SignedDuration = SignedDuration::from_secs(2);
 /// Before volumes that could not be brought up to date are tried again.
 const REFRESH: Duration = Duration::from_secs(60);
-/// The actor looks at everything this often even if nothing happens: a lost hint must not last.
-const LOOK: Duration = Duration::from_secs(60);
+/// The actor syncs at least this often, in case a notification was lost.
+const RESYNC: Duration = Duration::from_secs(60);
 
 /// The latest state of a pod from its source.
 #[derive(Clone, Debug)]
@@ -81,30 +89,54 @@ pub(crate) struct InitialState {
     pub refused: Option<Refusal>,
 }
 
+/// The parts that carry out the steps of all pods. Only the actor sees them together.
+pub(crate) struct Executors {
+    pub images: ImagePuller,
+    pub volumes: Volumes,
+    pub sandboxes: Sandboxes,
+    pub network: SandboxNetwork,
+    pub containers: Containers,
+    pub storage: StorageMonitor,
+    pub logs: PodLogs,
+    pub status: StatusWriter,
+}
+
+/// The node's state that an actor itself reads and writes.
+#[derive(Clone)]
+pub(crate) struct NodeHandles {
+    pub paths: PodPaths,
+    pub pods: Pods,
+    pub events: Events,
+    pub health: watch::Receiver<Health>,
+    /// The pods that the node wants stopped, by UID. An actor removes its entry when it exits.
+    pub demands: watch::Sender<BTreeMap<String, Demand>>,
+}
+
 /// The result of a step.
 enum StepResult {
-    Sandbox(Result<steps::CreatedSandbox, steps::NoSandbox>),
-    Volumes(Result<BTreeMap<String, PathBuf>, String>),
+    Sandbox(Result<CreatedSandbox, StepError<SandboxError>>),
+    Volumes(Result<BTreeMap<String, PathBuf>, StepError<VolumesError>>),
     /// The container, and the image that it had when the step began.
-    Image(String, String, Result<(), steps::NoImage>),
-    Started(Box<start::Start>, Result<start::Running, start::StartError>),
-    Hooked(String, String, Result<(), String>),
-    Stopped(String, Result<(), String>),
+    Image(String, String, Result<(), NoImage>),
+    Started(Box<Start>, Result<Running, StartError>),
+    Hooked(String, String, Result<(), StepError<ActionError>>),
+    Stopped(String, Result<(), StepError<RuntimeError>>),
     CleanedUp,
     Deleted,
-    Wrote(Box<PodStatus>, kube::Result<Box<Pod>>),
-    Refreshed(Result<(), String>),
-    Resized(Box<Change>, Result<(), String>),
-    Probed,
+    Wrote(Box<PodStatus>, Result<Box<Pod>, StepError<kube::Error>>),
+    Refreshed(Result<(), StepError<VolumesError>>),
+    Resized(Box<Change>, Result<(), StepError<ResizeError>>),
     OverLimit(String),
-    Removed,
+    /// The step has nothing to record.
+    Finished,
 }
 
 /// Whether a container has passed its startup probe, and the tasks that probe it.
 type Probing = (watch::Sender<bool>, Vec<(ProbeType, AbortHandle)>);
 
 pub(crate) struct Actor {
-    context: Arc<NodeContext>,
+    executors: Arc<Executors>,
+    node: NodeHandles,
     pod: Arc<Pod>,
     seen: Observed,
     netns: Option<PathBuf>,
@@ -120,12 +152,14 @@ pub(crate) struct Actor {
     deadlines: BTreeMap<String, watch::Sender<Instant>>,
     probes: BTreeMap<String, Probing>,
     verdicts: (mpsc::Sender<Verdict>, mpsc::Receiver<Verdict>),
-    told: BTreeSet<String>,
+    reported_backoffs: BTreeSet<String>,
     image_failures: BTreeMap<String, u32>,
     /// Failures in a row of the sandbox and of the volumes.
-    setbacks: u32,
+    setup_failures: u32,
     /// Stop signals of the images, by container name.
     stop_signals: BTreeMap<String, String>,
+    /// The last attempt at the sandbox found the network not ready.
+    awaits_network: bool,
     relabelled: bool,
     /// After a refresh that failed: when the next one is due.
     refresh_at: Option<Instant>,
@@ -133,12 +167,16 @@ pub(crate) struct Actor {
     /// Of a pod that has not been Running yet.
     first_seen: Option<std::time::Instant>,
     /// When the containers' states were last read.
-    looked: Option<std::time::Instant>,
+    inspected_at: Option<std::time::Instant>,
 }
 
 fn is_ready(status: Option<&PodStatus>) -> bool {
     let mut all = status.iter().flat_map(|s| s.conditions.iter().flatten());
     all.any(|c| c.type_ == "Ready" && c.status == "True")
+}
+
+fn is_not_found(error: &StepError<kube::Error>) -> bool {
+    matches!(error, StepError::Failed(error) if code(error) == Some(404))
 }
 
 fn has_new_image(old: &PodSpec, new: &PodSpec) -> bool {
@@ -147,35 +185,37 @@ fn has_new_image(old: &PodSpec, new: &PodSpec) -> bool {
 }
 
 impl Actor {
-    pub fn new(context: Arc<NodeContext>, handed: &PodUpdate, taken: InitialState) -> Self {
+    pub fn new(
+        executors: Arc<Executors>,
+        node: NodeHandles,
+        update: &PodUpdate,
+        initial: InitialState,
+    ) -> Self {
         let InitialState {
             found,
             sandbox,
             refused,
-        } = taken;
-        let pod = handed.pod.clone();
-        let (node_ip, now) = (
-            (context.config.node_ip, context.config.second_ip),
-            caravel_api::time::local(),
-        );
+        } = initial;
+        let pod = update.pod.clone();
+        let host = executors.network.host_addresses();
+        let node_ip = (host.ip, host.second_ip);
+        let now = caravel_api::time::local();
         let mut seen = Observed {
-            gone: handed.gone,
+            gone: update.gone,
             refused,
-            suspended: context.health.borrow().is_shutting_down().then_some(0),
+            suspended: node.health.borrow().is_shutting_down().then_some(0),
             ..recovery::recover(&pod, &found, sandbox.as_ref(), node_ip, now)
         };
-        context
-            .verified_images
-            .adopt(&pod, found.iter().map(RuntimeContainer::labels));
+        executors.images.adopt(&pod, &found);
         if !seen.attempts.is_empty() {
-            let directory = steps::pod_directory(&context, &pod);
+            let directory = node.paths.directory(&pod);
             caravel_host::blocking(|| checkpoint::restore(&directory, &mut seen, now));
         }
-        seen.resize.pending.clone_from(&handed.pending);
+        seen.resize.pending.clone_from(&update.pending);
         if seen.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
             let uid = pod.metadata.uid();
             seen.termination =
-                caravel_host::blocking(|| marker::termination(&context.config.data_dir, uid));
+                caravel_host::blocking(|| marker::termination(node.paths.data_dir(), uid));
         }
         let stop_signal = |container: &RuntimeContainer| {
             let label = |name| container.labels().get(name).filter(|it| !it.is_empty());
@@ -187,9 +227,11 @@ impl Actor {
         let now = Instant::now();
         Self {
             first_seen: seen.attempts.is_empty().then(std::time::Instant::now),
-            looked: None,
+            inspected_at: None,
             reported: Reported::new(&pod),
-            context,
+            executors,
+            node,
+            awaits_network: false,
             pod,
             seen,
             netns: sandbox.and_then(|sandbox| sandbox.netns),
@@ -203,9 +245,9 @@ impl Actor {
             deadlines: BTreeMap::new(),
             probes: BTreeMap::new(),
             verdicts: mpsc::channel(64),
-            told: BTreeSet::new(),
+            reported_backoffs: BTreeSet::new(),
             image_failures: BTreeMap::new(),
-            setbacks: 0,
+            setup_failures: 0,
             stop_signals,
             relabelled: false,
             refresh_at: None,
@@ -213,37 +255,37 @@ impl Actor {
         }
     }
 
-    /// Until the pod has ended and is gone, or the daemon ends.
-    pub async fn run(mut self, mut handed: watch::Receiver<PodUpdate>) {
-        let mut exits = self.context.runtime.exits();
-        let shutdown = self.context.shutdown.clone();
+    /// Runs until the pod has terminated and is deleted. Dropping the future leaves its containers running.
+    pub async fn run(mut self, mut updates: watch::Receiver<PodUpdate>) {
+        let mut exits = self.executors.containers.runtime().exits();
         let uid = self.uid().to_owned();
-        let outdated = self.context.objects.waker(&uid);
-        let mut demands = self.context.demands.subscribe();
-        let mut health = self.context.health.subscribe();
-        let mut network = self.context.network.clone();
-        let mut standalone = self.context.standalone.subscribe();
-        let mut devices = self.context.devices.counts.subscribe();
-        let log_directory = logs::log_directory(&self.context, &self.pod);
+        let outdated = self.executors.volumes.changes(&uid);
+        let mut demands = self.node.demands.subscribe();
+        let mut health = self.node.health.clone();
+        let mut network = self.executors.network.changes();
+        let connectivity = self.executors.status.connectivity().clone();
+        let mut devices = self.executors.sandboxes.devices().counts();
+        let log_directory = self.node.paths.log_directory(&self.pod);
         caravel_host::blocking(|| {
-            marker::create(&self.context.config.data_dir, &uid, &log_directory);
-            self.context.kept_logs.track(&self.pod);
+            marker::create(self.node.paths.data_dir(), &uid, &log_directory);
+            self.executors.logs.track(&self.pod);
         });
         self.adopt_address();
         self.adopt_probes();
         self.watch_limits();
         loop {
             let began = std::time::Instant::now();
-            self.look().await;
+            let is_standalone = connectivity.is_standalone();
+            self.inspect().await;
             let now = caravel_api::time::now_micro();
             super::restart_all::observe(&self.pod, &mut self.seen, now);
-            self.seen.holds_claims = self.context.dra.is_used_by(&uid);
+            self.seen.holds_claims = self.executors.sandboxes.holds_claims(&uid);
             let demand = demands.borrow_and_update().get(&uid).cloned();
             if let Some(demand) = demand {
                 self.follow(demand, now);
             }
             self.follow_pod_range(now);
-            let mut again = self.tell(now);
+            let mut again = self.report_status(now);
             self.measure_start();
             self.publish();
             if self.seen.gone && self.seen.cleaned {
@@ -259,40 +301,41 @@ impl Actor {
                     self.begin(step);
                 }
             }
-            self.keep_volumes_fresh();
+            self.refresh_volumes();
             metrics::observe(&METRICS.pod_worker, &["sync"], began);
             let wake = self.wake(again, now);
             tokio::select! {
-                () = shutdown.cancelled() => return,
-                changed = handed.changed() => {
+                changed = updates.changed() => {
                     if changed.is_err() { return }
-                    let new = handed.borrow_and_update().clone();
-                    self.handed(new);
+                    let new = updates.borrow_and_update().clone();
+                    self.apply_update(new);
                 }
                 Some(done) = self.jobs.join_next() => {
                     match done {
                         Ok(done) => self.done(done),
-                        Err(error) if error.is_panic() => tracing::error!(pod = %status::pod_format(&self.pod), "a step of this pod panicked"),
+                        // The step's result is lost, so the pod source restarts this actor from the runtime's state.
+                        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
                         Err(_) => {}
                     }
                 }
-                Some(verdict) = self.verdicts.1.recv() => self.judged(&verdict),
+                Some(verdict) = self.verdicts.1.recv() => self.record_verdict(&verdict),
                 () = own_exit(&mut exits, &uid) => {}
                 () = outdated.notified() => {}
                 Ok(()) = demands.changed() => {}
                 Ok(()) = health.changed() => {}
                 Ok(()) = network.changed() => {}
-                Ok(()) = standalone.changed() => {}
+                () = connectivity.until_standalone_ends(), if is_standalone => {}
                 Ok(()) = devices.changed(), if !self.seen.devices.is_empty() => {}
                 () = tokio::time::sleep_until(wake) => {}
             }
         }
-        let (context, pod) = (self.context.clone(), self.pod.clone());
-        spawn::blocking(move || logs::retire(&context, &pod)).await;
-        caravel_host::blocking(|| marker::remove(&self.context.config.data_dir, &uid));
-        self.context.pods.remove(self.uid());
+        let logs = self.executors.logs.clone();
+        let pod = self.pod.clone();
+        spawn_blocking(move || logs.retire(&pod)).await;
+        caravel_host::blocking(|| marker::remove(self.node.paths.data_dir(), &uid));
+        self.node.pods.remove(self.uid());
         // Nobody needs to be woken for this.
-        self.context.demands.send_if_modified(|all| {
+        self.node.demands.send_if_modified(|all| {
             all.remove(&uid);
             false
         });
@@ -304,7 +347,7 @@ impl Actor {
 
     fn wake(&self, again: Option<Timestamp>, now: Timestamp) -> Instant {
         let base = Instant::now();
-        let mut wake = base + LOOK;
+        let mut wake = base + RESYNC;
         if let Some(at) = again {
             let wait = Duration::try_from(at.duration_since(now)).unwrap_or_default();
             wake = wake.min(base + wait + Duration::from_millis(5));
@@ -315,7 +358,11 @@ impl Actor {
         if let Some(at) = self.reported.trusted_at().filter(|at| *at > base) {
             wake = wake.min(at);
         }
-        if !self.seen.written && !self.seen.gone && !self.writing && self.context.can_report() {
+        if !self.seen.written
+            && !self.seen.gone
+            && !self.writing
+            && self.executors.status.connectivity().can_report()
+        {
             wake = wake.min(self.token_at + WRITE_EVERY);
         }
         wake.max(base + Duration::from_millis(1))
@@ -328,8 +375,8 @@ impl Actor {
             .or_else(|| order::ephemeral(spec).find(|c| c.name == name))
     }
 
-    /// Computes the status and sends it if it changed. When to look again for its sake.
-    fn tell(&mut self, now: Timestamp) -> Option<Timestamp> {
+    /// Computes the status and sends it if it changed. Returns when it will change by itself.
+    fn report_status(&mut self, now: Timestamp) -> Option<Timestamp> {
         let new = status(&self.pod, &self.seen, self.last.as_ref(), now);
         let elapsed = self.token_at.elapsed();
         let earned =
@@ -338,25 +385,25 @@ impl Actor {
             self.tokens = self.tokens.saturating_add(earned).min(BURST);
             self.token_at = Instant::now();
         }
-        let is_node_ready = self.context.health.borrow().is_ready();
+        let is_node_ready = self.node.health.borrow().is_ready();
         self.seen.written = self
             .reported
             .is_current(&new, is_node_ready, Instant::now());
         let held = (self.replaced_by).filter(|until| now < *until && !is_ready(Some(&new)));
         let is_due = !self.seen.written && !self.seen.gone && held.is_none();
-        if is_due && !self.writing && self.tokens > 0 && self.context.can_report() {
+        if is_due
+            && !self.writing
+            && self.tokens > 0
+            && self.executors.status.connectivity().can_report()
+        {
             self.tokens -= 1;
             self.writing = true;
             self.reported.begin_write();
-            let (context, pod, status) = (
-                self.context.clone(),
-                self.pod.clone(),
-                Box::new(new.clone()),
-            );
-            spawn::step(&mut self.jobs, async move {
-                let result = outcomes::write(&context, &pod, &status).await;
-                // What was refused is not asked for again at once; a pod that is not there any more is another matter.
-                if matches!(&result, Err(error) if code(error) != Some(404)) {
+            let status = Box::new(new.clone());
+            self.spawn(move |executors, pod| async move {
+                let result = unwind::catch(executors.status.write(&pod, &status)).await;
+                // A failed write is not retried at once.
+                if matches!(&result, Err(error) if !is_not_found(error)) {
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
                 StepResult::Wrote(status, result)
@@ -384,15 +431,18 @@ impl Actor {
             let Ok(shown) = shown else { continue };
             if shown > now {
                 next = Some(next.map_or(shown, |known: Timestamp| known.min(shown)));
-            } else if self.told.insert(format!("pull {container} {failures}")) {
-                self.context.events.container(
+            } else if self
+                .reported_backoffs
+                .insert(format!("pull {container} {failures}"))
+            {
+                self.node.events.container(
                     &self.pod,
                     container,
                     Kind::Normal,
                     "BackOff",
                     format!("Back-off pulling image \"{image}\""),
                 );
-                self.context.events.container(
+                self.node.events.container(
                     &self.pod,
                     container,
                     Kind::Warning,
@@ -404,18 +454,18 @@ impl Actor {
         next
     }
 
-    fn handed(&mut self, new: PodUpdate) {
+    fn apply_update(&mut self, new: PodUpdate) {
         self.seen.gone |= new.gone;
         let downward = self.pod.metadata.labels != new.pod.metadata.labels
             || self.pod.metadata.annotations != new.pod.metadata.annotations;
         if downward || self.pod.metadata.owner_references != new.pod.metadata.owner_references {
-            caravel_host::blocking(|| self.context.kept_logs.track(&new.pod));
+            caravel_host::blocking(|| self.executors.logs.track(&new.pod));
         }
         self.seen.resize.pending = new.pending;
         let specs = self.pod.spec.as_ref().zip(new.pod.spec.as_ref());
         let resized = specs.is_some_and(|(old, new)| caravel_pod::resize::is_resized(old, new));
         if resized {
-            (self.context.events).pod(
+            self.node.events.pod(
                 &new.pod,
                 Kind::Normal,
                 "ResizeStarted",
@@ -449,122 +499,13 @@ impl Actor {
         }
     }
 
-    fn begin(&mut self, step: Step) {
-        let (context, pod) = (self.context.clone(), self.pod.clone());
-        match step {
-            Step::CreateSandbox => {
-                self.seen.sandbox = Stage::Making;
-                let is_new = self.seen.is_sandbox_unused();
-                spawn::step(&mut self.jobs, async move {
-                    if is_new {
-                        let directory = steps::pod_directory(&context, &pod);
-                        spawn::blocking(move || sandbox_files::discard(&directory)).await;
-                    }
-                    let result = steps::sandbox(&context, &pod).await;
-                    metrics::count(&METRICS.started_pods, &[]);
-                    if result.is_err() {
-                        metrics::count(&METRICS.started_pods_errors, &[]);
-                    }
-                    StepResult::Sandbox(result)
-                });
-            }
-            Step::SetUpVolumes => {
-                self.seen.volumes = Stage::Making;
-                spawn::step(&mut self.jobs, async move {
-                    let began = std::time::Instant::now();
-                    let result = steps::volumes(&context, &pod).await;
-                    METRICS.mounted(&pod, began, result.is_ok());
-                    StepResult::Volumes(result)
-                });
-            }
-            Step::Resize => self.resize(),
-            Step::GetImage {
-                container,
-                image,
-                policy,
-            } => {
-                self.seen
-                    .images
-                    .insert(container.clone(), ImageState::Pulling);
-                let whole = self.container(&container).unwrap_or_default();
-                spawn::step(&mut self.jobs, async move {
-                    let mut result = steps::image(&context, &pod, &container, &image, policy).await;
-                    if result.is_ok() {
-                        result = image_volumes::pull(&context, &pod, &whole).await;
-                    }
-                    StepResult::Image(container, image, result)
-                });
-            }
-            Step::Start {
-                container,
-                restart,
-                streak,
-            } => self.start(&container, restart, streak),
-            Step::PostStart { container, id } => self.post_start(container, id),
-            Step::Stop(stop) => self.stop(stop),
-            Step::Remove { container, id } => {
-                let attempts = self.seen.attempts.get_mut(&container);
-                let removed = attempts.and_then(|all| all.extract_if(.., |a| a.id == id).next());
-                self.seen.probes.remove(&id);
-                self.seen.condemned.remove(&id);
-                self.seen.hooks_begun.remove(&id);
-                let checkpoint = self.checkpoint(&container, &id);
-                self.seen.resize.containers.remove(&id);
-                spawn::step(&mut self.jobs, async move {
-                    if let Err(error) = context.runtime.remove(&id).await {
-                        tracing::warn!(container = id, %error, "old container not removed");
-                    }
-                    if let Some(old) = removed {
-                        spawn::blocking(move || {
-                            checkpoint.remove();
-                            logs::remove_attempt(&context, &pod, &container, old.restart)
-                        })
-                        .await;
-                    }
-                    StepResult::Removed
-                });
-            }
-            Step::BackingOff { container, message } => {
-                if self.told.insert(container.clone()) {
-                    self.context.events.container(
-                        &self.pod,
-                        &container,
-                        Kind::Warning,
-                        "BackOff",
-                        message,
-                    );
-                }
-            }
-            Step::Unprepare => {
-                self.seen.unpreparing = true;
-                spawn::step(&mut self.jobs, async move {
-                    steps::unprepare(&context, &pod).await;
-                    StepResult::Probed
-                });
-            }
-            Step::CleanUp => {
-                self.seen.cleaning = true;
-                let ids = self
-                    .seen
-                    .attempts
-                    .values()
-                    .flatten()
-                    .map(|a| a.id.clone())
-                    .collect();
-                spawn::step(&mut self.jobs, async move {
-                    steps::clean_up(&context, &pod, ids).await;
-                    StepResult::CleanedUp
-                });
-            }
-            Step::DeleteObject => {
-                self.seen.deleting = true;
-                spawn::step(&mut self.jobs, async move {
-                    steps::delete(&context, &pod).await;
-                    StepResult::Deleted
-                });
-            }
-            Step::Again(_) => {}
-        }
+    /// Starts a step. It must contain its own panics with [`unwind`].
+    fn spawn<F>(&mut self, step: impl FnOnce(Arc<Executors>, Arc<Pod>) -> F) -> AbortHandle
+    where
+        F: Future<Output = StepResult> + Send + 'static,
+    {
+        self.jobs
+            .spawn(step(self.executors.clone(), self.pod.clone()))
     }
 }
 

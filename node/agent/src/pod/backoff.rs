@@ -3,6 +3,9 @@
 //! Pure. Follows the kubelet: the first restart is at once, then 10 s, doubled up to 5 min, and forgotten after a run
 //! of 10 min (client-go's flowcontrol.Backoff as pkg/kubelet uses it).
 
+use std::time::Duration;
+
+use caravel_host::Backoff;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
@@ -11,12 +14,14 @@ use super::order::image;
 
 pub(crate) const FIRST: i64 = 10;
 pub(crate) const LONGEST: i64 = 300;
+const BACKOFF: Backoff = Backoff::new(
+    Duration::from_secs(FIRST.unsigned_abs()),
+    Duration::from_secs(LONGEST.unsigned_abs()),
+);
 
 /// Seconds to wait after the `failures`th failure in a row (1 is the first).
 pub(crate) fn after_failures(failures: u32) -> i64 {
-    FIRST
-        .saturating_mul(1 << failures.saturating_sub(1).min(10))
-        .min(LONGEST)
+    BACKOFF.delay(failures).as_secs().cast_signed()
 }
 
 /// What comes after the end of an attempt that was itself the `streak`th restart in a row (0: the first start).

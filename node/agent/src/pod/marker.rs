@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::status::termination::Termination;
+use crate::pod::termination::Termination;
 
 /// A pod's namespace and name.
 pub(crate) type Name = (String, String);

@@ -12,22 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::admission::{Pending, Refusal};
-use crate::status::termination::Termination;
-
-/// Labels on the runtime's containers, by which a new daemon knows them again.
-pub(crate) mod label {
-    pub const CONTAINER: &str = "io.kubernetes.container.name";
-    pub const RESTART: &str = "io.kubernetes.container.restartCount";
-    pub const STREAK: &str = "caravel.io/restart-streak";
-    pub const IMAGE: &str = "caravel.io/image";
-    pub const IMAGE_ID: &str = "caravel.io/image-id";
-    /// The image as the Pod asked for it: another one is another container.
-    pub const ASKED: &str = "caravel.io/image-asked";
-    pub const STOP_SIGNAL: &str = "caravel.io/stop-signal";
-    pub const TERMINATION: &str = "caravel.io/termination-message";
-    pub const NAMESPACE: &str = "io.kubernetes.pod.namespace";
-    pub const POD: &str = "io.kubernetes.pod.name";
-}
+use crate::pod::termination::Termination;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observed {

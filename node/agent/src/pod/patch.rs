@@ -6,7 +6,7 @@ use caravel_pod::resize::may_be_resized;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Value, json};
 
-use crate::status::conditions::RESIZE;
+use crate::pod::conditions::RESIZE;
 
 /// Fields that the node takes back when they become empty.
 const CLEARED: [&str; 5] = [

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 use super::observed::{Attempt, Observed};
 use super::order::{self, Role};
-use crate::status::termination::Cause;
+use crate::pod::termination::Cause;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {

@@ -13,8 +13,8 @@ use super::observed::{ImageState, Observed, Stage};
 use super::order::{self, Role, image};
 use super::phase::{self, restarts};
 use super::resize;
-use super::status;
-use crate::status::termination::Cause;
+use crate::container::label::pod_format;
+use crate::pod::termination::Cause;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
@@ -222,7 +222,7 @@ fn one(
                 Some(next) if next.waits(now) => {
                     let message = format!(
                         "Back-off restarting failed container {name} in pod {}",
-                        status::pod_format(pod)
+                        pod_format(pod)
                     );
                     steps.push(Step::BackingOff {
                         container: name.clone(),

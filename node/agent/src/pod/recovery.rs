@@ -9,10 +9,11 @@ use caravel_runtime::{Container as RuntimeContainer, ContainerState, Exit, Sandb
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, Probe};
 
-use super::observed::{Attempt, Observed, Probes, Stage, label};
+use super::observed::{Attempt, Observed, Probes, Stage};
 use super::resize::cpu_and_memory;
+use crate::container::label;
 use crate::container::qos::inherited;
-use crate::status::termination::Termination;
+use crate::pod::termination::Termination;
 
 const SCHEME: &str = "caravel://";
 

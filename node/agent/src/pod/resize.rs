@@ -112,8 +112,26 @@ pub(super) fn change(spec: &PodSpec, seen: &Observed) -> Change {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ResizeError {
+    #[error(transparent)]
+    Runtime(#[from] caravel_runtime::RuntimeError),
+    #[error(
+        "cannot decrease memory limits: attempting to set {whose} memory limit ({limit}) below current usage ({usage})"
+    )]
+    BelowUsage {
+        whose: String,
+        limit: u64,
+        usage: u64,
+    },
+}
+
 /// The pod's cgroup grows before the containers' and shrinks after them. No memory limit goes below what is in use.
-pub(super) async fn apply(runtime: &dyn Runtime, uid: &str, change: &Change) -> Result<(), String> {
+pub(crate) async fn apply(
+    runtime: &dyn Runtime,
+    uid: &str,
+    change: &Change,
+) -> Result<(), ResizeError> {
     let Change { from, to, .. } = change;
     // `None` is unlimited.
     let larger = |a: Option<i64>, b: Option<i64>| a.zip(b).map(|(a, b)| a.max(b));
@@ -122,26 +140,32 @@ pub(super) async fn apply(runtime: &dyn Runtime, uid: &str, change: &Change) -> 
         memory_limit: larger(from.memory_limit, to.memory_limit),
         ..to.clone()
     };
-    let failed = |error: caravel_runtime::RuntimeError| error.to_string();
-    runtime.update_sandbox(uid, grown).await.map_err(failed)?;
+    runtime.update_sandbox(uid, grown).await?;
     for (id, container) in &change.containers {
-        let stats = runtime.stats(id).await.map_err(failed)?;
+        let stats = runtime.stats(id).await?;
         let whose = format!("container {:?}", container.name);
         check_usage(&whose, &qos::container(container), &stats)?;
     }
-    check_usage("pod", to, &runtime.pod_stats(uid).await.map_err(failed)?)?;
+    check_usage("pod", to, &runtime.pod_stats(uid).await?)?;
     for (id, container) in &change.containers {
-        (runtime.update(id, qos::container(container)).await).map_err(failed)?;
+        runtime.update(id, qos::container(container)).await?;
     }
-    (runtime.update_sandbox(uid, to.clone()).await).map_err(failed)
+    runtime.update_sandbox(uid, to.clone()).await?;
+    Ok(())
 }
 
-fn check_usage(whose: &str, new: &Resources, now: &caravel_runtime::Stats) -> Result<(), String> {
+fn check_usage(
+    whose: &str,
+    new: &Resources,
+    now: &caravel_runtime::Stats,
+) -> Result<(), ResizeError> {
     let (usage, before) = (now.memory_working_set, now.memory_limit.unwrap_or(u64::MAX));
     match new.memory_limit.map(i64::unsigned_abs) {
-        Some(limit) if limit < before && limit <= usage => Err(format!(
-            "cannot decrease memory limits: attempting to set {whose} memory limit ({limit}) below current usage ({usage})"
-        )),
+        Some(limit) if limit < before && limit <= usage => Err(ResizeError::BelowUsage {
+            whose: whose.to_owned(),
+            limit,
+            usage,
+        }),
         _ => Ok(()),
     }
 }

@@ -19,22 +19,11 @@ use super::observed::{Attempt, ImageState, Observed, Stage};
 use super::order::{self, Role, image};
 use super::phase::{self, Phase};
 use super::resize;
-use crate::status::conditions::{self, Facts};
+use crate::container::label::pod_format;
+use crate::pod::conditions::{self, Facts};
 
 /// How long a failed pull is shown as such before it is shown as waiting for the next.
 pub(crate) const SHOW_PULL_ERROR: SignedDuration = SignedDuration::from_secs(3);
-
-/// `name_namespace(uid)`, as the kubelet's messages name a pod.
-pub(crate) fn pod_format(pod: &Pod) -> String {
-    let meta = &pod.metadata;
-    let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    format!(
-        "{}_{}({})",
-        text(&meta.name),
-        text(&meta.namespace),
-        text(&meta.uid)
-    )
-}
 
 /// The whole status. `previous` is what was said last, for the times of transitions.
 pub(crate) fn status(
@@ -121,8 +110,8 @@ pub(crate) fn status(
             .map(|it| it.message.clone()),
         restarting: may_restart_all(spec).then_some(seen.restarting && !phase.over()),
         resize_pending: seen.resize.pending.clone().filter(|_| !phase.over()),
-        resizing: (!phase.over() && resize::is_in_progress(spec, seen))
-            .then(|| seen.resize.error.clone().map_or(Ok(()), Err)),
+        is_resizing: !phase.over() && resize::is_in_progress(spec, seen),
+        resize_error: seen.resize.error.clone(),
         unready: unready
             .filter(|s| !s.ready)
             .map(|s| s.name.clone())

@@ -4,136 +4,167 @@
 
 pub(crate) mod admission;
 mod measure;
-pub(crate) mod policy;
 mod pressure;
 mod rank;
 
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
+use caravel_host::spawn_blocking;
+use caravel_logs::KeptLogs;
+use caravel_node_state::events::Events;
+use caravel_node_state::health::Health;
+use caravel_node_state::machine::MachineInfo;
+use caravel_node_state::metrics::{self, METRICS};
+use caravel_node_state::pods::Pods;
+use caravel_runtime::Runtime;
+use caravel_supervisor::{Component, busy};
+use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use crate::context::NodeContext;
-use crate::pod::logs;
-use crate::pressure::image_collection::Collector;
-use crate::spawn::blocking;
-use crate::status::events::Kind;
-use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
-use policy::Signal;
+use super::image_collection::ImageCollector;
+use crate::config::NodeConfig;
+use crate::config::eviction::Signal;
+use crate::pod::paths::PodPaths;
+use crate::pod::steps::logs;
+use crate::pod::termination::{Cause, Demand, IMMEDIATE, Termination};
 use pressure::{History, Shortage};
 
 const PERIOD: Duration = Duration::from_secs(10);
 /// How long an evicted pod may take to release its resources before the next one is evicted.
 const CLEANUP: Duration = Duration::from_secs(30);
 
-struct Manager {
-    context: Arc<NodeContext>,
-    images: Arc<Collector>,
-    node: Node,
-    history: History,
-    /// The UID of the pod that was evicted last, when, and whether by a soft threshold.
-    last: Option<(String, Instant, bool)>,
+pub(crate) struct Eviction {
+    pub config: Arc<NodeConfig>,
+    pub runtime: Arc<dyn Runtime>,
+    pub machine: Arc<dyn MachineInfo>,
+    pub pods: Pods,
+    pub demands: watch::Sender<BTreeMap<String, Demand>>,
+    pub health: watch::Sender<Health>,
+    pub events: Events,
+    pub kept_logs: Arc<KeptLogs>,
+    pub images: ImageCollector,
 }
 
-/// Until the daemon stops.
-pub(crate) async fn keep(context: Arc<NodeContext>, images: Arc<Collector>, node: Node) {
-    let shutdown = context.shutdown.clone();
-    let mut manager = Manager {
-        context,
-        images,
-        node,
-        history: History::default(),
-        last: None,
-    };
-    let work = async {
+/// It outlives a restart of the component, which must neither clear a condition nor evict the next pod early.
+#[derive(Default)]
+struct State {
+    history: History,
+    last: Option<LastEviction>,
+}
+
+struct LastEviction {
+    uid: String,
+    at: Instant,
+    soft: bool,
+}
+
+impl Eviction {
+    /// Measuring and deleting pods' files has no time limit, or a tenant with many files could make the node NotReady.
+    pub fn component(self) -> Component {
+        let inputs = (Arc::new(self), Arc::default());
+        Component::restarting("eviction", inputs, |(eviction, state)| {
+            Self::run(eviction, state)
+        })
+        .may_block()
+    }
+
+    async fn run(self: Arc<Self>, state: Arc<Mutex<State>>) {
+        let mut state = state.lock().await;
         loop {
-            manager.synchronize().await;
+            self.synchronize(&mut state).await;
             tokio::time::sleep(PERIOD).await;
         }
-    };
-    shutdown.run_until_cancelled(Box::pin(work)).await;
-}
+    }
 
-impl Manager {
-    async fn synchronize(&mut self) {
-        let mut due = self.observe();
-        if !self.context.pods.are_known() {
+    async fn synchronize(&self, state: &mut State) {
+        let mut due = self.observe(state);
+        if !self.pods.are_known() {
             return;
         }
-        let mut resources: Vec<_> = due.iter().map(|it| it.signal.resource()).collect();
+        let mut resources: Vec<_> = due
+            .iter()
+            .map(|shortage| shortage.signal.resource())
+            .collect();
         resources.sort_unstable();
         resources.dedup();
         for resource in resources {
             let message = format!("Attempting to reclaim {resource}");
-            (self.context.events).node(&self.node, Kind::Warning, "EvictionThresholdMet", message);
+            self.events
+                .warn_node(&self.config.name, "EvictionThresholdMet", message);
         }
         if due.iter().any(|shortage| shortage.signal.is_disk()) {
             self.reclaim_disk(&due).await;
-            due = self.observe();
+            due = self.observe(state);
             while self.release_kept_logs(&due).await {
-                due = self.observe();
+                due = self.observe(state);
             }
             self.delete_logs(&due, |_| true).await;
-            due = self.observe();
+            due = self.observe(state);
         }
         for shortage in due {
-            if self.is_waiting(shortage) || self.evict_one(shortage).await {
+            if self.is_waiting(state, shortage) || self.evict_one(state, shortage).await {
                 return;
             }
         }
     }
 
-    fn observe(&mut self) -> Vec<Shortage> {
-        let (config, now) = (&self.context.config, Instant::now());
-        let levels = caravel_host::blocking(|| measure::node_levels(config));
-        let due = self.history.observe(&config.eviction, &levels, now);
-        let pressures = self.history.pressures(config.eviction.transition, now);
-        (self.context.health)
-            .send_if_modified(|it| std::mem::replace(&mut it.pressures, pressures) != pressures);
+    fn observe(&self, state: &mut State) -> Vec<Shortage> {
+        let _round = busy();
+        let (config, now) = (&self.config, Instant::now());
+        let levels = caravel_host::blocking(|| measure::node_levels(config, &*self.machine));
+        let due = state.history.observe(&config.eviction, &levels, now);
+        let pressures = state.history.pressures(config.eviction.transition, now);
+        self.health.send_if_modified(|health| {
+            std::mem::replace(&mut health.pressures, pressures) != pressures
+        });
         due
+    }
+
+    /// Whether one of the shortages concerns the file system of `path`.
+    fn is_short_of_space(&self, due: &[Shortage], path: &Path) -> bool {
+        due.iter()
+            .any(|shortage| measure::is_measured_by(&self.config, shortage.signal, path))
     }
 
     /// Deletes the logs of evicted pods, the writable layers of exited containers, and unused images.
     async fn reclaim_disk(&self, due: &[Shortage]) {
-        let context = &self.context;
-        let frees = |path| (due.iter()).any(|it| measure::is_measured_by(context, it.signal, path));
         self.delete_logs(due, |reason| reason == Some("Evicted"))
             .await;
-        if frees(&context.config.data_dir) {
-            if let Err(error) = context.runtime.prune().await {
+        if self.is_short_of_space(due, &self.config.data_dir) {
+            if let Err(error) = self.runtime.prune().await {
                 tracing::warn!(%error, "exited containers not collected");
             }
-            self.images.delete_unused(context).await;
+            self.images.delete_unused().await;
         }
     }
 
     /// Deletes half of the kept logs if that helps. False if it does not, or none are left.
     async fn release_kept_logs(&self, due: &[Shortage]) -> bool {
-        let directory = &self.context.config.data_dir;
-        let logs = self.context.kept_logs.clone();
-        (due.iter()).any(|it| measure::is_measured_by(&self.context, it.signal, directory))
-            && blocking(move || logs.archive.release_half()).await
+        let directory = &self.config.data_dir;
+        let logs = self.kept_logs.clone();
+        self.is_short_of_space(due, directory)
+            && spawn_blocking(move || logs.archive.release_half()).await
     }
 
     /// Deletes the logs of the terminated pods that `selects` accepts by their `status.reason`, if that helps.
     async fn delete_logs(&self, due: &[Shortage], selects: fn(Option<&str>) -> bool) {
-        let logs = &self.context.config.pod_logs;
-        if !due
-            .iter()
-            .any(|it| measure::is_measured_by(&self.context, it.signal, logs))
-        {
+        if !self.is_short_of_space(due, &self.config.pod_logs) {
             return;
         }
-        let context = self.context.clone();
-        blocking(move || {
-            for view in context.pods.list() {
-                let reason = view.pod.status.as_ref().and_then(|it| it.reason.as_deref());
-                if view.cleaned
-                    && selects(reason)
-                    && logs::log_directory(&context, &view.pod).exists()
-                {
-                    logs::remove_all(&context, &view.pod);
+        let paths = PodPaths::new(&self.config);
+        let pods = self.pods.clone();
+        spawn_blocking(move || {
+            for view in pods.list() {
+                let reason = view
+                    .pod
+                    .status
+                    .as_ref()
+                    .and_then(|status| status.reason.as_deref());
+                if view.cleaned && selects(reason) && paths.log_directory(&view.pod).exists() {
+                    logs::remove_all(&paths, &view.pod);
                 }
             }
         })
@@ -141,28 +172,35 @@ impl Manager {
     }
 
     /// Whether the last eviction has yet to take effect. A hard threshold does not wait for a soft eviction.
-    fn is_waiting(&self, shortage: Shortage) -> bool {
-        self.last.as_ref().is_some_and(|(uid, at, soft)| {
-            let view = self.context.pods.by_uid(uid).filter(|view| !view.cleaned);
-            view.is_some_and(|view| match soft {
-                true => shortage.soft && (view.runs || at.elapsed() < CLEANUP),
-                false => at.elapsed() < CLEANUP,
+    fn is_waiting(&self, state: &State, shortage: Shortage) -> bool {
+        state.last.as_ref().is_some_and(|last| {
+            let is_recent = last.at.elapsed() < CLEANUP;
+            let view = self.pods.by_uid(&last.uid).filter(|view| !view.cleaned);
+            view.is_some_and(|view| {
+                if last.soft {
+                    shortage.soft && (view.runs || is_recent)
+                } else {
+                    is_recent
+                }
             })
         })
     }
 
-    async fn evict_one(&mut self, shortage: Shortage) -> bool {
+    async fn evict_one(&self, state: &mut State, shortage: Shortage) -> bool {
         let Shortage { signal, soft, .. } = shortage;
-        let grace = match self.context.config.eviction.max_pod_grace {
+        let _round = (!signal.is_disk()).then(busy);
+        let grace = match self.config.eviction.max_pod_grace {
             _ if !soft => IMMEDIATE,
             ..0 => i64::MAX,
             limit => limit.max(IMMEDIATE),
         };
-        let mut candidates = measure::candidates(&self.context, signal).await;
+        let mut candidates = measure::candidates(self, signal).await;
         // A pod that cannot be stopped must not be selected for ever.
         candidates.retain(|one| {
-            let demands = self.context.demands.borrow();
-            demands.get(&one.uid).is_none_or(|it| it.grace() > grace)
+            let demands = self.demands.borrow();
+            demands
+                .get(&one.uid)
+                .is_none_or(|demand| demand.grace() > grace)
         });
         let Some(victim) = rank::first(candidates) else {
             return false;
@@ -179,16 +217,21 @@ impl Manager {
             show(victim.used),
             show(victim.requested)
         );
-        crate::metrics::count(&crate::metrics::METRICS.evictions, &[signal.name()]);
+        metrics::count(&METRICS.evictions, &[signal.name()]);
         tracing::warn!(uid = victim.uid, signal = signal.name(), "evicting a pod");
         let termination = Termination {
             cause: Cause::NodePressure,
             message,
             grace,
         };
-        self.context
-            .demand(&victim.uid, Demand::Terminate(termination));
-        self.last = Some((victim.uid, Instant::now(), soft));
+        let demand = Demand::Terminate(termination);
+        self.demands
+            .send_modify(|all| drop(all.insert(victim.uid.clone(), demand)));
+        state.last = Some(LastEviction {
+            uid: victim.uid,
+            at: Instant::now(),
+            soft,
+        });
         true
     }
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use caravel_http::probe::{self as client, Protocol};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::{Container, GRPCAction};
@@ -14,8 +15,7 @@ use prost::Message as _;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::client::{self, Protocol};
-use super::handler;
+use super::handler::{self, ActionError};
 
 /// Before each message: a compression flag, and the length in four bytes.
 const PREFIX: usize = 5;
@@ -25,11 +25,11 @@ pub(crate) async fn check(
     ip: Option<IpAddr>,
     action: &GRPCAction,
     timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), ActionError> {
     let exchange = async {
         let stream =
             handler::connect(container, None, ip, &IntOrString::Int(action.port), timeout).await?;
-        let peer = stream.peer_addr().map_err(|e| e.to_string())?;
+        let peer = stream.peer_addr()?;
         let service = action.service.as_deref().unwrap_or_default();
         let is_tls = action.mode.as_deref() == Some("TLS");
         let scheme = if is_tls { "https" } else { "http" };
@@ -37,37 +37,27 @@ pub(crate) async fn check(
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .header("user-agent", "kube-probe/1.37")
-            .body(Full::new(message(service)))
-            .map_err(|e| e.to_string())?;
+            .body(Full::new(message(service)))?;
         let server_name = is_tls.then(|| peer.ip().into());
         client::exchange(stream, server_name, Protocol::Http2, request, read).await
     };
     tokio::time::timeout(timeout, exchange)
         .await
-        .unwrap_or_else(|_| {
-            Err(format!(
-                "timeout: health rpc did not complete within {}s",
-                timeout.as_secs()
-            ))
-        })
+        .unwrap_or_else(|_| Err(ActionError::GrpcTimeout(timeout.as_secs())))
 }
 
-async fn read(response: http::Response<Incoming>) -> Result<(), String> {
+async fn read(response: http::Response<Incoming>) -> Result<(), ActionError> {
     let head = response.headers().get("grpc-status").cloned();
     let body = Limited::new(response.into_body(), handler::OUTPUT)
         .collect()
         .await
-        .map_err(|e| e.to_string())?;
+        .map_err(ActionError::Body)?;
     let status = head.or_else(|| body.trailers()?.get("grpc-status").cloned());
     match status.as_ref().and_then(|status| status.to_str().ok()) {
         Some("0") => judge(&body.to_bytes()),
-        Some("12") => Err(
-            "this server does not implement the grpc health protocol (grpc.health.v1.Health)"
-                .into(),
-        ),
-        other => Err(format!(
-            "health rpc failed: grpc-status {}",
-            other.unwrap_or("absent")
+        Some("12") => Err(ActionError::GrpcUnimplemented),
+        other => Err(ActionError::GrpcStatus(
+            other.unwrap_or("absent").to_owned(),
         )),
     }
 }
@@ -80,14 +70,11 @@ fn message(service: &str) -> Bytes {
 }
 
 /// Anything but SERVING is unhealthy.
-fn judge(frame: &[u8]) -> Result<(), String> {
+fn judge(frame: &[u8]) -> Result<(), ActionError> {
     let response = HealthCheckResponse::decode(frame.get(PREFIX..).unwrap_or_default());
     match response.unwrap_or_default().status() {
         ServingStatus::Serving => Ok(()),
-        status => Err(format!(
-            "service unhealthy (responded with {:?})",
-            status.as_str_name()
-        )),
+        status => Err(ActionError::NotServing(status.as_str_name())),
     }
 }
 
@@ -104,7 +91,7 @@ mod tests {
 
     #[test]
     fn only_serving_is_healthy() {
-        assert_eq!(judge(b"\0\0\0\0\x02\x08\x01"), Ok(()));
+        assert!(judge(b"\0\0\0\0\x02\x08\x01").is_ok());
         for (frame, name) in [
             (&b"\0\0\0\0\x02\x08\x02"[..], "NOT_SERVING"),
             (b"\0\0\0\0\x02\x08\x03", "SERVICE_UNKNOWN"),
@@ -113,7 +100,7 @@ mod tests {
             (b"", "UNKNOWN"),
         ] {
             let expected = format!("service unhealthy (responded with \"{name}\")");
-            assert_eq!(judge(frame), Err(expected));
+            assert_eq!(judge(frame).unwrap_err().to_string(), expected);
         }
     }
 }

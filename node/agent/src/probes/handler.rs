@@ -5,6 +5,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use caravel_http::probe::{self as client, Protocol};
+use caravel_runtime::Runtime;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -14,9 +16,6 @@ use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use url::{Position, Url};
 
-use super::client::{self, Protocol};
-use crate::context::NodeContext;
-
 /// Output of a command that is kept, as upstream.
 pub(crate) const OUTPUT: usize = 10 * 1024;
 /// A hook ends with its container's grace period; this is for what has none.
@@ -24,28 +23,84 @@ const HOOK: Duration = Duration::from_secs(3600);
 const CONNECT: Duration = Duration::from_secs(30);
 const REDIRECTS: usize = 10;
 
+/// Why the action of a probe or a hook failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ActionError {
+    #[error(transparent)]
+    Runtime(#[from] caravel_runtime::RuntimeError),
+    #[error("command '{command}' exited with {code}: {output}")]
+    Exit {
+        command: String,
+        code: i32,
+        output: String,
+    },
+    #[error("invalid handler: it names no action")]
+    EmptyHook,
+    #[error("missing probe handler")]
+    EmptyProbe,
+    #[error("couldn't find port")]
+    UnknownPort,
+    #[error("the pod has no address yet")]
+    NoAddress,
+    #[error("dial tcp {0}: i/o timeout")]
+    DialTimeout(String),
+    #[error(transparent)]
+    Client(#[from] client::ClientError),
+    #[error(transparent)]
+    Socket(#[from] std::io::Error),
+    #[error(transparent)]
+    Url(#[from] url::ParseError),
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    #[error(transparent)]
+    ServerName(#[from] rustls::pki_types::InvalidDnsNameError),
+    #[error("invalid host {host:?}")]
+    Host {
+        host: String,
+        source: http::uri::InvalidUri,
+    },
+    #[error("stopped after {REDIRECTS} redirects")]
+    Redirects,
+    #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
+    HttpTimeout,
+    #[error("Get \"{url}\": {source}")]
+    Get {
+        url: String,
+        source: Box<ActionError>,
+    },
+    #[error("HTTP probe failed with statuscode: {0}")]
+    HttpStatus(u16),
+    #[error(transparent)]
+    Body(Box<dyn std::error::Error + Send + Sync>),
+    #[error("timeout: health rpc did not complete within {0}s")]
+    GrpcTimeout(u64),
+    #[error("this server does not implement the grpc health protocol (grpc.health.v1.Health)")]
+    GrpcUnimplemented,
+    #[error("health rpc failed: grpc-status {0}")]
+    GrpcStatus(String),
+    #[error("service unhealthy (responded with {0:?})")]
+    NotServing(&'static str),
+}
+
 /// Runs a lifecycle hook.
 pub(crate) async fn run(
-    context: &NodeContext,
+    runtime: &dyn Runtime,
     id: &str,
     container: &Container,
     ip: Option<IpAddr>,
     hook: &LifecycleHandler,
-) -> Result<(), String> {
+) -> Result<(), ActionError> {
     if let Some(exec) = &hook.exec {
         let command = exec.command.clone().unwrap_or_default();
         let shown = command.join(" ");
-        let out = context
-            .runtime
-            .exec_sync(id, command, HOOK, OUTPUT)
-            .await
-            .map_err(|e| e.to_string())?;
+        let out = runtime.exec_sync(id, command, HOOK, OUTPUT).await?;
         return match out.code {
             0 => Ok(()),
-            code => Err(format!(
-                "command '{shown}' exited with {code}: {}",
-                String::from_utf8_lossy(&out.output)
-            )),
+            code => Err(ActionError::Exit {
+                command: shown,
+                code,
+                output: String::from_utf8_lossy(&out.output).into_owned(),
+            }),
         };
     }
     if let Some(sleep) = &hook.sleep {
@@ -64,7 +119,7 @@ pub(crate) async fn run(
             .await
             .map(drop);
     }
-    Err("invalid handler: it names no action".into())
+    Err(ActionError::EmptyHook)
 }
 
 /// The status, and the first `OUTPUT` bytes of the body.
@@ -76,29 +131,30 @@ pub(crate) async fn http_get(
     ip: Option<IpAddr>,
     get: &HTTPGetAction,
     timeout: Duration,
-) -> Result<Page, String> {
+) -> Result<Page, ActionError> {
     let path = get.path.as_deref().unwrap_or_default();
     let path = path.strip_prefix('/').unwrap_or(path);
     let scheme = get.scheme.as_deref().unwrap_or("http");
     let address = address(container, get.host.as_deref(), ip, &get.port)?;
-    let first =
-        Url::parse(&format!("{scheme}://{address}/{path}")).map_err(|error| error.to_string())?;
+    let first = Url::parse(&format!("{scheme}://{address}/{path}"))?;
     let exchange = async {
         let mut url = first.clone();
         for _ in 0..REDIRECTS {
-            let (page, location) = ask(&url, get).await?;
+            let (page, location) = get_once(&url, get).await?;
             match location.and_then(|location| url.join(&location).ok()) {
                 Some(next) if next.host() == first.host() => url = next,
                 _ => return Ok(page),
             }
         }
-        Err(format!("stopped after {REDIRECTS} redirects"))
+        Err(ActionError::Redirects)
     };
-    let late = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
     let result = tokio::time::timeout(timeout, exchange)
         .await
-        .unwrap_or_else(|_| Err(late.into()));
-    result.map_err(|error| format!("Get \"{first}\": {error}"))
+        .unwrap_or(Err(ActionError::HttpTimeout));
+    result.map_err(|error| ActionError::Get {
+        url: first.into(),
+        source: Box::new(error),
+    })
 }
 
 /// The pod's own headers replace ours of the same name.
@@ -123,11 +179,10 @@ fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
 }
 
 /// The page, and where a redirect leads.
-async fn ask(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String>), String> {
+async fn get_once(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String>), ActionError> {
     let mut request = http::Request::get(&url[Position::BeforePath..Position::AfterQuery])
-        .body(Full::default())
-        .map_err(|e| e.to_string())?;
-    *request.headers_mut() = headers(url, get).map_err(|e| e.to_string())?;
+        .body(Full::default())?;
+    *request.headers_mut() = headers(url, get)?;
     let protocol = match get.protocol.as_deref() {
         Some("HTTP2") => Protocol::Http2,
         _ => Protocol::Http1,
@@ -140,21 +195,21 @@ async fn ask(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String>), S
             .and_then(|it| it.to_str().ok())
             .unwrap_or(url.authority());
         let target = format!("{}://{host}{}", url.scheme(), request.uri());
-        *request.uri_mut() = target
-            .parse()
-            .map_err(|_| format!("invalid host {host:?}"))?;
+        *request.uri_mut() = target.parse().map_err(|source| ActionError::Host {
+            host: host.to_owned(),
+            source,
+        })?;
     }
     let host = url.host_str().unwrap_or_default();
     let address = format!("{host}:{}", url.port_or_known_default().unwrap_or(80));
     let stream = client::dial(&address).await?;
     let server_name = (url.scheme() == "https")
         .then(|| ServerName::try_from(host.trim_matches(['[', ']']).to_owned()))
-        .transpose()
-        .map_err(|e| e.to_string())?;
+        .transpose()?;
     client::exchange(stream, server_name, protocol, request, read).await
 }
 
-async fn read(response: http::Response<Incoming>) -> Result<(Page, Option<String>), String> {
+async fn read(response: http::Response<Incoming>) -> Result<(Page, Option<String>), ActionError> {
     let code = response.status().as_u16();
     let location = response
         .headers()
@@ -180,15 +235,16 @@ pub(crate) async fn connect(
     ip: Option<IpAddr>,
     to: &IntOrString,
     timeout: Duration,
-) -> Result<TcpStream, String> {
+) -> Result<TcpStream, ActionError> {
     let address = address(container, host, ip, to)?;
-    tokio::time::timeout(timeout, client::dial(&address))
-        .await
-        .unwrap_or_else(|_| Err(format!("dial tcp {address}: i/o timeout")))
+    match tokio::time::timeout(timeout, client::dial(&address)).await {
+        Ok(stream) => Ok(stream?),
+        Err(_) => Err(ActionError::DialTimeout(address)),
+    }
 }
 
 /// A port by number, or by the name that the container gave it.
-pub(crate) fn port(container: &Container, port: &IntOrString) -> Result<u16, String> {
+pub(crate) fn port(container: &Container, port: &IntOrString) -> Result<u16, ActionError> {
     let number = match port {
         IntOrString::Int(number) => Some(*number),
         IntOrString::String(name) => name.parse::<i32>().ok().or_else(|| {
@@ -203,7 +259,7 @@ pub(crate) fn port(container: &Container, port: &IntOrString) -> Result<u16, Str
     number
         .and_then(|n| u16::try_from(n).ok())
         .filter(|n| *n > 0)
-        .ok_or_else(|| "couldn't find port".to_owned())
+        .ok_or(ActionError::UnknownPort)
 }
 
 fn address(
@@ -211,12 +267,12 @@ fn address(
     host: Option<&str>,
     ip: Option<IpAddr>,
     to: &IntOrString,
-) -> Result<String, String> {
+) -> Result<String, ActionError> {
     let port = port(container, to)?;
     let host = host
         .filter(|h| !h.is_empty())
         .map(str::to_owned)
         .or_else(|| ip.map(|ip| ip.to_string()))
-        .ok_or("the pod has no address yet")?;
+        .ok_or(ActionError::NoAddress)?;
     Ok(caravel_net::host_port(&host, port))
 }

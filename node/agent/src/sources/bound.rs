@@ -1,53 +1,95 @@
-//! The pods that are bound to this node: one actor for each, from the API server's watch and from what the runtime has.
+//! Runs one actor for each pod that is bound to this node, from the API server's watch and from the runtime's containers.
 //!
-//! Keyed by UID: two pods of one name are two pods. A pod that the API server no longer knows is ended, never kept. One
-//! that is new is taken or refused here, one after the other, so that no two are counted against the same room.
+//! Pods are keyed by UID, and one that the API server no longer has is stopped. New pods are admitted one at a time, so that no two
+//! are given the same resources.
 
 mod offline;
 mod resizes;
-mod standalone;
+pub(crate) mod standalone;
 mod statics;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_runtime::{Container, Sandbox};
+use caravel_network_sync::{OpenedNetwork, Policies};
+use caravel_node_state::api::Api;
+use caravel_node_state::connectivity::Connectivity;
+use caravel_node_state::events::Kind;
+use caravel_node_state::pods::is_static;
+use caravel_node_state::reflector::{RESUME_DELAY, Relists};
+use caravel_runtime::{Container, Runtime, RuntimeError, Sandbox};
+use caravel_supervisor::busy;
 use futures::{FutureExt, StreamExt};
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::reflector::{ObjectRef, Store};
 use kube::runtime::watcher::{self, Event};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinSet};
+use tokio_util::sync::CancellationToken;
 
 use crate::admission::{self, Refusal};
-use crate::context::NodeContext;
-use crate::pod::actor::{Actor, InitialState, PodUpdate};
+use crate::config::NodeConfig;
+use crate::container::label;
+use crate::container::label::pod_format;
+use crate::pod::actor::{Actor, Executors, InitialState, NodeHandles, PodUpdate};
 use crate::pod::marker;
-use crate::pod::observed::label;
-use crate::pod::status::pod_format;
+use crate::sources::static_pods::DesiredPods;
 use crate::sources::static_pods::mirror::{self, Mirrors};
-use crate::sources::static_pods::{DesiredPods, is_static};
-use crate::spawn;
-use crate::status::events::Kind;
 
-/// Before a watch that failed is begun again.
-const AGAIN: Duration = Duration::from_millis(500);
-/// Before an actor that panicked is started again.
+/// The delay before an actor that panicked is restarted.
 const RESTART: Duration = Duration::from_secs(10);
 
-pub(crate) struct Bound {
-    context: Arc<NodeContext>,
-    nodes: Store<Node>,
-    /// The Node as it is configured and then as it was registered, until the watch knows it.
-    registered: Node,
+/// After a restart it recovers the pods from the runtime, as a new daemon does.
+#[derive(Clone)]
+pub(crate) struct PodSource {
+    pub config: Arc<NodeConfig>,
+    pub api: Api,
+    pub connectivity: Connectivity,
+    pub runtime: Arc<dyn Runtime>,
+    pub executors: Arc<Executors>,
+    pub node: NodeHandles,
+    pub nodes: Store<Node>,
+    /// The Node as it is configured, and then as it was registered. It is used until `nodes` has it.
+    pub initial_node: watch::Receiver<Node>,
+    pub registered: watch::Receiver<bool>,
+    pub statics: watch::Receiver<DesiredPods>,
+    pub mirrors: watch::Sender<Mirrors>,
+    pub network: OpenedNetwork,
+    pub policies: Policies,
+    pub rules_changed: Arc<Notify>,
+    pub stop: CancellationToken,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("read what the container runtime has")]
+pub(crate) struct RecoveryError(#[from] RuntimeError);
+
+impl PodSource {
+    pub async fn run(self) -> Result<(), RecoveryError> {
+        let stop = self.stop.clone();
+        let mut bound = Bound::open(self).await?;
+        let work = async {
+            Box::pin(bound.run_until_registered()).await;
+            bound.watch().await
+        };
+        stop.run_until_cancelled(Box::pin(work)).await;
+        // The next agent in this process must not find an actor of this one at work.
+        bound.running.shutdown().await;
+        Ok(())
+    }
+}
+
+struct Bound {
+    inputs: PodSource,
     actors: BTreeMap<String, watch::Sender<PodUpdate>>,
     /// Each yields its pod's UID, and whether its actor panicked.
     running: JoinSet<(String, bool)>,
-    /// Of the actors' pods, those that this node has refused: they take no room.
+    /// The rejected pods, which have actors but use no resources.
     refused: BTreeSet<String>,
     /// The pods whose resize is pending, as the API has them.
     resizes: IndexMap<String, Arc<Pod>>,
@@ -56,88 +98,89 @@ pub(crate) struct Bound {
     sandboxes: BTreeMap<String, Sandbox>,
     /// Pods that left an address or directories. Of one that finished or never started, nothing else remains after a reboot.
     leftovers: BTreeMap<String, Option<marker::Name>>,
-    statics: watch::Receiver<DesiredPods>,
-    mirrors: watch::Sender<Mirrors>,
 }
 
 impl Bound {
-    pub async fn open(
-        context: Arc<NodeContext>,
-        nodes: Store<Node>,
-        registered: Node,
-        statics: watch::Receiver<DesiredPods>,
-        mirrors: watch::Sender<Mirrors>,
-    ) -> Result<Self, caravel_runtime::RuntimeError> {
+    async fn open(inputs: PodSource) -> Result<Self, RuntimeError> {
+        let _round = busy();
+        inputs.mirrors.send_replace(None);
         let mut containers: BTreeMap<String, Vec<Container>> = BTreeMap::new();
-        for container in context.runtime.list().await? {
+        for container in inputs.runtime.list().await? {
             containers
                 .entry(container.spec.pod_uid.clone())
                 .or_default()
                 .push(container);
         }
-        let sandboxes = context
+        let sandboxes = inputs
             .runtime
             .sandboxes()
             .await?
             .into_iter()
-            .map(|s| (s.spec.pod_uid.clone(), s))
+            .map(|sandbox| (sandbox.spec.pod_uid.clone(), sandbox))
             .collect();
-        let addressed = caravel_network::ipam::holders(&context.config.address_dir());
-        let marked = marker::all(&context.config.data_dir).into_iter();
-        let leftovers = (addressed.into_iter().map(|uid| (uid, None)))
+        let addressed = caravel_network::ipam::holders(&inputs.config.network().address_dir());
+        let marked = marker::all(&inputs.config.data_dir).into_iter();
+        // After a restart of this component, a pod may have left nothing but its view.
+        let shown = inputs
+            .node
+            .pods
+            .list()
+            .into_iter()
+            .map(|view| view.uid.clone());
+        let leftovers = (addressed.into_iter().chain(shown).map(|uid| (uid, None)))
             .chain(marked.map(|(uid, name)| (uid, Some(name))))
             .collect();
         Ok(Self {
             leftovers,
-            context,
-            nodes,
-            registered,
+            inputs,
             actors: BTreeMap::new(),
             running: JoinSet::new(),
             refused: BTreeSet::new(),
             resizes: IndexMap::new(),
             containers,
             sandboxes,
-            statics,
-            mirrors,
         })
     }
 
-    /// Until the daemon ends.
-    pub async fn run(mut self) {
-        let shutdown = self.context.shutdown.clone();
+    /// This machine's Node.
+    fn node(&self) -> Arc<Node> {
+        let watched = self
+            .inputs
+            .nodes
+            .get(&ObjectRef::new(&self.inputs.config.name));
+        watched.unwrap_or_else(|| Arc::new(self.inputs.initial_node.borrow().clone()))
+    }
+
+    async fn watch(&mut self) -> Infallible {
+        let mut relists = Relists::default();
         loop {
-            let pods = caravel_client::Api::<Pod>::all(self.context.api.client());
+            let pods = caravel_client::Api::<Pod>::all(self.inputs.api.client());
             let config = watcher::Config::default()
-                .fields(&format!("spec.nodeName={}", self.context.config.name));
+                .fields(&format!("spec.nodeName={}", self.inputs.config.name));
             let mut events = pods.watcher(config);
             let mut listed = BTreeMap::new();
             loop {
                 tokio::select! {
-                    () = shutdown.cancelled() => return self.end().await,
                     Some(ended) = self.running.join_next() => {
                         self.ended(ended).await;
                         Box::pin(self.follow_statics()).await;
                     }
-                    Ok(()) = self.statics.changed() => Box::pin(self.follow_statics()).await,
+                    Ok(()) = self.inputs.statics.changed() => Box::pin(self.follow_statics()).await,
                     event = events.next() => match event {
-                        Some(Ok(event)) => Box::pin(self.heard(event, &mut listed)).await,
+                        Some(Ok(event)) => Box::pin(self.handle(event, &mut listed)).await,
                         Some(Err(error)) => {
                             tracing::warn!(%error, "watch of this node's pods interrupted");
-                            if !self.context.api.resumes(&error).await {
+                            if !self.inputs.api.resumes(&error).await {
                                 break;
                             }
-                            tokio::time::sleep(AGAIN).await;
+                            tokio::time::sleep(RESUME_DELAY).await;
                         }
                         None => break,
                     },
                 }
                 self.retry_resizes();
             }
-            tokio::select! {
-                () = shutdown.cancelled() => return self.end().await,
-                () = tokio::time::sleep(AGAIN) => {}
-            }
+            relists.wait().await;
         }
     }
 
@@ -146,16 +189,12 @@ impl Bound {
         let actor = self.actors.remove(&uid);
         self.refused.remove(&uid);
         if let Some(actor) = actor.filter(|_| panicked) {
-            let handed = actor.borrow().clone();
-            Box::pin(self.restart(uid, handed)).await;
+            let update = actor.borrow().clone();
+            Box::pin(self.restart(uid, update)).await;
         }
     }
 
-    async fn end(mut self) {
-        while self.running.join_next().await.is_some() {}
-    }
-
-    async fn heard(&mut self, event: Event<Pod>, listed: &mut BTreeMap<String, Pod>) {
+    async fn handle(&mut self, event: Event<Pod>, listed: &mut BTreeMap<String, Pod>) {
         match event {
             Event::Init => listed.clear(),
             Event::InitApply(pod) => {
@@ -185,6 +224,7 @@ impl Bound {
     }
 
     async fn apply(&mut self, pod: Pod) {
+        let _round = busy();
         let Some(uid) = pod.metadata.uid.clone() else {
             return;
         };
@@ -194,16 +234,19 @@ impl Bound {
                 actor.send_replace(self.allocate(&uid, Arc::new(pod), &current));
             }
             None => {
-                let handed = self.recover_allocation(&uid, Arc::new(pod));
-                let refused = self.refusal(&uid, &handed.pod).await;
-                self.begin(uid, handed, refused);
+                let update = self.recover_allocation(&uid, Arc::new(pod));
+                let refused = self.refusal(&uid, &update.pod).await;
+                self.begin(uid, update, refused);
             }
         }
     }
 
-    /// Why this node does not take the pod. One that it has taken before stays taken.
+    /// Why this node rejects the pod. A pod that was admitted once stays admitted.
     async fn refusal(&self, uid: &str, pod: &Pod) -> Option<Refusal> {
-        let begun = pod.status.as_ref().is_some_and(|s| s.start_time.is_some());
+        let begun = pod
+            .status
+            .as_ref()
+            .is_some_and(|status| status.start_time.is_some());
         if begun
             || pod.metadata.deletion_timestamp.is_some()
             || self.containers.contains_key(uid)
@@ -211,14 +254,15 @@ impl Bound {
         {
             return None;
         }
-        let health = self.context.health.borrow().clone();
+        let health = self.inputs.node.health.borrow().clone();
         if health.is_shutting_down() {
-            return crate::machine::shutdown::refusal(pod);
+            return admission::shutdown::refusal(pod);
         }
         if let Some(refusal) = crate::pressure::eviction::admission::refusal(pod, health.pressures)
         {
             let message = refusal.message.clone();
-            self.context
+            self.inputs
+                .node
                 .events
                 .pod(pod, Kind::Warning, &refusal.reason, message);
             return Some(refusal);
@@ -229,38 +273,38 @@ impl Bound {
             .filter_map(|(uid, a)| self.counts(uid, a))
             .collect();
         let others: Vec<&Pod> = others.iter().map(AsRef::as_ref).collect();
-        let name = &self.context.config.name;
-        let known = self.nodes.get(&ObjectRef::new(name));
-        let node = known.as_deref().unwrap_or(&self.registered);
-        let sysctls = &self.context.config.sysctls;
-        let mut refusal = admission::admit(pod, node, &others, sysctls).err()?;
-        if refusal.depends_on_node() && !self.context.is_standalone() {
-            // Somebody may just have changed the Node, and this watch not have told it yet.
-            let nodes = caravel_client::Api::<Node>::all(self.context.api.client());
-            match self.context.api.request(nodes.get(name)).await {
+        let name = &self.inputs.config.name;
+
+        let sysctls = &self.inputs.config.sysctls;
+        let mut refusal = admission::admit(pod, &self.node(), &others, sysctls).err()?;
+        if refusal.depends_on_node() && !self.inputs.connectivity.is_standalone() {
+            // The watch may not show the latest change of the Node yet.
+            let nodes = caravel_client::Api::<Node>::all(self.inputs.api.client());
+            match self.inputs.api.request(nodes.get(name)).await {
                 Ok(newest) => refusal = admission::admit(pod, &newest, &others, sysctls).err()?,
                 Err(error) => tracing::warn!(%error, "the node's own object not read"),
             }
         }
         tracing::info!(pod = %pod_format(pod), reason = refusal.reason, refusal.message, "pod refused");
         let event = (refusal.reason.as_str(), refusal.message.clone());
-        self.context
+        self.inputs
+            .node
             .events
             .pod(pod, Kind::Warning, event.0, event.1);
         Some(refusal)
     }
 
-    /// The pod, while it takes room on this node.
+    /// The pod, while it counts against the node's resources.
     fn counts(&self, uid: &str, actor: &watch::Sender<PodUpdate>) -> Option<Arc<Pod>> {
-        let handed = actor.borrow();
-        let seen = self.context.pods.by_uid(uid);
-        let status = |pod: &Pod| pod.status.as_ref().and_then(|s| s.phase.clone());
+        let update = actor.borrow();
+        let seen = self.inputs.node.pods.by_uid(uid);
+        let status = |pod: &Pod| pod.status.as_ref().and_then(|status| status.phase.clone());
         let over = |phase: Option<String>| matches!(phase.as_deref(), Some("Succeeded" | "Failed"));
-        let ended = over(status(&handed.pod)) || seen.is_some_and(|view| over(status(&view.pod)));
-        (!handed.gone && !ended && !self.refused.contains(uid)).then(|| handed.pod.clone())
+        let ended = over(status(&update.pod)) || seen.is_some_and(|view| over(status(&view.pod)));
+        (!update.gone && !ended && !self.refused.contains(uid)).then(|| update.pod.clone())
     }
 
-    fn begin(&mut self, uid: String, handed: PodUpdate, refused: Option<Refusal>) {
+    fn begin(&mut self, uid: String, update: PodUpdate, refused: Option<Refusal>) {
         if refused.is_some() {
             self.refused.insert(uid.clone());
         }
@@ -270,27 +314,30 @@ impl Bound {
             sandbox: self.sandboxes.remove(&uid),
             refused,
         };
-        let actor = Actor::new(self.context.clone(), &handed, taken);
+        let actor = Actor::new(
+            self.inputs.executors.clone(),
+            self.inputs.node.clone(),
+            &update,
+            taken,
+        );
         actor.show_if_running();
-        let (sender, receiver) = watch::channel(handed);
+        let (sender, receiver) = watch::channel(update);
         self.actors.insert(uid.clone(), sender);
-        let shutdown = self.context.shutdown.clone();
-        spawn::step(&mut self.running, async move {
+        self.running.spawn(async move {
             let run = AssertUnwindSafe(Box::pin(actor.run(receiver)));
             let panicked = run.catch_unwind().await.is_err();
             if panicked {
                 tracing::error!(uid, "a pod's actor panicked and will be restarted");
-                shutdown
-                    .run_until_cancelled(tokio::time::sleep(RESTART))
-                    .await;
+                tokio::time::sleep(RESTART).await;
             }
             (uid, panicked)
         });
     }
 
     /// Without an actor a pod would ignore deletion, eviction and shutdown.
-    async fn restart(&mut self, uid: String, handed: PodUpdate) {
-        let runtime = &self.context.runtime;
+    async fn restart(&mut self, uid: String, update: PodUpdate) {
+        let _round = busy();
+        let runtime = &self.inputs.runtime;
         let (Ok(mut containers), Ok(sandboxes)) = (runtime.list().await, runtime.sandboxes().await)
         else {
             return tracing::error!(uid, "the runtime cannot be read: restart the daemon");
@@ -299,30 +346,36 @@ impl Bound {
         if !containers.is_empty() {
             self.containers.insert(uid.clone(), containers);
         }
-        let own = sandboxes.into_iter().find(|it| it.spec.pod_uid == uid);
+        let own = sandboxes
+            .into_iter()
+            .find(|sandbox| sandbox.spec.pod_uid == uid);
         self.sandboxes
             .extend(own.map(|sandbox| (uid.clone(), sandbox)));
-        let refused = self.refusal(&uid, &handed.pod).await;
-        self.begin(uid, handed, refused);
+        let refused = self.refusal(&uid, &update.pod).await;
+        self.begin(uid, update, refused);
     }
 
-    /// After a full list: whoever is not on it is gone, which makes room; then the others, the oldest first; and what the
-    /// runtime has of unknown pods is taken down.
+    /// After a full list: marks the missing pods as deleted, which frees their resources, applies the others from the
+    /// oldest on, and removes the containers of unknown pods.
     async fn all_listed(&mut self, mut listed: BTreeMap<String, Pod>) {
         let mirrors = listed.extract_if(.., |_, pod| mirror::shows(pod).is_some());
         let mirrors = mirrors.map(|(uid, pod)| (uid, Arc::new(pod))).collect();
-        self.mirrors.send_replace(Some(mirrors));
+        self.inputs.mirrors.send_replace(Some(mirrors));
         for (uid, actor) in &self.actors {
             if !listed.contains_key(uid) && !is_static(uid) {
-                actor.send_if_modified(|handed| !std::mem::replace(&mut handed.gone, true));
+                actor.send_if_modified(|update| !std::mem::replace(&mut update.gone, true));
             }
         }
         let mut pods: Vec<Pod> = listed.into_values().collect();
-        let is_offline = self.context.is_offline();
+        let is_offline = self.inputs.connectivity.is_offline();
         pods.retain(|pod| !is_offline || self.may_resume(pod));
-        let begun = |pod: &Pod| pod.status.as_ref().is_some_and(|s| s.start_time.is_some());
+        let begun = |pod: &Pod| {
+            pod.status
+                .as_ref()
+                .is_some_and(|status| status.start_time.is_some())
+        };
         let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|t| t.0);
-        // Those that were taken before count before any new one is looked at.
+        // Admitted pods are counted before any new one.
         pods.sort_by_key(|pod| (!begun(pod), created(pod)));
         for pod in pods {
             self.apply(pod).await;
@@ -330,9 +383,9 @@ impl Bound {
         // Only a server can say that a pod is gone.
         self.end_orphans(|uid| !is_static(uid) && !is_offline);
         self.follow_statics().await;
-        self.context.pods.mark_known();
-        self.context.rules_changed.notify_one();
-        self.context.policy_feed.changed.notify_one();
+        self.inputs.node.pods.mark_known();
+        self.inputs.rules_changed.notify_one();
+        self.inputs.policies.request_sync();
     }
 
     /// Takes down what the runtime has, and no actor has taken.

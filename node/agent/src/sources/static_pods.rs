@@ -11,14 +11,15 @@ use std::sync::Arc;
 
 use caravel_api::ObjectMetaExt;
 use caravel_api::storage::annotation;
+use caravel_node_state::pods::STATIC_UID_DIGITS;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
+use crate::pod::steps::status_writer::MIRROR;
+
 const SOURCE: &str = "kubernetes.io/config.source";
-const MIRROR: &str = "kubernetes.io/config.mirror";
 const HASH: &str = "kubernetes.io/config.hash";
-const UID_DIGITS: usize = 32;
 /// The first digit of a UID tells the source, which the runtime does not keep.
 const OF_URL: char = 'e';
 const OF_FILE: char = 'f';
@@ -47,15 +48,18 @@ impl DesiredPods {
     }
 }
 
-/// UIDs from the API have dashes.
-pub(crate) fn is_static(uid: &str) -> bool {
-    uid.len() == UID_DIGITS && uid.bytes().all(|byte| byte.is_ascii_hexdigit())
+#[derive(Debug, PartialEq, thiserror::Error)]
+enum InvalidPod {
+    #[error("remove the annotation {MIRROR}")]
+    IsMirror,
+    #[error("a static pod may not refer to objects of the API, as {0} does")]
+    Reference(String),
 }
 
 /// The pod of a manifest as it runs on this node. `source` is `file` or `http`.
-fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, String> {
+fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
     if annotation(&pod.metadata, MIRROR).is_some() {
-        return Err(format!("remove the annotation {}", MIRROR));
+        return Err(InvalidPod::IsMirror);
     }
     let spec = pod
         .spec
@@ -63,9 +67,7 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, String> {
         .map(caravel_codec::to_value)
         .unwrap_or_default();
     if let Some(field) = reference(&spec) {
-        return Err(format!(
-            "a static pod may not refer to objects of the API, as {field} does"
-        ));
+        return Err(InvalidPod::Reference(field.to_owned()));
     }
     let name = format!("{}-{node}", pod.metadata.name());
     let identity = serde_json::json!([
@@ -78,7 +80,7 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, String> {
     ]);
     let mut uid = hex::encode(Sha256::digest(identity.to_string()));
     uid.insert(0, if source == "http" { OF_URL } else { OF_FILE });
-    uid.truncate(UID_DIGITS);
+    uid.truncate(STATIC_UID_DIGITS);
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.extend([(SOURCE.into(), source.into()), (HASH.into(), uid.clone())]);
     (pod.metadata.name, pod.metadata.uid, pod.status) = (Some(name), Some(uid), None);
@@ -111,9 +113,10 @@ fn reference(value: &Value) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use caravel_node_state::pods::is_static;
     use serde_json::json;
 
-    fn made(container: Value, node: &str) -> Result<Pod, String> {
+    fn made(container: Value, node: &str) -> Result<Pod, InvalidPod> {
         let pod = json!({"metadata": {"name": "web"}, "spec": {"nodeSelector": {"secret": "yes"}, "containers": [container]}});
         for_node(serde_json::from_value(pod).unwrap(), node, "file")
     }
@@ -152,6 +155,6 @@ mod tests {
             json!({"name": "c", "envFrom": [{"configMapRef": {"name": "m"}}]}),
             "n",
         );
-        assert!(refusal.unwrap_err().contains("configMapRef"));
+        assert!(refusal.unwrap_err().to_string().contains("configMapRef"));
     }
 }

@@ -122,7 +122,7 @@ async fn over_udp(query: &Message, nameserver: SocketAddr) -> io::Result<(Messag
 }
 
 async fn over_tcp(query: &Message, nameserver: SocketAddr) -> io::Result<(Message, usize)> {
-    let mut stream = TcpStream::connect(nameserver).await?;
+    let mut stream = caravel_host::net::connect(nameserver).await?;
     write_frame(&mut stream, &query.to_vec().map_err(io::Error::other)?).await?;
     let bytes = read_frame(&mut stream).await?;
     response_to(query, &bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())

@@ -18,8 +18,8 @@ pub use super::provider_config::TokenAttributes;
 use super::provider_config::{self, ProviderConfig};
 use crate::config_file::ConfigError;
 use crate::json;
+use crate::mutex::lock;
 use crate::reference::Reference;
-use crate::spawn::lock;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_OUTPUT: u64 = 1 << 20;

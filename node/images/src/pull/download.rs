@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
+use caravel_host::spawn_blocking;
 use caravel_http::Retry;
 use futures::{StreamExt, TryStreamExt};
 
@@ -17,7 +18,6 @@ use crate::lease::Lease;
 use crate::manifest::Descriptor;
 use crate::repository::{RegistryError, Repository};
 use crate::sharing::{Origin, Peers};
-use crate::spawn::blocking;
 use crate::store::{ImageStore, StoreError};
 use crate::unpack::PARALLEL_LAYERS;
 
@@ -92,7 +92,7 @@ impl Source<'_> {
             let sender = inventories.layer(&blob, &diff, self.lease).await?;
             // What a registry has sent so far stays for the next attempt.
             if sender.is_some() || self.registry.is_none() && ingest.length() == 0 {
-                blocking(move || ingest.delete()).await;
+                spawn_blocking(move || ingest.delete()).await;
                 let sender = sender.ok_or_else(|| inventories.missing(&diff))?;
                 return Ok(Some(Origin::Peer(sender)));
             }
@@ -105,7 +105,7 @@ impl Source<'_> {
         let unpacked = self.store.unpack(path, blob.digest, diff, self.lease).await;
         // After any other failure the download stays, so that a retry does not repeat it.
         if unpacked.as_ref().err().is_none_or(is_disk_full) {
-            blocking(move || ingest.delete()).await;
+            spawn_blocking(move || ingest.delete()).await;
         }
         unpacked?;
         Ok(Some(Origin::Registry(registry.host.clone())))
@@ -122,7 +122,7 @@ impl Source<'_> {
             let store = self.store.clone();
             let (path, blob, diff) = (path.to_owned(), blob.clone(), diff.to_owned());
             let lease = self.lease.clone();
-            let claimed = blocking(move || -> Result<_, Failure> {
+            let claimed = spawn_blocking(move || -> Result<_, Failure> {
                 if store.inner.has_layer(&diff)? {
                     return Ok(Some(None));
                 }
@@ -152,7 +152,7 @@ impl Source<'_> {
                 return Ok(ingest);
             };
             if !is_resumed {
-                blocking(move || ingest.delete()).await;
+                spawn_blocking(move || ingest.delete()).await;
                 return Err(mismatch.into());
             }
             // A power cut may have damaged the earlier part.
@@ -174,7 +174,7 @@ impl Source<'_> {
                 let mut batch = Vec::with_capacity(2 * BATCH);
                 let outcome = body.read(&mut batch, BATCH).await;
                 if ingest.length() + batch.len() as u64 > blob.size {
-                    blocking(move || ingest.delete()).await;
+                    spawn_blocking(move || ingest.delete()).await;
                     return Err(BlobError::TooLong(blob.size).into());
                 }
                 ingest = self
@@ -204,7 +204,7 @@ impl Source<'_> {
         mut ingest: Ingest,
         work: impl FnOnce(&mut Ingest) -> io::Result<()> + Send + 'static,
     ) -> Result<Ingest, Failure> {
-        let done = blocking(move || match work(&mut ingest) {
+        let done = spawn_blocking(move || match work(&mut ingest) {
             Ok(()) => Ok(ingest),
             Err(error) => {
                 ingest.delete();

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use caravel_host::spawn_blocking;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::de::DeserializeOwned;
@@ -19,9 +20,9 @@ use tokio::time::Instant;
 use super::failure::Failure;
 use crate::lease::Lease;
 use crate::manifest::Descriptor;
+use crate::mutex::lock;
 use crate::reference::Reference;
 use crate::sharing::{Peer, PeerError, PeerRequest, Peers, ticket};
-use crate::spawn::{blocking, lock};
 use crate::store::ImageStore;
 
 /// For a whole response that is not a layer.
@@ -84,7 +85,7 @@ impl<'a> Swarm<'a> {
     ) -> Self {
         let directory = peers.clone();
         let name = image.clone();
-        let mut candidates = blocking(move || directory.candidates(&name)).await;
+        let mut candidates = spawn_blocking(move || directory.candidates(&name)).await;
         candidates.retain(|peer| patience.forgives || !peer.has_failed_recently);
         Self {
             store,

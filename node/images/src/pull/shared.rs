@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use caravel_host::spawn_blocking;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -20,7 +21,6 @@ use crate::manifest::{Descriptor, MAX_DOCUMENT, Platform};
 use crate::platform::{self, Documents};
 use crate::reference::{Reference, is_digest};
 use crate::sharing::{Offer, PeerError, PeerRequest, Peers};
-use crate::spawn::blocking;
 use crate::store::ImageStore;
 use crate::unpack::Names;
 
@@ -124,7 +124,7 @@ impl Swarm<'_> {
         let tag = name.to_string();
         let request = PeerRequest::Resolve { tag: tag.clone() };
         // Then it is private here, and the pod is not told.
-        if blocking(move || store.get(&tag)).await?.is_some() {
+        if spawn_blocking(move || store.get(&tag)).await?.is_some() {
             return Err(self.failure(ABSENT));
         }
         let mut requests = Vec::new();
@@ -182,7 +182,7 @@ impl Swarm<'_> {
             digest: digest.to_owned(),
         };
         let bytes = self.fetch(peer, &request, MAX_DOCUMENT).await?;
-        let (actual, bytes) = blocking(move || (digest_of(&bytes), bytes)).await;
+        let (actual, bytes) = spawn_blocking(move || (digest_of(&bytes), bytes)).await;
         if actual != digest {
             let why = format!("document {digest} has the digest {actual}");
             self.note(peer, PeerError::Damaged(why));

@@ -119,7 +119,7 @@ impl Registry {
             requests: Arc::default(),
         };
         let requests = registry.requests.clone();
-        tokio::spawn(async move {
+        caravel_host::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let mut stream = BufReader::new(stream);
                 let Some(request) = read(&mut stream).await else {

@@ -47,9 +47,8 @@ pub(crate) enum RegistryError {
 }
 
 fn explain(error: &reqwest::Error) -> String {
-    let text = caravel_http::describe(error);
-    if !text.contains("InvalidContentType") {
-        return text;
+    if !caravel_http::is_plaintext_response(error) {
+        return caravel_http::describe(error);
     }
     "server gave HTTP response to HTTPS client; to allow plain HTTP, give the registry an endpoint with http:// in registries.yaml".to_owned()
 }
@@ -181,5 +180,28 @@ impl Body {
             into.extend_from_slice(&chunk[skipped as usize..]);
         }
         Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_registry_without_tls_is_explained() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        let client = caravel_http::client(&caravel_http::Tls::default()).unwrap();
+        let request = client.no_proxy().build().unwrap().get(url).send();
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(b"HTTP/1.1 400 Bad\r\n\r\n").await.unwrap();
+            stream
+        };
+        let (response, _open) = tokio::join!(request, serve);
+        let text = explain(&response.unwrap_err());
+        assert!(text.starts_with("server gave HTTP response"), "{text}");
     }
 }

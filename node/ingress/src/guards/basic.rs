@@ -46,7 +46,7 @@ impl Default for Passwords {
             users: RwLock::default(),
             hashing: FairSemaphore::new(caravel_host::cores().div_ceil(2)),
             verified: Mutex::default(),
-            salt: rand::random(),
+            salt: caravel_host::random::value(),
         }
     }
 }

@@ -41,7 +41,7 @@ pub(super) fn cookie(
             pod,
             exchange.route.path,
             exchange.client.is_tls,
-            std::time::SystemTime::now(),
+            caravel_host::clock::machine(),
         )
         .try_into()
         .ok()

@@ -108,7 +108,9 @@ impl<'a> Listener<'a> {
                 .map(Duration::from_millis),
             changes: Vec::new(),
         };
-        let backend = choose(&rule.backends, |total| rand::random_range(0..total));
+        let backend = choose(&rule.backends, |total| {
+            caravel_host::random::range(0..total)
+        });
         let (changes, mut redirect) = (&mut route.changes, None);
         for filter in rule
             .filters
@@ -140,7 +142,7 @@ impl<'a> Listener<'a> {
                     service,
                     share: [part, whole],
                 } => {
-                    if rand::random_range(0..*whole.max(&1)) < *part {
+                    if caravel_host::random::range(0..*whole.max(&1)) < *part {
                         changes.extend(self.destination(found, *service).map(Change::Mirror));
                     }
                 }
@@ -178,7 +180,10 @@ impl<'a> Listener<'a> {
             .table
             .route((&self.frontend.uid, self.name), host, request)
             .ok()??;
-        let service = choose(&found.rule.backends, |total| rand::random_range(0..total))?.service?;
+        let service = choose(&found.rule.backends, |total| {
+            caravel_host::random::range(0..total)
+        })?
+        .service?;
         Some((
             &found.compiled.route.name.namespace,
             self.destination(&found, service)?,

@@ -124,7 +124,7 @@ fn backend<'a>(
             canary
                 .options
                 .canary()
-                .is_some_and(|share| share.takes(request, rand::random()))
+                .is_some_and(|share| share.takes(request, caravel_host::random::value()))
         };
         if !sticks(main) && (sticks(canary) || takes()) {
             return canary;

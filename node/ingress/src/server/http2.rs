@@ -6,7 +6,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Poll, ready};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use h2::server::{Builder, SendResponse};
@@ -144,7 +144,7 @@ async fn respond(
     if !headers.contains_key(header::DATE) {
         headers.insert(
             header::DATE,
-            HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())).ok()?,
+            HeaderValue::try_from(httpdate::fmt_http_date(caravel_host::clock::machine())).ok()?,
         );
     }
     if let Some(length @ 1..) = body.size_hint().exact() {

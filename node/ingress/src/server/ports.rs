@@ -12,7 +12,6 @@ use caravel_client::Api;
 use caravel_ingress_rules::traffic::LISTENERS;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use k8s_openapi::jiff::Timestamp;
 use socket2::{Socket, TcpKeepalive, Type};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -131,7 +130,7 @@ fn bound(address: SocketAddr) -> io::Result<Socket> {
 }
 
 fn event(node: &str, message: String) -> Event {
-    let now = Some(Time(Timestamp::now()));
+    let now = Some(Time(caravel_host::clock::machine_now()));
     Event {
         metadata: ObjectMeta {
             generate_name: Some(format!("{node}-")),

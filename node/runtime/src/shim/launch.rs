@@ -126,7 +126,11 @@ pub fn launch(
     }
     // Before start: it cannot have been reaped yet.
     let process = Process::of(pid).ok_or("the container's process ended before it was started")?;
-    Hierarchy::detect().confine_memory(group, spec.resources.memory_limit);
+    let confined = Hierarchy::detect().confine_memory(group, spec.resources.memory_limit);
+    // An external runtime may enforce the memory limit elsewhere, and cgroup v1 then refuses the swap limit.
+    if matches!(created, Created::Here(..)) {
+        confined.map_err(|error| format!("failed to limit swap: {error}"))?;
+    }
     let hugepages = spec.resources.hugepages.clone();
     Hierarchy::detect()
         .limit(
@@ -250,7 +254,7 @@ pub fn started(process: Process) -> Started {
     Started {
         pid: process.pid,
         start_time: process.start_time,
-        started_at: jiff::Timestamp::now(),
+        started_at: caravel_host::clock::machine_now(),
     }
 }
 

@@ -41,7 +41,7 @@ impl Log {
             size: 0,
             unfinished: Unfinished::default(),
             batch: Vec::new(),
-            now: || format!("{:.9}", jiff::Timestamp::now()),
+            now: || format!("{:.9}", caravel_host::clock::machine_now()),
         };
         if let Some(path) = &spec.path {
             if let Some(parent) = path.parent() {
@@ -144,13 +144,13 @@ impl Log {
         let Some(path) = self.spec.path.clone() else {
             return Ok(());
         };
-        let stamp = jiff::Timestamp::now()
+        let stamp = caravel_host::clock::machine_now()
             .strftime("%Y%m%d-%H%M%S.%9f")
             .to_string();
         let mut old = path.as_os_str().to_owned();
         old.push(".");
         old.push(stamp);
-        fs::rename(&path, PathBuf::from(old))?;
+        caravel_host::files::rename(&path, PathBuf::from(old))?;
         self.attach(&path)?;
         let rotated = rotated(&path)?;
         let keep = self.spec.max_files.max(2) as usize - 1;

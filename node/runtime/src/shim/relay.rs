@@ -139,7 +139,7 @@ impl Relay {
             signal,
             oom: kills > 0 && code != 0,
             started_at: self.started.started_at,
-            finished_at: jiff::Timestamp::now(),
+            finished_at: caravel_host::clock::machine_now(),
         };
         let text = serde_json::to_vec(&exit).unwrap_or_default();
         for client in self.clients.iter_mut().filter(|client| client.attached) {

@@ -105,7 +105,7 @@ fn inside_container(
 ) -> io::Result<()> {
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
     // runc's name for this link.
-    let _ = std::fs::rename("/dev/kcore", "/dev/core");
+    let _ = caravel_host::files::rename("/dev/kcore", "/dev/core");
     let attach = |tree: &OwnedFd, target: &Path| {
         let target = inside::entry(Path::new("/"), target)?;
         let flags = linux::MOVE_MOUNT_F_EMPTY_PATH | linux::MOVE_MOUNT_T_EMPTY_PATH;

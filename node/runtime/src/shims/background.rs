@@ -22,11 +22,9 @@ pub async fn on_own_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let (send, receive) = oneshot::channel();
-    std::thread::Builder::new()
-        .name("runtime-edge".into())
-        .spawn(move || {
-            let _ = send.send(work());
-        })?;
+    caravel_host::spawn_thread("runtime-edge", move || {
+        let _ = send.send(work());
+    })?;
     receive
         .await
         .map_err(|_| io::Error::other("the thread panicked"))?
@@ -48,7 +46,7 @@ pub fn hint_at_end(
     hint: ContainerExit,
     to: broadcast::Sender<ContainerExit>,
 ) {
-    tokio::spawn(async move {
+    caravel_host::spawn(async move {
         end_of(shim).await;
         caravel_host::blocking(check);
         // Nobody listening is fine: the files tell the truth.
@@ -78,7 +76,7 @@ pub fn carry(socket: UnixStream, carried: Carried) {
         stderr,
         mut exit,
     } = carried;
-    tokio::spawn(async move {
+    caravel_host::spawn(async move {
         let end = tokio::select! {
             end = outwards(from, stdout, stderr) => end,
             () = async {
@@ -168,7 +166,7 @@ async fn inwards(
 
 /// Applies terminal sizes until the sender is dropped.
 pub fn resize(terminal: OwnedFd, mut sizes: mpsc::Receiver<Size>) {
-    tokio::spawn(async move {
+    caravel_host::spawn(async move {
         while let Some(size) = sizes.recv().await {
             let _ = crate::host::fds::resize(&terminal, size);
         }

@@ -35,9 +35,9 @@ fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
         return Ok(());
     }
     // A shim writes its file before it reads the specification. One that is still on its way is either seen here, or starts nothing.
-    std::fs::rename(&spec, &aside)?;
+    caravel_host::files::rename(&spec, &aside)?;
     if has_shim()? {
-        return std::fs::rename(aside, spec);
+        return caravel_host::files::rename(aside, spec);
     }
     remove(&paths.layer(id))?;
     remove(&state)

@@ -22,10 +22,15 @@ impl Shims {
     ) -> Result<(), RuntimeError> {
         let (hierarchy, group) = (self.hierarchy.clone(), self.order(id)?.group);
         let resize = move || {
+            let confine = |limit| {
+                if let Err(error) = hierarchy.confine_memory(&group, limit) {
+                    tracing::warn!(%error, "cannot change a container's swap limit");
+                }
+            };
             // In version 1 the memory limit may not exceed that of memory and swap together.
-            hierarchy.confine_memory(&group, Some(-1));
+            confine(Some(-1));
             let result = hierarchy.limit(&group, &explicit(&resources));
-            hierarchy.confine_memory(&group, resources.memory_limit);
+            confine(resources.memory_limit);
             result
         };
         (background::on_own_thread(resize).await)

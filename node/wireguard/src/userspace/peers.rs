@@ -67,7 +67,7 @@ impl Peers {
     }
 
     fn add(&mut self, key: PublicKey) {
-        let mut indexes = std::iter::repeat_with(|| rand::random::<u32>() >> 8);
+        let mut indexes = std::iter::repeat_with(|| caravel_host::random::value::<u32>() >> 8);
         let index = indexes
             .find(|it| !self.by_index.contains_key(it))
             .unwrap_or_default();

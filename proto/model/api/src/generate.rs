@@ -21,7 +21,7 @@ pub fn name(base: &str) -> String {
 
 /// Random characters that are safe in any name.
 pub fn suffix(length: usize) -> String {
-    let mut random = rand::rng();
+    let mut random = caravel_host::random::rng();
     (0..length)
         .map(|_| ALPHABET[random.random_range(0..ALPHABET.len())] as char)
         .collect()
@@ -34,9 +34,7 @@ pub fn uid() -> Uid {
 
 /// A random UUID from the thread's generator, which saves a system call for each.
 pub fn uuid() -> String {
-    uuid::Builder::from_random_bytes(rand::random())
-        .into_uuid()
-        .to_string()
+    caravel_host::random::uuid().to_string()
 }
 
 /// Makes a hash's digits unlikely to spell words, as the pod-template-hash label is written.

@@ -6,7 +6,6 @@
 
 pub mod approval;
 pub mod catalog;
-pub mod clock;
 pub(crate) mod columns;
 pub mod conversion;
 pub mod cron;
@@ -33,6 +32,7 @@ pub mod time;
 pub mod versions;
 
 pub use caravel_codec::pod_preset;
+pub use caravel_host::clock;
 pub use catalog::Catalog;
 pub use field::{FieldError, FieldErrors, Path};
 pub use key::{Key, KeyRange, NodeName, ObjectName, Revision, Uid};

@@ -19,7 +19,7 @@ pub fn local() -> Timestamp {
 
 /// The present by this machine's clock, cut to the microsecond, as a Lease's `renewTime` is.
 pub fn now_micro() -> Timestamp {
-    let now = Timestamp::try_from(clock::machine()).unwrap_or(Timestamp::MAX);
+    let now = clock::machine_now();
     Timestamp::from_microsecond(now.as_microsecond()).unwrap_or(now)
 }
 

@@ -19,6 +19,9 @@ const CLOCK_EVERY: usize = 100_000;
 pub enum Failure {
     #[error("{0}")]
     Error(String),
+    /// A policy's variable failed. The message names the innermost one.
+    #[error("{0}")]
+    Variable(Box<str>),
     #[error("no such overload")]
     Overload,
     #[error("operation cancelled: actual cost limit exceeded")]

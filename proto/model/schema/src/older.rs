@@ -139,6 +139,9 @@ mod tests {
         let unknown = |version: &str| {
             let definition = format!("io.k8s.api.autoscaling.{version}.HorizontalPodAutoscaler");
             unknown_fields(body, Schema::get().of(&definition))
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
         };
         assert_eq!(
             unknown("v2beta1"),

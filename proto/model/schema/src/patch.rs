@@ -20,6 +20,9 @@ pub enum PatchError {
     /// The patch does not fit the object: 422 Invalid ("the server rejected our request due to an error in our request").
     #[error("{0}")]
     DoesNotFit(String),
+    /// A JSON patch's `test` operation found another value: 422 as well.
+    #[error("testing value {path} failed: test failed")]
+    TestFailed { path: String },
     /// The patch asks for too much work: 413 RequestEntityTooLarge.
     #[error("{0}")]
     TooLarge(String),
@@ -30,7 +33,7 @@ impl PatchError {
     pub fn code(&self) -> u16 {
         match self {
             PatchError::Malformed(_) => 400,
-            PatchError::DoesNotFit(_) => 422,
+            PatchError::DoesNotFit(_) | PatchError::TestFailed { .. } => 422,
             PatchError::TooLarge(_) => 413,
         }
     }

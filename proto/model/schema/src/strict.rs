@@ -16,9 +16,18 @@ use crate::tree::{Shape, TypeRef};
 /// What is reported at most; a body full of errors is not answered with as long a list.
 const MAX_FOUND: usize = 100;
 
+/// A field that a strict decoder refuses, by its path.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Violation {
+    #[error("unknown field \"{0}\"")]
+    Unknown(String),
+    #[error("duplicate field \"{0}\"")]
+    Duplicate(String),
+}
+
 /// What a strict decoder would refuse, in the order in which it is met. Bytes that are no JSON yield what was found
 /// up to there: the decoder proper refuses them.
-pub fn unknown_fields(bytes: &[u8], ty: TypeRef<'_>) -> Vec<String> {
+pub fn unknown_fields(bytes: &[u8], ty: TypeRef<'_>) -> Vec<Violation> {
     let mut found = Violations::default();
     let mut json = serde_json::Deserializer::from_slice(bytes);
     // An error here is the decoder's to tell.
@@ -33,16 +42,15 @@ pub fn unknown_fields(bytes: &[u8], ty: TypeRef<'_>) -> Vec<String> {
 #[derive(Default)]
 struct Violations {
     path: String,
-    errors: Vec<String>,
+    errors: Vec<Violation>,
 }
 
 impl Violations {
-    fn report(&mut self, what: &str, key: &str) {
+    fn report(&mut self, violation: fn(String) -> Violation, key: &str) {
         if self.errors.len() < MAX_FOUND {
             let dot = if self.path.is_empty() { "" } else { "." };
             let (path, key) = (abbreviated(&self.path), abbreviated(key));
-            self.errors
-                .push(format!("{what} field \"{path}{dot}{key}\""));
+            self.errors.push(violation(format!("{path}{dot}{key}")));
         }
     }
 
@@ -91,7 +99,7 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
                             crate::Schema::untyped()
                         }
                         Err(_) => {
-                            self.found.report("unknown", &key);
+                            self.found.report(Violation::Unknown, &key);
                             map.next_value::<IgnoredAny>()?;
                             continue;
                         }
@@ -102,7 +110,7 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
                         Ok(index) => {
                             let bit = 1u128 << index;
                             if seen_fields & bit != 0 {
-                                self.found.report("duplicate", &key);
+                                self.found.report(Violation::Duplicate, &key);
                             }
                             seen_fields |= bit;
                             self.ty.field_type(&fields[index])
@@ -177,7 +185,7 @@ struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
 impl Walk<'_, '_> {
     fn twice(&mut self, seen: &mut HashSet<String>, key: &str) {
         if !seen.insert(key.to_owned()) {
-            self.found.report("duplicate", key);
+            self.found.report(Violation::Duplicate, key);
         }
     }
 }
@@ -230,7 +238,10 @@ mod tests {
         ];
         for (definition, body, expected) in cases {
             assert_eq!(
-                unknown_fields(body.as_bytes(), Schema::get().of(definition)),
+                unknown_fields(body.as_bytes(), Schema::get().of(definition))
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect::<Vec<_>>(),
                 *expected,
                 "{body}"
             );

@@ -327,9 +327,10 @@ async fn serve(mut client: TcpStream, places: watch::Receiver<Vec<KnownServer>>)
 /// The first server that takes a connection, of those that are ready if one of them does.
 async fn reach(places: &[KnownServer]) -> Option<(TcpStream, KnownServer)> {
     let mut places: Vec<_> = places.iter().filter(|it| it.is_admitted()).collect();
-    places.sort_by_cached_key(|place| (*place.state.borrow(), rand::random::<u32>()));
+    places
+        .sort_by_cached_key(|place| (*place.state.borrow(), caravel_host::random::value::<u32>()));
     for place in places {
-        if let Ok(Ok(stream)) = timeout(CONNECT, TcpStream::connect(&place.address)).await {
+        if let Ok(Ok(stream)) = timeout(CONNECT, caravel_host::net::connect(&place.address)).await {
             return Some((stream, place.clone()));
         }
     }

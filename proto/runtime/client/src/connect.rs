@@ -109,7 +109,7 @@ pub fn multiplexed_client(config: &Config, server: &str) -> Result<kube::Client,
 /// A TLS connection to this server with the client's certificate and fast TCP keepalive. The caller sets the deadline.
 pub async fn tls(config: &Config, server: &str) -> Result<caravel_tls::Stream, ConnectError> {
     let failed = |error| ConnectError::NoServer(format!("{server}: {error}"));
-    let stream = tokio::net::TcpStream::connect(authority(server)?).await;
+    let stream = caravel_host::net::connect(authority(server)?).await;
     let stream = stream.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
     crate::keepalive::when_idle(&stream).map_err(failed)?;
@@ -210,7 +210,7 @@ async fn first_reachable(servers: &[String]) -> Result<String, ConnectError> {
     let mut refused = Vec::new();
     for server in servers {
         let address = authority(server)?;
-        match tokio::time::timeout(PROBE, tokio::net::TcpStream::connect(&address)).await {
+        match tokio::time::timeout(PROBE, caravel_host::net::connect(&address)).await {
             Ok(Ok(_)) => return Ok(server.clone()),
             Ok(Err(error)) => refused.push(format!("{server}: {error}")),
             Err(_) => refused.push(format!("{server}: no answer within {} s", PROBE.as_secs())),

@@ -34,11 +34,11 @@ pub enum JoinError {
     #[error(
         "{0} is not the cluster that the token names, or its certificate does not fit its address: {1}"
     )]
-    WrongCluster(String, String),
+    WrongCluster(String, Box<rustls::Error>),
     #[error(
         "the certificate of {0} is refused ({1}), so this machine's clock or that server's is wrong"
     )]
-    Clock(String, String),
+    Clock(String, Box<rustls::Error>),
     #[error("{server} says: {message}")]
     Later { server: String, message: String },
     #[error("{0} belongs to a cluster that was replaced by a restore or reset")]
@@ -77,14 +77,16 @@ impl JoinError {
 
     fn of_handshake(server: &str, error: &std::io::Error) -> Self {
         use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
-        let variant = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-            Some(rustls::Error::InvalidCertificate(
-                Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. },
-            )) => JoinError::Clock,
-            Some(_) => JoinError::WrongCluster,
-            None => JoinError::Unreachable,
+        let Some(cause) = caravel_tls::tls_cause(error) else {
+            return JoinError::Unreachable(server.to_owned(), error.to_string());
         };
-        variant(server.to_owned(), error.to_string())
+        let variant = match cause {
+            rustls::Error::InvalidCertificate(
+                Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. },
+            ) => JoinError::Clock,
+            _ => JoinError::WrongCluster,
+        };
+        variant(server.to_owned(), Box::new(cause.clone()))
     }
 }
 
@@ -107,7 +109,10 @@ pub async fn join(
     target: &JoinTarget,
     request: SignNodeRequest,
 ) -> Result<SignNodeResponse, JoinError> {
-    let ask = async |mut client: JoinClient<Channel>| client.sign_node(request.clone()).await;
+    let request = &request;
+    let ask = move |mut client: JoinClient<Channel>| async move {
+        client.sign_node(request.clone()).await
+    };
     first_that_answers(target, None, ask).await
 }
 
@@ -121,7 +126,10 @@ pub async fn renew(
     key: &str,
     request: SignNodeRequest,
 ) -> Result<SignNodeResponse, JoinError> {
-    let ask = async |mut client: JoinClient<Channel>| client.sign_node(request.clone()).await;
+    let request = &request;
+    let ask = move |mut client: JoinClient<Channel>| async move {
+        client.sign_node(request.clone()).await
+    };
     first_that_answers(target, Some((cert, key)), ask).await
 }
 
@@ -133,7 +141,10 @@ pub async fn join_server(
     target: &JoinTarget,
     request: SignServerRequest,
 ) -> Result<SignServerResponse, JoinError> {
-    let ask = async |mut client: JoinClient<Channel>| client.sign_server(request.clone()).await;
+    let request = &request;
+    let ask = move |mut client: JoinClient<Channel>| async move {
+        client.sign_server(request.clone()).await
+    };
     first_that_answers(target, None, ask).await
 }
 
@@ -155,11 +166,14 @@ pub fn check_servers(servers: &[String]) -> Result<(), JoinError> {
 /// A client certificate and its key, in PEM.
 type ClientCertificate<'a> = Option<(&'a str, &'a str)>;
 
-async fn first_that_answers<A>(
+async fn first_that_answers<A, F>(
     target: &JoinTarget,
     shown: ClientCertificate<'_>,
-    ask: impl AsyncFn(JoinClient<Channel>) -> Result<tonic::Response<A>, tonic::Status>,
-) -> Result<A, JoinError> {
+    ask: impl Fn(JoinClient<Channel>) -> F,
+) -> Result<A, JoinError>
+where
+    F: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
+{
     check_servers(&target.servers)?;
     let mut last = JoinError::NoServers;
     for candidate in Box::pin(survey::candidates(target)).await {
@@ -195,7 +209,7 @@ async fn channel(
         .unwrap_or_default()
         .trim_matches(['[', ']'])
         .to_owned();
-    let tcp = tokio::net::TcpStream::connect(&address)
+    let tcp = caravel_host::net::connect(&address)
         .await
         .map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))?;
     let name = ServerName::try_from(host)
@@ -222,12 +236,15 @@ async fn channel(
         .map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))
 }
 
-async fn join_at<A>(
+async fn join_at<A, F>(
     server: &str,
     target: &JoinTarget,
     shown: ClientCertificate<'_>,
-    ask: impl AsyncFn(JoinClient<Channel>) -> Result<tonic::Response<A>, tonic::Status>,
-) -> Result<A, JoinError> {
+    ask: impl Fn(JoinClient<Channel>) -> F,
+) -> Result<A, JoinError>
+where
+    F: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
+{
     let channel = channel(server, &target.ca_hash, shown).await?;
     let refused = |message: String| JoinError::Refused {
         server: server.to_owned(),

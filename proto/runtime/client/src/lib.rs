@@ -1,6 +1,7 @@
 //! How programs reach a cluster: a `kube` client from PEM or a kubeconfig, and the call by which a machine joins.
 //!
 //! Connecting is all it does; retries of requests and caching belong to the callers.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod api;
 pub mod balance;

@@ -16,7 +16,6 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kube::client::Body;
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsConnector;
 use tower::BoxError;
@@ -104,7 +103,7 @@ impl Pool {
     }
 
     async fn connect(&self) -> Result<Connection, BoxError> {
-        let stream = TcpStream::connect(&self.address).await?;
+        let stream = caravel_host::net::connect(&self.address).await?;
         stream.set_nodelay(true)?;
         let stream = self.tls.connect(self.name.clone(), stream).await?;
         let (sender, connection) = Builder::new(TokioExecutor::new())

@@ -57,7 +57,7 @@ impl Plugin {
     /// Runs the plugin again if its token has expired. If that fails, the old token remains, so the request is never anonymous.
     pub fn authorization(&self) -> Option<HeaderValue> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        let soon = Timestamp::now().as_second() + MARGIN_SECONDS;
+        let soon = caravel_host::clock::machine_now().as_second() + MARGIN_SECONDS;
         let is_expired = current.expires.is_some_and(|at| at.as_second() <= soon);
         if is_expired && current.authorization.is_some() {
             match caravel_host::blocking(|| credentials(&self.exec)) {

@@ -16,7 +16,7 @@ pub(crate) fn spawn(set: &mut JoinSet<()>, task: impl Future<Output = ()> + Send
 
 /// Drives an HTTP connection. It ends when the peer closes it, or when its senders and responses are dropped.
 pub(crate) fn connection(connection: impl Future<Output = hyper::Result<()>> + Send + 'static) {
-    tokio::spawn(async {
+    caravel_host::spawn(async {
         if let Err(error) = connection.await {
             tracing::debug!(%error, "the connection to the API server ended");
         }

@@ -4,10 +4,12 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use crate::per_host::PerHost;
+
 /// With less, the pools would not hold a few of the largest objects.
 const MIN_TOTAL: usize = 512 << 20;
 
-static TOTAL: AtomicUsize = AtomicUsize::new(usize::MAX);
+static TOTAL: PerHost<AtomicUsize> = PerHost::new(|| AtomicUsize::new(usize::MAX));
 
 /// A percentage of the memory that this process may use.
 #[derive(Clone, Copy, Debug)]

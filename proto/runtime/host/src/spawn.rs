@@ -1,13 +1,47 @@
-//! Starts work on other threads: tasks on a dedicated thread, and closures on the pool for blocking work.
+//! Starts tasks, threads and blocking work. A simulated host runs everything in the simulation's one thread.
 
-use std::io;
+use std::{io, thread};
 
 use tokio::runtime::{Handle, Runtime};
-use tokio::task::JoinError;
+use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
+
+use crate::per_host::is_simulated;
+
+/// Starts a task on the current runtime. A daemon's long-running loop is a component of its supervisor instead.
+#[track_caller]
+pub fn spawn<F>(work: F) -> JoinHandle<F::Output>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    tokio::spawn(work)
+}
+
+/// Starts a thread. This fails on a simulated host, where a thread would make a seed unrepeatable: see [`spawn_detached`].
+pub fn spawn_thread<T: Send + 'static>(
+    name: impl Into<String>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<thread::JoinHandle<T>> {
+    if is_simulated() {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    thread::Builder::new().name(name.into()).spawn(work)
+}
+
+/// Runs finite `work` on a new thread that nobody joins, so that a hung system call holds up nothing else. A simulated host runs
+/// it before returning, so it must not wait for the caller.
+pub fn spawn_detached(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    if is_simulated() {
+        work();
+        return Ok(());
+    }
+    spawn_thread(name, work).map(drop)
+}
 
 /// A thread with its own scheduler, timers and sockets, which runs on when every other worker is busy or blocked. Tasks and
 /// connections that its tasks create belong to it too. Dropping it cancels them all.
+///
+/// On a simulated host it stands for the current runtime, and its tasks end with that.
 pub struct DedicatedThread {
     handle: Handle,
     runtime: Option<Runtime>,
@@ -15,6 +49,12 @@ pub struct DedicatedThread {
 
 impl DedicatedThread {
     pub fn start(name: &str) -> io::Result<Self> {
+        if is_simulated() {
+            return Ok(Self {
+                handle: Handle::try_current().map_err(io::Error::other)?,
+                runtime: None,
+            });
+        }
         // Multi-threaded with one worker, so that `blocking` can hand the worker over.
         let runtime = crate::runtime(name, 1)?;
         Ok(Self {
@@ -48,7 +88,20 @@ impl Drop for DedicatedThread {
 
 /// Runs `work` on the pool for blocking work. Unlike with `blocking`, the caller's other futures go on meanwhile.
 pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    if is_simulated() {
+        return work();
+    }
     joined(tokio::task::spawn_blocking(work).await).await
+}
+
+/// As [`spawn_blocking`], but `work` starts at once, and its panic is an error for the caller to handle.
+pub fn try_spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    if is_simulated() {
+        return spawn(async move { work() });
+    }
+    tokio::task::spawn_blocking(work)
 }
 
 async fn joined<T>(result: Result<T, JoinError>) -> T {

@@ -2,8 +2,11 @@
 //!
 //! Certificates are verified, proxies chosen and requests retried here and nowhere else, by the rules of Go's standard library.
 //! Connections among the cluster's own machines do not use it: they trust only the cluster's CA, and never pass a proxy.
+//! [`probe`] is a separate client for a node's own pods.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod connect;
+pub mod probe;
 mod proxy;
 mod redirect;
 mod retry;
@@ -35,6 +38,11 @@ pub fn client(tls: &Tls) -> Result<reqwest::ClientBuilder, TlsError> {
         .redirect(redirect::policy())
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(STALL_TIMEOUT))
+}
+
+/// Whether a TLS handshake failed because the server does not speak TLS.
+pub fn is_plaintext_response(error: &reqwest::Error) -> bool {
+    caravel_tls::tls_cause(error) == Some(&rustls::InvalidMessage::InvalidContentType.into())
 }
 
 /// An error followed by its causes, each once. Call `without_url` first if the URL may hold a secret.

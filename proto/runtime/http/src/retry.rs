@@ -1,12 +1,13 @@
 //! Retries with exponential back-off. Only failures since the last progress count, so a bad link still finishes a large transfer.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use caravel_host::Backoff;
 use http::{HeaderMap, StatusCode, header};
 use reqwest::{RequestBuilder, Response};
 
 const MAX_FAILURES: u32 = 5;
-const FIRST_DELAY: Duration = Duration::from_millis(100);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), MAX_RETRY_AFTER);
 /// A server that asks for a longer pause gets it from the caller's own back-off.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
 
@@ -40,7 +41,7 @@ impl Retry {
         if self.failures >= MAX_FAILURES || requested > MAX_RETRY_AFTER {
             return None;
         }
-        Some(requested.max(FIRST_DELAY * (1 << (self.failures - 1))))
+        Some(requested.max(BACKOFF.delay(self.failures)))
     }
 }
 
@@ -56,7 +57,7 @@ pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
         Ok(seconds) => Some(Duration::from_secs(seconds)),
         Err(_) => httpdate::parse_http_date(text)
             .ok()?
-            .duration_since(SystemTime::now())
+            .duration_since(caravel_host::clock::machine())
             .ok(),
     }
 }

@@ -1,6 +1,7 @@
 //! The client side of TLS inside the cluster: to servers, nodes and pods. Requests that leave the cluster use `caravel-http`.
 //! It also chooses the cryptography for both.
 
+mod cause;
 mod unverified;
 mod verifier;
 
@@ -13,6 +14,7 @@ use rustls::{ClientConfig, ConfigBuilder, ServerConfig, WantsVerifier};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+pub use cause::tls_cause;
 pub use unverified::AnyCertificate;
 pub use verifier::{Presented, verifier};
 
@@ -48,8 +50,18 @@ pub fn server() -> ConfigBuilder<ServerConfig, WantsVerifier> {
 /// # Errors
 /// A host that cannot be reached, or a failed handshake.
 pub async fn connect(config: Arc<ClientConfig>, host: &str, port: u16) -> io::Result<Stream> {
-    let stream = TcpStream::connect((host, port)).await?;
+    let stream = caravel_host::net::connect((host, port)).await?;
     stream.set_nodelay(true)?;
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(config).connect(name, stream).await
+}
+
+/// The TLS error among the causes of `error`.
+#[must_use]
+pub fn cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
+    // The `source` of an I/O error skips the error that it wraps.
+    match error.downcast_ref::<io::Error>() {
+        Some(wrapper) => cause(wrapper.get_ref()?),
+        None => error.downcast_ref().or_else(|| cause(error.source()?)),
+    }
 }

@@ -13,7 +13,6 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -22,7 +21,7 @@ const PROBE: Duration = Duration::from_secs(3);
 /// For a failed tunnel to be marked as such.
 const SETTLE: Duration = Duration::from_secs(1);
 
-pub type Stream = tokio_rustls::client::TlsStream<Box<dyn Io>>;
+pub type Stream = Box<dyn Io>;
 
 /// A node, and the address that it reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +45,8 @@ pub struct Dialer {
     tunnels: Tunnels,
     /// The address at which a probe has reached a node, and until when that counts.
     probed: Arc<Mutex<HashMap<String, (String, Instant)>>>,
+    #[cfg(feature = "test-hooks")]
+    fake: Option<crate::fake::Nodes>,
 }
 
 impl Dialer {
@@ -56,7 +57,17 @@ impl Dialer {
             tls: tls.into(),
             tunnels: Tunnels::new(),
             probed: Arc::default(),
+            #[cfg(feature = "test-hooks")]
+            fake: None,
         }
+    }
+
+    /// Sends all requests to `nodes` instead of the network.
+    #[cfg(feature = "test-hooks")]
+    #[must_use]
+    pub fn with_fake(mut self, nodes: crate::fake::Nodes) -> Self {
+        self.fake = Some(nodes);
+        self
     }
 
     /// Uses the node's tunnel if it has one, or gets one meanwhile. The caller sets the deadline.
@@ -83,7 +94,15 @@ impl Dialer {
     }
 
     async fn directly(&self, node: &Node) -> io::Result<Connection> {
-        let stream = TcpStream::connect((node.host.as_str(), node.port)).await?;
+        #[cfg(feature = "test-hooks")]
+        if let Some(nodes) = &self.fake {
+            return Ok(Connection {
+                stream: Box::new(nodes.connect(&node.name)),
+                is_tunnelled: false,
+                validity: (0, u32::MAX.into()),
+            });
+        }
+        let stream = caravel_host::net::connect((node.host.as_str(), node.port)).await?;
         stream.set_nodelay(true)?;
         let name = ServerName::try_from(node.host.clone()).map_err(io::Error::other)?;
         self.secure(Box::new(stream), name, node, false).await
@@ -135,7 +154,7 @@ impl Dialer {
             validity.not_after.timestamp(),
         );
         Ok(Connection {
-            stream,
+            stream: Box::new(stream),
             is_tunnelled,
             validity,
         })

@@ -2,8 +2,11 @@
 //!
 //! A node offers a tunnel to each server, which accepts it only if it cannot reach the node. The tunnel is HTTP/2 in reverse: each
 //! `CONNECT` of the server is a TCP connection to the node's own API, and carries the same mutual TLS as a direct one.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod dialer;
+#[cfg(feature = "test-hooks")]
+pub mod fake;
 mod multiplex;
 pub mod node;
 mod placeholder;

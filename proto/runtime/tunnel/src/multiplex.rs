@@ -13,7 +13,6 @@ use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::net::TcpStream;
 
 const MAX_STREAMS: u32 = 2048;
 /// Bytes that either side buffers for a stream that is not read.
@@ -89,7 +88,7 @@ async fn forward(request: Request<Incoming>, api: SocketAddr, tasks: &Tasks) -> 
     if request.method() != Method::CONNECT {
         return StatusCode::METHOD_NOT_ALLOWED;
     }
-    let Ok(mut local) = TcpStream::connect(api).await else {
+    let Ok(mut local) = caravel_host::net::connect(api).await else {
         return StatusCode::BAD_GATEWAY;
     };
     let _ = local.set_nodelay(true);

@@ -10,6 +10,7 @@ use crate::staging::Staging;
 use crate::supervisor::{Order, ROLLBACK};
 use crate::trial::Trial;
 use crate::{packages, readiness};
+use caravel_host::PerHost;
 use caravel_host::blocking;
 use nix::unistd::AccessFlags;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 /// Where a lab's host installs a program, since all hosts start from one file.
 pub const INSTALL_PATH: &str = "CARAVEL_INSTALL_PATH";
 
-static INSTALLER: OnceLock<Installer> = OnceLock::new();
+static INSTALLER: PerHost<OnceLock<Installer>> = PerHost::new(OnceLock::new);
 
 pub struct Settings {
     /// `server`, `node` or `up`.
@@ -95,7 +96,7 @@ impl Installer {
         Self {
             staging: Staging::new(settings.installed.clone(), settings.daemon),
             settings,
-            instance: uuid::Uuid::new_v4().to_string(),
+            instance: caravel_host::random::uuid().to_string(),
             running: OnceLock::new(),
             upload: Mutex::default(),
             order: OnceLock::new(),

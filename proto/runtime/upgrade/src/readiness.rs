@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-static HAS_LED: AtomicBool = AtomicBool::new(false);
-static RUNS_CONTAINERS: AtomicBool = AtomicBool::new(false);
-static REPORTED_READY: AtomicBool = AtomicBool::new(false);
-static STARTING: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+use caravel_host::PerHost;
+
+static HAS_LED: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
+static RUNS_CONTAINERS: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
+static REPORTED_READY: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
+static STARTING: PerHost<Mutex<BTreeSet<&'static str>>> = PerHost::new(Mutex::default);
 
 /// This server has been the leader, and has run the controllers and the scheduler.
 pub fn has_led() {

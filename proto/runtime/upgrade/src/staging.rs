@@ -99,8 +99,8 @@ impl Staging {
 
     /// The commit point of an upgrade.
     pub fn install(&self) -> io::Result<()> {
-        fs::rename(self.program(), &self.installed)?;
-        if let Err(error) = File::open(self.parent()).and_then(|parent| parent.sync_all()) {
+        caravel_host::files::rename(self.program(), &self.installed)?;
+        if let Err(error) = caravel_host::files::flush_directory(self.parent()) {
             tracing::warn!(%error, "a power failure may bring the old program back");
         }
         Ok(())

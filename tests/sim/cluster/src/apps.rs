@@ -8,10 +8,8 @@ use serde_json::{Value, json};
 use crate::objects::{Object, text};
 
 pub const AUTOSCALED: &str = "elastic";
-/// A pod of this image never starts.
+/// This image cannot be pulled.
 pub const BROKEN_IMAGE: &str = "broken";
-/// A pod of this image sometimes fails.
-pub const FLAKY_IMAGE: &str = "flaky";
 /// The users' own NoExecute taint.
 pub const TAINT: &str = "example.com/maintenance";
 /// How long pods tolerate any NoExecute taint.
@@ -48,12 +46,13 @@ pub fn resource_type(kind: &str) -> &'static ResourceType {
     found.unwrap_or_else(|| panic!("{kind} is not a built-in kind"))
 }
 
-fn complete(mut manifest: Value) -> Object {
+pub fn complete(mut manifest: Value) -> Object {
     let labels = json!({ "app": manifest["metadata"]["name"] });
     let kind = text(&manifest["kind"]).to_owned();
     manifest["metadata"]["labels"] = labels.clone();
     let spec = &mut manifest["spec"];
     match &*kind {
+        "Pod" => complete_pod(&mut manifest, labels, "Always"),
         "Service" => spec["selector"] = labels,
         "PodDisruptionBudget" => spec["selector"]["matchLabels"] = labels,
         "Job" => complete_pod(&mut spec["template"], labels, "Never"),
@@ -78,10 +77,37 @@ fn complete_pod(template: &mut Value, labels: Value, restart_policy: &str) {
     template["metadata"]["labels"] = labels;
     let spec = &mut template["spec"];
     let mut container = spec.pointer("/containers/0").cloned().unwrap_or_default();
+    let program = if restart_policy == "Always" {
+        "serve"
+    } else {
+        "work"
+    };
+    complete_container(&mut container, program);
     container["name"] = "main".into();
-    container["image"] = container["image"].as_str().unwrap_or("v1").into();
     spec["containers"] = json!([container]);
-    spec["restartPolicy"] = restart_policy.into();
-    spec["tolerations"] = json!(tolerations);
-    spec["automountServiceAccountToken"] = false.into();
+    for init in spec["initContainers"].as_array_mut().into_iter().flatten() {
+        let name = init["name"].clone();
+        complete_container(init, text(&name));
+    }
+    set_default(&mut spec["tolerations"], tolerations.to_vec());
+    set_default(&mut spec["restartPolicy"], restart_policy);
+    set_default(&mut spec["automountServiceAccountToken"], false);
+}
+
+fn complete_container(container: &mut Value, program: &str) {
+    set_default(&mut container["command"], vec![program]);
+    container["image"] = "v1".into();
+    container["imagePullPolicy"] = "IfNotPresent".into();
+    let variable =
+        |name, path| json!({ "name": name, "valueFrom": { "fieldRef": { "fieldPath": path } } });
+    container["env"] = json!([
+        variable("POD", "metadata.name"),
+        variable("ADDRESS", "status.podIP")
+    ]);
+}
+
+fn set_default(field: &mut Value, default: impl Into<Value>) {
+    if field.is_null() {
+        *field = default.into();
+    }
 }

@@ -1,10 +1,19 @@
 # The objects of one name are one application, and the first is its workload. apps.rs adds labels, selectors and pod defaults.
+# node/programs.rs has the commands.
 - {kind: Namespace, metadata: {name: shop}}
 - {kind: ResourceQuota, metadata: {name: quota}, spec: {hard: {pods: "500"}}}
 
 - kind: Deployment
   metadata: {name: web}
-  spec: {replicas: 4, strategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}}
+  spec:
+    replicas: 4
+    strategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+    template:
+      spec:
+        containers:
+        - readinessProbe: &probe {exec: {command: [check]}, periodSeconds: 5, failureThreshold: 2}
+          livenessProbe: *probe
+          lifecycle: {postStart: {exec: {command: [warm]}}, preStop: {exec: {command: [drain]}}}
 - {kind: Service, metadata: {name: web}, spec: {type: NodePort, ports: [{port: 80}]}}
 - {kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: 3}}
 
@@ -34,7 +43,12 @@
   spec:
     replicas: 1
     strategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 1}}
-    template: {spec: {volumes: [{name: data, persistentVolumeClaim: {claimName: wiki}}]}}
+    template:
+      spec:
+        automountServiceAccountToken: true
+        volumes: [{name: data, persistentVolumeClaim: {claimName: wiki}}, {name: settings, configMap: {name: wiki}}]
+        containers: [{volumeMounts: [{name: data, mountPath: /data}, {name: settings, mountPath: /etc/wiki}]}]
+- {kind: ConfigMap, metadata: {name: wiki}, data: {title: Wiki}}
 - kind: PersistentVolumeClaim
   metadata: {name: wiki}
   spec: &claim {accessModes: [ReadWriteOncePod], resources: {requests: {storage: 1Mi}}}
@@ -44,6 +58,7 @@
   spec:
     replicas: 3
     serviceName: db
+    template: {spec: {initContainers: [{name: setup}], containers: [{volumeMounts: [{name: data, mountPath: /data}]}]}}
     volumeClaimTemplates: [{metadata: {name: data}, spec: *claim}]
     persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Retain}
 - {kind: Service, metadata: {name: db}, spec: {clusterIP: None, ports: [{port: 5432}]}}
@@ -74,7 +89,18 @@
     completions: 6
     parallelism: 3
     backoffLimitPerIndex: 1
-    template: {spec: {containers: [{image: flaky}]}}
+    template: {spec: {containers: [{command: [flaky]}]}}
+
+- kind: Job
+  metadata: {name: migrate}
+  spec:
+    completions: 8
+    parallelism: 2
+    template:
+      spec:
+        restartPolicy: OnFailure
+        initContainers: [{name: sidecar, restartPolicy: Always}, {name: setup}]
+        containers: [{livenessProbe: *probe}]
 
 # Only one of its pods can be scheduled at a time.
 - kind: Job

@@ -1,4 +1,4 @@
-//! An API client on a simulated host. Requests pass through a server's whole handler chain, except authentication.
+//! The administrator's API client. Requests pass through a server's whole handler chain, except authentication.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::host::HostId;
 use crate::objects::{NAMESPACE, Object};
 use crate::world::World;
 
-pub const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub struct Request {
@@ -33,10 +33,10 @@ impl Request {
         } else {
             "apis"
         };
-        let namespace = match kind {
-            "Lease" => ["namespaces", "kube-node-lease"],
-            _ if resource.is_namespaced() => ["namespaces", NAMESPACE],
-            _ => ["", ""],
+        let namespace = if resource.is_namespaced() {
+            ["namespaces", NAMESPACE]
+        } else {
+            ["", ""]
         };
         let parts: [&str; 7] = [
             root,
@@ -66,7 +66,7 @@ impl Request {
         Self::new(Method::DELETE, object.kind(), object.name(), options)
     }
 
-    async fn handle(self, api: Arc<ApiServer>, user: UserInfo) -> Option<StatusCode> {
+    async fn handle(self, api: Arc<ApiServer>) -> Option<StatusCode> {
         let content_type = match self.method {
             Method::PATCH => "application/strategic-merge-patch+json",
             _ => "application/json",
@@ -75,15 +75,16 @@ impl Request {
             .method(&self.method)
             .uri(&self.path)
             .header(header::CONTENT_TYPE, content_type)
-            .extension(user)
+            .extension(UserInfo::new(
+                "admin",
+                &["system:masters", "system:authenticated"],
+            ))
             .body(full_body(self.body.to_string()))
             .expect("the path is valid");
         let response = api.handle(request).boxed().await;
         let status = response.status();
         let body = response.into_body().collect().await.ok()?.to_bytes();
-        // Only a patch's UID can become invalid, when its object is replaced.
-        let is_invalid = status == 422 && self.body["metadata"]["uid"].is_null();
-        assert!(!is_invalid && status != 400, "{self:?}: {body:?}");
+        assert!(status != 422 && status != 400, "{self:?}: {body:?}");
         (!status.is_server_error()).then_some(status)
     }
 }
@@ -91,56 +92,36 @@ impl Request {
 #[derive(Clone)]
 pub struct Client {
     pub world: World,
-    host: HostId,
-    user: UserInfo,
     servers: u64,
     server: u64,
 }
 
 impl Client {
-    pub fn new(world: World, host: HostId, user: UserInfo, servers: u64) -> Self {
+    pub fn new(world: World, servers: u64) -> Self {
         let server = rand::random_range(1..=servers);
         Self {
             world,
-            host,
-            user,
             servers,
             server,
         }
     }
 
-    /// Runs `handler` on the current server, and moves on to the next server if that fails.
-    pub async fn call<T: Send + 'static, F: Future<Output = Option<T>> + Send>(
-        &mut self,
-        timeout: Duration,
-        handler: impl FnOnce(Arc<ApiServer>) -> F + Send + 'static,
-    ) -> Option<T> {
-        let (world, server) = (self.world.clone(), self.server);
-        let handler = async move {
-            let api = world.lock().apis.get(&server).cloned()?;
-            handler(api).await
-        };
-        let response = self.world.call(
-            self.host,
-            HostId::Server(server),
-            timeout,
-            Box::pin(handler),
-        );
-        let response = response.await.flatten();
-        if response.is_none() {
-            self.server = server % self.servers + 1;
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-        response
-    }
-
-    /// Repeats the request until a server accepts or refuses it.
+    /// Tries one server after another, until one accepts or refuses the request.
     pub async fn send(&mut self, request: Request) -> StatusCode {
         loop {
-            let (request, user) = (request.clone(), self.user.clone());
-            if let Some(status) = self.call(TIMEOUT, |api| request.handle(api, user)).await {
+            let (world, server, request) = (self.world.clone(), self.server, request.clone());
+            let handler = Box::pin(async move {
+                let api = world.lock().apis.get(&server).cloned()?;
+                request.handle(api).await
+            });
+            let response = self
+                .world
+                .call(HostId::User, HostId::Server(server), TIMEOUT, handler);
+            if let Some(status) = response.await.flatten() {
                 return status;
             }
+            self.server = server % self.servers + 1;
+            tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
 }

@@ -1,9 +1,9 @@
 //! All hosts on one thread. Time jumps to the next timer or message of any of them.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
-use caravel_auth::UserInfo;
 use caravel_store::simulation::Disk;
 use futures::FutureExt as _;
 
@@ -11,9 +11,11 @@ use crate::client::Client;
 use crate::host::system::{now, set_clocks};
 use crate::host::{Host, HostId};
 use crate::invariants::Violation;
+use crate::node::machine::Machine;
+use crate::node::programs::NodePrograms;
 use crate::observer::Observer;
 use crate::story::{NODES, Setup};
-use crate::world::World;
+use crate::world::{Exit, World};
 use crate::{node, server};
 
 pub struct Cluster {
@@ -25,15 +27,24 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(setup: Setup, print: bool) -> Self {
+    /// The nodes keep their files in `directory`.
+    pub fn new(setup: Setup, directory: &Path, print: bool) -> Self {
         set_clocks(Duration::ZERO, 0);
         let mut cluster = Self {
             world: World::default(),
-            observer: Observer::new(print),
+            observer: Observer::new(directory, print),
             hosts: BTreeMap::new(),
             setup,
             disks: BTreeMap::new(),
         };
+        for node in 1..=NODES {
+            let programs = NodePrograms {
+                world: cluster.world.clone(),
+                node,
+            };
+            let machine = Machine::new(node, directory.join(node::name(node)), programs);
+            cluster.world.lock().machines.insert(node, machine);
+        }
         cluster.all().for_each(|id| cluster.boot(id));
         cluster
     }
@@ -48,40 +59,73 @@ impl Cluster {
             .chain([HostId::User])
     }
 
+    /// Starts the host's daemon, and first its machine if that is off.
     pub fn boot(&mut self, id: HostId) {
-        let (world, setup) = (self.world.clone(), self.setup);
-        let _entered = self
-            .hosts
-            .entry(id)
-            .insert_entry(Host::boot())
-            .into_mut()
-            .enter();
-        match id {
+        let world = self.world.clone();
+        set_clock_of(&world, id);
+        let daemon = match id {
             HostId::Server(number) => {
                 let disk = self.disks.entry(number).or_default().clone();
-                let server = server::run(world, number, disk, setup).boxed();
-                tokio::spawn(server.map(move |result| panic!("{id:?} exited: {result:?}")));
+                server::run(world.clone(), number, disk, self.setup).boxed()
             }
             HostId::Node(number) => {
-                let name = node::name(number);
-                let client = Client::new(world, id, UserInfo::node(&name), setup.servers);
-                tokio::spawn(node::renew_lease(client.clone(), name));
-                tokio::spawn(node::run_pods(client, number));
+                if !self.hosts.contains_key(&id) {
+                    world
+                        .lock()
+                        .machines
+                        .entry(number)
+                        .and_modify(Machine::reboot);
+                }
+                node::run(world.clone(), number).boxed()
+            }
+            HostId::User => std::future::pending().boxed(),
+        };
+        let _entered = self.hosts.entry(id).or_insert_with(Host::boot).enter();
+        tokio::spawn(daemon.map(move |result| {
+            let error = result.expect_err("nothing stops a daemon");
+            world.lock().exits.push((id, Exit::Failed(error)));
+        }));
+    }
+
+    /// Cuts the power. A server's disk keeps a random part of what was not flushed.
+    pub fn crash(&mut self, id: HostId) {
+        match id {
+            HostId::Server(number) => {
+                let disk = self.disks[&number].clone();
+                disk.kill();
+                self.remove(id);
+                self.world.lock().stores.remove(&number);
+                self.world.lock().apis.remove(&number);
+                disk.restore(rand::random_range(0..=disk.unflushed()));
+            }
+            HostId::Node(number) => {
+                self.remove(id);
+                self.world.lock().processes.power_off(number);
             }
             HostId::User => {}
         }
     }
 
-    /// Cuts the power. A server's disk keeps a random part of what was not flushed.
-    pub fn crash(&mut self, id: HostId) {
-        let host = self.hosts.remove(&id);
-        if let HostId::Server(number) = id {
-            let disk = &self.disks[&number];
-            disk.kill();
-            drop(host);
-            self.world.lock().stores.remove(&number);
-            self.world.lock().apis.remove(&number);
-            disk.restore(rand::random_range(0..=disk.unflushed()));
+    /// Kills a node's daemon. Its machine stays on, as a host without tasks.
+    pub fn kill(&mut self, id: HostId) {
+        if let HostId::Server(_) = id {
+            return self.crash(id);
+        }
+        self.remove(id);
+        self.hosts.insert(id, Host::boot());
+    }
+
+    fn remove(&mut self, id: HostId) {
+        if let Some(host) = self.hosts.remove(&id) {
+            host.kill();
+        }
+        let mut state = self.world.lock();
+        state.components.remove(&id);
+        state.paused_until.remove(&id);
+        state.exits.retain(|(host, _)| *host != id);
+        if let HostId::Node(number) = id {
+            state.node_apis.remove(&number);
+            state.drains.remove(&number);
         }
     }
 
@@ -90,8 +134,7 @@ impl Cluster {
         &mut self,
         task: impl FnOnce(Client) -> F,
     ) {
-        let admin = UserInfo::new("admin", &["system:masters", "system:authenticated"]);
-        let client = Client::new(self.world.clone(), HostId::User, admin, self.setup.servers);
+        let client = Client::new(self.world.clone(), self.setup.servers);
         let _entered = self.hosts.get_mut(&HostId::User).map(Host::enter);
         tokio::spawn(task(client));
     }
@@ -102,7 +145,10 @@ impl Cluster {
             self.deliver();
             self.run_due_hosts()?;
             let arrival = self.world.lock().network.next_arrival();
-            let timers = self.hosts.values().map(Host::due);
+            let timers = self
+                .hosts
+                .iter()
+                .map(|(id, host)| due(&self.world, *id, host));
             let next = timers.chain(arrival).fold(end, Duration::min);
             set_clocks(next.max(now()), 0);
         }
@@ -113,6 +159,7 @@ impl Cluster {
         let arrived = std::iter::from_fn(|| self.world.lock().network.take_arrived());
         for (to, message) in arrived {
             if let Some(_entered) = self.hosts.get_mut(&to).map(Host::enter) {
+                set_clock_of(&self.world, to);
                 message();
             }
         }
@@ -122,12 +169,9 @@ impl Cluster {
         for (id, host) in self
             .hosts
             .iter_mut()
-            .filter(|(_, host)| host.due() <= now())
+            .filter(|(id, host)| due(&self.world, **id, host) <= now())
         {
-            set_clocks(
-                now(),
-                self.world.lock().skews.get(id).copied().unwrap_or_default(),
-            );
+            set_clock_of(&self.world, *id);
             host.run();
             let mut state = self.world.lock();
             if let HostId::Server(number) = id
@@ -140,4 +184,16 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+fn due(world: &World, id: HostId, host: &Host) -> Duration {
+    let paused_until = world.lock().paused_until.get(&id).copied();
+    host.due().max(paused_until.unwrap_or_default())
+}
+
+fn set_clock_of(world: &World, id: HostId) {
+    set_clocks(
+        now(),
+        world.lock().skews.get(&id).copied().unwrap_or_default(),
+    );
 }

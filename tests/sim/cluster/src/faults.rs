@@ -3,11 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use rand::seq::IteratorRandom as _;
+
 use crate::client::Request;
 use crate::cluster::Cluster;
-use crate::host::{HostId, system::now};
-use crate::node;
-use crate::story::{Fault, Victim};
+use crate::host::{Host, HostId, system::now};
+use crate::invariants::{Violation, require};
+use crate::node::processes::Process;
+use crate::node::programs::NodePrograms;
+use crate::story::{Fault, INJECTED, Invariant, Victim};
+use crate::world::{Exit, World};
+use crate::{node, panics};
 
 #[derive(Default)]
 pub struct Faults {
@@ -20,7 +26,7 @@ pub struct Faults {
 }
 
 impl Faults {
-    pub fn begin(&mut self, cluster: &mut Cluster, fault: Fault) {
+    pub fn begin(&mut self, cluster: &mut Cluster, fault: Fault) -> Result<(), Violation> {
         let mut after = |seconds| {
             let end = now() + Duration::from_secs(seconds);
             self.end = self.end.max(end);
@@ -40,7 +46,13 @@ impl Faults {
                     .objects
                     .get("Node", &node::name(node))
                     .cloned();
-                let Some(object) = object else { return };
+                let Some(object) = object else { return Ok(()) };
+                cluster
+                    .world
+                    .lock()
+                    .machines
+                    .entry(node)
+                    .and_modify(|machine| machine.was_removed = true);
                 cluster.crash(HostId::Node(node));
                 self.reboots.remove(&HostId::Node(node));
                 self.replaced.insert(node);
@@ -48,10 +60,33 @@ impl Faults {
                     client.send(Request::delete(&object, "Background")).await;
                 });
             }
+            Fault::Kill { node, seconds } => {
+                for id in victims(cluster, Victim::Host(HostId::Node(node))) {
+                    cluster.kill(id);
+                    self.reboots.insert(id, after(seconds));
+                }
+            }
+            Fault::Shutdown { node, seconds } => shut_down(cluster, node, after(seconds) - now()),
+            Fault::Panic { host, component } => {
+                for id in victims(cluster, host) {
+                    panics::inject(cluster, id, component)?;
+                }
+            }
+            Fault::Exit { app } => upset(&cluster.world, &app, |_| Some(1)),
+            Fault::Hang { app } => upset(&cluster.world, &app, |process| {
+                // Init containers have no liveness probe.
+                process.is_hung = process.program != "setup";
+                None
+            }),
+            Fault::Pressure { node, seconds } => {
+                *cluster.world.lock().machines[&node]
+                    .hardware
+                    .short_of_memory_until
+                    .lock() = after(seconds);
+            }
             Fault::Pause { host, seconds } => {
                 for id in victims(cluster, host) {
-                    let host = cluster.hosts.entry(id);
-                    host.and_modify(|host| host.paused_until = after(seconds));
+                    cluster.world.lock().paused_until.insert(id, after(seconds));
                 }
             }
             Fault::Cut {
@@ -82,6 +117,32 @@ impl Faults {
                     .push((of, are, after(seconds)));
             }
         }
+        Ok(())
+    }
+
+    /// Does the service manager's part. Only an injected panic may end a daemon.
+    pub fn handle_exits(&mut self, cluster: &mut Cluster) -> Result<(), Violation> {
+        let world = cluster.world.clone();
+        for (id, exit) in std::iter::from_fn(|| world.lock().exits.pop()) {
+            let downtime = match exit {
+                Exit::PowerOff(downtime) => {
+                    cluster.crash(id);
+                    downtime
+                }
+                Exit::Failed(error) if format!("{error:#}").contains(INJECTED) => {
+                    cluster.kill(id);
+                    Duration::from_secs(2)
+                }
+                Exit::Failed(error) => {
+                    return require(
+                        Invariant::Panic,
+                        Err(error.context(format!("{id:?} exited"))),
+                    );
+                }
+            };
+            self.reboots.insert(id, now() + downtime);
+        }
+        Ok(())
     }
 
     pub fn boot_due_hosts(&mut self, cluster: &mut Cluster) {
@@ -102,6 +163,33 @@ impl Faults {
                 .line(now(), format_args!("{id:?} boots"));
             cluster.boot(id);
         }
+    }
+}
+
+fn shut_down(cluster: &mut Cluster, node: u64, downtime: Duration) {
+    let (world, id) = (cluster.world.clone(), HostId::Node(node));
+    let Some(drain) = world.lock().drains.remove(&node) else {
+        return;
+    };
+    let _entered = cluster.hosts.get_mut(&id).map(Host::enter);
+    tokio::spawn(async move {
+        drain.run().await;
+        world.lock().exits.push((id, Exit::PowerOff(downtime)));
+    });
+}
+
+/// Applies `fault` to one of the application's processes, which exits if it returns a code.
+fn upset(world: &World, app: &str, fault: fn(&mut Process) -> Option<i32>) {
+    let chosen = (world.lock().processes.running.iter())
+        .filter(|(_, process)| process.pod.starts_with(app))
+        .map(|(id, process)| (id.clone(), process.node))
+        .choose(&mut rand::rng());
+    if let Some((id, node)) = chosen {
+        NodePrograms {
+            world: world.clone(),
+            node,
+        }
+        .exit_after(&id, Duration::ZERO, fault);
     }
 }
 

@@ -10,7 +10,7 @@ use crate::objects::Object;
 use crate::story::{Fault, NODES, Operation, Setup, Step, Story, Victim, WriteFault};
 
 const SECONDS: u64 = 360;
-const KINDS_OF_DISRUPTION: u8 = 10;
+const KINDS_OF_DISRUPTION: u8 = 14;
 
 struct Dice(StdRng);
 
@@ -20,7 +20,7 @@ pub fn story(seed: u64) -> Story {
     let (all, amount) = (Vec::from_iter(apps::workloads()), dice.pick(&[1, 2, 3]));
     let workloads = Vec::from_iter(all.choose_multiple(&mut dice.0, amount).copied());
     let disruptions =
-        Vec::from_iter((0..KINDS_OF_DISRUPTION).filter(|_| dice.0.random_ratio(2, 5)));
+        Vec::from_iter((0..KINDS_OF_DISRUPTION).filter(|_| dice.0.random_ratio(1, 3)));
     let create = |workload: &&Object| {
         (
             0,
@@ -36,6 +36,7 @@ pub fn story(seed: u64) -> Story {
         let workload = dice.pick(&workloads);
         let step = match disruptions.choose(&mut dice.0) {
             Some(kind) if dice.0.random() => dice.disruption(*kind, servers),
+            _ if dice.0.random_ratio(1, 5) => Step::Fault(dice.process_fault(workload)),
             _ => Step::User(dice.operation(workload)),
         };
         if matches!(step, Step::User(Operation::Delete { .. })) {
@@ -101,6 +102,17 @@ impl Dice {
         }
     }
 
+    fn process_fault(&mut self, workload: &Object) -> Fault {
+        let app = workload.name().to_owned();
+        // Without a liveness probe, nothing would end a hang.
+        let probe = workload.pointer("/spec/template/spec/containers/0/livenessProbe");
+        if probe.is_some() && self.0.random() {
+            Fault::Hang { app }
+        } else {
+            Fault::Exit { app }
+        }
+    }
+
     fn disruption(&mut self, kind: u8, servers: u64) -> Step {
         use WriteFault::{Refused, RequestLost, ResponseLost, Slow};
         let (seconds, node) = (self.seconds(), self.0.random_range(1..=NODES));
@@ -129,9 +141,16 @@ impl Dice {
                 host,
                 ahead: self.pick(&[-25, -3, 0, 3, 25]),
             }),
+            8 => Step::Fault(Fault::Kill { node, seconds }),
+            9 => Step::Fault(Fault::Panic {
+                host,
+                component: self.0.random_range(0..100),
+            }),
+            10 => Step::Fault(Fault::Shutdown { node, seconds }),
+            11 => Step::Fault(Fault::Pressure { node, seconds }),
             _ => Step::Fault(Fault::Writes {
                 of: self
-                    .pick(&["", "", "", "set", "scheduler", "job", "node"])
+                    .pick(&["", "", "", "set", "scheduler", "job", "node", "kubelet"])
                     .into(),
                 are: self.pick(&[Slow, Refused, RequestLost, ResponseLost]),
                 seconds,

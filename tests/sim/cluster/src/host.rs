@@ -1,4 +1,4 @@
-//! A simulated host is a Tokio runtime of its own. Dropping it is a crash, and not running it is a pause.
+//! A simulated host is a Tokio runtime of its own. Killing it is a crash, and not running it is a pause.
 
 mod blocking;
 pub mod system;
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use caravel_host::simulation;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Builder, EnterGuard, Runtime};
 
@@ -28,7 +29,7 @@ pub struct Host {
     runtime: Runtime,
     blocking: Arc<BlockingThread>,
     next_timer: Duration,
-    pub paused_until: Duration,
+    context: simulation::Host,
 }
 
 impl Host {
@@ -40,23 +41,30 @@ impl Host {
             runtime: runtime.expect("a few file descriptors are free"),
             blocking,
             next_timer: Duration::ZERO,
-            paused_until: Duration::ZERO,
+            context: simulation::Host::new(rand::random()),
         }
     }
 
     /// When it next has something to do.
     pub fn due(&self) -> Duration {
-        self.next_timer.max(self.paused_until)
+        self.next_timer
     }
 
     /// Lets the caller spawn or wake this host's tasks.
-    pub fn enter(&mut self) -> EnterGuard<'_> {
+    pub fn enter(&mut self) -> (simulation::Entered, EnterGuard<'_>) {
         self.next_timer = Duration::ZERO;
-        self.runtime.enter()
+        (self.context.enter(), self.runtime.enter())
+    }
+
+    /// Drops its tasks. Their destructors still run on this host.
+    pub fn kill(self) {
+        let _entered = self.context.enter();
+        drop(self.runtime);
     }
 
     /// Runs tasks until all of them wait. No time passes meanwhile.
     pub fn run(&mut self) {
+        let _entered = self.context.enter();
         let mut yields = 0;
         let wait = self.runtime.block_on(poll_fn(|context| {
             yields += 1;

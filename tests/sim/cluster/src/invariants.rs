@@ -5,6 +5,7 @@ mod bounds;
 mod eviction;
 mod exclusive;
 mod jobs;
+mod lifecycle;
 pub mod settled;
 
 use serde::{Deserialize, Serialize};
@@ -51,6 +52,10 @@ impl Invariants {
         )?;
         require(Invariant::Surge, self.surge.check(objects, change))?;
         require(Invariant::Identity, exclusive::identities(state))?;
+        require(
+            Invariant::Lifecycle,
+            lifecycle::check(&state.processes, &change.object),
+        )?;
         require(Invariant::JobCount, self.jobs.check(change))?;
         require(
             Invariant::Exclusive,

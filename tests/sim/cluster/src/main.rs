@@ -1,4 +1,4 @@
-//! Real servers and stand-in nodes in one process, on simulated time, under seeded users and faults (ADR 82).
+//! Real servers and node agents in one process, on simulated time, under seeded users and faults (ADR 82).
 //!
 //! `generate` writes a `story`, `play` runs it on a `cluster` of `host`s, and the `observer` checks the `invariants` after each write.
 
@@ -13,7 +13,9 @@ mod network;
 mod node;
 mod objects;
 mod observer;
+mod panics;
 mod play;
+mod script;
 mod search;
 mod server;
 mod shrink;
@@ -58,7 +60,7 @@ enum Cli {
     Story { seed: u64 },
     /// Play the story on standard input.
     Play {
-        /// Print each step and write, and the servers' logs that RUST_LOG selects.
+        /// Print each step and write, and the daemons' logs that RUST_LOG selects.
         #[arg(long)]
         trace: bool,
     },
@@ -100,17 +102,24 @@ fn play_here(story: Story, trace: bool) -> anyhow::Result<bool> {
         let logs = tracing_subscriber::fmt().with_ansi(false);
         logs.with_env_filter(EnvFilter::from_default_env()).init();
     }
-    // A panic fails the run even if a server would catch it.
+    let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
+    let (directory, leftover) = (scratch.path().canonicalize()?, scratch.path().to_owned());
+    // A panic fails the run even if a daemon would catch it.
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        print_panic(panic);
-        std::process::exit(1);
+        if panic.payload_as_str() != Some(story::INJECTED) {
+            print_panic(panic);
+            _ = std::fs::remove_dir_all(&leftover);
+            std::process::exit(1);
+        }
     }));
     host::system::kill_after(MAX_REAL_SECONDS);
     caravel_sim::entropy::begin(story.setup.seed);
     // A new thread has drawn no randomness yet.
     let thread = std::thread::Builder::new().stack_size(STACK);
-    let outcome = thread.spawn(move || play::play(story, trace))?.join();
+    let outcome = thread
+        .spawn(move || play::play(story, &directory, trace))?
+        .join();
     let outcome = outcome.ok().context("the run panicked")?;
     println!("{}", serde_json::to_string(&outcome)?);
     Ok(outcome.violation.is_none())

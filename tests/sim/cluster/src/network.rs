@@ -16,15 +16,41 @@ pub struct Network {
 }
 
 impl Network {
+    /// A cut link drops the message.
     pub fn send(&mut self, from: HostId, to: HostId, message: Message) {
-        let cut_until = self.cut_until.get(&(from, to));
-        if cut_until.is_some_and(|until| now() < *until) {
-            return;
+        if self.heals_at(from, to) == now() {
+            self.send_after(now(), from, to, message);
         }
+    }
+
+    /// A cut link delays the message. It arrives no earlier than `previous`, at the returned time.
+    pub fn send_after(
+        &mut self,
+        previous: Duration,
+        from: HostId,
+        to: HostId,
+        message: Message,
+    ) -> Duration {
         let slowest = if rand::random_ratio(1, 50) { 150 } else { 3 };
-        let arrival = now() + Duration::from_millis(rand::random_range(1..=slowest));
+        let latency = Duration::from_millis(rand::random_range(1..=slowest));
+        let arrival = previous.max(self.heals_at(from, to) + latency);
+        self.schedule(arrival, to, message);
+        arrival
+    }
+
+    pub fn schedule(&mut self, at: Duration, to: HostId, message: Message) {
         self.sent += 1;
-        self.in_flight.insert((arrival, self.sent), (to, message));
+        self.in_flight.insert((at, self.sent), (to, message));
+    }
+
+    pub fn connects(&self, one: HostId, other: HostId) -> bool {
+        self.heals_at(one, other).max(self.heals_at(other, one)) == now()
+    }
+
+    fn heals_at(&self, from: HostId, to: HostId) -> Duration {
+        self.cut_until
+            .get(&(from, to))
+            .map_or(now(), |until| now().max(*until))
     }
 
     pub fn cut(&mut self, from: HostId, to: HostId, until: Duration) {

@@ -1,6 +1,7 @@
 //! Follows the committed writes in their order, traces them, and checks the invariants after each.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,25 +12,31 @@ use futures::FutureExt as _;
 use serde_json::Value;
 
 use crate::host::system::now;
-use crate::invariants::{Invariants, Violation};
+use crate::invariants::{Invariants, Violation, require};
 use crate::objects::{Change, NAMESPACE, Object, items, text};
+use crate::script::Expectations;
+use crate::story::Invariant;
 use crate::world::State;
 
 pub struct Observer {
     pub trace: Trace,
     pub revision: Revision,
+    pub expectations: Expectations,
     /// The time and the description of the last write that was not a heartbeat.
     pub last_write: (Duration, String),
     /// Each kind's keys, with the most recently written kind first.
     ranges: Vec<KeyRange>,
     invariants: Invariants,
+    /// The nodes' temporary directory, whose name does not follow the seed.
+    directory: String,
 }
 
 impl Observer {
-    pub fn new(print: bool) -> Self {
+    pub fn new(directory: &Path, print: bool) -> Self {
         Self {
             trace: Trace::new(print),
             revision: Revision(0),
+            expectations: Expectations::default(),
             last_write: Default::default(),
             ranges: kinds::KINDS
                 .iter()
@@ -37,6 +44,7 @@ impl Observer {
                 .map(|kind| kind.prefix(None))
                 .collect(),
             invariants: Invariants::default(),
+            directory: directory.display().to_string(),
         }
     }
 
@@ -48,14 +56,25 @@ impl Observer {
                 event.kind == EventKind::Deleted,
             );
             if change.object.kind() != "Lease" {
-                let line = describe(&change);
+                let line = describe(&change).replace(&self.directory, "");
                 self.trace
                     .line(now(), format_args!("{} {line}", event.revision));
-                self.last_write = (now(), line);
+                // A node's periodic status report changes only timestamps.
+                if line != format!("Node {}", change.object.name()) {
+                    self.last_write = (now(), line);
+                }
             }
             self.invariants.check(state, &change)?;
+            self.check_expectations(state)?;
         }
         Ok(())
+    }
+
+    pub fn check_expectations(&mut self, state: &State) -> Result<(), Violation> {
+        require(
+            Invariant::Expectation,
+            self.expectations.check(&state.objects),
+        )
     }
 
     fn new_events(&mut self, store: &Store) -> Vec<Arc<Event>> {
@@ -115,10 +134,14 @@ fn differences(name: &str, before: &Value, after: &Value, line: &mut String) {
             }
         }
         Value::Array(conditions) if name == "conditions" => {
-            for condition in conditions
-                .iter()
-                .filter(|new| !items(before).any(|old| old == *new))
-            {
+            for condition in conditions.iter().filter(|new| {
+                let is_same = |old: &Value| {
+                    ["type", "status", "reason", "message", "lastTransitionTime"]
+                        .iter()
+                        .all(|key| old[key] == new[key])
+                };
+                !items(before).any(is_same)
+            }) {
                 *line += &format!(" {}={}", text(&condition["type"]), condition["status"]);
             }
         }

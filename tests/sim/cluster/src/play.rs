@@ -1,6 +1,7 @@
 //! Plays one story: its steps, and then the checks that the cluster converges, stops writing and cleans up.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::client::Request;
 use crate::cluster::Cluster;
 use crate::faults::Faults;
-use crate::host::system::now;
+use crate::host::{Host, system::now};
 use crate::invariants::{Violation, require, settled};
 use crate::objects::{NAMESPACE, Objects};
 use crate::story::{Invariant, Operation, Step, Story};
@@ -36,21 +37,32 @@ struct Run {
     apps: BTreeSet<String>,
 }
 
-pub fn play(story: Story, print: bool) -> Outcome {
-    let cluster = Cluster::new(story.setup, print);
+pub fn play(story: Story, directory: &Path, print: bool) -> Outcome {
+    let cluster = Cluster::new(story.setup, directory, print);
     let mut run = Run {
         cluster,
         faults: Faults::default(),
         apps: BTreeSet::new(),
     };
-    let result = run.steps(story.steps).and_then(|()| run.settle());
+    let has_expectations = story
+        .steps
+        .iter()
+        .any(|(_, step)| matches!(step, Step::Expect(_)));
+    let finish = if has_expectations {
+        Run::await_expectations
+    } else {
+        Run::settle
+    };
+    let result = run.steps(story.steps).and_then(|()| finish(&mut run));
     let observer = &run.cluster.observer;
-    Outcome {
+    let outcome = Outcome {
         violation: result.err(),
         trace_hash: observer.trace.hash(),
         writes: observer.revision.0,
         seconds: now().as_secs(),
-    }
+    };
+    run.cluster.hosts.into_values().for_each(Host::kill);
+    outcome
 }
 
 impl Run {
@@ -70,7 +82,12 @@ impl Run {
                 .trace
                 .line(now(), format_args!("STEP {step:?}"));
             match step {
-                Step::Fault(fault) => self.faults.begin(&mut self.cluster, fault),
+                Step::Fault(fault) => self.faults.begin(&mut self.cluster, fault)?,
+                Step::Write(write) => self.cluster.spawn_user(|client| write.send(client)),
+                Step::Expect(expectation) => {
+                    self.cluster.observer.expectations.add(expectation, start);
+                    self.check_expectations()?;
+                }
                 Step::User(operation) => {
                     if let Operation::Create { app } = &operation {
                         self.apps.insert(app.clone());
@@ -80,10 +97,23 @@ impl Run {
                 }
             }
         }
-        self.run_until(self.faults.end.max(now()) + LINGER)
+        Ok(())
+    }
+
+    fn check_expectations(&mut self) -> Result<(), Violation> {
+        let state = self.cluster.world.lock();
+        self.cluster.observer.check_expectations(&state)
+    }
+
+    fn await_expectations(&mut self) -> Result<(), Violation> {
+        while self.cluster.observer.expectations.are_open() {
+            self.run_until(now() + Duration::from_secs(1))?;
+        }
+        Ok(())
     }
 
     fn settle(&mut self) -> Result<(), Violation> {
+        self.run_until(self.faults.end.max(now()) + LINGER)?;
         let apps = self.apps.clone();
         self.eventually(Invariant::Convergence, |run| {
             run.request(|objects| {
@@ -152,9 +182,11 @@ impl Run {
 
     fn run_until(&mut self, end: Duration) -> Result<(), Violation> {
         while now() < end {
+            self.faults.handle_exits(&mut self.cluster)?;
             self.faults.boot_due_hosts(&mut self.cluster);
             self.cluster
                 .run_for(Duration::from_secs(1).min(end - now()))?;
+            self.check_expectations()?;
         }
         Ok(())
     }

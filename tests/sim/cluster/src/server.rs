@@ -1,4 +1,4 @@
-//! A real server on a simulated host: its replica, API, controllers, scheduler and autoscaler.
+//! A real server on a simulated host: its replica, API, controllers, scheduler, metrics and autoscaler.
 
 mod executor;
 mod sabotage;
@@ -7,10 +7,12 @@ mod transport;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_server::simulation::Server;
+use caravel_server::simulation::{Nodes, Server};
 use caravel_store::simulation::Disk;
 use caravel_store::{Store, StoreConfig, Timing};
 
+use crate::host::HostId;
+use crate::node;
 use crate::story::Setup;
 use crate::world::World;
 
@@ -41,7 +43,10 @@ pub async fn run(world: World, id: u64, disk: Disk, setup: Setup) -> anyhow::Res
     while id != 1 && world.lock().objects.list("StorageClass").count() == 0 {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    let server = Server::start(store).await?;
+    let (host, network) = (HostId::Server(id), world.clone());
+    let nodes = Nodes::new(move |name, request| node::call(network.clone(), host, name, request));
+    let server = Server::start(store, nodes).await?;
+    world.lock().components.insert(host, server.statuses());
     world.lock().apis.insert(id, server.api());
     let executor = executor::FaultyExecutor {
         real: server.executor(),

@@ -7,8 +7,11 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
 use crate::host::HostId;
+use crate::script::{Expectation, Write};
 
 pub const NODES: u64 = 5;
+/// The message of [`Fault::Panic`], the only panic that a run tolerates.
+pub const INJECTED: &str = "injected by a test";
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Story {
@@ -35,6 +38,7 @@ pub enum Invariant {
     Surge,
     Drain,
     Identity,
+    Lifecycle,
     JobCount,
     Exclusive,
     Quota,
@@ -42,6 +46,7 @@ pub enum Invariant {
     Convergence,
     Quiet,
     Leak,
+    Expectation,
     Panic,
 }
 
@@ -50,6 +55,8 @@ pub enum Invariant {
 pub enum Step {
     User(Operation),
     Fault(Fault),
+    Write(Write),
+    Expect(Expectation),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -106,10 +113,39 @@ pub enum Fault {
         host: Victim,
         seconds: u64,
     },
-    /// The machine dies and its Node is deleted. A new one takes its name when its pods are gone.
+    /// The machine dies and its Node is deleted. It joins again when its pods are gone.
     Replace {
         node: u64,
     },
+    /// The node stops its pods and powers off, and boots again after this time.
+    Shutdown {
+        node: u64,
+        seconds: u64,
+    },
+    /// The node's daemon is killed, and starts again after this time. Its containers go on.
+    Kill {
+        node: u64,
+        seconds: u64,
+    },
+    /// One of the daemon's components panics. The number is its place in the list, counted around.
+    Panic {
+        host: Victim,
+        component: usize,
+    },
+    /// One of the application's processes exits with an error.
+    Exit {
+        app: String,
+    },
+    /// One of the application's processes fails its probes, and does no more work.
+    Hang {
+        app: String,
+    },
+    /// The machine has almost no free memory.
+    Pressure {
+        node: u64,
+        seconds: u64,
+    },
+    /// The daemon is frozen. Containers go on.
     Pause {
         host: Victim,
         seconds: u64,
@@ -124,7 +160,7 @@ pub enum Fault {
         host: Victim,
         ahead: i64,
     },
-    /// It affects half of the writes of the controllers whose name contains `of`.
+    /// It affects half of the writes of the controllers whose name contains `of`. Nodes have the name `kubelet`.
     Writes {
         of: String,
         are: WriteFault,

@@ -6,15 +6,24 @@ use std::time::Duration;
 
 use caravel_apiserver::ApiServer;
 use caravel_store::Store;
+use caravel_supervisor::Statuses;
 use futures::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::host::HostId;
+use crate::host::{HostId, system::now};
 use crate::network::Network;
-use crate::objects::{Object, Objects};
+use crate::node::machine::Machine;
+use crate::node::processes::Processes;
+use crate::objects::Objects;
 use crate::story::WriteFault;
+
+pub enum Exit {
+    Failed(anyhow::Error),
+    /// The node has stopped its pods, and stays off for this long.
+    PowerOff(Duration),
+}
 
 #[derive(Clone, Default)]
 pub struct World(Arc<Mutex<State>>);
@@ -27,16 +36,33 @@ pub struct State {
     /// The APIs of the servers that have finished starting.
     pub apis: BTreeMap<u64, Arc<ApiServer>>,
     pub objects: Objects,
-    /// The pods that have processes, by UID, whatever the API says.
-    pub running: BTreeMap<String, Object>,
+    pub machines: BTreeMap<u64, Machine>,
+    /// The HTTPS handlers of the running node daemons.
+    pub node_apis: BTreeMap<u64, caravel_node_server::Server>,
+    pub drains: BTreeMap<u64, caravel_agent::Drain>,
+    pub processes: Processes,
+    pub components: BTreeMap<HostId, Statuses>,
+    /// The hosts whose daemons have exited by themselves.
+    pub exits: Vec<(HostId, Exit)>,
+    pub paused_until: BTreeMap<HostId, Duration>,
     /// The controller that last tried to delete each UID, or `user`.
     pub deleters: BTreeMap<String, String>,
-    /// Each is a part of controllers' names, the fault of their writes, and its end.
+    /// Each is a part of writers' names, the fault of their writes, and its end.
     pub write_faults: Vec<(String, WriteFault, Duration)>,
     /// The seconds by which a host's wall clock is ahead.
     pub skews: BTreeMap<HostId, i64>,
     /// The number of pods that the autoscaled application's traffic would keep busy.
     pub load: i64,
+}
+
+impl State {
+    /// Whether this write of a controller or a node is one that an active fault affects.
+    pub fn suffers(&self, writer: &str, fault: WriteFault) -> bool {
+        let mut faults = self.write_faults.iter();
+        faults.any(|(name, active, until)| {
+            *active == fault && now() < *until && writer.contains(name)
+        }) && rand::random_ratio(1, 2)
+    }
 }
 
 impl World {

@@ -141,13 +141,11 @@ impl Host for Scope<'_> {
         let result = self
             .raw(expression, budget)
             .map_err(|failure| match failure {
-                Failure::Error(why) if why.starts_with("composited variable") => {
-                    Failure::Error(why)
-                }
+                Failure::Variable(_) => failure,
                 _ if failure.is_fatal() => failure,
-                _ => Failure::Error(format!(
-                    "composited variable {name:?} fails to evaluate: {failure}"
-                )),
+                _ => Failure::Variable(
+                    format!("composited variable {name:?} fails to evaluate: {failure}").into(),
+                ),
             });
         self.computed
             .borrow_mut()

@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use caravel_api::ApiError;
+use caravel_host::PerHost;
 use futures::{StreamExt as _, stream};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, StreamBody};
@@ -22,7 +23,7 @@ const PIECE: usize = 64 << 10;
 /// A format that begins with its length is encoded once to measure it. So many bytes of that are kept for all lists together; the
 /// rest is encoded again. No list waits for this memory or fails without it, so it needs no shares.
 pub(super) const MEASURED_BYTES: usize = 32 << 20;
-static MEASURED: Semaphore = Semaphore::const_new(MEASURED_BYTES);
+static MEASURED: PerHost<Semaphore> = PerHost::new(|| Semaphore::new(MEASURED_BYTES));
 
 enum Piece {
     Encoded {

@@ -29,7 +29,7 @@ impl WantedSecrets {
         let (sender, subscription) = watch::channel(None);
         let (sender, store) = (Arc::new(sender), store.clone());
         *running = Arc::downgrade(&sender);
-        tokio::spawn(async move {
+        caravel_host::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
                 _ = follow(&store, &sender) => {}

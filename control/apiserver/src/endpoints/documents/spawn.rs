@@ -6,6 +6,6 @@ use caravel_schema::openapi::Document;
 
 /// On a thread of its own, since it would hold up other requests.
 pub(super) async fn write(document: Document) -> Result<Bytes, ApiError> {
-    let written = tokio::task::spawn_blocking(move || document.body()).await;
+    let written = caravel_host::try_spawn_blocking(move || document.body()).await;
     written.map_err(ApiError::internal)
 }

@@ -15,6 +15,7 @@ use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType};
 use caravel_registry::{Object, aggregation};
 use caravel_schema::managed::{self, ApplyError};
 use caravel_schema::patch::{PatchError, merge, strategic};
+use caravel_schema::strict::Violation;
 use http::{Response, header};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::Value;
@@ -132,13 +133,11 @@ pub(super) fn check_keys(yaml: &[u8], validation: Validation) -> Result<Vec<Stri
 }
 
 /// Unknown fields in an applied configuration, in the words of Kubernetes' field manager.
-fn undeclared(target: &Target, unknown: &[String]) -> ApiError {
-    let fields = unknown
-        .iter()
-        .map(|text| match text.strip_prefix("unknown field ") {
-            Some(path) => format!(".{}: field not declared in schema", path.trim_matches('"')),
-            None => text.clone(),
-        });
+fn undeclared(target: &Target, unknown: &[Violation]) -> ApiError {
+    let fields = unknown.iter().map(|violation| match violation {
+        Violation::Unknown(path) => format!(".{path}: field not declared in schema"),
+        Violation::Duplicate(_) => violation.to_string(),
+    });
     let Target {
         version,
         namespace,
@@ -279,10 +278,11 @@ async fn apply(
 ) -> Result<Response<Body>, ApiError> {
     let resource_type = &target.resource_type;
     check_applied(&patch.value, target)?;
-    let unknown = caravel_registry::unknown_fields(&target.version, &patch.bytes);
+    let unknown = caravel_registry::strict_violations(&target.version, &patch.bytes);
     if writer.options.validation == Validation::Strict && !unknown.is_empty() {
         return Err(undeclared(target, &unknown));
     }
+    let unknown: Vec<String> = unknown.iter().map(ToString::to_string).collect();
     // Whoever applies in an older version owns the same fields under today's names.
     let applied = &version::typed(&target.version, patch.value.clone())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;

@@ -27,7 +27,6 @@ use futures::future::BoxFuture;
 use http::{Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use rand::Rng;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -158,7 +157,7 @@ fn timeout(query: &Query) -> Result<Duration, ApiError> {
         .and_then(|seconds| u64::try_from(seconds).ok())
         .filter(|seconds| *seconds > 0);
     Ok(Duration::from_secs(seconds.unwrap_or_else(|| {
-        MIN_TIMEOUT + rand::rng().random_range(0..MIN_TIMEOUT)
+        MIN_TIMEOUT + caravel_host::random::range(0..MIN_TIMEOUT)
     })))
 }
 

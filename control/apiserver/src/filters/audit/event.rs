@@ -204,7 +204,7 @@ impl Event {
 }
 
 fn now() -> String {
-    time::rfc3339_micro(jiff::Timestamp::now())
+    time::rfc3339_micro(caravel_host::clock::machine_now())
 }
 
 /// As upstream: what proxies say, then the connection's own. Anybody may say the former.

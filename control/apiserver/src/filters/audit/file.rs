@@ -53,9 +53,9 @@ impl Rotating {
 
     fn rotate(&mut self) -> io::Result<()> {
         self.file.flush()?;
-        let now = jiff::Timestamp::now().as_millisecond();
+        let now = caravel_host::clock::machine_now().as_millisecond();
         let (at, aside) = free(&self.path, now.max(self.last + 1))?;
-        std::fs::rename(&self.path, aside)?;
+        caravel_host::files::rename(&self.path, aside)?;
         self.last = at;
         let file = append(&self.path)?;
         self.file = BufWriter::with_capacity(64 * 1024, file);

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 #[derive(Default)]
 pub struct WebhookServer {
@@ -29,7 +29,7 @@ pub struct WebhookServer {
 
 impl WebhookServer {
     pub async fn start() -> Arc<Self> {
-        let ca = Ca::create("webhooks", SystemTime::now()).unwrap();
+        let ca = Ca::create("webhooks", caravel_host::clock::machine()).unwrap();
         let profile = Profile::Server {
             name: "webhook".into(),
             group: None,
@@ -37,7 +37,11 @@ impl WebhookServer {
             ips: vec![[127, 0, 0, 1].into()],
         };
         let issued = ca
-            .issue(&profile, SystemTime::now(), Duration::from_secs(3600))
+            .issue(
+                &profile,
+                caravel_host::clock::machine(),
+                Duration::from_secs(3600),
+            )
             .unwrap();
         let tls = tokio_rustls::TlsAcceptor::from(
             caravel_auth::tls::server_config(&issued.cert_pem, &issued.key_pem).unwrap(),
@@ -49,11 +53,11 @@ impl WebhookServer {
             ..Self::default()
         });
         let shared = server.clone();
-        tokio::spawn(async move {
+        caravel_host::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let (tls, server) = (tls.clone(), shared.clone());
                 server.connections.fetch_add(1, Ordering::SeqCst);
-                tokio::spawn(async move {
+                caravel_host::spawn(async move {
                     let Ok(stream) = tls.accept(stream).await else {
                         return;
                     };

@@ -38,8 +38,7 @@ pub(super) struct Scene {
     pub store: Store,
     pub api: Arc<FakeApi>,
     pub signals: Arc<Signals>,
-    cancel: CancellationToken,
-    running: tokio::task::JoinHandle<()>,
+    running: tokio::task::JoinHandle<TaskEnded>,
 }
 
 pub(super) async fn scene(objects: &[String]) -> Scene {
@@ -49,22 +48,21 @@ pub(super) async fn scene(objects: &[String]) -> Scene {
 
 impl Scene {
     fn start(store: Store, api: Arc<FakeApi>) -> Self {
-        let (signals, cancel) = (Arc::<Signals>::default(), CancellationToken::new());
-        let all = run(
-            store.clone(),
-            Arc::new(FakeExecutor::new(store.clone())),
-            api.clone(),
-            Tuning::default(),
-            Arc::default(),
-            signals.clone(),
-            cancel.clone(),
-        );
+        let signals = Arc::<Signals>::default();
+        let autoscaler = Autoscaler {
+            store: store.clone(),
+            executor: Arc::new(FakeExecutor::new(store.clone())),
+            api: api.clone(),
+            tuning: Tuning::default(),
+            timelines: Arc::default(),
+            signals: signals.clone(),
+        };
+        let all = autoscaler.run(store.leadership().borrow().unwrap());
         Scene {
             store,
             api,
             signals,
-            cancel,
-            running: tokio::spawn(all),
+            running: caravel_host::spawn(all),
         }
     }
 
@@ -96,8 +94,8 @@ impl Scene {
     }
 
     pub async fn end(self) {
-        self.cancel.cancel();
-        self.running.await.unwrap();
+        self.running.abort();
+        assert!(self.running.await.unwrap_err().is_cancelled());
     }
 }
 

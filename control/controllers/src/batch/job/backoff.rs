@@ -3,7 +3,10 @@
 //! Follows `pkg/controller/job/backoff_utils.go`, but what was is read from the pods that are still there and not from
 //! memory: another server that takes over waits as long.
 
+use std::time::Duration;
+
 use caravel_api::time;
+use caravel_host::Backoff;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -11,13 +14,12 @@ use super::member;
 use super::work::Work;
 use crate::workload::pods;
 
-const FIRST: i64 = 10;
-const LONGEST: i64 = 600;
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 
 /// When the next pod may start after `failures` in a row, the last of them at `last`.
 fn until(failures: i32, last: Timestamp) -> Timestamp {
-    let doubled = u32::try_from(failures - 1).unwrap_or(0).min(10);
-    time::after(last, (FIRST << doubled).min(LONGEST))
+    let delay = BACKOFF.delay(u32::try_from(failures).unwrap_or(0));
+    time::after(last, delay.as_secs().cast_signed())
 }
 
 /// When the Job may start pods again: counts the failures since its last success.

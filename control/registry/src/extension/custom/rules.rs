@@ -6,6 +6,7 @@ use caravel_api::definition::CustomResourceInfo;
 use caravel_api::jsonpath::JsonPath;
 use caravel_api::{FieldError, FieldErrors, ObjectMetaExt, Path, ResourceType};
 use caravel_cel::{Budget, with_stack};
+use caravel_schema::strict::Violation;
 use caravel_schema::structural::TooManyDefaults;
 use caravel_schema::tree::{Schema, TypeRef};
 use caravel_schema::{Structural, unknown_fields};
@@ -110,9 +111,9 @@ impl Rules {
     }
 
     /// What a strict decoder would refuse: keys given twice, then unknown fields, each sorted.
-    pub fn unknown(&self, json: &[u8]) -> Vec<String> {
+    pub fn unknown(&self, json: &[u8]) -> Vec<Violation> {
         let mut found = unknown_fields(json, self.types());
-        found.sort_by_key(|error| !error.starts_with("duplicate"));
+        found.sort_by_key(|violation| matches!(violation, Violation::Unknown(_)));
         found
     }
 

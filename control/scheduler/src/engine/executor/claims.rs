@@ -133,7 +133,7 @@ impl StepExecutor {
                     }
                 }
                 Err(error) if error.is_conflict() => {
-                    let pause = rand::random_range(0..10 * u64::from(writes));
+                    let pause = caravel_host::random::range(0..10 * u64::from(writes));
                     sleep(Duration::from_millis(pause)).await;
                     let _ = self.store.fresh_snapshot().await;
                 }

@@ -10,26 +10,23 @@ use super::*;
 struct Lab {
     store: Store,
     executor: Arc<FakeExecutor>,
-    cancel: CancellationToken,
-    running: tokio::task::JoinHandle<()>,
+    running: tokio::task::JoinHandle<TaskEnded>,
 }
 
 impl Lab {
     async fn start() -> Lab {
         let store = Store::memory().await.unwrap();
         let executor = Arc::new(FakeExecutor::new(store.clone()));
-        let cancel = CancellationToken::new();
-        let running = tokio::spawn(run(
-            store.clone(),
-            executor.clone(),
-            Arc::default(),
-            Arc::default(),
-            cancel.clone(),
-        ));
+        let runner = Runner {
+            store: store.clone(),
+            executor: executor.clone(),
+            config: Arc::default(),
+            metrics: Arc::default(),
+        };
+        let running = caravel_host::spawn(runner.run(store.leadership().borrow().unwrap()));
         Lab {
             store,
             executor,
-            cancel,
             running,
         }
     }
@@ -86,8 +83,8 @@ impl Lab {
     }
 
     async fn stop(self) {
-        self.cancel.cancel();
-        self.running.await.unwrap();
+        self.running.abort();
+        assert!(self.running.await.unwrap_err().is_cancelled());
     }
 }
 
@@ -171,9 +168,9 @@ async fn pods_and_volumes_come_together() {
         lab.store.clone(),
         executor,
         settings,
-        lab.cancel.clone(),
+        lab.store.leadership().borrow().unwrap(),
     );
-    let binder = tokio::spawn(binder);
+    let binder = caravel_host::spawn(binder);
     for name in ["a", "b"] {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "uid": name, "labels": {"kubernetes.io/hostname": name}},
             "status": {"allocatable": {"cpu": "9", "memory": "1Gi", "pods": "10"}, "conditions": [{"type": "Ready", "status": "True"}]}});
@@ -228,7 +225,8 @@ async fn pods_and_volumes_come_together() {
         assert_eq!(place["matchExpressions"][0]["values"][0], node, "{name}");
     }
     lab.stop().await;
-    binder.await.unwrap();
+    binder.abort();
+    assert!(binder.await.unwrap_err().is_cancelled());
 }
 
 #[tokio::test]
@@ -259,5 +257,59 @@ async fn a_waiting_claim_gets_the_smallest_volume_whatever_its_access_modes() {
     lab.until("a volume is reserved", || reserved().is_some())
         .await;
     assert_eq!(reserved().unwrap(), "small");
+    lab.stop().await;
+}
+
+/// The number of panics that Events report.
+fn panics(lab: &Lab) -> i32 {
+    let snapshot = lab.store.snapshot();
+    let events = snapshot
+        .all::<k8s_openapi::api::core::v1::Event>(None)
+        .map(Result::unwrap);
+    events
+        .filter(|event| event.message.as_ref().unwrap().contains("panicked"))
+        .map(|event| event.count.unwrap())
+        .sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
+    for name in ["panic-in-change", "panic-in-attempt", "panic-in-step"] {
+        let lab = Lab::start().await;
+        lab.node("n", "1").await;
+        lab.pod(name, "1", 0).await;
+        // It is tried after 0, 10 and 30 seconds.
+        sleep(Duration::from_secs(45)).await;
+        assert_eq!(panics(&lab), 3, "{name}");
+        lab.pod("good", "1", 0).await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(lab.value("good")["spec"]["nodeName"], "n", "{name}");
+        lab.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_bad_pods_delay_only_their_namespace() {
+    let lab = Lab::start().await;
+    lab.node("n", "1").await;
+    let put = async |name: String, node: Option<&str>| {
+        let pod = json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "bad", "uid": name},
+            "spec": {"priority": 9, "nodeName": node, "schedulerName": "default-scheduler", "containers": [{"name": "c"}]},
+        });
+        lab.executor.put(&pod).await.unwrap();
+    };
+    put("panic-in-change".to_owned(), Some("n")).await;
+    for number in 0..20 {
+        put(format!("panic-in-attempt-{number}"), None).await;
+    }
+    lab.pod("good", "1", 0).await;
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(lab.value("good")["spec"]["nodeName"], "n");
+    assert_eq!(
+        panics(&lab),
+        3,
+        "two on the bound pod, and one on a pending pod"
+    );
     lab.stop().await;
 }

@@ -191,14 +191,20 @@ impl Client {
             true => "cannot connect",
             false => "the connection broke",
         };
+        let is_plain = is_plain_http(&error);
         let error = anyhow::Error::new(error.without_url());
         let cause = error.root_cause().to_string();
-        let hint = match cause.contains("InvalidContentType") {
+        let hint = match is_plain {
             true => "; if the store speaks plain HTTP, start --s3-endpoint with http://",
             false => "",
         };
         Transient(format!("{what}: {cause}{hint}"), None).into()
     }
+}
+
+/// Whether the response to a TLS handshake was not TLS.
+fn is_plain_http(error: &reqwest::Error) -> bool {
+    caravel_tls::cause(error) == Some(&rustls::InvalidMessage::InvalidContentType.into())
 }
 
 async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
@@ -233,4 +239,27 @@ fn page(xml: &str, objects: &mut Vec<(String, u64)>) -> Option<Option<String>> {
 
 fn child<'a>(node: roxmltree::Node<'a, '_>, name: &str) -> Option<&'a str> {
     node.children().find(|it| it.has_tag_name(name))?.text()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    #[tokio::test]
+    async fn a_store_without_tls_is_recognised() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        let server = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream
+                .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+                .await
+                .unwrap();
+            stream
+        };
+        let client = caravel_http::client(&caravel_http::Tls::default()).unwrap();
+        let request = client.no_proxy().build().unwrap().get(url).send();
+        let error = tokio::join!(request, server).0.unwrap_err();
+        assert!(super::is_plain_http(&error), "{error:?}");
+    }
 }

@@ -82,6 +82,7 @@ pub(crate) enum IoHandle {
     Thread(Arc<Sender>),
     Inline(Arc<Mutex<Writer>>),
     /// A task instead of a thread, for simulations.
+    #[cfg(any(test, feature = "test-hooks"))]
     Task(tokio::sync::mpsc::UnboundedSender<Job>),
 }
 
@@ -89,6 +90,7 @@ impl IoHandle {
     pub fn send(&self, job: Job) -> io::Result<()> {
         match self {
             IoHandle::Thread(jobs) => jobs.send(job).then_some(()).ok_or_else(stopped),
+            #[cfg(any(test, feature = "test-hooks"))]
             IoHandle::Task(jobs) => jobs.send(job).map_err(|_| stopped()),
             IoHandle::Inline(writer) => {
                 let mut writer = writer.lock();

@@ -174,14 +174,15 @@ mod tests {
             (Wait::AtMost(hour), vec![lazy(1), urgent()], 2),
         ] {
             let (sender, receiver) = queue();
-            let thread = std::thread::spawn(move || receiver.take(&wait, 9).unwrap().len());
+            let thread =
+                caravel_host::spawn_thread("test", move || receiver.take(&wait, 9).unwrap().len());
             while sender.0.state.lock().asleep == SleepState::No {
                 std::thread::yield_now();
             }
             for job in jobs {
                 sender.send(job);
             }
-            assert_eq!(thread.join().unwrap(), taken);
+            assert_eq!(thread.unwrap().join().unwrap(), taken);
         }
     }
 
@@ -189,7 +190,7 @@ mod tests {
     fn a_while_ends_with_what_came_meanwhile() {
         let (sender, receiver) = queue();
         let begun = Instant::now();
-        let thread = std::thread::spawn(move || {
+        let thread = caravel_host::spawn_thread("test", move || {
             let wait = Wait::AtMost(Duration::from_millis(50));
             receiver.take(&wait, 9).unwrap().len()
         });
@@ -197,7 +198,7 @@ mod tests {
             std::thread::yield_now();
         }
         sender.send(lazy(1));
-        assert_eq!(thread.join().unwrap(), 1);
+        assert_eq!(thread.unwrap().join().unwrap(), 1);
         assert!(!sender.send(lazy(2)), "nobody is there to take it");
     }
 }

@@ -111,8 +111,8 @@ fn server_ca(args: &ServerArgs) -> Option<String> {
 
 async fn is_any_listening(urls: &[String]) -> bool {
     let addresses = urls.iter().filter_map(|url| connect::authority(url).ok());
-    let probes = addresses
-        .map(|address| tokio::time::timeout(PROBE, tokio::net::TcpStream::connect(address)));
+    let probes =
+        addresses.map(|address| tokio::time::timeout(PROBE, caravel_host::net::connect(address)));
     let results = futures::future::join_all(probes).await;
     results.iter().any(|result| matches!(result, Ok(Ok(_))))
 }

@@ -118,7 +118,9 @@ async fn retry(
             Err(error) => return Err(error.into()),
         }
         let mut config = kubeconfig.config();
-        config.servers.sort_by_cached_key(|_| rand::random::<u32>());
+        config
+            .servers
+            .sort_by_cached_key(|_| caravel_host::random::value::<u32>());
         if let Ok(client) = connect(&config).await {
             search.client = client;
         }

@@ -27,6 +27,10 @@ pub enum SearchError {
     OldServer,
     #[error("{message}")]
     Refused { code: u16, message: String },
+    #[error("{0}")]
+    NodeNotFound(String),
+    #[error("{0}")]
+    NamespaceNotFound(String),
     #[error("the server did not respond within {} s", DEADLINE.as_secs())]
     Timeout,
     #[error("search logs")]
@@ -146,15 +150,13 @@ impl Search<'_> {
             match results {
                 Ok(results) => matches.merge(&namespace, results, self.limit(window)),
                 // The outage ended because the node was deleted.
-                Err(SearchError::Refused { code: 404, message })
-                    if self.only.is_some() && message.starts_with("nodes ") => {}
+                Err(SearchError::NodeNotFound(_)) if self.only.is_some() => {}
                 Err(error) if !self.args.all_namespaces => return Err(error),
                 Err(SearchError::Refused { code: 403, .. }) => {
                     matches.forbidden_namespaces.push(namespace)
                 }
                 // The namespace was deleted since it was listed.
-                Err(SearchError::Refused { code: 404, message })
-                    if message.starts_with("namespaces ") => {}
+                Err(SearchError::NamespaceNotFound(_)) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -234,15 +236,18 @@ async fn response<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T
     result
         .map_err(|_| SearchError::Timeout)?
         .map_err(|error| match error {
-            kube::Error::Api(status)
-                if status.code == 404 && status.message.starts_with("pods ") =>
-            {
-                SearchError::OldServer
+            kube::Error::Api(status) => {
+                let resource = status.details.as_ref().map(|details| details.kind.as_str());
+                match (status.code, resource) {
+                    (404, Some("pods")) => SearchError::OldServer,
+                    (404, Some("nodes")) => SearchError::NodeNotFound(status.message),
+                    (404, Some("namespaces")) => SearchError::NamespaceNotFound(status.message),
+                    (code, _) => SearchError::Refused {
+                        code,
+                        message: status.message,
+                    },
+                }
             }
-            kube::Error::Api(status) => SearchError::Refused {
-                code: status.code,
-                message: status.message,
-            },
             error => SearchError::Transport(Box::new(error)),
         })
 }

@@ -56,7 +56,7 @@ impl Tunnel {
 
 impl Relay {
     pub(super) fn new(client: kube::Client, connect: Connect) -> Self {
-        let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 24]>());
+        let secret = || URL_SAFE_NO_PAD.encode(caravel_host::random::value::<[u8; 24]>());
         Self {
             client: RwLock::new(client),
             connect,

@@ -1,13 +1,16 @@
 //! The files that Caravel creates on a machine, as patterns below each directory that it is given.
 //!
 //! Such a directory may be a disk that holds other files too, so `uninstall` removes what matches here and nothing else. Whoever
-//! adds a file to one of these directories adds its pattern.
+//! adds a file to one of these directories adds its pattern. `.caravel-*.part` is an interrupted replacement of a file, which
+//! earlier releases named `*.new`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Below `node-data-dir`. Archives in `images/` are the user's, except for those that a lab put there.
 pub(super) const NODE: &[&str] = &[
+    ".caravel-*.part",
+    "cni/.caravel-*.part",
     "cni/*.json",
     "cni/*.new",
     "containers/<id>",
@@ -21,6 +24,7 @@ pub(super) const NODE: &[&str] = &[
     "pod-network.new",
     "pods/<id>",
     "pods/<id>.termination",
+    "tls/.caravel-*.part",
     "tls/cluster.json",
     "tls/cluster.new",
     "tls/identity.json",
@@ -28,18 +32,25 @@ pub(super) const NODE: &[&str] = &[
     "tls/servers.json",
     "tls/servers.new",
     "volumes/.moved-from",
+    "wireguard/.caravel-*.part",
     "wireguard/key",
     "wireguard/addresses.json",
     "wireguard/*.new",
 ];
 /// Below `/etc/caravel`, whatever `etc-dir` is.
-pub(super) const NODE_KEYS: &[&str] = &["offline-cache.key", "offline-cache.key.new"];
+pub(super) const NODE_KEYS: &[&str] = &[
+    "offline-cache.key",
+    "offline-cache.key.new",
+    ".caravel-offline-cache.key.part",
+];
 /// Below `node-data-dir`.
 pub(super) const VOLUMES: &[&str] = &["volumes/pvc-<id>_*", "volumes/.going/pvc-<id>_*"];
 pub(super) const KUBELET: &[&str] = &["pods/<id>"];
 pub(super) const POD_LOGS: &[&str] = &["*_*_<id>"];
 /// Below `server-data-dir`.
 pub(super) const SERVER: &[&str] = &[
+    ".caravel-*.part",
+    "db/.caravel-*.part",
     "db/guard",
     "db/settings.json",
     "db/settings.new",
@@ -49,17 +60,21 @@ pub(super) const SERVER: &[&str] = &[
     "db.committed",
     "db.part",
     "node-token",
+    "snapshots/.caravel-*.part",
     "snapshots/caravel-*.snapshot",
     "snapshots/caravel-*.snapshot.part",
 ];
 /// Below `etc-dir`. The configuration is last: an uninstall that broke off needs it to find the rest.
 pub(super) const ETC: &[&str] = &[
+    "keys/.caravel-*.part",
     "keys/current",
     "keys/current.new",
+    "keys/retired/.caravel-*.part",
     "keys/retired/store-*.key",
     "keys/retired/store-*.new",
     "keys/store-*.key",
     "keys/store-*.new",
+    "peer/.caravel-*.part",
     "peer/ca.pem",
     "peer/cert.pem",
     "peer/key.pem",
@@ -159,6 +174,7 @@ mod tests {
             (NODE, "containers/compose.yaml".into(), false),
             (NODE, format!("network/{uid}"), true),
             (NODE, "tls/identity.json".into(), true),
+            (NODE, "tls/.caravel-identity.json.part".into(), true),
             (NODE, "tls/site.pem".into(), false),
             (NODE, "images/app.tar".into(), false),
             (NODE, "photos".into(), false),

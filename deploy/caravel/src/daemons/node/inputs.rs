@@ -99,7 +99,7 @@ fn validate(settings: &NodeSettings) -> anyhow::Result<()> {
     let reserved = SystemReserved::new(&settings.system_reserved);
     preflight::check_reservation(&reserved, &eviction, KUBELET_DIR.as_ref())?;
     caravel_images::Registries::load(&settings.registries)?;
-    preflight::check_records(&settings.node_data_dir)
+    Ok(preflight::check_records(&settings.node_data_dir)?)
 }
 
 pub fn image_thresholds(settings: &NodeSettings) -> anyhow::Result<ImageThresholds> {

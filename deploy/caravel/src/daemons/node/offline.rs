@@ -13,12 +13,13 @@ use caravel_client::fence::Cluster;
 use caravel_client::{Api, connect};
 use caravel_host::{DedicatedThread, spawn_blocking};
 use caravel_offline::{CacheFile, Consumer, LocalServer, Owner, Recorder, Snapshot};
+use caravel_supervisor::{Component, supervise};
 use k8s_openapi::api::core::v1::Node;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::Parts;
+use super::{Parts, beside};
 
 /// Less than static pods wait, so that they start with the variables of Services.
 const WAIT_AT_BOOT: Duration = Duration::from_secs(8);
@@ -50,7 +51,7 @@ struct Switch {
     probe: kube::Client,
     synced_marker: PathBuf,
     /// For the recorder and the local server.
-    thread: DedicatedThread,
+    thread: Arc<DedicatedThread>,
     shutdown: CancellationToken,
 }
 
@@ -67,7 +68,7 @@ pub(super) async fn run(
         cluster: Arc::new(move || pinned_cluster::load(&pinned, &ca)),
         probe: connect::client(&config.client, &config.client.servers[0])?,
         synced_marker: config.run_dir.join(SYNCED),
-        thread: DedicatedThread::start("offline-cache").context("start a thread")?,
+        thread: Arc::new(DedicatedThread::start("offline-cache").context("start a thread")?),
         shutdown: shutdown.clone(),
         parts,
     };
@@ -109,7 +110,12 @@ impl Switch {
             ingress_client: self.parts.ingress.clone(),
             synced: sender,
         };
-        let recording = self.thread.run(recorder.run(stop.clone()));
+        let recording = Component::restarting(
+            "offline-cache-recorder",
+            (recorder, self.thread.clone(), stop.clone()),
+            |(recorder, thread, stop)| thread.run(recorder.run(stop)),
+        );
+        let recording = vec![recording.graceful().auxiliary()];
         let patience = if self.synced_marker.exists() {
             WAIT_AFTER_RESTART
         } else {
@@ -143,10 +149,11 @@ impl Switch {
         parts.agent.offline = OfflineMode::Standby(CachedObjects(Arc::new(lookup)));
         let (result, recorded, cache) = tokio::join!(
             Box::pin(parts.run(stop.clone())),
-            recording,
+            supervise(recording, &self.config().daemon.statuses, stop.clone()),
             stop.run_until_cancelled(fallback)
         );
-        result.and(recorded).map(|()| cache.flatten())
+        recorded?;
+        result.map(|()| cache.flatten())
     }
 
     /// Until a server is reachable.
@@ -161,6 +168,8 @@ impl Switch {
         parts.dns = server.client(Consumer::Dns);
         parts.ingress = server.client(Consumer::Ingress);
         let serving = self.thread.run(server.run(move || pods.with_status()));
+        let serving = async { serving.await.context("serve the offline cache") };
+        let server = vec![Component::essential("offline-cache-server", serving)];
         let stop = self.shutdown.child_token();
         let until_online = async {
             self.until_reachable().await;
@@ -169,8 +178,7 @@ impl Switch {
             std::future::pending().await
         };
         tokio::select! {
-            result = Box::pin(parts.run(stop.clone())) => result,
-            Err(error) = serving => Err(error).context("serve the offline cache"),
+            result = beside(server, &self.config().daemon.statuses, Box::pin(parts.run(stop.clone()))) => result,
             never = until_online => never,
         }
     }

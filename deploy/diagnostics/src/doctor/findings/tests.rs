@@ -1,6 +1,7 @@
 //! Tests the findings for unhealthy clusters.
 
 use super::*;
+use crate::doctor::facts::MembersError;
 use caravel_rpc::cluster::v1::{Alarm, HealthResponse, Member, SavedSnapshot};
 
 const NOW: i64 = 1_800_000_000;
@@ -89,7 +90,7 @@ fn each_illness_is_named_once() {
         ),
         (
             "nobody answers",
-            |facts| facts.members = Err("refused".into()),
+            |facts| facts.members = Err(MembersError::TimedOut),
             &["no-server"],
         ),
         (
@@ -269,8 +270,8 @@ fn each_illness_is_named_once() {
 #[test]
 fn a_user_without_permission_is_not_told_to_restart_servers() {
     let mut facts = healthy();
-    let refusal = member::refused(&tonic::Status::permission_denied("forbidden"));
-    facts.members = Err(refusal.to_string());
+    let refusal = MembersError::Refused(tonic::Status::permission_denied("forbidden"));
+    facts.members = Err(refusal);
     let found = findings(&facts);
     assert_eq!(found[0].code, "no-server");
     assert!(found[0].message.contains("administrator's kubeconfig"));
@@ -280,7 +281,7 @@ fn a_user_without_permission_is_not_told_to_restart_servers() {
 #[test]
 fn rejected_credentials_are_not_blamed_on_the_servers() {
     let mut facts = healthy();
-    let refusal = member::refused(&tonic::Status::unauthenticated("Unauthorized"));
-    facts.members = Err(refusal.to_string());
+    let refusal = MembersError::Refused(tonic::Status::unauthenticated("Unauthorized"));
+    facts.members = Err(refusal);
     assert!(findings(&facts)[0].message.contains("credentials"));
 }

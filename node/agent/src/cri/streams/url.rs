@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_kubelet::cri::StreamUrl;
+use caravel_node_server::{Body, text};
 use futures::StreamExt as _;
 use futures::future::abortable;
 use futures::stream::FuturesUnordered;
@@ -21,9 +22,6 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tonic::Status;
-
-use crate::server::{Body, text};
-use crate::spawn;
 
 /// Unused URLs and open sessions together.
 const MAX_STREAMS: usize = 128;
@@ -62,14 +60,16 @@ impl Urls {
         })?;
         let failed = |error| Status::internal(format!("listen on 127.0.0.1: {error}"));
         let listener = listen().map_err(failed)?;
-        let path = format!("/{verb}/{}", hex::encode(rand::random::<[u8; 32]>()));
+        let path = format!(
+            "/{verb}/{}",
+            hex::encode(caravel_host::random::value::<[u8; 32]>())
+        );
         let url = format!("http://{}{path}", listener.local_addr().map_err(failed)?);
         let mut listeners = self.listeners.lock();
         while listeners.try_join_next().is_some() {}
-        spawn::step(
-            &mut listeners,
-            serve_once(listener, path, |request| upgrade(request, permit)),
-        );
+        listeners.spawn(serve_once(listener, path, |request| {
+            upgrade(request, permit)
+        }));
         Ok(StreamUrl { url })
     }
 }
@@ -149,7 +149,7 @@ mod tests {
 
     async fn status_of(url: &str) -> io::Result<String> {
         let (address, path) = url.trim_start_matches("http://").split_once('/').unwrap();
-        status_on(TcpStream::connect(address).await?, path).await
+        status_on(caravel_host::net::connect(address).await?, path).await
     }
 
     async fn status_on(mut stream: TcpStream, path: &str) -> io::Result<String> {
@@ -176,7 +176,7 @@ mod tests {
         let (address, path) = url.trim_start_matches("http://").split_once('/').unwrap();
         let mut idle = Vec::new();
         for _ in 0..=MAX_WAITING {
-            idle.push(TcpStream::connect(address).await.unwrap());
+            idle.push(caravel_host::net::connect(address).await.unwrap());
         }
         assert_eq!(idle.remove(0).read(&mut [0]).await.unwrap(), 0);
         assert_eq!(status_on(idle.remove(0), path).await.unwrap(), "200");

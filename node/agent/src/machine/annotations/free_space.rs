@@ -1,79 +1,85 @@
 //! Publishes the free space of each directory that a local-path StorageClass uses, as an annotation of the Node.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::storage::{Disk, Disks, FREE_SPACE, LOCAL_PATH, local_path_parameters};
-use caravel_volumes::{Operation, detached, local_path, space};
+use caravel_node_state::annotations::Annotations;
+use caravel_node_state::machine::MachineInfo;
+use caravel_volumes::{Operation, detached, local_path};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::runtime::reflector::Store;
 use tokio::sync::Notify;
 use tokio::time::timeout;
-
-use crate::context::NodeContext;
-use crate::machine::network;
 
 const PERIOD: Duration = Duration::from_secs(10);
 const RESPONDS_WITHIN: Duration = Duration::from_secs(5);
 /// Keeps the annotation small. The scheduler treats further directories as unknown.
 const MAX_DIRECTORIES: usize = 64;
 
-/// Returns at shutdown.
-pub(super) async fn keep(context: &NodeContext) {
-    let ((classes, writer), changed) = (network::store(), Arc::new(Notify::new()));
-    let (api, shutdown) = (context.api.clone(), context.shutdown.clone());
-    tokio::select! {
-        () = network::follow(api, writer, Arc::default(), vec![changed.clone()], None, shutdown) => {}
-        () = publish(context, &classes, &changed) => {}
-    }
+#[derive(Clone)]
+pub(crate) struct FreeSpace {
+    pub data_dir: PathBuf,
+    pub machine: Arc<dyn MachineInfo>,
+    pub annotations: Annotations,
+    pub classes: Store<StorageClass>,
+    pub classes_changed: Arc<Notify>,
 }
 
-async fn publish(context: &NodeContext, classes: &Store<StorageClass>, changed: &Notify) {
-    let mut published = Disks::new();
-    loop {
-        let all = classes.state();
-        let own = all.iter().filter(|class| class.provisioner == LOCAL_PATH);
-        let paths = own.filter_map(|class| Some(local_path_parameters(class).ok()?.node_path));
-        let paths = BTreeSet::from_iter(paths.chain([String::new()]));
-        let each = paths.into_iter().take(MAX_DIRECTORIES).map(|path| {
-            let last = published.get(&path).copied().flatten();
-            async move {
-                let now = measure(context, &path, last.is_none()).await;
-                (path, now.map(|now| smoothed(last, now)))
-            }
-        });
-        published = Disks::from_iter(futures::future::join_all(each).await);
-        context.annotate(FREE_SPACE, serde_json::to_string(&published).ok());
-        let _ = timeout(PERIOD, changed.notified()).await;
+impl FreeSpace {
+    pub async fn run(self) -> Infallible {
+        let mut published = Disks::new();
+        loop {
+            let round = caravel_supervisor::busy();
+            let all = self.classes.state();
+            let own = all.iter().filter(|class| class.provisioner == LOCAL_PATH);
+            let paths = own.filter_map(|class| Some(local_path_parameters(class).ok()?.node_path));
+            let paths = BTreeSet::from_iter(paths.chain([String::new()]));
+            let each = paths.into_iter().take(MAX_DIRECTORIES).map(|path| {
+                let last = published.get(&path).copied().flatten();
+                let this = &self;
+                async move {
+                    let now = this.measure(&path, last.is_none()).await;
+                    (path, now.map(|now| smoothed(last, now)))
+                }
+            });
+            published = Disks::from_iter(futures::future::join_all(each).await);
+            self.annotations
+                .set(FREE_SPACE, serde_json::to_string(&published).ok());
+            drop(round);
+            let _ = timeout(PERIOD, self.classes_changed.notified()).await;
+        }
     }
-}
 
-/// `None` if the directory is missing, read-only or does not respond.
-async fn measure(context: &NodeContext, node_path: &str, is_new: bool) -> Option<Disk> {
-    let parent = match node_path {
-        "" => context.config.data_dir.clone(),
-        path => PathBuf::from(path),
-    };
-    let root = parent.join(local_path::DIRECTORY);
-    if is_new && !node_path.is_empty() {
+    /// `None` if the directory is missing, read-only or does not respond.
+    async fn measure(&self, node_path: &str, is_new: bool) -> Option<Disk> {
+        let parent = match node_path {
+            "" => self.data_dir.clone(),
+            path => PathBuf::from(path),
+        };
+        let root = parent.join(local_path::DIRECTORY);
+        if is_new && !node_path.is_empty() {
+            let own = root.clone();
+            drop(detached(Operation::Purge, &root, move || {
+                resume_purge(&own)
+            }));
+        }
+        // A disk may be mounted at either.
         let own = root.clone();
-        drop(detached(Operation::Purge, &root, move || {
-            resume_purge(&own)
-        }));
+        let machine = self.machine.clone();
+        let measured = detached(Operation::FreeSpace, &root, move || {
+            machine.space(&own).or_else(|_| machine.space(&parent))
+        });
+        let space = timeout(RESPONDS_WITHIN, measured).await.ok()??.ok()?;
+        (!space.read_only).then_some(Disk {
+            device: space.device,
+            capacity: space.bytes.total,
+            available: space.bytes.available,
+        })
     }
-    // A disk may be mounted at either.
-    let own = root.clone();
-    let measured = detached(Operation::FreeSpace, &root, move || {
-        space::of(&own).or_else(|_| space::of(&parent))
-    });
-    let space = timeout(RESPONDS_WITHIN, measured).await.ok()??.ok()?;
-    (!space.read_only).then_some(Disk {
-        device: space.device,
-        capacity: space.bytes.total,
-        available: space.bytes.available,
-    })
 }
 
 /// Deletes the volumes that an earlier daemon did not finish deleting.

@@ -2,23 +2,23 @@
 
 use std::time::Instant;
 
+use caravel_node_state::metrics::{self, METRICS, NO_LABELS};
 use caravel_runtime::ContainerState;
 use k8s_openapi::api::core::v1::{ContainerUser, LinuxContainerUser, Pod};
 
 use super::Actor;
-use crate::metrics::{self, METRICS, NO_LABELS};
-use crate::pod::logs;
 use crate::pod::observed::{Attempt, Stage};
+use crate::pod::steps::logs;
 
 impl Actor {
     /// Asks the runtime about every attempt that may have ended.
-    pub(super) async fn look(&mut self) {
+    pub(super) async fn inspect(&mut self) {
         let now = caravel_api::time::now_micro();
         let began = Instant::now();
         let mut ended = Vec::new();
         for (name, attempts) in &mut self.seen.attempts {
             for attempt in attempts.iter_mut().filter(|a| a.running()) {
-                let state = match self.context.runtime.state(&attempt.id).await {
+                let state = match self.executors.containers.runtime().state(&attempt.id).await {
                     Ok(state) => state,
                     Err(caravel_runtime::RuntimeError::NoContainer(_)) => ContainerState::Lost,
                     Err(error) => {
@@ -44,11 +44,11 @@ impl Actor {
             }
         }
         metrics::observe(&METRICS.relist, &[], began);
-        if let Some(last) = self.looked.replace(began) {
+        if let Some(last) = self.inspected_at.replace(began) {
             metrics::observe(&METRICS.relist_interval, &[], last);
         }
         self.read_users().await;
-        self.seen.devices = self.context.devices.health(self.uid());
+        self.seen.devices = self.executors.sandboxes.devices().health(self.uid());
         // With a shared PID namespace its first process may have died too: the sandbox is looked after before anything starts in it.
         let shared = self
             .pod
@@ -61,8 +61,8 @@ impl Actor {
         }
         for (name, id, restart, well) in ended {
             self.stop_probes(&id);
-            let file = logs::message_path(&self.context, &self.pod, &name, restart);
-            let log = logs::log_path(&self.context, &self.pod, &name, restart);
+            let file = self.node.paths.message_path(&self.pod, &name, restart);
+            let log = self.node.paths.log_path(&self.pod, &name, restart);
             let falls_back = self.container(&name).is_some_and(|c| {
                 c.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
             });
@@ -79,7 +79,7 @@ impl Actor {
             }
             // The next start says again whether the image is there.
             self.seen.images.remove(&name);
-            self.told.remove(&name);
+            self.reported_backoffs.remove(&name);
         }
     }
 
@@ -94,7 +94,13 @@ impl Actor {
         for attempt in latest.filter(|attempt| attempt.state != ContainerState::Creating) {
             let user = match self.seen.users.remove(&attempt.id) {
                 Some(known) => known,
-                None => self.context.runtime.user(&attempt.id).await.map(reported),
+                None => self
+                    .executors
+                    .containers
+                    .runtime()
+                    .user(&attempt.id)
+                    .await
+                    .map(reported),
             };
             users.insert(attempt.id.clone(), user);
         }

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
+use caravel_node_state::events::Kind;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
 use super::Actor;
 use crate::pod::observed::{Attempt, Stage};
-use crate::pod::{cni, marker, phase, plan};
-use crate::status::events::Kind;
-use crate::status::termination::{Cause, Demand};
+use crate::pod::termination::{Cause, Demand};
+use crate::pod::{marker, phase, plan};
 
 impl Actor {
     /// Following the same demand again changes nothing.
@@ -23,11 +23,13 @@ impl Actor {
             (Demand::Terminate(termination), unset) if !decided => {
                 if termination.cause != Cause::Shutdown {
                     let message = termination.message.clone();
-                    (self.context.events).pod(&self.pod, Kind::Warning, "Evicted", message);
+                    self.node
+                        .events
+                        .pod(&self.pod, Kind::Warning, "Evicted", message);
                 }
                 let uid = self.pod.metadata.uid();
                 caravel_host::blocking(|| {
-                    marker::save_termination(&self.context.config.data_dir, uid, &termination)
+                    marker::save_termination(self.node.paths.data_dir(), uid, &termination)
                 });
                 *unset = Some(termination);
             }
@@ -55,7 +57,7 @@ impl Actor {
         if self.netns.is_none() || !self.seen.runs() {
             return;
         }
-        let stored = self.context.stored_address(self.uid());
+        let stored = self.executors.network.stored_address(self.uid());
         if stored.is_some() && stored != self.seen.ip {
             (self.seen.sandbox, self.seen.ip, self.seen.second_ip) = (Stage::Absent, stored, None);
         }
@@ -65,22 +67,16 @@ impl Actor {
         let (Some(ip), Some(_)) = (self.seen.ip, &self.netns) else {
             return false;
         };
-        if self.context.config.has_plugin_network() {
-            return self.context.stored_address(self.uid()) != Some(ip);
-        }
-        let network = self.context.network.borrow();
-        network.as_ref().is_some_and(|network| {
-            !network.ranges().primary().contains(&ip)
-                || self.context.cni.addresses(self.uid()).is_some()
-        })
+        self.executors.network.is_outdated(self.uid(), ip)
     }
 
     /// A pod whose address is outside the node's range cannot be reached, and another node may give that address out again.
     /// Its containers stop, and it starts over with a new address. So does a pod of the node's former `pod-network`.
     pub(super) fn follow_pod_range(&mut self, now: Timestamp) {
         // A pod that waits for the network does not wait for its back-off too.
-        if matches!(&self.seen.sandbox, Stage::Failed { message, .. } if message.starts_with(cni::NOT_READY))
-            && cni::wait_reason(&self.context, &self.pod).is_none()
+        if self.awaits_network
+            && matches!(self.seen.sandbox, Stage::Failed { .. })
+            && self.executors.network.wait_reason(&self.pod).is_none()
         {
             self.seen.sandbox = Stage::Absent;
         }
@@ -89,10 +85,12 @@ impl Actor {
         }
         if self.seen.suspended.is_none() {
             let message = "Pod sandbox changed, it will be killed and re-created.";
-            (self.context.events).pod(&self.pod, Kind::Normal, "SandboxChanged", message);
+            self.node
+                .events
+                .pod(&self.pod, Kind::Normal, "SandboxChanged", message);
             self.seen.suspended = Some(i64::MAX);
         }
-        if !self.seen.runs() && !self.context.health.borrow().is_shutting_down() {
+        if !self.seen.runs() && !self.node.health.borrow().is_shutting_down() {
             let attempts = self.seen.attempts.values_mut().flatten();
             attempts.for_each(Attempt::mark_stale);
             (self.seen.sandbox, self.seen.ip, self.seen.second_ip) = (Stage::Absent, None, None);

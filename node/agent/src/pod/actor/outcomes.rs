@@ -1,39 +1,30 @@
-//! The other half of the actor: beginning the longer steps, and what became of them.
-//!
-//! Changes `Observed` and nothing else of the pod's life; `plan` decides what follows.
+//! Starts and stops containers, and records the results of all steps in `Observed`. `plan` decides what follows.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::ObjectMetaExt;
+use caravel_host::{Backoff, spawn_blocking};
+use caravel_node_state::events::Kind;
+use caravel_node_state::metrics::{self, METRICS};
+use caravel_node_state::pods::is_static;
 use caravel_runtime::{ContainerState, Exit};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::{Actor, REFRESH, StepResult};
-use crate::context::NodeContext;
-use crate::metrics::{self, METRICS};
-use crate::pod::backoff;
+use super::{Actor, REFRESH, StepResult, is_not_found};
+use crate::container::label::pod_format;
 use crate::pod::checkpoint::{Checkpoint, Stopping};
 use crate::pod::observed::{Attempt, ImageState, ProbeType, Probes, Stage, StartFailure};
-use crate::pod::order;
-use crate::pod::patch::patch;
-use crate::pod::plan;
-use crate::pod::start::{self, Start, StartError};
-use crate::pod::status;
-use crate::pod::steps;
-use crate::pod::stop::{self, signal_number};
-use crate::pod::storage;
-use crate::sources::api::code;
-use crate::sources::static_pods::{is_static, mirror};
-use crate::spawn;
-use crate::status::events::Kind;
-use crate::status::termination::{Cause, Demand, IMMEDIATE, Termination};
+use crate::pod::steps::container_spec::{Start, TargetNotRunning};
+use crate::pod::steps::sandbox::SandboxError;
+use crate::pod::steps::start::{Running, StartError};
+use crate::pod::steps::stop::{self, signal_number};
+use crate::pod::termination::{Cause, Demand, IMMEDIATE, Termination};
+use crate::pod::unwind::{self, StepError};
+use crate::pod::{backoff, order, plan};
 
-/// Seconds before a sandbox or a volume is tried again: doubled from the first to the last.
-const AGAIN: (i64, i64) = (1, 16);
+/// Applies to failures of the sandbox and of the volumes.
+const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 /// Container IDs are random. Log collectors and security agents recognize them by their 64 hexadecimal digits.
 const ID_BYTES: usize = 32;
 
@@ -43,10 +34,7 @@ impl Actor {
             return;
         };
         self.seen.starting.insert(name.to_owned());
-        let id: String = rand::random::<[u8; ID_BYTES]>()
-            .iter()
-            .map(|b| format!("{b:02x}"))
-            .collect();
+        let id = hex::encode(caravel_host::random::value::<[u8; ID_BYTES]>());
         let start = Box::new(Start {
             pod: self.pod.clone(),
             container,
@@ -59,12 +47,11 @@ impl Actor {
                 let last = self.seen.attempts.get(target).and_then(|all| all.last());
                 last.filter(|last| last.running())
                     .map(|last| last.id.clone())
-                    .ok_or_else(|| target.to_owned())
+                    .ok_or_else(|| TargetNotRunning(target.to_owned()))
             }),
         });
-        let context = self.context.clone();
-        spawn::step(&mut self.jobs, async move {
-            let result = start::start(&context, &start).await;
+        self.spawn(move |executors, _| async move {
+            let result = executors.containers.start(&start).await;
             StepResult::Started(start, result)
         });
     }
@@ -106,7 +93,7 @@ impl Actor {
                 probe.abort();
             }
         }
-        self.context
+        self.node
             .events
             .container(&self.pod, name, Kind::Normal, "Killing", message);
         let signal = self.stop_signal(name);
@@ -118,12 +105,11 @@ impl Actor {
             ip: self.seen.ip,
             after,
         };
-        let context = self.context.clone();
-        spawn::step(&mut self.jobs, async move {
-            spawn::blocking(move || checkpoint.begin_stop(&stopping)).await;
-            let result = stop::stop(&context, order, receiver)
-                .await
-                .map_err(|e| e.to_string());
+        let events = self.node.events.clone();
+        self.spawn(move |executors, _| async move {
+            spawn_blocking(move || checkpoint.begin_stop(&stopping)).await;
+            let runtime = executors.containers.runtime().as_ref();
+            let result = unwind::catch(stop::stop(runtime, &events, order, receiver)).await;
             if result.is_err() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -132,14 +118,13 @@ impl Actor {
     }
 
     pub(super) fn checkpoint(&self, name: &str, id: &str) -> Checkpoint {
-        Checkpoint::new(&steps::pod_directory(&self.context, &self.pod), name, id)
+        Checkpoint::new(&self.node.paths.directory(&self.pod), name, id)
     }
 
     pub(super) fn watch_limits(&mut self) {
-        let (context, pod) = (self.context.clone(), self.pod.clone());
-        spawn::step(&mut self.jobs, async move {
-            let exceeded = storage::watch(&context, &pod).await;
-            exceeded.map_or(StepResult::Probed, StepResult::OverLimit)
+        self.spawn(move |executors, pod| async move {
+            let exceeded = unwind::restart(|| executors.storage.watch(&pod)).await;
+            exceeded.map_or(StepResult::Finished, StepResult::OverLimit)
         });
     }
 
@@ -155,10 +140,8 @@ impl Actor {
 
     pub(super) fn done(&mut self, done: StepResult) {
         let now = caravel_api::time::now_micro();
-        let wait = (AGAIN.0 << self.setbacks.min(10)).min(AGAIN.1);
-        let later = now
-            .saturating_add(SignedDuration::from_secs(wait))
-            .unwrap_or(now);
+        let wait = SETUP_BACKOFF.delay(self.setup_failures + 1);
+        let later = now.saturating_add(wait).unwrap_or(now);
         match done {
             StepResult::Sandbox(Ok(made)) => {
                 self.seen.sandbox = Stage::Ready(());
@@ -167,19 +150,26 @@ impl Actor {
                 self.seen.resize.pod_level =
                     self.pod.spec.as_ref().and_then(|it| it.resources.clone());
                 self.netns = made.netns;
-                self.context.rules_changed.notify_one();
+                self.executors.network.sync_rules();
             }
-            StepResult::Sandbox(Err(failed)) => {
-                let message = failed.message;
-                self.setbacks += 1;
-                self.context.events.pod(
+            StepResult::Sandbox(Err(error)) => {
+                let message = error.to_string();
+                self.setup_failures += 1;
+                self.awaits_network =
+                    matches!(error, StepError::Failed(SandboxError::NetworkNotReady(_)));
+                let (reason, prefix) = match error {
+                    StepError::Failed(SandboxError::NetworkNotReady(_)) => ("NetworkNotReady", ""),
+                    StepError::Failed(SandboxError::Dra(_)) => (
+                        "FailedPrepareDynamicResources",
+                        "Failed to prepare dynamic resources: ",
+                    ),
+                    _ => ("FailedCreatePodSandBox", "Failed to create pod sandbox: "),
+                };
+                self.node.events.pod(
                     &self.pod,
                     Kind::Warning,
-                    failed.reason,
-                    match failed.step {
-                        Some(step) => format!("Failed to {step}: {message}"),
-                        None => message.clone(),
-                    },
+                    reason,
+                    format!("{prefix}{message}"),
                 );
                 self.seen.sandbox = Stage::Failed {
                     message,
@@ -187,18 +177,18 @@ impl Actor {
                 };
             }
             StepResult::Volumes(Ok(paths)) => {
-                self.setbacks = 0;
+                self.setup_failures = 0;
                 self.volumes = paths;
-                let (context, pod) = (self.context.clone(), self.pod.clone());
-                spawn::step(&mut self.jobs, async move {
-                    crate::csi::maintain::keep(&context, &pod).await;
-                    StepResult::Probed
+                self.spawn(move |executors, pod| async move {
+                    unwind::restart(|| executors.volumes.claims().maintain(&pod)).await;
+                    StepResult::Finished
                 });
                 self.seen.volumes = Stage::Ready(());
             }
-            StepResult::Volumes(Err(message)) => {
-                self.setbacks += 1;
-                self.context
+            StepResult::Volumes(Err(error)) => {
+                let message = error.to_string();
+                self.setup_failures += 1;
+                self.node
                     .events
                     .pod(&self.pod, Kind::Warning, "FailedMount", message.clone());
                 self.seen.volumes = Stage::Failed {
@@ -240,7 +230,7 @@ impl Actor {
             StepResult::Hooked(name, id, result) => self.hooked(&name, &id, result),
             StepResult::Stopped(id, result) => {
                 if let Err(error) = result {
-                    tracing::warn!(container = id, error, "container not stopped yet");
+                    tracing::warn!(container = id, %error, "container not stopped yet");
                 }
                 self.deadlines.remove(&id);
                 // Where it still runs, the next plan stops it again.
@@ -253,21 +243,22 @@ impl Actor {
                 match result {
                     Ok(response) => self.reported.finish_write(*status, *response),
                     // Another pod of this name, or none: the watch says so too.
-                    Err(error) if matches!(code(&error), Some(404)) => {
-                        self.seen.gone |= !is_static(self.uid())
-                    }
+                    Err(error) if is_not_found(&error) => self.seen.gone |= !is_static(self.uid()),
                     Err(error) => {
-                        tracing::warn!(pod = %status::pod_format(&self.pod), %error, "status not written")
+                        tracing::warn!(pod = %pod_format(&self.pod), %error, "status not written")
                     }
                 }
             }
             StepResult::Refreshed(result) => {
                 self.refreshing = false;
-                if let Err(message) = result {
+                if let Err(error) = result {
                     self.refresh_at = Some(Instant::now() + REFRESH);
-                    self.context
-                        .events
-                        .pod(&self.pod, Kind::Warning, "FailedMount", message);
+                    self.node.events.pod(
+                        &self.pod,
+                        Kind::Warning,
+                        "FailedMount",
+                        error.to_string(),
+                    );
                 }
             }
             StepResult::OverLimit(message) => {
@@ -279,16 +270,11 @@ impl Actor {
                 self.follow(Demand::Terminate(termination), now);
             }
             StepResult::Resized(change, result) => self.resized(*change, result, now),
-            StepResult::Probed | StepResult::Removed => {}
+            StepResult::Finished => {}
         }
     }
 
-    fn started(
-        &mut self,
-        start: Start,
-        result: Result<start::Running, StartError>,
-        now: Timestamp,
-    ) {
+    fn started(&mut self, start: Start, result: Result<Running, StartError>, now: Timestamp) {
         let name = start.container.name.clone();
         self.seen.starting.remove(&name);
         self.seen.images.remove(&name);
@@ -312,7 +298,7 @@ impl Actor {
         match result {
             Ok(running) => {
                 self.seen.failures.remove(&name);
-                self.told.remove(&name);
+                self.reported_backoffs.remove(&name);
                 let resources = start.container.resources.clone().unwrap_or_default();
                 (self.seen.resize.containers).insert(start.id.clone(), resources);
                 attempt.image = running.image;
@@ -339,7 +325,7 @@ impl Actor {
             }
             Err(StartError::Spec(error)) => {
                 metrics::count(&METRICS.started_containers_errors, &[kind, error.reason]);
-                self.context.events.container(
+                self.node.events.container(
                     &self.pod,
                     &name,
                     Kind::Warning,
@@ -384,7 +370,7 @@ impl Actor {
     }
 
     /// Where a ConfigMap, a Secret, a label or the age of a token asks for it.
-    pub(super) fn keep_volumes_fresh(&mut self) {
+    pub(super) fn refresh_volumes(&mut self) {
         let over = self.seen.cleaning || self.seen.gone || self.refreshing;
         if over || !self.seen.volumes.is_ready() {
             return;
@@ -394,7 +380,6 @@ impl Actor {
             at => at.is_some(),
         };
         self.refresh_at = None;
-        let renewal = self.context.objects.renewal(self.uid());
         let downward = self
             .pod
             .spec
@@ -402,38 +387,14 @@ impl Actor {
             .flat_map(|s| s.volumes.iter().flatten())
             .any(|v| v.downward_api.is_some() || v.projected.is_some());
         let relabelled = std::mem::take(&mut self.relabelled) && downward;
-        let due = failed
-            || relabelled
-            || renewal.is_some_and(|at| at <= caravel_api::time::local())
-            || self.context.objects.stale(self.uid());
+        let due = failed || relabelled || self.executors.volumes.are_stale(self.uid());
         if !due {
             return;
         }
         self.refreshing = true;
-        let (context, pod, ip) = (self.context.clone(), self.pod.clone(), self.seen.ips());
-        spawn::step(&mut self.jobs, async move {
-            StepResult::Refreshed(steps::refresh(&context, &pod, &ip).await)
+        let ips = self.seen.ips();
+        self.spawn(move |executors, pod| async move {
+            StepResult::Refreshed(unwind::catch(executors.volumes.refresh(&pod, &ips)).await)
         });
     }
-}
-
-pub(super) async fn write(
-    context: &Arc<NodeContext>,
-    pod: &Pod,
-    status: &PodStatus,
-) -> kube::Result<Box<Pod>> {
-    let mut body = patch(pod, status);
-    let meta = &pod.metadata;
-    if meta.uid.as_deref().is_some_and(is_static) {
-        // Without a mirror there is nobody to tell; a new one is told when the watch shows it.
-        let Some(uid) = mirror::uid_of(context, pod).await? else {
-            return Ok(Box::default());
-        };
-        body["metadata"]["uid"] = uid.into();
-    }
-    context
-        .api
-        .patch_status::<Pod>(meta.namespace(), meta.name(), &body)
-        .await
-        .map(Box::new)
 }

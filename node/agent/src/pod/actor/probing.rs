@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use caravel_host::spawn_blocking;
+use caravel_node_state::events::Kind;
 use caravel_runtime::ContainerState;
 use tokio::sync::watch;
 
 use super::{Actor, StepResult};
 use crate::pod::observed::ProbeType;
-use crate::pod::probe::{self, Verdict, Watched};
+use crate::pod::steps::probe::{self, Verdict, Watched};
+use crate::pod::unwind::{self, StepError};
 use crate::pod::{kill, order};
-use crate::probes::handler;
-use crate::spawn;
-use crate::status::events::Kind;
+use crate::probes::handler::{self, ActionError};
 
 impl Actor {
     /// How long the container's latest attempt has run. It is zero if the clock was set back since.
@@ -35,18 +36,23 @@ impl Actor {
             sleep.seconds = sleep.seconds.saturating_sub(slept);
         }
         let checkpoint = self.checkpoint(&name, &id);
-        let context = self.context.clone();
         let ip = self.seen.ip;
-        spawn::step(&mut self.jobs, async move {
-            let result = handler::run(&context, &id, &container, ip, &hook).await;
+        self.spawn(move |executors, _| async move {
+            let runtime = executors.containers.runtime().as_ref();
+            let result = unwind::catch(handler::run(runtime, &id, &container, ip, &hook)).await;
             if result.is_ok() {
-                spawn::blocking(move || checkpoint.finish_hook()).await;
+                spawn_blocking(move || checkpoint.finish_hook()).await;
             }
             StepResult::Hooked(name, id, result)
         });
     }
 
-    pub(super) fn hooked(&mut self, name: &str, id: &str, result: Result<(), String>) {
+    pub(super) fn hooked(
+        &mut self,
+        name: &str,
+        id: &str,
+        result: Result<(), StepError<ActionError>>,
+    ) {
         match result {
             Ok(()) => {
                 if let Some(probes) = self.seen.probes.get_mut(id) {
@@ -62,7 +68,7 @@ impl Actor {
                 }
             }
             Err(message) => {
-                self.context.events.container(
+                self.node.events.container(
                     &self.pod,
                     name,
                     Kind::Warning,
@@ -120,7 +126,9 @@ impl Actor {
                 continue;
             }
             let watched = Watched {
-                context: self.context.clone(),
+                runtime: self.executors.containers.runtime().clone(),
+                pods: self.node.pods.clone(),
+                events: self.node.events.clone(),
                 pod: self.pod.clone(),
                 container: container.clone(),
                 id: id.to_owned(),
@@ -130,9 +138,9 @@ impl Actor {
                 started: receiver.clone(),
                 verdicts: self.verdicts.0.clone(),
             };
-            let handle = spawn::step(&mut self.jobs, async move {
-                probe::watch(watched).await;
-                StepResult::Probed
+            let handle = self.jobs.spawn(async move {
+                unwind::restart(|| probe::watch(watched.clone())).await;
+                StepResult::Finished
             });
             handles.push((which, handle));
         }
@@ -151,7 +159,7 @@ impl Actor {
         }
     }
 
-    pub(super) fn judged(&mut self, verdict: &Verdict) {
+    pub(super) fn record_verdict(&mut self, verdict: &Verdict) {
         let Some((name, _)) = self
             .seen
             .attempts

@@ -9,8 +9,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::time::Instant;
 
-use crate::sources::watch_manager::number;
-use crate::status::conditions::{OWN, RESIZE};
+use crate::objects::watch_manager::number;
+use crate::pod::conditions::{OWN, RESIZE};
 
 /// A copy from before the last write usually means that the watch lags. If none follows in this time, the datastore was restored.
 const WATCH_LAG: Duration = Duration::from_secs(10);

@@ -1,12 +1,12 @@
 //! Begins the step that resizes a pod's cgroups, and records its outcome.
 
+use caravel_node_state::events::Kind;
 use jiff::{SignedDuration, Timestamp};
 
 use super::{Actor, StepResult};
 use crate::pod::observed::Stage;
-use crate::pod::resize::{self, Change};
-use crate::spawn;
-use crate::status::events::Kind;
+use crate::pod::resize::{self, Change, ResizeError};
+use crate::pod::unwind::{self, StepError};
 
 const RETRY: SignedDuration = SignedDuration::from_secs(2);
 
@@ -15,9 +15,9 @@ impl Actor {
         let Some(spec) = &self.pod.spec else { return };
         let change = Box::new(resize::change(spec, &self.seen));
         self.seen.resize.stage = Stage::Making;
-        let (context, uid) = (self.context.clone(), self.uid().to_owned());
-        spawn::step(&mut self.jobs, async move {
-            let result = resize::apply(&*context.runtime, &uid, &change).await;
+        let uid = self.uid().to_owned();
+        self.spawn(move |executors, _| async move {
+            let result = unwind::catch(executors.sandboxes.resize(&uid, &change)).await;
             StepResult::Resized(change, result)
         });
     }
@@ -36,9 +36,15 @@ impl Actor {
         }
     }
 
-    pub(super) fn resized(&mut self, change: Change, result: Result<(), String>, now: Timestamp) {
-        let (state, events) = (&mut self.seen.resize, &self.context.events);
-        if let Err(message) = result {
+    pub(super) fn resized(
+        &mut self,
+        change: Change,
+        result: Result<(), StepError<ResizeError>>,
+        now: Timestamp,
+    ) {
+        let (state, events) = (&mut self.seen.resize, &self.node.events);
+        if let Err(error) = result {
+            let message = error.to_string();
             if state.error.is_none() {
                 events.pod(
                     &self.pod,

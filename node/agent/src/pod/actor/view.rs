@@ -3,24 +3,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use caravel_node_state::pods::{ContainerView, PodView};
+
 use super::Actor;
-use crate::pod::logs;
-use crate::status::pods::{ContainerView, PodView};
 
 impl Actor {
     /// Before the actor runs: the host ports of a pod that was taken up again must not close meanwhile.
     pub fn show_if_running(&self) {
         if self.seen.ip.is_some() {
             self.publish();
-            self.context.rules_changed.notify_one();
+            self.executors.network.sync_rules();
         }
     }
 
     pub(super) fn publish(&self) {
         let mut pod = (*self.pod).clone();
         pod.status.clone_from(&self.last);
-        let log =
-            |name: &str, restart: u32| logs::log_path(&self.context, &self.pod, name, restart);
+        let log = |name: &str, restart: u32| self.node.paths.log_path(&self.pod, name, restart);
         let mut containers = BTreeMap::new();
         for (name, attempts) in &self.seen.attempts {
             if let Some(attempt) = attempts.last() {
@@ -57,9 +56,9 @@ impl Actor {
                         .map(|restart| log(&known.name, restart)),
                 });
         }
-        let before = self.context.pods.by_uid(self.uid());
+        let before = self.node.pods.by_uid(self.uid());
         let relabelled = before.is_none_or(|it| it.pod.metadata.labels != pod.metadata.labels);
-        self.context.pods.put(PodView {
+        self.node.pods.put(PodView {
             uid: self.uid().to_owned(),
             pod: Arc::new(pod),
             netns: self.netns.clone(),
@@ -72,7 +71,7 @@ impl Actor {
             cleaned: self.seen.cleaned,
         });
         if relabelled {
-            self.context.policy_feed.changed.notify_one();
+            self.executors.network.sync_policies();
         }
     }
 }

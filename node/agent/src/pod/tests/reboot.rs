@@ -3,9 +3,9 @@
 use caravel_runtime::{Container as RuntimeContainer, ContainerSpec};
 
 use super::*;
-use crate::pod::observed::label;
+use crate::container::label;
 use crate::pod::recovery::recover;
-use crate::status::termination::{Cause, Termination};
+use crate::pod::termination::{Cause, Termination};
 
 fn with_init(policy: &str) -> Pod {
     let container = |name: &str| json!([{"name": name, "image": "a:1"}]);

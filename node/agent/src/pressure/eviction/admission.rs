@@ -3,14 +3,14 @@
 //! The taints do not keep out a DaemonSet's pods or pods that name the node. Each replacement would be the next to be evicted, and
 //! the pod that causes the pressure would never be reached.
 
+use caravel_node_state::health::Pressures;
+use caravel_node_state::pods::is_static;
 use caravel_pod::placement::is_tolerated;
 use caravel_pod::qos;
 use caravel_pod::spec::{CRITICAL, priority};
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
 use crate::admission::Refusal;
-use crate::machine::health::Pressures;
-use crate::sources::static_pods::is_static;
 
 pub(crate) fn refusal(pod: &Pod, pressures: Pressures) -> Option<Refusal> {
     let spec = pod.spec.as_ref()?;

@@ -4,29 +4,28 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use caravel_api::Quantity;
+use caravel_host::spawn_blocking;
+use caravel_node_state::machine::MachineInfo;
+use caravel_node_state::pods::PodView;
 use caravel_pod::spec::priority;
 use caravel_pod::{resources, status};
-use caravel_runtime::cgroup::{self, Hierarchy};
-use caravel_runtime::{Qos, Written};
+use caravel_runtime::Written;
 
-use super::policy::Signal;
+use super::Eviction;
 use super::pressure::{Level, Levels};
 use super::rank::Candidate;
 use crate::config::NodeConfig;
-use crate::context::NodeContext;
-use crate::machine;
-use crate::pod::{logs, steps};
-use crate::spawn::blocking;
-use crate::status::pods::PodView;
+use crate::config::eviction::Signal;
+use crate::pod::paths::PodPaths;
 
 /// The machine's levels. With reserved memory, also that of the cgroup of all pods: upstream's `allocatableMemory.available`.
-pub(super) fn node_levels(config: &NodeConfig) -> Levels {
-    let mut levels = levels(&config.kubelet_dir, &config.data_dir);
+pub(super) fn node_levels(config: &NodeConfig, machine: &dyn MachineInfo) -> Levels {
+    let mut levels = levels(machine, &config.kubelet_dir, &config.data_dir);
     if config.reserved.has_memory() {
-        let machine = machine::Machine::read(&config.kubelet_dir);
-        let capacity = config.reserved.memory_limit(&machine);
-        let all_pods = cgroup::qos_group(&config.cgroup_parent, Qos::Guaranteed);
-        let used = cgroup::stats::read(&Hierarchy::detect(), &all_pods).memory_working_set;
+        let capacity = config
+            .reserved
+            .memory_limit(&machine.read(&config.kubelet_dir));
+        let used = machine.pods_working_set(&config.cgroup_parent);
         let available = (capacity - signed(used)).max(0);
         levels.push((
             Signal::Memory,
@@ -39,8 +38,7 @@ pub(super) fn node_levels(config: &NodeConfig) -> Levels {
     levels
 }
 
-/// Reads small files of /proc and the sizes of two file systems.
-fn levels(node_fs: &Path, image_fs: &Path) -> Levels {
+fn levels(machine: &dyn MachineInfo, node_fs: &Path, image_fs: &Path) -> Levels {
     let mut levels = Levels::new();
     let mut put = |signal, amounts: Option<(i64, i64)>| {
         if let Some((available, capacity)) = amounts.filter(|(_, capacity)| *capacity > 0) {
@@ -53,54 +51,37 @@ fn levels(node_fs: &Path, image_fs: &Path) -> Levels {
             ));
         }
     };
-    put(
-        Signal::Memory,
-        machine::meminfo("MemAvailable:").zip(machine::meminfo("MemTotal:")),
-    );
+    put(Signal::Memory, machine.memory());
     for (path, bytes, inodes) in [
         (node_fs, Signal::NodeFs, Signal::NodeFsInodes),
         (image_fs, Signal::ImageFs, Signal::ImageFsInodes),
     ] {
-        let disk = machine::disk(path);
-        put(bytes, disk.map(|it| (it.free, it.total)));
+        let disk = machine.disk(path);
+        put(bytes, disk.map(|disk| (disk.free, disk.total)));
         put(
             inodes,
-            disk.map(|it| (signed(it.inodes_free), signed(it.inodes))),
+            disk.map(|disk| (signed(disk.inodes_free), signed(disk.inodes))),
         );
     }
-    put(Signal::Pids, pids());
+    put(Signal::Pids, machine.pids());
     levels
 }
 
-/// Available and total. The fourth field of /proc/loadavg is `RUNNING/TASKS`.
-fn pids() -> Option<(i64, i64)> {
-    let capacity = machine::pid_capacity()?;
-    let load = std::fs::read_to_string("/proc/loadavg").ok()?;
-    let tasks: i64 = load
-        .split_whitespace()
-        .nth(3)?
-        .split_once('/')?
-        .1
-        .parse()
-        .ok()?;
-    Some((capacity - tasks, capacity))
-}
-
 /// Whether `path` is on the file system that the signal measures.
-pub(super) fn is_measured_by(context: &NodeContext, signal: Signal, path: &Path) -> bool {
+pub(super) fn is_measured_by(config: &NodeConfig, signal: Signal, path: &Path) -> bool {
     let measured = match signal {
-        Signal::NodeFs | Signal::NodeFsInodes => &context.config.kubelet_dir,
-        Signal::ImageFs | Signal::ImageFsInodes => &context.config.data_dir,
+        Signal::NodeFs | Signal::NodeFsInodes => &config.kubelet_dir,
+        Signal::ImageFs | Signal::ImageFsInodes => &config.data_dir,
         Signal::Memory | Signal::Pids => return false,
     };
-    let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     device(path).is_some_and(|found| Some(found) == device(measured))
 }
 
 /// Every pod that has not terminated. One that is being deleted counts: its grace period may be long.
-pub(super) async fn candidates(context: &NodeContext, signal: Signal) -> Vec<Candidate> {
+pub(super) async fn candidates(eviction: &Eviction, signal: Signal) -> Vec<Candidate> {
     let mut all = Vec::new();
-    for view in context.pods.list() {
+    for view in eviction.pods.list() {
         let Some(spec) = view
             .pod
             .spec
@@ -110,7 +91,7 @@ pub(super) async fn candidates(context: &NodeContext, signal: Signal) -> Vec<Can
             continue;
         };
         let stats = async || {
-            context
+            eviction
                 .runtime
                 .pod_stats(&view.uid)
                 .await
@@ -119,9 +100,9 @@ pub(super) async fn candidates(context: &NodeContext, signal: Signal) -> Vec<Can
         let used = match signal {
             Signal::Memory => stats().await.memory_working_set,
             Signal::Pids => stats().await.pids,
-            Signal::NodeFs | Signal::ImageFs => on_disk(context, signal, &view).await.bytes,
+            Signal::NodeFs | Signal::ImageFs => on_disk(eviction, signal, &view).await.bytes,
             Signal::NodeFsInodes | Signal::ImageFsInodes => {
-                on_disk(context, signal, &view).await.inodes
+                on_disk(eviction, signal, &view).await.inodes
             }
         };
         all.push(Candidate {
@@ -137,19 +118,24 @@ pub(super) async fn candidates(context: &NodeContext, signal: Signal) -> Vec<Can
 }
 
 /// Volumes, logs and writable layers, as far as they are on the signal's file system.
-async fn on_disk(context: &NodeContext, signal: Signal, view: &PodView) -> Written {
+async fn on_disk(eviction: &Eviction, signal: Signal, view: &PodView) -> Written {
+    let paths = PodPaths::new(&eviction.config);
     let mut parts = Vec::new();
     for directory in [
-        steps::pod_directory(context, &view.pod).join("volumes/kubernetes.io~empty-dir"),
-        logs::log_directory(context, &view.pod),
+        paths
+            .directory(&view.pod)
+            .join("volumes/kubernetes.io~empty-dir"),
+        paths.log_directory(&view.pod),
     ] {
-        if is_measured_by(context, signal, &directory) {
-            parts.push(blocking(move || caravel_runtime::cgroup::stats::disk(&directory)).await);
+        if is_measured_by(&eviction.config, signal, &directory) {
+            parts.push(
+                spawn_blocking(move || caravel_runtime::cgroup::stats::disk(&directory)).await,
+            );
         }
     }
-    if is_measured_by(context, signal, &context.config.data_dir) {
-        for id in view.containers.values().flat_map(|it| &it.id) {
-            parts.push(context.runtime.written(id).await.unwrap_or_default());
+    if is_measured_by(&eviction.config, signal, &eviction.config.data_dir) {
+        for id in view.containers.values().flat_map(|container| &container.id) {
+            parts.push(eviction.runtime.written(id).await.unwrap_or_default());
         }
     }
     Written {
@@ -164,11 +150,13 @@ fn signed(amount: u64) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use caravel_node_state::machine::LocalMachine;
+
     use super::*;
 
     #[test]
     fn this_machine_can_be_measured() {
-        let levels = levels(Path::new("/"), Path::new("/"));
+        let levels = levels(&LocalMachine, Path::new("/"), Path::new("/"));
         for signal in [
             Signal::Memory,
             Signal::NodeFs,

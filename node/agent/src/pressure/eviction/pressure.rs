@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use caravel_node_state::health::Pressures;
 use tokio::time::Instant;
 
-use super::policy::{EvictionPolicy, Signal};
-use crate::machine::health::Pressures;
+use crate::config::eviction::{EvictionPolicy, Signal};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Level {
@@ -90,8 +90,8 @@ impl History {
 
 #[cfg(test)]
 mod tests {
-    use super::super::policy::Amount;
     use super::*;
+    use crate::config::eviction::Amount;
 
     fn levels(signal: Signal, available: i64, capacity: i64) -> Levels {
         Levels::from([(
@@ -167,7 +167,7 @@ mod tests {
             let due = history.observe(&policy, &levels(Signal::NodeFs, available, 100), now);
             let pressures = history.pressures(policy.transition, now);
             assert_eq!(
-                (due.first().map(|it| it.soft), pressures.disk),
+                (due.first().map(|shortage| shortage.soft), pressures.disk),
                 (expected, condition),
                 "at {at}"
             );

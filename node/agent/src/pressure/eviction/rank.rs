@@ -5,9 +5,8 @@
 
 use std::cmp::Reverse;
 
+use caravel_node_state::pods::is_static;
 use caravel_pod::spec::CRITICAL;
-
-use crate::sources::static_pods::is_static;
 
 pub(super) struct Candidate {
     pub uid: String,

@@ -28,7 +28,7 @@ impl Bound {
         let records = Records {
             has_marker: self.leftovers.get(uid).is_some_and(Option::is_some),
             has_containers: self.containers.contains_key(uid),
-            address: self.context.stored_address(uid),
+            address: self.inputs.executors.network.stored_address(uid),
         };
         let reason = reason_to_wait(pod, records);
         if let Some(reason) = reason {

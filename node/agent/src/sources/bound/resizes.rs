@@ -3,16 +3,15 @@
 
 use std::sync::Arc;
 
+use caravel_node_state::events::Kind;
 use caravel_pod::qos;
 use caravel_pod::resize::{container_status, is_resized, may_be_resized};
 use caravel_pod::spec::{containers, containers_mut, priority};
 use k8s_openapi::api::core::v1::Pod;
-use kube::runtime::reflector::ObjectRef;
 
 use super::Bound;
 use crate::admission::{self, Pending};
 use crate::pod::actor::PodUpdate;
-use crate::status::events::Kind;
 
 impl Bound {
     /// What the actor gets of a new version of its pod.
@@ -33,7 +32,7 @@ impl Bound {
         }) {
             let reason = format!("Resize{}", pending.reason);
             let message = format!("Pod resize {}: {}", pending.reason, pending.message);
-            (self.context.events).pod(&desired, Kind::Warning, &reason, message);
+            (self.inputs.node.events).pod(&desired, Kind::Warning, &reason, message);
         }
         let mut pod = desired.clone();
         if pending.is_some() {
@@ -52,16 +51,16 @@ impl Bound {
 
     /// What the first actor of a pod gets. After a restart of the daemon, the status tells what was allocated.
     pub(super) fn recover_allocation(&mut self, uid: &str, desired: Arc<Pod>) -> PodUpdate {
-        let mut handed = PodUpdate::new(desired.clone(), false);
+        let mut update = PodUpdate::new(desired.clone(), false);
         if may_be_resized(&desired) {
             let reported = as_reported(&desired);
             if differs(&reported, &desired) {
-                handed.pod = Arc::new(reported);
-                handed.pending = Some(Pending::deferred("The node is starting".into()));
+                update.pod = Arc::new(reported);
+                update.pending = Some(Pending::deferred("The node is starting".into()));
                 self.resizes.insert(uid.to_owned(), desired);
             }
         }
-        handed
+        update
     }
 
     /// Room may have been freed. Pods of higher priority come first, then Guaranteed ones, then those that have waited longest.
@@ -76,13 +75,13 @@ impl Bound {
             let Some(current) = current.filter(|it| !it.gone) else {
                 continue;
             };
-            let handed = self.allocate(&uid, desired, &current);
+            let update = self.allocate(&uid, desired, &current);
             if let Some(actor) = self
                 .actors
                 .get(&uid)
-                .filter(|_| handed.pending != current.pending)
+                .filter(|_| update.pending != current.pending)
             {
-                actor.send_replace(handed);
+                actor.send_replace(update);
             }
         }
     }
@@ -91,14 +90,8 @@ impl Bound {
         let others = self.actors.iter().filter(|(other, _)| *other != uid);
         let others = Vec::from_iter(others.filter_map(|(uid, actor)| self.counts(uid, actor)));
         let others: Vec<&Pod> = others.iter().map(AsRef::as_ref).collect();
-        let node = self.nodes.get(&ObjectRef::new(&self.context.config.name));
-        admission::admit_resize(
-            new,
-            old,
-            node.as_deref().unwrap_or(&self.registered),
-            &others,
-        )
-        .err()
+
+        admission::admit_resize(new, old, &self.node(), &others).err()
     }
 }
 

@@ -3,78 +3,70 @@
 //! Never touches a pod of the API, and rejects no pod for good: one that cannot start yet waits for the server.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
-use caravel_network::PodNetwork;
-use k8s_openapi::api::core::v1::{Node, Pod, PodIP, PodStatus};
-use tokio::sync::watch;
+use caravel_network::Attacher;
+use caravel_network_sync::SavedNetwork;
+use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
 
 use super::Bound;
-use crate::machine::network::standalone::{self, SavedNetwork};
-use crate::machine::network::uplink::Uplink;
-use crate::machine::node;
+use crate::admission::Refusal;
+use crate::config::NodeConfig;
 use crate::pod::actor::PodUpdate;
 
-/// With a server, static pods get the variables of Services and the history in their mirror pods.
-const WAIT_FOR_SERVER: Duration = Duration::from_secs(10);
+/// Why a static pod waits for a server.
+#[derive(Debug, thiserror::Error)]
+enum Waiting {
+    #[error("only a server knows whether it has finished")]
+    MayHaveFinished,
+    #[error("no server has given this node a pod CIDR")]
+    NoPodCidr,
+    #[error("only a server has the NetworkPolicies of its namespace")]
+    Policies,
+    #[error("the pod network is not set up yet")]
+    NoNetwork,
+    #[error("{}", .0.message)]
+    Refused(Refusal),
+}
+
+/// A plugin's network is set up only with a server.
+pub(crate) fn saved_network(config: &NodeConfig) -> Option<SavedNetwork> {
+    let saved = caravel_host::blocking(|| SavedNetwork::load(&config.data_dir));
+    saved.filter(|_| !config.network().has_plugin_network())
+}
 
 impl Bound {
-    /// Registers the node, and runs its static pods if that takes long. `None` if the daemon stops first.
-    pub async fn register(
-        &mut self,
-        uplink: &Uplink,
-        opened: &watch::Sender<Option<Arc<PodNetwork>>>,
-    ) -> Option<Node> {
-        let context = self.context.clone();
-        let mut registering = Box::pin(node::register(&context));
-        if let Ok(node) = tokio::time::timeout(WAIT_FOR_SERVER, &mut registering).await {
-            self.registered = node?;
-            return Some(self.registered.clone());
-        }
-        tracing::warn!("no server has registered this node yet: starting its static pods");
-        context.standalone.send_replace(true);
-        let registering = async {
-            let node = registering.await;
-            context.standalone.send_replace(false);
-            node
-        };
-        let saved = caravel_host::blocking(|| SavedNetwork::load(&context.config.data_dir));
-        // A plugin's network is set up only with a server.
-        let saved = saved.filter(|_| !context.config.has_plugin_network());
-        let mut statics = self.statics.clone();
-        let network = async {
-            let Some(saved) = &saved else { return };
+    pub(super) async fn run_until_registered(&mut self) {
+        let mut registered = self.inputs.registered.clone();
+        loop {
             tokio::select! {
-                () = context.until_standalone_ends() => return,
-                _ = statics.wait_for(|wanted| wanted.pods.values().any(|pod| needs_address(pod))) => {}
+                _ = registered.wait_for(|is_registered| *is_registered) => return,
+                () = self.inputs.connectivity.until_standalone() => {}
             }
-            standalone::serve(&context, saved, uplink, opened).await;
-        };
-        let (node, (), ()) = tokio::join!(
-            registering,
-            Box::pin(network),
-            Box::pin(self.run_standalone(saved.as_ref()))
-        );
-        self.registered = node?;
-        Some(self.registered.clone())
+            let saved = saved_network(&self.inputs.config);
+            self.run_standalone(saved.as_ref()).await;
+        }
     }
 
     async fn run_standalone(&mut self, saved: Option<&SavedNetwork>) {
-        let mut network = self.context.network.clone();
-        while self.context.is_standalone() {
+        let mut network = self.inputs.network.clone();
+        while self.inputs.connectivity.is_standalone() {
             for (uid, pod) in self.end_removed_statics().pods {
                 if !self.actors.contains_key(&uid)
                     && !self.has_ending(&pod)
                     && let Err(reason) = self.start_standalone(&pod, saved).await
                 {
-                    tracing::info!(pod = pod.metadata.name, reason, "a static pod is waiting");
+                    tracing::info!(
+                        pod = pod.metadata.name,
+                        reason = reason.to_string(),
+                        "a static pod is waiting"
+                    );
                 }
             }
             tokio::select! {
-                () = self.context.until_standalone_ends() => {}
+                () = self.inputs.connectivity.until_standalone_ends() => {}
                 Some(ended) = self.running.join_next() => self.ended(ended).await,
-                Ok(()) = self.statics.changed() => {}
+                Ok(()) = self.inputs.statics.changed() => {}
                 Ok(()) = network.changed() => {}
             }
         }
@@ -84,7 +76,7 @@ impl Bound {
         &mut self,
         pod: &Pod,
         saved: Option<&SavedNetwork>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Waiting> {
         let uid = pod.metadata.uid();
         let policy = pod
             .spec
@@ -94,32 +86,32 @@ impl Bound {
             && self.leftovers.contains_key(uid)
             && !self.containers.contains_key(uid)
         {
-            return Err("only a server knows whether it has finished".into());
+            return Err(Waiting::MayHaveFinished);
         }
         let mut pod = pod.clone();
         if needs_address(&pod) {
-            let saved = saved.ok_or("no server has given this node a pod CIDR")?;
+            let saved = saved.ok_or(Waiting::NoPodCidr)?;
             if !saved.allows(pod.metadata.namespace()) {
-                return Err("only a server has the NetworkPolicies of its namespace".into());
+                return Err(Waiting::Policies);
             }
-            let network = self.context.network.borrow().clone();
-            let network = network.ok_or("the pod network is not set up yet")?;
-            pod.status = status_with_addresses(&network, uid).await;
+            let network = self.inputs.network.borrow().clone();
+            let network = network.ok_or(Waiting::NoNetwork)?;
+            pod.status = status_with_addresses(&*network, uid).await;
         }
         if let Some(refusal) = self.refusal(uid, &pod).await {
-            return Err(refusal.message);
+            return Err(Waiting::Refused(refusal));
         }
         self.begin(uid.to_owned(), PodUpdate::new(Arc::new(pod), false), None);
         Ok(())
     }
 }
 
-fn needs_address(pod: &Pod) -> bool {
+pub(crate) fn needs_address(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.host_network) != Some(true)
 }
 
 /// The probes of a pod that is still running need its address, which otherwise comes from its mirror pod.
-async fn status_with_addresses(network: &PodNetwork, uid: &str) -> Option<PodStatus> {
+async fn status_with_addresses(network: &dyn Attacher, uid: &str) -> Option<PodStatus> {
     let (_, attached) = network
         .addresses()
         .await

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use caravel_api::ObjectMetaExt;
+use caravel_node_state::pods::is_static;
 use caravel_pod::status::is_terminal;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use super::Bound;
 use crate::pod::actor::PodUpdate;
-use crate::sources::static_pods::{DesiredPods, is_static, mirror};
+use crate::sources::static_pods::{DesiredPods, mirror};
 
 impl Bound {
     pub(super) async fn mirrored(&mut self, pod: Pod, exists: bool) {
         let uid = pod.metadata.uid().to_owned();
-        self.mirrors.send_modify(|known| {
+        self.inputs.mirrors.send_modify(|known| {
             let known = known.get_or_insert_default();
             match exists {
                 true => known.insert(uid, Arc::new(pod)),
@@ -25,7 +26,7 @@ impl Bound {
 
     /// Begins and ends actors as the manifests say. Waits for the first list, so that the API's pods count for the room.
     pub(super) async fn follow_statics(&mut self) {
-        let Some(mirrors) = self.mirrors.borrow().clone() else {
+        let Some(mirrors) = self.inputs.mirrors.borrow().clone() else {
             return;
         };
         let wanted = self.end_removed_statics();
@@ -44,10 +45,10 @@ impl Bound {
 
     /// Stops the pods whose manifests are gone, and returns the others.
     pub(super) fn end_removed_statics(&mut self) -> DesiredPods {
-        let wanted = self.statics.borrow_and_update().clone();
+        let wanted = self.inputs.statics.borrow_and_update().clone();
         for (uid, actor) in &self.actors {
             if is_static(uid) && !wanted.pods.contains_key(uid) {
-                actor.send_if_modified(|handed| !std::mem::replace(&mut handed.gone, true));
+                actor.send_if_modified(|update| !std::mem::replace(&mut update.gone, true));
             }
         }
         self.end_orphans(|uid| is_static(uid) && wanted.lacks(uid));
@@ -56,13 +57,13 @@ impl Bound {
 
     /// An earlier pod of the same name ends first: it may hold the same ports and files.
     pub(super) fn has_ending(&self, pod: &Pod) -> bool {
-        let is_namesake = |handed: &PodUpdate| {
-            let other = &handed.pod.metadata;
+        let is_namesake = |update: &PodUpdate| {
+            let other = &update.pod.metadata;
             (&other.namespace, &other.name) == (&pod.metadata.namespace, &pod.metadata.name)
         };
         self.actors.values().any(|actor| {
-            let handed = actor.borrow();
-            handed.gone && is_namesake(&handed)
+            let update = actor.borrow();
+            update.gone && is_namesake(&update)
         })
     }
 }

@@ -1,11 +1,14 @@
 //! Mirror pods: each static pod has one in the API, which comes back when it is deleted, and no other mirror names this node.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
 use caravel_api::storage::annotation;
+use caravel_node_state::api::{Api, code, message};
+use caravel_node_state::events::{Events, Kind};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::PostParams;
@@ -13,13 +16,10 @@ use kube::runtime::reflector::{ObjectRef, Store};
 use tokio::sync::watch;
 
 use super::{DesiredPods, MIRROR};
-use crate::context::NodeContext;
-use crate::pod::steps;
-use crate::sources::api::{code, told};
-use crate::status::events::Kind;
+use crate::pod::steps::status_writer;
 
 /// After a refusal, such as that of a namespace which is not there yet.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_secs(10);
 
 /// The mirror pods of this node by their own UIDs; none until the API has listed them.
 pub(crate) type Mirrors = Option<BTreeMap<String, Arc<Pod>>>;
@@ -29,86 +29,76 @@ pub(crate) fn shows(pod: &Pod) -> Option<&str> {
     annotation(&pod.metadata, MIRROR)
 }
 
-/// The UID of a static pod's mirror. Another pod may have the name.
-pub(crate) async fn uid_of(context: &NodeContext, pod: &Pod) -> kube::Result<Option<String>> {
-    let meta = &pod.metadata;
-    let pods = context.api.namespaced::<Pod>(meta.namespace());
-    match context.api.request(pods.get(meta.name())).await {
-        Ok(found) if shows(&found) == meta.uid.as_deref() => Ok(found.metadata.uid),
-        // A node may read no pod that is not its own.
-        Err(error) if !matches!(code(&error), Some(403 | 404)) => Err(error),
-        _ => Ok(None),
-    }
+#[derive(Clone)]
+pub(crate) struct MirrorPods {
+    pub node: String,
+    pub api: Api,
+    pub events: Events,
+    pub nodes: Store<Node>,
+    pub desired: watch::Receiver<DesiredPods>,
+    pub mirrors: watch::Receiver<Mirrors>,
 }
 
-/// Until the daemon ends.
-pub(crate) async fn keep(
-    context: Arc<NodeContext>,
-    nodes: Store<Node>,
-    mut wanted: watch::Receiver<DesiredPods>,
-    mut mirrors: watch::Receiver<Mirrors>,
-) {
-    loop {
-        let (pods, known) = (
-            wanted.borrow_and_update().clone(),
-            mirrors.borrow_and_update().clone(),
-        );
-        let node = nodes.get(&ObjectRef::new(&context.config.name));
-        let round = async {
-            let settled = match (known, node) {
-                (Some(known), Some(node)) => settle(&context, &node, &pods, &known).await,
+impl MirrorPods {
+    pub async fn run(mut self) -> Infallible {
+        loop {
+            let desired = self.desired.borrow_and_update().clone();
+            let mirrors = self.mirrors.borrow_and_update().clone();
+            let settled = match (mirrors, self.nodes.get(&ObjectRef::new(&self.node))) {
+                (Some(mirrors), Some(node)) => {
+                    Box::pin(self.reconcile(&node, &desired, &mirrors)).await
+                }
                 _ => false,
             };
             tokio::select! {
-                Ok(()) = wanted.changed() => {}
-                Ok(()) = mirrors.changed() => {}
-                () = tokio::time::sleep(AGAIN), if !settled => {}
+                Ok(()) = self.desired.changed() => {}
+                Ok(()) = self.mirrors.changed() => {}
+                () = tokio::time::sleep(RETRY), if !settled => {}
                 else => std::future::pending().await,
             }
-        };
-        tokio::select! {
-            () = context.shutdown.cancelled() => return,
-            () = Box::pin(round) => {}
         }
     }
-}
 
-/// False if something was refused.
-async fn settle(
-    context: &NodeContext,
-    node: &Node,
-    wanted: &DesiredPods,
-    mirrors: &BTreeMap<String, Arc<Pod>>,
-) -> bool {
-    for mirror in mirrors.values() {
-        let is_going = mirror.metadata.deletion_timestamp.is_some();
-        if is_going || shows(mirror).is_some_and(|uid| wanted.lacks(uid)) {
-            steps::delete(context, mirror).await;
-        }
-    }
-    let mut settled = true;
-    for (uid, pod) in &wanted.pods {
-        if mirrors.values().any(|mirror| shows(mirror) == Some(uid)) {
-            continue;
-        }
-        let pods = context.api.namespaced::<Pod>(pod.metadata.namespace());
-        if let Err(error) = context
-            .api
-            .request(pods.create(&PostParams::default(), &of(pod, node)))
-            .await
-        {
-            settled = false;
-            // One of that name is on its way out, or on its way here.
-            if code(&error) != Some(409) {
-                let name = pod.metadata.name();
-                let message = format!("the static pod {name} has no mirror pod: {}", told(&error));
-                context
-                    .events
-                    .node(node, Kind::Warning, "FailedCreateMirrorPod", message);
+    /// Returns false if a mirror pod could not be created.
+    async fn reconcile(
+        &self,
+        node: &Node,
+        wanted: &DesiredPods,
+        mirrors: &BTreeMap<String, Arc<Pod>>,
+    ) -> bool {
+        for mirror in mirrors.values() {
+            let is_terminating = mirror.metadata.deletion_timestamp.is_some();
+            if is_terminating || shows(mirror).is_some_and(|uid| wanted.lacks(uid)) {
+                status_writer::delete(&self.api, mirror).await;
             }
         }
+        let mut settled = true;
+        for (uid, pod) in &wanted.pods {
+            if mirrors.values().any(|mirror| shows(mirror) == Some(uid)) {
+                continue;
+            }
+            let _round = caravel_supervisor::busy();
+            let pods = self.api.namespaced::<Pod>(pod.metadata.namespace());
+            if let Err(error) = self
+                .api
+                .request(pods.create(&PostParams::default(), &of(pod, node)))
+                .await
+            {
+                settled = false;
+                // One of that name is on its way out, or on its way here.
+                if code(&error) != Some(409) {
+                    let name = pod.metadata.name();
+                    let message = format!(
+                        "the static pod {name} has no mirror pod: {}",
+                        message(&error)
+                    );
+                    self.events
+                        .node(node, Kind::Warning, "FailedCreateMirrorPod", message);
+                }
+            }
+        }
+        settled
     }
-    settled
 }
 
 fn of(pod: &Pod, node: &Node) -> Pod {

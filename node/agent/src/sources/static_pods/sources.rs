@@ -1,110 +1,155 @@
 //! Reads the manifests again and again. One that cannot be read leaves its pods as they were.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_exporter::warnings::Warning;
-use k8s_openapi::api::core::v1::{Node, Pod};
-use tokio::sync::watch;
+use caravel_host::{blocking, spawn_blocking};
+use caravel_node_state::events::Events;
+use caravel_supervisor::BoxError;
+use k8s_openapi::api::core::v1::Pod;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
-use super::{DesiredPods, for_node};
-use crate::context::NodeContext;
-use crate::spawn::blocking;
-use crate::status::events::Kind;
+use super::{DesiredPods, InvalidPod, for_node};
+use crate::config::{Manifests, NodeConfig};
 
 const FILES_EVERY: Duration = Duration::from_secs(3);
 const URL_EVERY: Duration = Duration::from_secs(20);
 const URL_WITHIN: Duration = Duration::from_secs(10);
-const MOST_BYTES: usize = 1 << 20;
-const MOST_FILES: usize = 256;
+const MAX_BYTES: usize = 1 << 20;
+const MAX_FILES: usize = 256;
 const URL: &str = "--manifest-url";
 
-type Content = Result<Vec<u8>, String>;
+#[derive(Debug, thiserror::Error)]
+enum ManifestError {
+    #[error(transparent)]
+    File(#[from] io::Error),
+    #[error(transparent)]
+    Client(BoxError),
+    #[error("{0:#}")]
+    Request(#[source] anyhow::Error),
+    #[error("longer than {MAX_BYTES} bytes")]
+    TooLong,
+    /// Holds the error with which the API would refuse the manifest.
+    #[error(transparent)]
+    Refused(anyhow::Error),
+    #[error(transparent)]
+    Pod(#[from] InvalidPod),
+}
+
+impl From<reqwest::Error> for ManifestError {
+    /// The URL may hold a password, and the error goes into an Event.
+    fn from(error: reqwest::Error) -> Self {
+        Self::Request(error.without_url().into())
+    }
+}
+
+type Content = Result<Vec<u8>, ManifestError>;
 
 /// One file, or the URL.
 #[derive(Default)]
 struct Source {
-    content: Option<Content>,
-    /// Of the last content that was good.
+    /// The last content, or the text of the last read error. Each is handled once.
+    seen: Option<Vec<u8>>,
+    /// The pods of the last valid content.
     pods: Option<Vec<Arc<Pod>>>,
     warning: Option<Warning>,
 }
 
-/// Until the daemon ends.
-pub(crate) async fn follow(
-    context: Arc<NodeContext>,
-    node: Node,
-    wanted: watch::Sender<DesiredPods>,
-) {
-    let manifests = &context.config.manifests;
-    // So that a person finds the place. Where it cannot be made there are no files either.
-    let _ = tokio::fs::create_dir_all(&manifests.directory).await;
-    let (mut sources, mut url_due) = (BTreeMap::<String, Source>::new(), Instant::now());
-    let mut has_files = false;
-    loop {
-        let directory = manifests.directory.clone();
-        let mut found = match blocking(move || files(&directory)).await {
-            Ok(files) => {
-                has_files = true;
-                sources.retain(|name, _| name == URL || files.contains_key(name));
-                files
-            }
-            Err(error) => [(
-                manifests.directory.display().to_string(),
-                Err(error.to_string()),
-            )]
-            .into(),
-        };
-        if let Some(url) = manifests.url.as_ref().filter(|_| Instant::now() >= url_due) {
-            found.insert(URL.to_owned(), caravel_host::offload(fetch(url)).await);
-            url_due = Instant::now() + URL_EVERY;
-        }
-        for (name, content) in found {
-            let source = sources.entry(name.clone()).or_default();
-            if source.content.as_ref() == Some(&content) {
-                continue;
-            }
-            source.warning = None;
-            match caravel_host::blocking(|| pods(&context, &name, &content)) {
-                Ok(pods) => source.pods = Some(pods),
-                Err(why) => {
-                    tracing::warn!(manifest = name, why, "static pod not read");
-                    source.warning = Some(Warning::problem(
-                        format!(
-                            "the static pod manifest {name} cannot be read, so its pods stay as they are: {why}"
-                        ),
-                        "correct or remove it",
-                    ));
-                    context.events.node(
-                        &node,
-                        Kind::Warning,
-                        "InvalidStaticPod",
-                        format!("{name}: {why}"),
-                    );
-                }
-            }
-            source.content = Some(content);
-        }
-        let now = all(&sources, has_files);
-        wanted.send_if_modified(|known| std::mem::replace(known, now) != *known);
-        tokio::select! {
-            () = context.shutdown.cancelled() => return,
-            () = sleep(FILES_EVERY) => {}
-        }
-    }
+#[derive(Clone)]
+pub(crate) struct ManifestReader {
+    node: String,
+    manifests: Manifests,
+    events: Events,
+    desired: watch::Sender<DesiredPods>,
+    /// Outlives a restart, which must not stop the pods of a manifest that has become unreadable.
+    sources: Arc<Mutex<BTreeMap<String, Source>>>,
 }
 
-fn pods(context: &NodeContext, name: &str, content: &Content) -> Result<Vec<Arc<Pod>>, String> {
-    let source = if name == URL { "http" } else { "file" };
-    let pods = (context.config.manifests.decode)(content.as_ref().map_err(String::clone)?)?;
-    let pods = pods
-        .into_iter()
-        .map(|pod| for_node(pod, &context.config.name, source));
-    pods.map(|pod| pod.map(Arc::new)).collect()
+impl ManifestReader {
+    pub fn new(config: &NodeConfig, events: Events, desired: watch::Sender<DesiredPods>) -> Self {
+        Self {
+            node: config.name.clone(),
+            manifests: config.manifests.clone(),
+            events,
+            desired,
+            sources: Arc::default(),
+        }
+    }
+
+    pub async fn run(self) -> Infallible {
+        let Manifests { directory, url, .. } = &self.manifests;
+        // This shows users where manifests belong. If it fails, there are none either.
+        let _ = blocking(|| std::fs::create_dir_all(directory));
+        let mut sources = self.sources.lock().await;
+        let mut url_due = Instant::now();
+        let mut has_files = false;
+        loop {
+            let round = caravel_supervisor::busy();
+            let listed = directory.clone();
+            let mut found = match spawn_blocking(move || files(&listed)).await {
+                Ok(files) => {
+                    has_files = true;
+                    sources.retain(|name, _| name == URL || files.contains_key(name));
+                    files
+                }
+                Err(error) => [(directory.display().to_string(), Err(error.into()))].into(),
+            };
+            if let Some(url) = url.as_ref().filter(|_| Instant::now() >= url_due) {
+                found.insert(URL.to_owned(), caravel_host::offload(fetch(url)).await);
+                url_due = Instant::now() + URL_EVERY;
+            }
+            for (name, content) in found {
+                self.update(sources.entry(name.clone()).or_default(), &name, content);
+            }
+            let desired = all(&sources, has_files);
+            self.desired
+                .send_if_modified(|known| std::mem::replace(known, desired) != *known);
+            drop(round);
+            sleep(FILES_EVERY).await;
+        }
+    }
+
+    fn update(&self, source: &mut Source, name: &str, content: Content) {
+        let seen = Some(match &content {
+            Ok(bytes) => bytes.clone(),
+            Err(error) => error.to_string().into_bytes(),
+        });
+        if source.seen == seen {
+            return;
+        }
+        source.seen = seen;
+        source.warning = None;
+        match blocking(|| self.decode(name, &content?)) {
+            Ok(pods) => source.pods = Some(pods),
+            Err(error) => {
+                tracing::warn!(
+                    manifest = name,
+                    why = error.to_string(),
+                    "static pod not read"
+                );
+                let message = format!(
+                    "the static pod manifest {name} cannot be read, so its pods stay as they are: {error}"
+                );
+                source.warning = Some(Warning::problem(message, "correct or remove it"));
+                self.events
+                    .warn_node(&self.node, "InvalidStaticPod", format!("{name}: {error}"));
+            }
+        }
+    }
+
+    fn decode(&self, name: &str, content: &[u8]) -> Result<Vec<Arc<Pod>>, ManifestError> {
+        let source = if name == URL { "http" } else { "file" };
+        let pods = (self.manifests.decode)(content).map_err(ManifestError::Refused)?;
+        pods.into_iter()
+            .map(|pod| Ok(Arc::new(for_node(pod, &self.node, source)?)))
+            .collect()
+    }
 }
 
 /// Of two pods with one name, the first by its source's name counts.
@@ -136,14 +181,14 @@ fn files(directory: &Path) -> io::Result<BTreeMap<String, Content>> {
         if name.starts_with('.') || name.ends_with('~') || !path.is_file() {
             continue;
         }
-        if found.len() == MOST_FILES {
-            return Err(io::Error::other(format!("more than {MOST_FILES} files")));
+        if found.len() == MAX_FILES {
+            return Err(io::Error::other(format!("more than {MAX_FILES} files")));
         }
         let mut bytes = Vec::new();
         let read = std::fs::File::open(&path)
-            .and_then(|file| file.take(MOST_BYTES as u64 + 1).read_to_end(&mut bytes));
+            .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes));
         let content = read
-            .map_err(|error| error.to_string())
+            .map_err(ManifestError::File)
             .and_then(|_| bounded(bytes));
         found.insert(path.display().to_string(), content);
     }
@@ -151,18 +196,13 @@ fn files(directory: &Path) -> io::Result<BTreeMap<String, Content>> {
 }
 
 async fn fetch(url: &url::Url) -> Content {
-    // The URL may hold a password, and the error goes into an event.
-    let told = |error: reqwest::Error| format!("{:#}", anyhow::Error::new(error.without_url()));
     let client = caravel_http::client(&caravel_http::Tls::default())
-        .map_err(|error| error.to_string())?
+        .map_err(|error| ManifestError::Client(error.into()))?
         .timeout(URL_WITHIN)
-        .build()
-        .map_err(told)?;
-    let response = caravel_http::send(|| client.get(url.clone()))
-        .await
-        .map_err(told)?;
-    let (mut response, mut bytes) = (response.error_for_status().map_err(told)?, Vec::new());
-    while let Some(chunk) = response.chunk().await.map_err(told)? {
+        .build()?;
+    let response = caravel_http::send(|| client.get(url.clone())).await?;
+    let (mut response, mut bytes) = (response.error_for_status()?, Vec::new());
+    while let Some(chunk) = response.chunk().await? {
         bytes.extend_from_slice(&chunk);
         bytes = bounded(bytes)?;
     }
@@ -171,7 +211,7 @@ async fn fetch(url: &url::Url) -> Content {
 
 fn bounded(bytes: Vec<u8>) -> Content {
     match bytes.len() {
-        0..=MOST_BYTES => Ok(bytes),
-        _ => Err(format!("longer than {MOST_BYTES} bytes")),
+        0..=MAX_BYTES => Ok(bytes),
+        _ => Err(ManifestError::TooLong),
     }
 }

@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
+use caravel_host::spawn_blocking;
 use futures::StreamExt;
 use tempfile::NamedTempFile;
 use tokio::time::{Instant, timeout_at};
@@ -16,7 +17,6 @@ use crate::lease::Lease;
 use crate::manifest::Descriptor;
 use crate::pull::failure::Failure;
 use crate::sharing::{PeerError, PeerRequest};
-use crate::spawn::blocking;
 
 /// Bytes that are collected for one write.
 const BATCH: usize = 512 << 10;
@@ -51,7 +51,7 @@ pub(super) async fn layer(
     // The name ends with the diff ID, so the pull's lease covers it.
     let suffix = format!("-{}", diff.trim_start_matches("sha256:"));
     let create = move || NamedTempFile::with_suffix_in(suffix, directory);
-    let file = blocking(create).await.map_err(disk)?;
+    let file = spawn_blocking(create).await.map_err(disk)?;
     let path = file.path().to_owned();
 
     let max = max_compressed(blob).min(limit);
@@ -66,13 +66,13 @@ pub(super) async fn layer(
             let _permit = permit;
             verify(&path, &diff, max)
         };
-        outcome = blocking(verify).await.map_err(disk)?;
+        outcome = spawn_blocking(verify).await.map_err(disk)?;
     }
     if outcome.is_ok() {
         let blob = blob.digest.clone();
         store.unpack(path, blob, diff.to_owned(), lease).await?;
     }
-    blocking(move || drop(file)).await;
+    spawn_blocking(move || drop(file)).await;
     Ok(outcome)
 }
 
@@ -119,7 +119,7 @@ async fn receive(
 
 async fn append(file: &File, bytes: Vec<u8>) -> io::Result<()> {
     let mut file = file.try_clone()?;
-    blocking(move || crate::space::check(&file).and_then(|()| file.write_all(&bytes))).await
+    spawn_blocking(move || crate::space::check(&file).and_then(|()| file.write_all(&bytes))).await
 }
 
 /// Decompresses as unpacking will, so whatever fails there is not the peer's doing.

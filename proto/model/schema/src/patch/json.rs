@@ -64,7 +64,7 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
             ));
         }
         json_patch::patch_unsafe(&mut patched, std::slice::from_ref(operation))
-            .map_err(|error| PatchError::DoesNotFit(explain(operation, &error.to_string())))?;
+            .map_err(|error| explain(operation, &error.to_string()))?;
         at_most = at_most.max(deepest(operation, at_most));
         if at_most > MAX_DEPTH {
             at_most = depth(&patched);
@@ -119,9 +119,13 @@ fn depth(value: &Value) -> usize {
 }
 
 /// The words of the Go library, which people search for.
-fn explain(operation: &PatchOperation, error: &str) -> String {
-    match operation {
-        PatchOperation::Test(test) => format!("testing value {} failed: test failed", test.path),
+fn explain(operation: &PatchOperation, error: &str) -> PatchError {
+    PatchError::DoesNotFit(match operation {
+        PatchOperation::Test(test) => {
+            return PatchError::TestFailed {
+                path: test.path.to_string(),
+            };
+        }
         PatchOperation::Remove(remove) => format!(
             "remove operation does not apply: doc is missing path: {}: missing value",
             remove.path
@@ -135,7 +139,7 @@ fn explain(operation: &PatchOperation, error: &str) -> String {
             add.path
         ),
         PatchOperation::Move(_) | PatchOperation::Copy(_) => error.to_string(),
-    }
+    })
 }
 
 #[cfg(test)]

@@ -191,7 +191,7 @@ fn message(rule: &Rule) -> Option<&str> {
 fn explain(failure: &Failure, rule: &Rule) -> String {
     let name = message(rule).unwrap_or(rule.source.rule.trim());
     match failure {
-        Failure::Error(why) => format!("{why} evaluating rule: {name}"),
+        Failure::Error(_) | Failure::Variable(_) => format!("{failure} evaluating rule: {name}"),
         Failure::Overload => format!(
             "'{failure}': call arguments did not match a supported operator, function or macro signature for rule: {name}"
         ),

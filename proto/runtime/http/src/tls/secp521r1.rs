@@ -16,7 +16,7 @@ struct Exchange {
 
 impl SupportedKxGroup for Group {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
-        let mut bytes: [u8; 66] = rand::random();
+        let mut bytes: [u8; 66] = caravel_host::random::value();
         // 521 bits.
         bytes[0] &= 1;
         let secret = SecretKey::from_slice(&bytes).map_err(|_| Error::FailedToGetRandomBytes)?;

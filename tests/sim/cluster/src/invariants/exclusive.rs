@@ -1,6 +1,6 @@
 //! No address, port, pod range, exclusive volume or StatefulSet identity has two holders.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 
@@ -50,12 +50,24 @@ fn holdings(object: &Object) -> Vec<String> {
         .collect()
 }
 
-/// This goes by the processes on the nodes, since the API cannot hold two pods of one name.
+/// This goes by the processes on the nodes, since the API cannot hold two pods of one name, and may show an old address.
 pub fn identities(state: &State) -> anyhow::Result<()> {
-    let mut nodes = BTreeMap::new();
-    for pod in state.running.values() {
-        if let Some(other) = nodes.insert(pod.name(), pod.node()) {
-            bail!("{} runs on {} and on {other}", pod.name(), pod.node());
+    let mut holders = BTreeMap::new();
+    let mut containers = BTreeSet::new();
+    for process in state.processes.running.values() {
+        for identity in [&process.pod, &process.address] {
+            if let Some(other) = holders.insert(identity, process)
+                && other.pod_uid != process.pod_uid
+            {
+                bail!(
+                    "{identity} runs on node-{} and on node-{}",
+                    other.node,
+                    process.node
+                );
+            }
+        }
+        if !containers.insert((&process.pod_uid, &process.program)) {
+            bail!("{} runs {} twice at once", process.pod, process.program);
         }
     }
     Ok(())

@@ -5,12 +5,23 @@ use caravel_api::time;
 use serde_json::Value;
 
 use crate::objects::{NAMESPACE, Object, Objects, count, items, number, text};
-use crate::story::NODES;
+use crate::story::{INJECTED, NODES};
 use crate::world::State;
 
 pub fn converged(state: &State) -> anyhow::Result<()> {
     let nodes = count(state.objects.list("Node"));
     ensure!(nodes == NODES.cast_signed(), "there are {nodes} nodes");
+    for (host, statuses) in &state.components {
+        for status in statuses.list() {
+            let failure = status
+                .last_failure
+                .clone()
+                .filter(|failure| !failure.contains(INJECTED));
+            if let Some(problem) = failure.or(status.problem()) {
+                bail!("{} on {host:?} {problem}", status.name);
+            }
+        }
+    }
     for object in state.objects.all() {
         let context = || format!("{} {}", object.kind(), object.name());
         check(state, object).with_context(context)?;
@@ -49,7 +60,10 @@ fn check(state: &State, object: &Object) -> anyhow::Result<()> {
             is_rolled_out(objects, object, NODES.cast_signed(), counts)?
         }
         "Job" => object.is_finished() && objects.pods_of(object).all(Object::is_finished),
-        "Pod" => object["metadata"]["finalizers"][0].is_null(),
+        "Pod" => {
+            let runs = state.processes.running_in(object.uid()).next().is_some();
+            object["metadata"]["finalizers"][0].is_null() && runs != object.is_finished()
+        }
         "CronJob" => {
             *text(&status["lastScheduleTime"]) >= *time::rfc3339(time::after(time::now(), -60))
         }
@@ -120,7 +134,11 @@ pub fn collected(state: &State) -> anyhow::Result<()> {
         "ResourceQuota",
         "PersistentVolumeClaim",
     ];
-    ensure!(state.running.is_empty(), "pods still run");
+    ensure!(state.processes.running.is_empty(), "pods still run");
+    for (node, machine) in &state.machines {
+        let left = machine.pod_resources();
+        ensure!(left.is_empty(), "node-{node} still has {left:?}");
+    }
     none(state, |object| {
         object.namespace() == NAMESPACE && !kept.contains(&object.kind())
     })
@@ -128,6 +146,15 @@ pub fn collected(state: &State) -> anyhow::Result<()> {
 
 /// After the namespace is deleted, neither its volumes nor its addresses remain.
 pub fn emptied(state: &State) -> anyhow::Result<()> {
+    // Nobody can delete a directory on a machine that is out of the cluster.
+    for (node, machine) in state
+        .machines
+        .iter()
+        .filter(|(_, machine)| !machine.was_removed)
+    {
+        let left = machine.volumes();
+        ensure!(left.is_empty(), "node-{node} still has {left:?}");
+    }
     none(state, |object| {
         [
             object.namespace(),

@@ -34,6 +34,9 @@ pub async fn corrupt(
         (Invariant::JobCount, "job", UpdateStatus { object, .. }) => {
             object["status"]["succeeded"] = (2 * number(&object["status"]["succeeded"])).into();
         }
+        (Invariant::Lifecycle, "taint-eviction", UpdateStatus { object, .. }) => {
+            object["status"]["phase"] = "Failed".into()
+        }
         (Invariant::Exclusive, _, Bind { node, .. }) => *node = "node-1".into(),
         (Invariant::Quota, "resourcequota", UpdateStatus { object, .. }) => {
             object["status"]["used"]["pods"] = "0".into();

@@ -93,7 +93,7 @@ fn applied(
 /// A `test` operation that fails leaves the object as it is.
 fn json_patch(object: &Value, patch: &Value) -> Result<Value, String> {
     match json::apply(object, patch.to_string().as_bytes()) {
-        Err(PatchError::DoesNotFit(why)) if why.starts_with("testing value") => Ok(object.clone()),
+        Err(PatchError::TestFailed { .. }) => Ok(object.clone()),
         result => result.map_err(|error| format!("JSON Patch: {error}")),
     }
 }

@@ -66,7 +66,7 @@ impl Journal {
             file,
             size,
             end: 0,
-            last: rand::random(),
+            last: caravel_host::random::value(),
         };
         let found = journal.find()?;
         Ok((journal, found))
@@ -169,7 +169,7 @@ impl Journal {
 
     /// The next record goes to the start. What is here may be read back until then.
     pub fn restart(&mut self) {
-        (self.end, self.last) = (0, rand::random());
+        (self.end, self.last) = (0, caravel_host::random::value());
     }
 
     /// Forgets the record at `place` and all after it: they are never read back.

@@ -82,7 +82,7 @@ mod tests {
             .map(|it| it.unwrap().path());
         let snapshot = paths.find(|it| it.file_stem().unwrap() == "snap").unwrap();
         let unrenamed = snapshot.with_added_extension("generating");
-        fs::rename(snapshot, &unrenamed).unwrap();
+        caravel_host::files::rename(snapshot, &unrenamed).unwrap();
         remove(dir.path()).unwrap();
         assert!(unrenamed.exists());
         assert_eq!(open().meta().unwrap()["name"], b"record");

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 
 use super::disk::Disk;
 
@@ -20,7 +20,7 @@ impl Disposal {
             drop(catch_unwind(AssertUnwindSafe(|| drop(disk))));
             remove_unused(&dir);
         };
-        let spawned = Builder::new().name("raft-io".into()).spawn(dispose);
+        let spawned = caravel_host::spawn_thread("raft-io", dispose);
         if let Err(error) = &spawned {
             tracing::warn!(%error, "an unused database stays on the disk until the next defragmentation");
         }

@@ -1,0 +1,292 @@
+//! Custom metrics as clients ask for them, over a whole API server in memory: from nodes that tell of a pod, and from a Prometheus.
+#![allow(clippy::disallowed_methods)]
+
+use caravel_adapter::{Adapter, Inventory, PodSeries, Prometheus, PrometheusConfig, Rules, Source};
+use caravel_api::Meta;
+use caravel_apiserver::{ApiServer, full_body};
+use caravel_auth::UserInfo;
+use caravel_gather::{Answer, Gatherer, Progress, Reading};
+use caravel_metrics_api::{CustomMetrics, ExternalMetrics};
+use caravel_scrape::exposition::{Format, parse};
+use caravel_scrape::wire::SeriesRequest;
+use caravel_scrape::{Recorded, Windows};
+use caravel_store::Store;
+use http::Request;
+use http_body_util::BodyExt;
+use prost::Message;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+#[allow(dead_code)]
+#[path = "../../../apiserver/tests/api/server.rs"]
+mod whole;
+
+struct World {
+    api: Arc<ApiServer>,
+    progress: Arc<Progress>,
+}
+
+/// An API server whose metrics come from `adapter`, and a gatherer that has no nodes of its own.
+async fn world(adapter: &Arc<Adapter>) -> World {
+    let store = Store::memory().await.unwrap();
+    let mut config = whole::config(store.clone(), whole::authority(), None);
+    let progress = Arc::<Progress>::default();
+    config.computed = vec![
+        Arc::new(CustomMetrics {
+            group: CustomMetrics::GROUP,
+            store,
+            adapter: adapter.clone(),
+            progress: progress.clone(),
+        }),
+        Arc::new(ExternalMetrics {
+            adapter: adapter.clone(),
+            progress: progress.clone(),
+        }),
+    ];
+    let gatherer = Gatherer {
+        readings: Vec::new(),
+        dialer: config.dialer.clone(),
+        progress: progress.clone(),
+        hurry: Arc::default(),
+        listener: None,
+    };
+    tokio::spawn(gatherer.run(Vec::new));
+    World {
+        api: ApiServer::new(config).unwrap(),
+        progress,
+    }
+}
+
+impl World {
+    /// The answer, or its code and message.
+    async fn get(&self, path: &str) -> Value {
+        self.ask("GET", path, Value::Null).await
+    }
+
+    async fn ask(&self, method: &str, path: &str, body: Value) -> Value {
+        let user = UserInfo::new("admin", &["system:masters", "system:authenticated"]);
+        let request = Request::builder().method(method).uri(path).extension(user);
+        let request = request.header("content-type", "application/json");
+        let request = request.body(full_body(body.to_string())).unwrap();
+        let response = self.api.handle(request).await;
+        let code = response.status().as_u16();
+        let body = response.into_body().collect().await.unwrap().to_bytes();
+        let mut answer: Value = serde_json::from_slice(&body).unwrap_or_default();
+        match code {
+            200 | 201 => answer,
+            code => json!([code, answer["message"].take()]),
+        }
+    }
+}
+
+/// Names and values of a list.
+fn values(list: &Value) -> Value {
+    let of = |item: &Value| json!([item["describedObject"]["name"], item["value"]]);
+    let items = list["items"].as_array();
+    items.map_or_else(|| list.clone(), |items| items.iter().map(of).collect())
+}
+
+/// `shop/web` is on every node, behind every Service.
+struct OnePod;
+
+impl Inventory for OnePod {
+    fn pods_on(&self, _: &str) -> Vec<Arc<Meta>> {
+        vec![Arc::new(Meta {
+            namespace: "shop".into(),
+            name: "web".into(),
+            ..Meta::default()
+        })]
+    }
+
+    fn selects(&self, _: &str, _: &Meta) -> bool {
+        true
+    }
+}
+
+const ROOT: &str = "/apis/custom.metrics.k8s.io/v1beta1";
+
+#[tokio::test(start_paused = true)]
+async fn what_a_node_tells_of_a_pod() {
+    let hurry = Arc::new(Notify::new());
+    let adapter = Adapter::of_nodes(Rules::defaults(Source::Nodes), hurry.clone());
+    let adapter = Arc::new(adapter);
+    let world = world(&adapter).await;
+    let series = PodSeries::of(&adapter, Arc::new(OnePod)).unwrap();
+    while !world.progress.is_known() {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(world.get(&format!("{ROOT}/nodes/n1/jobs")).await[0], 404);
+
+    let mut windows = Windows::new("n1");
+    for (now, page) in [
+        (0, "done_total 0\njobs 4\nodd NaN\n"),
+        (15_000, "done_total 30\njobs 5\nodd NaN\n"),
+    ] {
+        let of = Recorded {
+            key: "u".into(),
+            namespace: "shop".into(),
+            pod: "web".into(),
+            services: vec!["front".into()],
+        };
+        let page = parse(Format::Text, page.as_bytes(), true, 10).unwrap();
+        windows.record(of, now, page).unwrap();
+    }
+    let mut tell = || {
+        let ask = SeriesRequest::decode(series.question("n1")).unwrap();
+        let now = Instant::now();
+        let body = windows.answer(&ask, 15_000).encode_to_vec().into();
+        series
+            .take(
+                "n1",
+                Answer {
+                    body,
+                    asked: now,
+                    heard: now,
+                },
+            )
+            .unwrap();
+    };
+    tell();
+    let listed = world.get(ROOT).await;
+    let names = listed["resources"].as_array().unwrap().iter();
+    let names: Vec<&str> = names.filter_map(|one| one["name"].as_str()).collect();
+    assert!(
+        names.contains(&"services/done") && names.contains(&"pods/jobs"),
+        "{names:?}"
+    );
+
+    // The first question for a metric has the node asked for it.
+    let path = format!("{ROOT}/namespaces/shop/services/front/jobs");
+    let first = world.get(&path);
+    let first = tokio::select! {
+        biased;
+        first = first => first,
+        () = async {
+            loop {
+                hurry.notified().await;
+                tell();
+            }
+        } => unreachable!(),
+    };
+    assert_eq!(values(&first), json!([["front", "5"]]));
+    assert_eq!(first["items"][0]["describedObject"]["apiVersion"], "/v1");
+    let _node = world
+        .ask(
+            "POST",
+            "/api/v1/nodes",
+            json!({"metadata": {"name": "n1", "labels": {"a": "b"}}}),
+        )
+        .await;
+    for (path, expected) in [
+        ("namespaces/shop/pods/web/jobs", json!([["web", "5"]])),
+        ("namespaces/shop/metrics/jobs", json!([["shop", "5"]])),
+        ("nodes/*/jobs?labelSelector=a%3Db", json!([["n1", "5"]])),
+        (
+            "nodes/*/jobs?labelSelector=a%3Dc",
+            json!([404, "the server could not find the metric jobs for nodes"]),
+        ),
+        (
+            "namespaces/shop/pods/web/jobs?metricLabelSelector=x%3Dy",
+            json!([
+                404,
+                "the server could not find the metric jobs for pods web"
+            ]),
+        ),
+        (
+            "namespaces/shop/pods/web/odd",
+            json!([
+                404,
+                "the metric odd for pods web is NaN: its series have no usable value"
+            ]),
+        ),
+        (
+            "namespaces/shop/pods/other/jobs",
+            json!([
+                404,
+                "the server could not find the metric jobs for pods other"
+            ]),
+        ),
+    ] {
+        let whole = format!("{ROOT}/{path}");
+        let answer = world.get(&whole);
+        let answer = tokio::select! {
+            biased;
+            answer = answer => answer,
+            () = async { loop { hurry.notified().await; tell(); } } => unreachable!(),
+        };
+        assert_eq!(values(&answer), expected, "{path}");
+    }
+}
+
+/// Says the same to whatever it is asked, by the path.
+async fn prometheus(listener: TcpListener, says: fn(&str) -> &'static str) {
+    loop {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut request = vec![0; 8192];
+        let length = stream.read(&mut request).await.unwrap();
+        let path = String::from_utf8_lossy(&request[..length]);
+        let body = says(path.split(' ').nth(1).unwrap_or_default());
+        let code = if body.contains("error") {
+            "422 Unprocessable"
+        } else {
+            "200 OK"
+        };
+        let head = format!(
+            "HTTP/1.1 {code}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
+            body.len()
+        );
+        stream.write_all((head + body).as_bytes()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_prometheus_as_the_source() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/prefix", listener.local_addr().unwrap());
+    let client = Prometheus::new(&PrometheusConfig {
+        url,
+        ..PrometheusConfig::default()
+    })
+    .unwrap();
+    let adapter = Arc::new(Adapter::of_prometheus(
+        Rules::defaults(Source::Prometheus),
+        client,
+    ));
+    let world = world(&adapter).await;
+    let path = "/apis/external.metrics.k8s.io/v1beta1/namespaces/shop/jobs";
+    let unknown = world.get(path).await;
+    assert_eq!(
+        unknown,
+        json!([
+            503,
+            "it is not known which metrics there are: Prometheus was not asked yet"
+        ])
+    );
+
+    let says = |path: &str| match path {
+        "/prefix/api/v1/series" => {
+            r#"{"status":"success","data":[{"__name__":"jobs","namespace":"shop","pod":"web"}]}"#
+        }
+        _ => r#"{"status":"error","errorType":"execution","error":"query timed out"}"#,
+    };
+    let asked = async {
+        loop {
+            match world.get(path).await {
+                answer if answer[0] == 503 => tokio::task::yield_now().await,
+                answer => return answer,
+            }
+        }
+    };
+    let answer = tokio::select! {
+        answer = asked => answer,
+        () = prometheus(listener, says) => unreachable!(),
+        () = adapter.follow() => unreachable!(),
+    };
+    let message =
+        "Internal error occurred: unable to fetch metrics: Prometheus refuses: query timed out";
+    assert_eq!(answer, json!([500, message]));
+}

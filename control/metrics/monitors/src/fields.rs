@@ -1,0 +1,141 @@
+//! Reads an object field by field, so that whatever is left over can be named. Definitions differ between operator releases.
+
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use crate::error::{Cause, MonitorError};
+
+/// Something in a monitor that is not followed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Finding {
+    /// Whether pages are left unread because of it.
+    pub skipped: bool,
+    pub message: String,
+}
+
+impl Finding {
+    pub(crate) fn skipped(reason: impl std::fmt::Display) -> Self {
+        Self {
+            skipped: true,
+            message: reason.to_string(),
+        }
+    }
+
+    pub(crate) fn ignored(reason: impl std::fmt::Display) -> Self {
+        Self {
+            skipped: false,
+            message: reason.to_string(),
+        }
+    }
+}
+
+/// Fields without which a page can still be read, and what holds instead.
+const IGNORED: &[(&str, &str)] = &[
+    ("interval", "pages are read every 15s"),
+    ("scrapeTimeout", "a page may take 5s"),
+    (
+        "honorTimestamps trackTimestampsStaleness",
+        "timestamps in pages are not used",
+    ),
+    (
+        "followRedirects",
+        "redirects are followed within the same address and port",
+    ),
+    ("enableHttp2", "pages are read by HTTP/1.1"),
+    ("filterRunning", "only running pods are read"),
+    (
+        "scrapeProtocols fallbackScrapeProtocol scrapeClassicHistograms scrapeNativeHistograms",
+        "formats are fixed",
+    ),
+    (
+        "nativeHistogramBucketLimit nativeHistogramMinBucketFactor convertClassicHistogramsToNHCB",
+        "only classic histograms are read",
+    ),
+    (
+        "targetLimit labelLimit labelNameLengthLimit labelValueLengthLimit bodySizeLimit",
+        "the built-in limits apply",
+    ),
+    (
+        "keepDroppedTargets selectorMechanism serviceDiscoveryRole attachMetadata scrapeClass",
+        "it configures a Prometheus server",
+    ),
+];
+
+pub(crate) struct Fields {
+    pub path: String,
+    rest: Map<String, Value>,
+}
+
+impl Fields {
+    pub fn new(path: String, rest: Map<String, Value>) -> Self {
+        Self { path, rest }
+    }
+
+    pub fn invalid(&self, name: &str, cause: impl Into<Cause>) -> MonitorError {
+        MonitorError::field(format!("{}.{name}", self.path), cause)
+    }
+
+    /// A field's value, or its type's default.
+    pub fn take<T: DeserializeOwned + Default>(&mut self, name: &str) -> Result<T, MonitorError> {
+        match self.rest.remove(name) {
+            None | Some(Value::Null) => Ok(T::default()),
+            Some(value) => serde_json::from_value(value).map_err(|error| self.invalid(name, error)),
+        }
+    }
+
+    /// A string, or `default` where it is missing or empty.
+    pub fn text(&mut self, name: &str, default: &str) -> Result<String, MonitorError> {
+        let text: String = self.take(name)?;
+        Ok(if text.is_empty() {
+            default.into()
+        } else {
+            text
+        })
+    }
+
+    pub fn object(&mut self, name: &str) -> Result<Self, MonitorError> {
+        Ok(Self::new(format!("{}.{name}", self.path), self.take(name)?))
+    }
+
+    pub fn list(&mut self, name: &str, most: usize) -> Result<Vec<Self>, MonitorError> {
+        let items: Vec<Map<String, Value>> = self.take(name)?;
+        if items.len() > most {
+            return Err(self.invalid(name, format!("must have at most {most} items")));
+        }
+        let item = |(at, rest)| Self::new(format!("{}.{name}[{at}]", self.path), rest);
+        Ok(items.into_iter().enumerate().map(item).collect())
+    }
+
+    /// Names the fields that were not taken: harmless ones in `findings`, the others as the error.
+    pub fn finish(self, findings: &mut Vec<Finding>) -> Result<(), MonitorError> {
+        let mut unsupported = Vec::new();
+        for (name, _) in self.rest.iter().filter(|(_, value)| !is_empty(value)) {
+            match IGNORED
+                .iter()
+                .find(|(names, _)| names.split(' ').any(|known| known == name))
+            {
+                Some((_, instead)) => findings.push(Finding::ignored(format!(
+                    "{}.{name}: ignored: {instead}",
+                    self.path
+                ))),
+                None => unsupported.push(format!("{}.{name}", self.path)),
+            }
+        }
+        if unsupported.is_empty() {
+            Ok(())
+        } else {
+            Err(MonitorError::Unsupported { paths: unsupported })
+        }
+    }
+}
+
+/// Go clients write unset structs out, as in `bearerTokenSecret: {key: ""}`.
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.values().all(is_empty),
+        Value::Bool(_) | Value::Number(_) => false,
+    }
+}

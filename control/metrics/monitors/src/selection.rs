@@ -1,0 +1,313 @@
+//! Matches all monitors with the Services and pods of a snapshot.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use caravel_api::{Key, Kind, ObjectMetaExt, ResourceType, Revision, Selector};
+use caravel_scrape::share::{self, Demands};
+use caravel_scrape::wire::Monitored;
+use caravel_store::{Entry, Snapshot};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service};
+use prost::Message;
+
+use crate::error::MonitorError;
+use crate::fields::Finding;
+use crate::monitor::Monitor;
+use crate::target;
+
+const GROUP: &str = "monitoring.coreos.com";
+const MOST_MONITORS: usize = 1000;
+/// Of the compiled relabelings of all monitors.
+const MOST_REGEX_BYTES: usize = 128 << 20;
+/// Of those of one namespace.
+const MOST_REGEX_BYTES_OF_NAMESPACE: usize = 32 << 20;
+const MOST_PAGES_OF_POD: usize = 16;
+/// Half of what a node accepts in one request.
+const MOST_BYTES_OF_NODE: usize = 512 * 1024;
+/// Of one monitor; more events of one reason would be combined.
+const MOST_FINDINGS: usize = 9;
+
+/// The monitors as they were last read. Only those that changed are compiled again.
+#[derive(Default)]
+pub struct Monitors(HashMap<Key, Compiled>);
+
+struct Compiled {
+    revision: Revision,
+    monitor: Option<Monitor>,
+    findings: Vec<Finding>,
+}
+
+#[derive(Default)]
+pub struct Selection {
+    /// By node.
+    pub pages: HashMap<String, Vec<Monitored>>,
+    pub findings: Vec<(ObjectReference, Finding)>,
+    /// Whether the cluster has a Prometheus object, for which the monitors were probably written.
+    pub has_prometheus: bool,
+    /// The size of `pages`, by node and the pod's namespace.
+    bytes: HashMap<(String, String), usize>,
+    /// For each of `pages`: its pod's namespace, and its monitor's position.
+    owners: HashMap<String, Vec<(String, usize)>>,
+    /// The position of the monitor that is being added.
+    pub(crate) current: usize,
+}
+
+impl Monitors {
+    pub fn select(&mut self, snapshot: &Snapshot) -> Selection {
+        let kinds = snapshot.catalog();
+        let resource_types = ["servicemonitors", "podmonitors"]
+            .into_iter()
+            .filter_map(|plural| kinds.by_resource(GROUP, "v1", plural));
+        let mut all: Vec<_> = resource_types
+            .flat_map(|resource_type| {
+                snapshot
+                    .list(&resource_type.prefix(None))
+                    .map(move |entry| (resource_type, entry))
+            })
+            .collect();
+        // The oldest first: a new monitor takes neither a page nor room from those that work.
+        all.sort_by_key(|(_, entry)| entry.meta.created);
+        let mut before = std::mem::take(&mut self.0);
+        let mut selection = Selection::default();
+        let readers = [("v1", "prometheuses"), ("v1alpha1", "prometheusagents")];
+        selection.has_prometheus = readers
+            .into_iter()
+            .filter_map(|(version, plural)| kinds.by_resource(GROUP, version, plural))
+            .any(|resource_type| snapshot.list(&resource_type.prefix(None)).next().is_some());
+        let mut demands = Demands::new();
+        for (at, (_, entry)) in all.iter().enumerate() {
+            demands
+                .entry(&entry.meta.namespace)
+                .or_default()
+                .push((1, at));
+        }
+        let admitted: HashSet<usize> = share::split(MOST_MONITORS, demands).0.into_iter().collect();
+        let (mut room, mut rooms) = (MOST_REGEX_BYTES, HashMap::new());
+        let mut found = Vec::new();
+        for (at, &(resource_type, entry)) in all.iter().enumerate() {
+            let mut findings = BTreeSet::new();
+            selection.current = at;
+            if admitted.contains(&at) {
+                let known = before
+                    .remove(&entry.key)
+                    .filter(|known| known.revision == entry.revision);
+                let mut compiled = known.unwrap_or_else(|| Compiled::new(resource_type, entry));
+                let own = rooms
+                    .entry(&entry.meta.namespace)
+                    .or_insert(MOST_REGEX_BYTES_OF_NAMESPACE);
+                compiled.fit(&mut room, own);
+                findings.extend(compiled.findings.iter().cloned());
+                if let Some(monitor) = &compiled.monitor {
+                    selection.add_monitor(snapshot, monitor, &mut findings);
+                }
+                self.0.insert(entry.key.clone(), compiled);
+            } else {
+                findings.insert(Finding::skipped(format!(
+                    "the namespace has used up its share of the cluster's {MOST_MONITORS} monitors"
+                )));
+            }
+            found.push(findings);
+        }
+        for at in selection.share_nodes() {
+            found[at].insert(Finding::skipped(TargetError::NodeIsFull));
+        }
+        for ((resource_type, entry), findings) in all.into_iter().zip(found) {
+            let worst = findings.into_iter().rev().take(MOST_FINDINGS);
+            selection
+                .findings
+                .extend(worst.map(|finding| (reference(resource_type, entry), finding)));
+        }
+        selection
+    }
+}
+
+impl Compiled {
+    /// Takes the monitor's memory from the cluster's `room` and its namespace's `own`, or gives the monitor up until it is changed.
+    fn fit(&mut self, room: &mut usize, own: &mut usize) {
+        let endpoints = self.monitor.iter().flat_map(|monitor| &monitor.endpoints);
+        let size: usize = endpoints
+            .flat_map(|endpoint| &endpoint.relabelings)
+            .map(|rule| rule.size)
+            .sum();
+        if size <= *room && size <= *own {
+            *room -= size;
+            *own -= size;
+        } else {
+            self.monitor = None;
+            self.findings.push(Finding::skipped(format!(
+                "the relabelings of the namespace's monitors take more than {} MiB, or those of all monitors more than {} MiB",
+ MOST_REGEX_BYTES_OF_NAMESPACE >> 20,
+                MOST_REGEX_BYTES >> 20
+            )));
+        }
+    }
+
+    fn new(resource_type: &ResourceType, entry: &Entry) -> Self {
+        let (meta, mut findings) = (&entry.meta, Vec::new());
+        let monitor = Monitor::read(
+            &resource_type.kind,
+            &meta.namespace,
+            &meta.name,
+            &entry.json,
+            &mut findings,
+        );
+        let monitor = monitor
+            .map_err(|why| findings.push(Finding::skipped(why)))
+            .ok();
+        Self {
+            revision: entry.revision,
+            monitor,
+            findings,
+        }
+    }
+}
+
+impl Selection {
+    fn add_monitor(
+        &mut self,
+        snapshot: &Snapshot,
+        monitor: &Monitor,
+        findings: &mut BTreeSet<Finding>,
+    ) {
+        let namespaces = match &monitor.namespaces {
+            Some(names) => names.iter().map(|name| Some(name.as_str())).collect(),
+            None => vec![None],
+        };
+        for namespace in namespaces {
+            if !monitor.of_services {
+                for pod in matching::<Pod>(snapshot, namespace, &monitor.selector) {
+                    self.add_pod(monitor, None, &pod, findings);
+                }
+                continue;
+            }
+            for service in matching::<Service>(snapshot, namespace, &monitor.selector) {
+                let labels = service
+                    .spec
+                    .as_ref()
+                    .and_then(|spec| spec.selector.as_ref());
+                let Some(labels) = labels.filter(|labels| !labels.is_empty()) else {
+                    findings.insert(Finding::skipped(
+                        "spec.selector: Services without a pod selector are not supported",
+                    ));
+                    continue;
+                };
+                for pod in matching::<Pod>(
+                    snapshot,
+                    service.metadata.namespace.as_deref(),
+                    &Selector::from_map(labels),
+                ) {
+                    self.add_pod(monitor, Some(&service), &pod, findings);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn add_pod(
+        &mut self,
+        monitor: &Monitor,
+        service: Option<&Service>,
+        pod: &Pod,
+        findings: &mut BTreeSet<Finding>,
+    ) {
+        let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
+        let (Some(node), "Running") = (node, caravel_pod::status::phase(pod)) else {
+            return;
+        };
+        for endpoint in &monitor.endpoints {
+            let added = match target::page(monitor, endpoint, service, pod) {
+                Ok(Some(page)) => self
+                    .add_page(node, pod.metadata.namespace(), page)
+                    .map_err(|cause| MonitorError::field(&endpoint.field, cause)),
+                other => other.map(drop),
+            };
+            findings.extend(added.err().map(Finding::skipped));
+        }
+    }
+
+    /// A page is read once however often it is selected, or sums over it would double.
+    fn add_page(
+        &mut self,
+        node: &str,
+        namespace: &str,
+        page: Monitored,
+    ) -> Result<(), TargetError> {
+        let pages = self.pages.entry(node.into()).or_default();
+        let of_pod = || pages.iter().filter(|other| other.pod_uid == page.pod_uid);
+        match of_pod().find(|other| other.port == page.port && other.path == page.path) {
+            Some(other) if other.monitor == page.monitor => return Ok(()),
+            Some(other) => {
+                return Err(TargetError::Duplicate(other.monitor.clone()));
+            }
+            None if of_pod().count() >= MOST_PAGES_OF_POD => {
+                return Err(TargetError::PodIsFull);
+            }
+            None => {}
+        }
+        let bytes = self
+            .bytes
+            .entry((node.into(), namespace.into()))
+            .or_default();
+        if *bytes + page.encoded_len() > MOST_BYTES_OF_NODE {
+            return Err(TargetError::NodeIsFull);
+        }
+        *bytes += page.encoded_len();
+        pages.push(page);
+        let owners = self.owners.entry(node.into()).or_default();
+        owners.push((namespace.into(), self.current));
+        Ok(())
+    }
+
+    /// Divides each node's bytes among its pods' namespaces. Returns the positions of the monitors that lose a page.
+    pub(crate) fn share_nodes(&mut self) -> BTreeSet<usize> {
+        let mut losers = BTreeSet::new();
+        for (node, owners) in std::mem::take(&mut self.owners) {
+            let pages = self.pages.entry(node).or_default();
+            let mut demands = Demands::new();
+            for ((namespace, monitor), page) in owners.iter().zip(pages.drain(..)) {
+                demands
+                    .entry(namespace)
+                    .or_default()
+                    .push((page.encoded_len(), (*monitor, page)));
+            }
+            let (kept, dropped) = share::split(MOST_BYTES_OF_NODE, demands);
+            pages.extend(kept.into_iter().map(|(_, page)| page));
+            losers.extend(dropped.into_iter().map(|(monitor, _)| monitor));
+        }
+        losers
+    }
+}
+
+/// Why a selected target is not scraped.
+#[derive(Debug, thiserror::Error)]
+enum TargetError {
+    #[error("the same page is already read for {0}")]
+    Duplicate(String),
+    #[error("a pod has more than {MOST_PAGES_OF_POD} pages")]
+    PodIsFull,
+    #[error(
+        "the pods' namespace has used up its share of a node's {MOST_BYTES_OF_NODE} bytes of targets"
+    )]
+    NodeIsFull,
+}
+
+fn matching<K: Kind>(
+    snapshot: &Snapshot,
+    namespace: Option<&str>,
+    selector: &Selector,
+) -> impl Iterator<Item = Arc<K>> {
+    snapshot
+        .list(&K::resource_type().prefix(namespace))
+        .filter(|entry| selector.matches(&entry.meta.labels))
+        .filter_map(|entry| entry.decode().ok())
+}
+
+fn reference(resource_type: &ResourceType, entry: &Entry) -> ObjectReference {
+    ObjectReference {
+        api_version: Some(format!("{GROUP}/v1")),
+        kind: Some(resource_type.kind.to_string()),
+        namespace: Some(entry.meta.namespace.clone()),
+        name: Some(entry.meta.name.clone()),
+        uid: Some(entry.meta.uid.to_string()),
+        ..ObjectReference::default()
+    }
+}

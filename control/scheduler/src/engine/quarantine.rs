@@ -1,0 +1,115 @@
+//! Hides pods on which the scheduler has panicked from it, with back-off. Pure: the caller passes the time.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::ObjectName;
+use caravel_host::Backoff;
+use caravel_store::{Entry, Snapshot};
+use tokio::time::Instant;
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300));
+/// Each panic costs a rebuild of the scheduler's state. With several offenders, all pending pods of their namespace wait this long
+/// after each, so that they cannot starve other namespaces.
+const NAMESPACE_PAUSE: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub struct Quarantine {
+    /// By uid.
+    offenders: BTreeMap<String, Offender>,
+    paused_namespaces: BTreeMap<String, Instant>,
+    held: BTreeMap<ObjectName, Arc<Entry>>,
+    next_due: Option<Instant>,
+}
+
+struct Offender {
+    namespace: String,
+    is_bound: bool,
+    backoff: Backoff,
+    until: Instant,
+}
+
+fn is_bound(pod: &Entry) -> bool {
+    pod.meta
+        .node
+        .as_deref()
+        .is_some_and(|node| !node.is_empty())
+}
+
+impl Quarantine {
+    pub fn record_panic(&mut self, pod: &Entry, snapshot: &Snapshot, now: Instant) {
+        self.offenders
+            .retain(|uid, _| snapshot.by_uid(uid).is_some());
+        self.paused_namespaces.retain(|_, until| *until > now);
+        let namespace = pod.meta.namespace.clone();
+        let earlier = self.offenders.remove(pod.meta.uid.as_str());
+        if self
+            .offenders
+            .values()
+            .any(|other| other.namespace == namespace)
+        {
+            self.paused_namespaces
+                .insert(namespace.clone(), now + NAMESPACE_PAUSE);
+        }
+        let is_bound = is_bound(pod);
+        // Hiding a bound pod frees its resources, so that takes a second panic.
+        let is_spared = is_bound && earlier.is_none();
+        let mut backoff = earlier.map_or(BACKOFF, |earlier| earlier.backoff);
+        let until = if is_spared {
+            now
+        } else {
+            now + backoff.next_delay()
+        };
+        let offender = Offender {
+            namespace,
+            is_bound,
+            backoff,
+            until,
+        };
+        self.offenders.insert(pod.meta.uid.to_string(), offender);
+    }
+
+    /// Whether the scheduler must ignore this change. The pod is then kept until [`Self::release`].
+    pub fn holds(&mut self, pod: &Arc<Entry>, deleted: bool, now: Instant) -> bool {
+        if self.offenders.is_empty() {
+            return false;
+        }
+        let offender = self.offenders.get(pod.meta.uid.as_str());
+        let own = offender
+            .filter(|offender| offender.is_bound == is_bound(pod))
+            .map(|offender| offender.until);
+        let pause = self
+            .paused_namespaces
+            .get(&pod.meta.namespace)
+            .copied()
+            .filter(|_| !is_bound(pod));
+        let Some(until) = own.max(pause).filter(|until| *until > now && !deleted) else {
+            self.held.remove(&pod.key.object());
+            return false;
+        };
+        self.held.insert(pod.key.object(), pod.clone());
+        self.next_due = Some(self.next_due.map_or(until, |due| due.min(until)));
+        true
+    }
+
+    /// When a held pod's back-off ends.
+    pub fn next_due(&self) -> Option<Instant> {
+        self.next_due
+    }
+
+    /// Takes all held pods. [`Self::holds`] takes those back whose back-off goes on.
+    pub fn release(&mut self) -> Vec<Arc<Entry>> {
+        self.next_due = None;
+        std::mem::take(&mut self.held).into_values().collect()
+    }
+}
+
+/// Tests name a pod after the stage at which it panics.
+#[cfg(test)]
+pub fn inject_panic(stage: &str, pod: &ObjectName) {
+    assert!(
+        !pod.name.starts_with(&format!("panic-in-{stage}")),
+        "injected"
+    );
+}

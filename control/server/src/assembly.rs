@@ -1,0 +1,243 @@
+//! Builds a server's API and the inputs of its components from an open store. The program and the simulation share it.
+
+use crate::cluster::ClusterService;
+use crate::config::ServerConfig;
+use crate::gathering::Gathering;
+use crate::join::JoinService;
+use crate::join::issuer::ClusterIssuer;
+use crate::join::refusals::Refusals;
+use crate::metrics::StoreMetrics;
+use crate::{authority, bootstrap};
+use anyhow::Result;
+use caravel_apiserver::{AdmissionSettings, ApiServer, Config, Leader, LeaderLocation};
+use caravel_auth::{Authority, TokenSpec, node_restriction};
+use caravel_controllers::settings::LoadBalancer;
+use caravel_controllers::{ApiService, CONTROLLERS, Settings, Signer};
+use caravel_exporter::Registry;
+use caravel_exporter::warnings::Warning;
+use caravel_net::Port;
+use caravel_rpc::cluster::v1::ClusterConfig;
+use caravel_store::Store;
+use caravel_tunnel::Dialer;
+use futures::FutureExt as _;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+const RETRY: Duration = Duration::from_millis(500);
+
+/// A server that runs nothing yet.
+pub(crate) struct Assembly {
+    pub config: ServerConfig,
+    pub api: Arc<ApiServer>,
+    pub authority: Arc<Authority>,
+    pub gathering: Gathering,
+    pub refusals: Arc<Refusals>,
+    pub registry: Registry,
+    pub controller_settings: Settings,
+    pub scheduler_metrics: Arc<caravel_scheduler::Metrics>,
+}
+
+impl Assembly {
+    /// Without `cluster`, the API serves no gRPC.
+    pub fn new(
+        config: ServerConfig,
+        store: &Store,
+        authority: Arc<Authority>,
+        dialer: Dialer,
+        cluster: Option<ClusterService>,
+    ) -> Result<Self> {
+        authority.set_issuer(&config.service_accounts)?;
+        let gathering = Gathering::new(store.clone(), &config.metrics)?;
+        let registry = Registry::new();
+        let refusals = Arc::new(Refusals::default());
+        let join = || join(&config, store, &authority, &refusals);
+        warn_of_weak_ingress_selector(&config);
+        let api = ApiServer::new(Config {
+            store: store.clone(),
+            authority: authority.clone(),
+            service_cidr: config.service_cidr.to_string(),
+            node_ports: config.node_ports.clone(),
+            ingress_nodes: config.ingress_nodes.clone(),
+            dialer,
+            components: config.components.clone(),
+            grpc: cluster.map(|cluster| join().routes().add_service(cluster.into_server())),
+            metrics: registry.clone(),
+            advertise: SocketAddr::new(config.advertise, config.listen.port()).to_string(),
+            audit: config.audit_log.clone(),
+            computed: gathering.apis(),
+            admission: AdmissionSettings {
+                cluster_cidr: Some(config.cluster_cidr),
+                api_port: Some(config.listen.port()),
+                ..config.admission
+            },
+            authentication: config.authentication.clone(),
+            ui: crate::ui::new(&config, store.clone(), &gathering),
+            leader: Leader {
+                who: leader(store.clone()),
+                address: {
+                    let store = store.clone();
+                    Arc::new(move |id| crate::liveness::address(&store, id))
+                },
+                tls: authority::proxy_client(&authority)?,
+            },
+        })?;
+        let mut settings = controller_settings(&config, store, &authority);
+        settings.issuer = Some(Arc::new(ClusterIssuer {
+            join: join(),
+            api: api.clone(),
+        }));
+        settings.busy_pods = gathering.signals().busy_pods.clone();
+        for group in gathering.apis() {
+            let versions = group.versions().iter();
+            settings
+                .answered
+                .extend(versions.map(|version| (group.group(), *version)));
+        }
+        let assembly = Self {
+            config,
+            api,
+            authority,
+            gathering,
+            refusals,
+            registry,
+            controller_settings: settings,
+            scheduler_metrics: Arc::default(),
+        };
+        assembly.register_metrics()?;
+        Ok(assembly)
+    }
+
+    fn register_metrics(&self) -> Result<()> {
+        let registry = &self.registry;
+        let controllers = &self.controller_settings;
+        registry.register(StoreMetrics(self.api.store().clone()))?;
+        registry.register(self.config.components.clone())?;
+        registry.register(self.scheduler_metrics.families.clone())?;
+        registry.register(controllers.metrics.families.clone())?;
+        controllers.queues.register(registry)?;
+        for controller in CONTROLLERS {
+            // A follower exports empty queues.
+            drop(controllers.queues.of(controller.name));
+        }
+        Ok(())
+    }
+
+    pub async fn create_built_in_objects(&self) -> Result<()> {
+        retry_temporary(|| bootstrap::bootstrap(&self.api, &self.config, &self.authority).boxed())
+            .await
+    }
+}
+
+/// Repeats a step that creates built-in objects, since a change of the leader must not fail the start.
+pub(crate) async fn retry_temporary<F: Future<Output = Result<()>>>(
+    step: impl Fn() -> F,
+) -> Result<()> {
+    loop {
+        match step().await {
+            Err(error) if bootstrap::is_temporary(&error) => {
+                tracing::warn!("some built-in objects are not created yet: {error:#}");
+            }
+            result => return result,
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+fn warn_of_weak_ingress_selector(config: &ServerConfig) {
+    if !config.ingress_nodes.is_empty() && node_restriction::can_match_itself(&config.ingress_nodes)
+    {
+        Warning::notice(
+            "any node can give itself labels that match ingress-node-selector, and then gets the TLS keys of all Ingresses",
+            "require a label under node-role.kubernetes.io/ or node-restriction.kubernetes.io/",
+        )
+        .until_restart();
+    }
+}
+
+fn join(
+    config: &ServerConfig,
+    store: &Store,
+    authority: &Arc<Authority>,
+    refusals: &Arc<Refusals>,
+) -> JoinService {
+    JoinService {
+        refusals: refusals.clone(),
+        store: store.clone(),
+        authority: authority.clone(),
+        cluster: ClusterConfig {
+            cluster_cidr: config.cluster_cidr.to_string(),
+            service_cidr: config.service_cidr.to_string(),
+            dns_ip: config.dns_ip().to_string(),
+            domain: config.domain.clone(),
+            // Each response lists the current ones.
+            servers: Vec::new(),
+            authoritative: false,
+        },
+        settings: config.settings.running.clone(),
+        names: (config.tls_sans.iter().cloned())
+            .chain(config.api_address.map(|address| address.to_string()))
+            .collect(),
+        api_address: config.api_address,
+    }
+}
+
+/// Finds the leader's API address in the roster.
+fn leader(store: Store) -> Arc<dyn Fn() -> LeaderLocation + Send + Sync> {
+    Arc::new(move || {
+        if store.leadership().borrow().is_some() {
+            return LeaderLocation::Here;
+        }
+        let own = store.identity().node;
+        let other = store.members().leader().filter(|leader| leader.id != own);
+        let address = other.and_then(|leader| crate::liveness::address(&store, leader.id));
+        address.map_or(LeaderLocation::Nobody, LeaderLocation::At)
+    })
+}
+
+fn controller_settings(
+    config: &ServerConfig,
+    store: &Store,
+    authority: &Arc<Authority>,
+) -> Settings {
+    let defaults = Settings::default();
+    let (store, signing) = (store.clone(), authority.clone());
+    let sign = move |spec: &TokenSpec| {
+        let now = caravel_api::time::now().as_second();
+        let issued = signing
+            .tokens()
+            .issue(spec, u64::try_from(now).unwrap_or_default());
+        let issued = issued.inspect_err(|error| tracing::error!(%error, "sign a token"));
+        issued.ok().map(|issued| issued.token)
+    };
+    Settings {
+        signer: Some(Signer(Arc::new(sign))),
+        cluster_cidr: config.cluster_cidr,
+        acme: config.acme.is_some(),
+        api: Some(ApiService {
+            ip: config.kubernetes_ip(),
+            servers: Arc::new(move || crate::liveness::servers(&store)),
+        }),
+        node_grace_seconds: config
+            .admission
+            .node_grace_seconds
+            .unwrap_or(defaults.node_grace_seconds),
+        terminated_pod_threshold: config.terminated_pod_threshold,
+        ingress: config.ingress,
+        ingress_nodes: config.ingress_nodes.clone(),
+        load_balancer: config.load_balancer.clone().map(|pools| LoadBalancer {
+            pools,
+            api_address: config.api_address,
+            // Also while they are closed: a program that restarts must find its port free.
+            reserved_ports: vec![
+                (Port::tcp(22), "SSH"),
+                (Port::tcp(config.listen.port()), "the API server"),
+                (Port::tcp(config.peer_port), "Raft"),
+                (Port::tcp(10250), "the kubelet API"),
+                (Port::udp(8472), "VXLAN"),
+            ],
+            node_ports: config.node_ports.clone(),
+        }),
+        ..defaults
+    }
+}

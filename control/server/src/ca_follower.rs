@@ -1,0 +1,113 @@
+//! Keeps this server on the CAs that the store names, and the leader's published copies of them current. Renews what is due.
+//!
+//! The peer certificate is replaced last, after it is on disk: other servers take it as proof that this one has switched.
+
+use crate::authority::renewal::{self, PeerCertificate};
+use crate::config::ServerConfig;
+use crate::join::refusals::Refusals;
+use crate::{authority, bootstrap, enrollment, node_token};
+use anyhow::{Context as _, Result};
+use caravel_api::Revision;
+use caravel_apiserver::ApiServer;
+use caravel_auth::Authority;
+use caravel_auth::certificate::hash_of_first;
+use caravel_exporter::warnings::Warning;
+use caravel_peers::PeerTls;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const PERIOD: Duration = Duration::from_secs(1);
+/// How often the leader checks that nobody has changed the published CAs.
+const REPUBLISH: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+pub(crate) struct CaFollower {
+    pub api: Arc<ApiServer>,
+    pub authority: Arc<Authority>,
+    pub peer: PeerCertificate,
+    pub refusals: Arc<Refusals>,
+    pub config: ServerConfig,
+}
+
+impl CaFollower {
+    pub async fn run(self) {
+        let (mut adopted, mut published) = (None, None);
+        let mut clock_warning = None;
+        loop {
+            let store = self.api.store();
+            let seen = store.snapshot().revision();
+            renewal::check_clock(&mut clock_warning);
+            self.refusals.expire();
+            let followed = Box::pin(self.reconcile(&mut adopted, &mut published)).await;
+            let round = caravel_supervisor::busy();
+            let renewed = self.peer.renew_if_due().await;
+            drop(round);
+            let _warning = followed.and(renewed).err().map(|error| {
+                let message = format!("the server's certificates cannot be updated: {error:#}");
+                let remedy = "check that etc-dir is writable and that the cluster accepts writes; the server retries by itself";
+                tracing::warn!("{message}: {remedy}");
+                Warning::problem(message, remedy)
+            });
+            // At once, because another server may already sign tokens with a new key.
+            let _ = tokio::time::timeout(PERIOD, authority::changed(store, seen)).await;
+        }
+    }
+
+    async fn reconcile(
+        &self,
+        adopted: &mut Option<Revision>,
+        published: &mut Option<Instant>,
+    ) -> Result<()> {
+        let store = self.api.store();
+        let revision = authority::revision(&store.snapshot());
+        if revision != *adopted {
+            self.adopt().await?;
+            (*adopted, *published) = (revision, None);
+        }
+        let leads = store.leadership().borrow().is_some();
+        if leads {
+            renewal::renew_ca_if_due(store).await?;
+        }
+        if leads
+            && (self.authority.was_rotated() || self.authority.tokens().rotated_key_id().is_some())
+            && published.is_none_or(|at| at.elapsed() > REPUBLISH)
+        {
+            bootstrap::publish_cas(&self.api, &self.authority).await?;
+            *published = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    async fn adopt(&self) -> Result<()> {
+        let _round = caravel_supervisor::busy();
+        let store = self.api.store();
+        let record = authority::stored(&store.snapshot())?;
+        let (pem, _) = record.context("the cluster has no CA")?;
+        if self.authority.to_pem() != pem {
+            self.authority.replace(&pem)?;
+        }
+        if !self.authority.was_rotated() {
+            return Ok(());
+        }
+        let old = self.peer.transport.tls().context("no peer certificate")?;
+        let ca = self.authority.ca_pem();
+        let tls = match old.ca == ca {
+            true => None,
+            // Only one file changes, so a power failure cannot part the certificate from its key.
+            false if hash_of_first(&old.ca) == hash_of_first(&ca) => Some(PeerTls { ca, ..old }),
+            false => Some(authority::peer(&self.authority, store.identity().node)?),
+        };
+        let (config, hash, saved) = (self.config.clone(), self.authority.ca_hash(), tls.clone());
+        let save = move || {
+            node_token::pin(&config, hash)?;
+            saved.map_or(Ok(()), |tls| enrollment::save_tls(&config.etc_dir, &tls))
+        };
+        caravel_host::try_spawn_blocking(save).await??;
+        if let Some(tls) = tls {
+            self.peer.port.replace(&tls)?;
+            self.peer.transport.speak_as(store.identity(), tls);
+            tracing::info!(cas = ?self.peer.transport.trusted_cas(), "switched to the cluster's current CAs");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,194 @@
+//! An in-process Raft transport, which can partition its replicas.
+
+use crate::raft::transport::{AppendResponse, ForwardError, Target, Transport};
+use crate::raft::{Batch, LogId, Outcomes, TypeConfig};
+use crate::replication::peer::{Fatal, Peer};
+use crate::state::Image;
+use async_trait::async_trait;
+use openraft::AnyError;
+use openraft::alias::{SnapshotOf, VoteOf};
+use openraft::errors::{RPCError, StreamingError, Unreachable};
+use openraft::network::RPCOption;
+use openraft::raft::{
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
+};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio::time::timeout;
+
+/// Replicas of one process and the links between them.
+#[derive(Clone, Default)]
+pub struct Links(Arc<Mutex<Connections>>);
+
+#[derive(Default)]
+struct Connections {
+    peers: BTreeMap<u64, Peer>,
+    /// From, to.
+    cut: BTreeSet<(u64, u64)>,
+}
+
+impl Links {
+    /// The transport of replica `from`.
+    pub fn transport(&self, from: u64) -> Arc<dyn Transport> {
+        Arc::new(Connection {
+            from,
+            links: self.clone(),
+        })
+    }
+
+    /// Replica `id` can be reached from now on.
+    pub fn join(&self, id: u64, peer: Peer) {
+        self.0.lock().peers.insert(id, peer);
+    }
+
+    /// Replica `id` is no longer there.
+    pub fn leave(&self, id: u64) {
+        self.0.lock().peers.remove(&id);
+    }
+
+    /// Nothing passes between `id` and anybody, in either direction.
+    pub fn isolate(&self, id: u64) {
+        let mut connections = self.0.lock();
+        let others: Vec<u64> = connections
+            .peers
+            .keys()
+            .copied()
+            .filter(|other| *other != id)
+            .collect();
+        for other in others {
+            connections.cut.extend([(id, other), (other, id)]);
+        }
+    }
+
+    /// Ends every partition.
+    pub fn heal(&self) {
+        self.0.lock().cut.clear();
+    }
+
+    fn reach(&self, from: u64, to: &Target) -> Result<Peer, Unreachable<TypeConfig>> {
+        let connections = self.0.lock();
+        let peer = connections
+            .peers
+            .get(&to.id)
+            .filter(|_| !connections.cut.contains(&(from, to.id)));
+        peer.cloned().ok_or_else(|| {
+            Unreachable::new(&AnyError::error(format!(
+                "replica {} cannot be reached from {from}",
+                to.id
+            )))
+        })
+    }
+}
+
+struct Connection {
+    from: u64,
+    links: Links,
+}
+
+impl Connection {
+    async fn call<T, F>(
+        &self,
+        to: &Target,
+        option: &RPCOption,
+        ask: impl FnOnce(Peer) -> F,
+    ) -> Result<T, Unreachable<TypeConfig>>
+    where
+        F: Future<Output = Result<T, Fatal>>,
+    {
+        let peer = self.links.reach(self.from, to)?;
+        let answer = match timeout(option.hard_ttl(), ask(peer)).await {
+            Ok(answer) => answer.map_err(|fatal| Unreachable::new(&fatal))?,
+            Err(late) => return Err(Unreachable::new(&late)),
+        };
+        // The link may have been cut meanwhile.
+        self.links.reach(self.from, to)?;
+        Ok(answer)
+    }
+}
+
+#[async_trait]
+impl Transport for Connection {
+    async fn append(
+        &self,
+        to: &Target,
+        request: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
+        Ok(self
+            .call(
+                to,
+                &option,
+                |peer| async move { peer.append(request).await },
+            )
+            .await?)
+    }
+    async fn vote(
+        &self,
+        to: &Target,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(self
+            .call(to, &option, |peer| async move { peer.vote(request).await })
+            .await?)
+    }
+    async fn pre_vote(
+        &self,
+        to: &Target,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(self
+            .call(
+                to,
+                &option,
+                |peer| async move { peer.pre_vote(request).await },
+            )
+            .await?)
+    }
+    async fn snapshot(
+        &self,
+        to: &Target,
+        vote: VoteOf<TypeConfig>,
+        snapshot: SnapshotOf<TypeConfig, Image>,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        Ok(self
+            .call(to, &option, |peer| async move {
+                peer.snapshot(vote, snapshot).await
+            })
+            .await?)
+    }
+    async fn transfer_leader(
+        &self,
+        to: &Target,
+        request: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(self
+            .call(to, &option, |peer| async move {
+                peer.transfer_leader(request).await
+            })
+            .await?)
+    }
+    async fn propose(&self, to: &Target, batch: Batch) -> Result<Outcomes, ForwardError> {
+        let peer = self
+            .links
+            .reach(self.from, to)
+            .map_err(|_| ForwardError::Nothing)?;
+        let outcomes = peer.propose(batch).await?;
+        self.links
+            .reach(self.from, to)
+            .map_err(|_| ForwardError::Unknown)?;
+        Ok(outcomes)
+    }
+    async fn read_index(&self, to: &Target) -> Result<Option<LogId>, ForwardError> {
+        let peer = self
+            .links
+            .reach(self.from, to)
+            .map_err(|_| ForwardError::Nothing)?;
+        peer.read_index().await
+    }
+}

@@ -1,0 +1,61 @@
+//! Tells the administrator what to do when the node refuses a server's certificate.
+
+use caravel_client::JoinError;
+use rustls::CertificateError::{
+    BadSignature, Expired, ExpiredContext, NotValidYet, NotValidYetContext, UnknownIssuer,
+};
+
+/// The context of a failed renewal by token: the error of the renewal by certificate that came before it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; with its token")]
+pub(super) struct FirstAttempt(pub JoinError);
+
+/// Returns `None` if `error` has another cause.
+pub(super) fn tls_remedy(error: &anyhow::Error) -> Option<&'static str> {
+    let first = error.downcast_ref::<FirstAttempt>();
+    let attempts = [first.map(|first| &first.0), error.downcast_ref()];
+    let causes = attempts.into_iter().filter_map(|attempt| match attempt? {
+        JoinError::Clock(_, cause) | JoinError::WrongCluster(_, cause) => Some(&**cause),
+        _ => None,
+    });
+    causes
+        .chain(caravel_tls::tls_cause(error.as_ref()))
+        .find_map(remedy)
+}
+
+fn remedy(error: &rustls::Error) -> Option<&'static str> {
+    let rustls::Error::InvalidCertificate(cause) = error else {
+        return None;
+    };
+    match cause {
+        Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
+            Some("this machine's clock or the server's is wrong: synchronize both with NTP")
+        }
+        UnknownIssuer | BadSignature => Some(
+            "the server has another CA than this node: to join its cluster, delete tls in node-data-dir and restart with a new token",
+        ),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[test]
+    fn the_cause_is_found_by_its_type_in_each_client() {
+        let cause = || rustls::Error::from(UnknownIssuer);
+        let join = || JoinError::WrongCluster("a".into(), Box::new(cause()));
+        let request = kube::Error::Service(std::io::Error::other(cause()).into());
+        for (error, has_remedy) in [
+            (anyhow!(request), true),
+            (anyhow!(join()), true),
+            (anyhow!("refused").context(FirstAttempt(join())), true),
+            (anyhow!(cause().to_string()), false),
+        ] {
+            assert_eq!(tls_remedy(&error).is_some(), has_remedy, "{error:#}");
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! One suite for the real container runtime and for the fake that the simulated cluster uses. The real one needs this program as its shim.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_runtime::cgroup::Hierarchy;
+use caravel_runtime::fake::Fake;
+use caravel_runtime::{
+    ContainerSpec, ContainerState, Mount, Runtime, RuntimeError, SandboxSpec, Shims, ShimsConfig,
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// It runs this machine's `sleep`, which ignores SIGTERM as the first process of its PID namespace.
+fn container(id: &str, image: &Path) -> ContainerSpec {
+    let system = ["/usr", "/bin", "/lib", "/lib64"].into_iter();
+    ContainerSpec {
+        id: id.into(),
+        pod_uid: "pod".into(),
+        labels: [("name".into(), id.into())].into(),
+        lower: vec![image.into()],
+        mounts: system
+            .filter_map(|path| Some(Mount::bind(std::fs::canonicalize(path).ok()?, path, true)))
+            .collect(),
+        args: vec!["/bin/sleep".into(), "300".into()],
+        ..ContainerSpec::default()
+    }
+}
+
+async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce() -> Arc<R>) {
+    let start = |id| runtime.start(container(id, image));
+    let exec = |id| runtime.exec_sync(id, vec!["/bin/true".into()], PATIENCE, 100);
+    assert!(matches!(start("a").await, Err(RuntimeError::NoSandbox(_))));
+    assert!(matches!(
+        runtime.state("a").await,
+        Err(RuntimeError::NoContainer(_))
+    ));
+    assert!(matches!(
+        runtime.pod_stats("pod").await,
+        Err(RuntimeError::NoSandbox(_))
+    ));
+
+    let spec = SandboxSpec {
+        pod_uid: "pod".into(),
+        hostname: "pod".into(),
+        ..SandboxSpec::default()
+    };
+    let sandbox = runtime.create_sandbox(spec.clone()).await.unwrap();
+    assert!(sandbox.netns.is_some());
+    assert_eq!(runtime.create_sandbox(spec).await.unwrap(), sandbox);
+    assert_eq!(runtime.sandboxes().await.unwrap(), [sandbox]);
+
+    let mut exits = runtime.exits();
+    let started = start("a").await.unwrap();
+    assert!(matches!(start("a").await, Err(RuntimeError::Exists(_))));
+    assert_eq!(exec("a").await.unwrap().code, 0);
+    runtime.signal("a", 15).await.unwrap();
+    assert_eq!(
+        runtime.state("a").await.unwrap(),
+        ContainerState::Running(started)
+    );
+
+    runtime.signal("a", 9).await.unwrap();
+    let hint = tokio::time::timeout(PATIENCE, exits.recv())
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!((&*hint.id, &*hint.pod_uid), ("a", "pod"));
+    let killed = runtime.state("a").await.unwrap();
+    assert!(
+        matches!(&killed, ContainerState::Exited(exit) if exit.code == 137),
+        "{killed:?}"
+    );
+    runtime.signal("a", 9).await.unwrap();
+    assert!(matches!(exec("a").await, Err(RuntimeError::NotRunning(_))));
+
+    start("b").await.unwrap();
+    let rebooted = reboot().await;
+    assert_eq!(rebooted.sandboxes().await.unwrap(), []);
+    let [a, b] = rebooted.list().await.unwrap().try_into().unwrap();
+    assert_eq!(a.state, killed);
+    assert!(
+        matches!(&b.state, ContainerState::Interrupted(exit) if exit.code == 255),
+        "{b:?}"
+    );
+    assert!(a.earlier_boot && b.earlier_boot && b.spec.args.is_empty());
+    assert_eq!(b.labels()["name"], "b");
+
+    for _ in 0..2 {
+        runtime.remove("a").await.unwrap();
+        runtime.remove("b").await.unwrap();
+        runtime.remove_sandbox("pod").await.unwrap();
+    }
+    assert_eq!(runtime.list().await.unwrap(), []);
+    assert_eq!(runtime.sandboxes().await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn the_fake() {
+    let fake = Arc::new(Fake::default());
+    suite(&*fake, Path::new("/image"), async || {
+        fake.reboot();
+        fake.clone()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_real_runtime() {
+    if caravel_support::skip::without_root() {
+        return;
+    }
+    let Some(root) = std::env::var_os("SUITE_ROOT").map(PathBuf::from) else {
+        // The test runs again in namespaces of its own, with which its mounts and processes end.
+        let script = r#"mount -t tmpfs suite "$SUITE_ROOT" && "$0" --exact the_real_runtime; exit"#;
+        let root = tempfile::tempdir().unwrap();
+        let status = Command::new("unshare")
+            .args([
+                "--mount-proc",
+                "--pid",
+                "--fork",
+                "--net",
+                "bash",
+                "-c",
+                script,
+            ])
+            .arg(std::env::current_exe().unwrap())
+            .env("SUITE_ROOT", root.path())
+            .status();
+        Hierarchy::detect().remove(&cgroup(root.path())).unwrap();
+        return assert!(status.unwrap().success());
+    };
+    let open = async |run| {
+        let config = ShimsConfig {
+            program: env!("CARGO_BIN_EXE_caravel").into(),
+            run: root.join(run),
+            data: root.join("data"),
+            cgroup_parent: cgroup(&root),
+        };
+        Shims::open(config).await.unwrap()
+    };
+    let image = root.join("image");
+    std::fs::create_dir(&image).unwrap();
+    // A reboot empties the run directory.
+    suite(&*open("run").await, &image, async || open("next-run").await).await;
+}
+
+fn cgroup(root: &Path) -> String {
+    format!("/caravel-suite{}", root.file_name().unwrap().display())
+}

@@ -1,0 +1,172 @@
+//! Reports the components of servers and nodes that fail, stall or have restarted.
+
+use super::daemons;
+use super::facts::Facts;
+use super::findings::{Finding, Severity};
+use caravel_client::Kubeconfig;
+use caravel_supervisor::{PATH, State, Status};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+const MAX_COMPONENTS: usize = 256;
+
+/// The components of each daemon, by `server NAME` or `node NAME`.
+#[derive(Default, Serialize)]
+pub(super) struct Components(BTreeMap<String, Report>);
+
+/// One daemon's list. It is cut short as it arrives, since a node is not trusted.
+#[derive(Serialize, Deserialize)]
+#[serde(from = "Vec<Status>")]
+struct Report(Vec<Status>);
+
+impl From<Vec<Status>> for Report {
+    fn from(mut statuses: Vec<Status>) -> Self {
+        statuses.truncate(MAX_COMPONENTS);
+        statuses.shrink_to_fit();
+        Self(statuses)
+    }
+}
+
+impl Components {
+    pub async fn gather(kubeconfig: &Kubeconfig, facts: &Facts) -> Self {
+        Self(BTreeMap::from_iter(
+            daemons::from_all(kubeconfig, facts, PATH).await,
+        ))
+    }
+
+    pub fn count(&self) -> usize {
+        self.0.values().map(|report| report.0.len()).sum()
+    }
+
+    /// One finding for each fault, however many daemons have it.
+    pub fn findings(&self) -> Vec<Finding> {
+        let mut groups = BTreeMap::<Fault, Vec<String>>::new();
+        for (daemon, report) in &self.0 {
+            for fault in report.0.iter().filter_map(Fault::of) {
+                groups.entry(fault).or_default().push(daemon.clone());
+            }
+        }
+        let findings = groups.into_iter().map(|(fault, daemons)| {
+            let subject = daemons::subject(&daemons);
+            Finding {
+                severity: fault.severity,
+                code: fault.code,
+                message: format!("{subject}: {}", fault.message),
+                subject,
+                remedy: fault.remedy.to_owned(),
+            }
+        });
+        findings.collect()
+    }
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Fault {
+    severity: Severity,
+    code: &'static str,
+    message: String,
+    remedy: &'static str,
+}
+
+impl Fault {
+    fn of(status: &Status) -> Option<Self> {
+        let fault = |severity, code, what: String, remedy| Self {
+            severity,
+            code,
+            message: format!("component {} {what}", status.name),
+            remedy,
+        };
+        Some(match status.problem() {
+            Some(problem) if status.state == State::Stalled => fault(
+                Severity::Problem,
+                "component-stalled",
+                problem,
+                "look for a hung disk, mount or plugin on that machine. If there is none, restart its service: caravel-server, caravel-node or caravel. Pods keep running",
+            ),
+            Some(problem) => fault(
+                Severity::Problem,
+                "component-failing",
+                problem,
+                "remove the cause, and it recovers by itself; see `journalctl -u 'caravel*'` on that machine. Report a panic as a bug",
+            ),
+            None if status.restarts > 0 => fault(
+                Severity::Notice,
+                "component-restarted",
+                format!(
+                    "has restarted {} time(s): {}",
+                    status.restarts,
+                    status.last_failure.as_deref().unwrap_or_default()
+                ),
+                "it runs again; see `journalctl -u 'caravel*'` on that machine. Report a panic as a bug",
+            ),
+            None => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn a_finding_names_the_machines_the_component_and_the_cause() {
+        use Severity::{Notice, Problem};
+        for (state, restarts, crash_looping, expected) in [
+            ("running", 0, false, None),
+            ("waiting", 0, false, None),
+            ("of a later release", 0, false, None),
+            (
+                "running",
+                2,
+                false,
+                Some((
+                    Notice,
+                    "component-restarted",
+                    "has restarted 2 time(s): no disk",
+                )),
+            ),
+            (
+                "restarting",
+                1,
+                false,
+                Some((Problem, "component-failing", "is restarting: no disk")),
+            ),
+            (
+                "running",
+                3,
+                true,
+                Some((Problem, "component-failing", "keeps failing: no disk")),
+            ),
+            (
+                "stalled",
+                0,
+                false,
+                Some((Problem, "component-stalled", "makes no progress")),
+            ),
+        ] {
+            let list = json!([{"name": "pods", "state": state, "restarts": restarts, "crashLooping": crash_looping, "lastFailure": "no disk"}]);
+            let reports = ["node a", "node b"]
+                .map(|daemon| (daemon.to_owned(), from_value(list.clone()).unwrap()));
+            let findings = Components(reports.into()).findings().into_iter();
+            let found: Vec<_> = findings
+                .map(|finding| (finding.severity, finding.code, finding.message))
+                .collect();
+            let expected = expected.map(|(severity, code, what)| {
+                (
+                    severity,
+                    code,
+                    format!("node a, node b: component pods {what}"),
+                )
+            });
+            assert_eq!(found, Vec::from_iter(expected), "{state}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_is_no_report_and_a_long_one_is_cut() {
+        assert!(from_value::<Report>(json!({"kind": "Status", "code": 403})).is_err());
+        let long: Report = from_value(vec![json!({}); 1000].into()).unwrap();
+        assert_eq!(long.0.len(), MAX_COMPONENTS);
+    }
+}

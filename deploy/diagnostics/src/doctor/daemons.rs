@@ -1,0 +1,98 @@
+//! Requests a JSON report from each server and node. One that does not serve it, such as an older release, is left out.
+
+use super::facts::Facts;
+use caravel_client::{Kubeconfig, connect};
+use futures::{StreamExt as _, stream};
+use http_body_util::{BodyExt as _, Limited};
+use serde::de::DeserializeOwned;
+use std::time::Duration;
+use tokio::time::timeout;
+
+const PER_DAEMON: Duration = Duration::from_secs(5);
+const ALL_NODES: Duration = Duration::from_secs(30);
+const PARALLEL: usize = 32;
+const MAX_REPORT: usize = 1 << 20;
+/// Daemons that one finding names.
+const NAMED: usize = 5;
+
+/// The JSON at `path` of each daemon that serves it in time, with `server NAME` or `node NAME`.
+pub(super) async fn from_all<T: DeserializeOwned>(
+    kubeconfig: &Kubeconfig,
+    facts: &Facts,
+    path: &str,
+) -> Vec<(String, T)> {
+    let mut reports = Vec::new();
+    for server in facts.servers.iter().filter(|server| server.health.is_ok()) {
+        let client = connect::client(&kubeconfig.config(), &server.member.api_url);
+        if let Ok(client) = client {
+            reports.extend(
+                fetch(
+                    client,
+                    path.to_owned(),
+                    format!("server {}", server.member.name),
+                )
+                .await,
+            );
+        }
+    }
+    if let Ok(client) = connect::connect(&kubeconfig.config()).await {
+        reports.extend(from_nodes(&client, facts, path).await);
+    }
+    reports
+}
+
+/// The JSON at `path` of each node that serves it in time, with `node NAME`.
+pub(super) async fn from_nodes<T: DeserializeOwned>(
+    client: &kube::Client,
+    facts: &Facts,
+    path: &str,
+) -> Vec<(String, T)> {
+    let mut requests = Vec::new();
+    for node in facts.nodes.iter().flatten() {
+        if node
+            .ready
+            .as_ref()
+            .is_some_and(|(status, ..)| status != "Unknown")
+        {
+            let path = format!("/api/v1/nodes/{}/proxy{path}", node.name);
+            requests.push(fetch(client.clone(), path, format!("node {}", node.name)));
+        }
+    }
+    let responses = stream::iter(requests)
+        .buffered(PARALLEL)
+        .take_until(tokio::time::sleep(ALL_NODES));
+    responses
+        .collect::<Vec<_>>()
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+async fn fetch<T: DeserializeOwned>(
+    client: kube::Client,
+    path: String,
+    daemon: String,
+) -> Option<(String, T)> {
+    let exchange = async {
+        let request = http::Request::get(path)
+            .body(kube::client::Body::empty())
+            .ok()?;
+        let response = client.send(request).await.ok()?;
+        let body = Limited::new(response.into_body(), MAX_REPORT)
+            .collect()
+            .await
+            .ok()?;
+        serde_json::from_slice(&body.to_bytes()).ok()
+    };
+    Some((daemon, timeout(PER_DAEMON, Box::pin(exchange)).await.ok()??))
+}
+
+/// The subject of a finding that several daemons share.
+pub(super) fn subject(daemons: &[String]) -> String {
+    let mut subject = daemons[..daemons.len().min(NAMED)].join(", ");
+    if daemons.len() > NAMED {
+        subject += &format!(" and {} more", daemons.len() - NAMED);
+    }
+    subject
+}

@@ -1,0 +1,64 @@
+//! The agent's entry points: [`run`] for this machine, and [`Agent::assemble`] for any platform.
+
+use caravel_node_server::Server;
+use caravel_node_state::api::{Api, Transport};
+use caravel_supervisor::{Component, Statuses, supervise};
+use tokio_util::sync::CancellationToken;
+
+use crate::assembly::{Assembly, AssemblyError};
+use crate::components;
+use crate::config::NodeConfig;
+use crate::platform::Platform;
+
+/// An agent that has not started yet.
+pub struct Agent {
+    pub components: Vec<Component>,
+    /// The components must be supervised with these.
+    pub statuses: Statuses,
+    /// Serves the kubelet API, also without a socket.
+    pub server: Server,
+}
+
+impl Agent {
+    /// Waits for an API client, and reads the records in the data directory. It starts nothing, and does not touch the kernel.
+    /// `stop` is the token with which the components will be supervised.
+    pub async fn assemble(
+        config: NodeConfig,
+        platform: Platform,
+        stop: CancellationToken,
+    ) -> Result<Self, AssemblyError> {
+        let statuses = config.daemon.statuses.clone();
+        let api = Api::connect(platform.connector.clone(), Transport::Multiplexed).await;
+        let assembly = caravel_host::blocking(|| Assembly::new(config, platform, api, stop))?;
+        Ok(Self {
+            components: components::all(&assembly),
+            statuses,
+            server: assembly.server,
+        })
+    }
+
+    /// Removes the components that only drive the kernel's network or use sockets.
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn drop_kernel_components(&mut self) {
+        let names = [
+            &caravel_network_sync::fake::REPLACED[..],
+            components::ON_SOCKETS,
+        ]
+        .concat();
+        self.components
+            .retain(|component| !names.contains(&component.name()));
+    }
+}
+
+/// Runs a node until `stop`. Its containers keep running after that.
+///
+/// # Errors
+/// The machine lacks something, or an essential component has ended. An unreachable API server is waited for.
+pub async fn run(config: NodeConfig, stop: CancellationToken) -> anyhow::Result<()> {
+    let platform = Platform::local(&config).await?;
+    let assembling = Box::pin(Agent::assemble(config, platform, stop.clone()));
+    if let Some(agent) = stop.run_until_cancelled(assembling).await.transpose()? {
+        supervise(agent.components, &agent.statuses, stop).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,262 @@
+//! Creates the handles that components share, and gives each component those that it uses.
+//!
+//! The assembly exists only until the list of components is built. No component receives it.
+
+mod images;
+mod machine;
+mod pods;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use caravel_cni::Attachments;
+use caravel_cri::events::Feed;
+use caravel_exporter::MetricsError;
+use caravel_image_peers::ImagePeers;
+use caravel_logs::KeptLogs;
+use caravel_network_sync::Network;
+use caravel_node_plugins::{Csi, Devices, Dra, PluginWatcher};
+use caravel_node_server::{Server, Sources};
+use caravel_node_state::annotations::Annotations;
+use caravel_node_state::api::Api;
+use caravel_node_state::connectivity::Connectivity;
+use caravel_node_state::events::{EventWriter, Events};
+use caravel_node_state::health::{self, Health, Part};
+use caravel_node_state::heartbeat::Heartbeat;
+use caravel_node_state::machine::Machine;
+use caravel_node_state::metrics::runtime::Measured;
+use caravel_node_state::pods::Pods;
+use caravel_node_state::record::RecordError;
+use caravel_node_state::reflector::Reflector;
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use k8s_openapi::api::storage::v1::StorageClass;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::NodeConfig;
+use crate::config::offline::OfflineMode;
+use crate::config::rotation;
+use crate::https;
+use crate::machine::node_status;
+use crate::platform::Platform;
+use crate::pod::termination::Demand;
+use crate::pressure::image_collection::CollectorState;
+use crate::sources::static_pods::DesiredPods;
+use crate::sources::static_pods::mirror::Mirrors;
+
+#[derive(Debug, thiserror::Error)]
+pub enum AssemblyError {
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error(transparent)]
+    Metrics(#[from] MetricsError),
+}
+
+/// The steps of the start that other components wait for. Each becomes true once.
+#[derive(Default)]
+pub(crate) struct Gates {
+    pub cgroup_limited: watch::Sender<bool>,
+    pub runtime_checked: watch::Sender<bool>,
+    pub network_prepared: watch::Sender<bool>,
+    pub registered: watch::Sender<bool>,
+    images_imported: watch::Sender<bool>,
+}
+
+pub(crate) struct Watches {
+    pub services: Reflector<Service>,
+    pub slices: Reflector<EndpointSlice>,
+    pub nodes: Reflector<Node>,
+    pub service_cidrs: Reflector<ServiceCIDR>,
+    pub storage_classes: Reflector<StorageClass>,
+}
+
+/// The handles from which the network, the plugins and the server are built.
+struct Shared {
+    api: Api,
+    connectivity: Connectivity,
+    events: Events,
+    health: watch::Sender<Health>,
+    annotations: Annotations,
+    heartbeat: Arc<Mutex<Heartbeat>>,
+    pods: Pods,
+}
+
+pub(crate) struct Assembly {
+    pub config: Arc<NodeConfig>,
+    pub platform: Platform,
+    pub stop: CancellationToken,
+    pub gates: Gates,
+    pub watches: Watches,
+    pub network: Network,
+    pub plugins: PluginWatcher,
+    pub server: Server,
+    shared: Shared,
+    event_writer: EventWriter,
+    machine_at_start: Arc<Machine>,
+    /// The Node as it is configured, and then as it was registered.
+    initial_node: watch::Sender<Node>,
+    reported_health: watch::Sender<Health>,
+    /// The pods that the node wants stopped, by UID. A pod's actor removes its entry when it exits.
+    demands: watch::Sender<BTreeMap<String, Demand>>,
+    statics: watch::Sender<DesiredPods>,
+    mirrors: watch::Sender<Mirrors>,
+    start_failed: Arc<Notify>,
+    transitions: Feed,
+    kept_logs: Arc<KeptLogs>,
+    image_peers: Option<Arc<ImagePeers>>,
+    collector_state: Arc<CollectorState>,
+}
+
+impl Assembly {
+    /// Blocks on the data directory.
+    pub fn new(
+        config: NodeConfig,
+        mut platform: Platform,
+        api: Api,
+        stop: CancellationToken,
+    ) -> Result<Self, AssemblyError> {
+        let transitions = Feed::default();
+        platform.runtime = Arc::new(Measured(platform.runtime, transitions.clone()));
+        let machine = platform.machine.read(&config.kubelet_dir);
+        let (events, event_queue) = Events::new();
+        let shared = Shared::new(&config, api.clone(), events);
+        let watches = Watches {
+            services: Reflector::new(api.clone()),
+            slices: Reflector::new(api.clone()),
+            nodes: Reflector::new(api.clone()),
+            service_cidrs: Reflector::new(api.clone()),
+            storage_classes: Reflector::new(api.clone()),
+        };
+        let image_peers = platform.image_store.as_ref().map(|store| {
+            let nodes = watches.nodes.store();
+            ImagePeers::new(
+                &config.name,
+                &config.client,
+                config.embedded_registry,
+                store,
+                &nodes,
+            )
+        });
+        let kept_logs = KeptLogs::open(&config.data_dir, &config.pod_logs, config.log_retention);
+        let sources = Sources {
+            mounter: platform.mounter.clone(),
+            api: api.clone(),
+            pods: shared.pods.clone(),
+            runtime: platform.runtime.clone(),
+            machine: platform.machine.clone(),
+            image_peers: image_peers.clone(),
+            kept_logs: kept_logs.clone(),
+            statuses: config.daemon.statuses.clone(),
+        };
+        Ok(Self {
+            gates: Gates {
+                cgroup_limited: watch::Sender::new(platform.shims.is_none()),
+                images_imported: watch::Sender::new(platform.image_store.is_none()),
+                ..Gates::default()
+            },
+            network: shared.network(&config, &platform, &watches),
+            plugins: shared.plugins(&config, &machine)?,
+            server: https::server(&config, sources)?,
+            event_writer: EventWriter::new(api, config.name.clone(), event_queue),
+            initial_node: watch::Sender::new(node_status::configured_node(&config, &machine)),
+            machine_at_start: Arc::new(machine),
+            reported_health: watch::Sender::default(),
+            demands: watch::Sender::default(),
+            statics: watch::Sender::default(),
+            mirrors: watch::Sender::default(),
+            start_failed: Arc::default(),
+            collector_state: Arc::default(),
+            config: Arc::new(config),
+            platform,
+            stop,
+            watches,
+            shared,
+            transitions,
+            kept_logs,
+            image_peers,
+        })
+    }
+}
+
+impl Shared {
+    fn new(config: &NodeConfig, api: Api, events: Events) -> Self {
+        let health = watch::Sender::new(Health::starting());
+        let address = config.node_ip;
+        if !rotation::covers(&config.serving_cert, address) {
+            let problem = format!(
+                "the serving certificate is not valid for {address}, and no server has issued a new one yet"
+            );
+            health::report(&health, Part::Certificate, Some(problem));
+        }
+        Self {
+            api,
+            events,
+            health,
+            connectivity: Connectivity::new(config.is_offline()),
+            annotations: Annotations::default(),
+            heartbeat: Arc::default(),
+            pods: match &config.offline {
+                OfflineMode::Active(pods) => pods.clone(),
+                OfflineMode::Disabled | OfflineMode::Standby(_) => Pods::default(),
+            },
+        }
+    }
+
+    fn network(&self, config: &NodeConfig, platform: &Platform, watches: &Watches) -> Network {
+        let directory = config.data_dir.join(caravel_cni::DIRECTORY);
+        Network::new(caravel_network_sync::Inputs {
+            settings: Arc::new(config.network()),
+            residents: config.residents.clone(),
+            api: self.api.clone(),
+            connectivity: self.connectivity.clone(),
+            events: self.events.clone(),
+            health: self.health.clone(),
+            annotations: self.annotations.clone(),
+            heartbeat: self.heartbeat.clone(),
+            pods: self.pods.clone(),
+            runtime: platform.runtime.clone(),
+            attachments: Arc::new(Attachments::open(config.cni.plugins.clone(), directory)),
+            services: watches.services.clone(),
+            slices: watches.slices.clone(),
+            nodes: watches.nodes.clone(),
+            service_cidrs: watches.service_cidrs.clone(),
+        })
+    }
+
+    fn plugins(
+        &self,
+        config: &NodeConfig,
+        machine: &Machine,
+    ) -> Result<PluginWatcher, RecordError> {
+        let settings = caravel_node_plugins::Settings {
+            node_name: config.name.clone(),
+            boot_id: machine.boot_id.clone(),
+            data_dir: config.data_dir.clone(),
+            kubelet_dir: config.kubelet_dir.clone(),
+        };
+        let csi = Csi::open(
+            &settings,
+            self.api.clone(),
+            self.events.clone(),
+            self.pods.clone(),
+            self.health.clone(),
+        )?;
+        let dra = Dra::open(&settings, self.api.clone(), self.events.clone())?;
+        let devices = Devices::open(
+            &settings,
+            self.events.clone(),
+            self.pods.clone(),
+            dra.clone(),
+        )?;
+        Ok(PluginWatcher {
+            settings,
+            events: self.events.clone(),
+            csi,
+            devices,
+            dra,
+        })
+    }
+}

@@ -1,0 +1,82 @@
+//! Assembles the components that import, share and remove images.
+
+use std::sync::Arc;
+
+use caravel_image_peers::SettingSync;
+use caravel_supervisor::Component;
+
+use super::Assembly;
+use crate::cri::CriServer;
+use crate::machine::reload::ImageFiles;
+use crate::pressure::eviction::Eviction;
+use crate::pressure::image_collection::ImageCollector;
+
+impl Assembly {
+    pub fn image_import(&self) -> Option<Component> {
+        let mut directories = self.config.image_dirs.clone();
+        directories.insert(0, self.config.data_dir.join("images"));
+        let inputs = ImageFiles {
+            node: self.config.name.clone(),
+            node_events: self.shared.events.clone(),
+            images: self.platform.image_store.clone()?,
+            registries: self.config.registries.clone(),
+            directories,
+            imported: self.gates.images_imported.clone(),
+        };
+        let component = Component::restarting("image-import", inputs, ImageFiles::run);
+        Some(component.may_block().auxiliary())
+    }
+
+    pub fn embedded_registry(&self) -> Option<Component> {
+        let inputs = SettingSync {
+            peers: self.image_peers.clone()?,
+            service_cidrs: self.watches.service_cidrs.store(),
+            changed: Arc::default(),
+            annotations: self.shared.annotations.clone(),
+        };
+        self.watches.service_cidrs.notify(&inputs.changed);
+        Some(inputs.component())
+    }
+
+    pub fn image_collector(&self) -> ImageCollector {
+        ImageCollector {
+            config: self.config.clone(),
+            runtime: self.platform.runtime.clone(),
+            images: self.platform.images.clone(),
+            machine: self.platform.machine.clone(),
+            pods: self.shared.pods.clone(),
+            events: self.shared.events.clone(),
+            state: self.collector_state.clone(),
+        }
+    }
+
+    pub fn eviction(&self) -> Component {
+        let inputs = Eviction {
+            config: self.config.clone(),
+            runtime: self.platform.runtime.clone(),
+            machine: self.platform.machine.clone(),
+            pods: self.shared.pods.clone(),
+            demands: self.demands.clone(),
+            health: self.shared.health.clone(),
+            events: self.shared.events.clone(),
+            kept_logs: self.kept_logs.clone(),
+            images: self.image_collector(),
+        };
+        inputs.component()
+    }
+
+    pub fn cri(&self) -> Option<Component> {
+        let inputs = CriServer {
+            config: self.config.clone(),
+            runtime: self.platform.runtime.clone(),
+            transitions: self.transitions.clone(),
+            images: self.platform.image_store.clone()?,
+            image_peers: self.image_peers.clone()?,
+            collector: self.image_collector(),
+            pods: self.shared.pods.clone(),
+            health: self.shared.health.clone(),
+            events: self.shared.events.clone(),
+        };
+        Some(inputs.component())
+    }
+}

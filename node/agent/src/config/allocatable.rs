@@ -1,0 +1,177 @@
+//! Divides a machine between the system and pods, as the kubelet's `--system-reserved` does (`pkg/kubelet/cm`). Pure.
+
+use std::collections::BTreeMap;
+
+use caravel_api::Quantity;
+
+use crate::config::eviction::{EvictionPolicy, Signal};
+use caravel_node_state::machine::Machine;
+
+const CPU: &str = "cpu";
+const MEMORY: &str = "memory";
+const STORAGE: &str = "ephemeral-storage";
+const PIDS: &str = "pid";
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReservationError {
+    #[error("expected RESOURCE=QUANTITY, where RESOURCE is cpu, memory, ephemeral-storage or pid")]
+    Resource,
+    #[error("expected a quantity that is not negative, such as 500m or 1Gi")]
+    Quantity,
+    #[error("system-reserved leaves no {0} for pods on this machine")]
+    Exhausted(&'static str),
+}
+
+/// One `RESOURCE=QUANTITY`.
+#[derive(Clone, Debug)]
+pub struct Reservation(&'static str, Quantity);
+
+impl std::str::FromStr for Reservation {
+    type Err = ReservationError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (name, amount) = text.split_once('=').ok_or(ReservationError::Resource)?;
+        let resource = [CPU, MEMORY, STORAGE, PIDS]
+            .into_iter()
+            .find(|known| *known == name.trim())
+            .ok_or(ReservationError::Resource)?;
+        match Quantity::parse(amount.trim()) {
+            Ok(amount) if !amount.is_negative() => Ok(Self(resource, amount)),
+            _ => Err(ReservationError::Quantity),
+        }
+    }
+}
+
+/// The resources that pods cannot use.
+#[derive(Clone, Debug, Default)]
+pub struct SystemReserved(BTreeMap<&'static str, Quantity>);
+
+/// The resources that pods may request. Huge pages are still part of the memory.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Allocatable {
+    pub cpu_milli: i64,
+    pub memory: i64,
+    pub storage: i64,
+}
+
+impl SystemReserved {
+    pub fn new(reservations: &[Reservation]) -> Self {
+        let entries = reservations.iter();
+        Self(entries.map(|entry| (entry.0, entry.1)).collect())
+    }
+
+    fn amount(&self, resource: &str) -> i64 {
+        self.0.get(resource).map_or(0, Quantity::value)
+    }
+
+    pub(crate) fn has_memory(&self) -> bool {
+        self.0.contains_key(MEMORY)
+    }
+
+    /// As `/configz` shows it.
+    pub(crate) fn canonical(&self) -> BTreeMap<&'static str, String> {
+        let entries = self.0.iter();
+        entries
+            .map(|(name, amount)| (*name, amount.canonical()))
+            .collect()
+    }
+
+    pub(crate) fn allocatable(&self, machine: &Machine, eviction: &EvictionPolicy) -> Allocatable {
+        // The kubelet always subtracts the threshold. Here that would make an upgraded node too small for the pods that fill it.
+        let threshold = eviction
+            .hard
+            .get(&Signal::Memory)
+            .filter(|_| self.has_memory());
+        let threshold = threshold.map_or(0, |amount| amount.of(machine.memory));
+        Allocatable {
+            cpu_milli: less(
+                machine.cpu_milli,
+                self.0.get(CPU).map_or(0, Quantity::milli),
+            ),
+            memory: less(less(machine.memory, self.amount(MEMORY)), threshold),
+            // A tenth is kept free.
+            storage: less(machine.storage / 10 * 9, self.amount(STORAGE)),
+        }
+    }
+
+    /// Bytes for the cgroup of all pods. They include the eviction threshold, so that eviction can precede the OOM killer.
+    pub(crate) fn memory_limit(&self, machine: &Machine) -> i64 {
+        less(
+            machine.memory - machine.huge_pages.values().sum::<i64>(),
+            self.amount(MEMORY),
+        )
+    }
+
+    /// Process IDs for the cgroup of all pods, if any are reserved.
+    pub(crate) fn pid_limit(&self, machine: &Machine) -> Option<i64> {
+        Some(less(machine.pids, self.0.get(PIDS)?.value()))
+    }
+
+    pub(crate) fn check(
+        &self,
+        machine: &Machine,
+        eviction: &EvictionPolicy,
+    ) -> Result<(), ReservationError> {
+        let allocatable = self.allocatable(machine, eviction);
+        for (resource, left) in [
+            (CPU, allocatable.cpu_milli),
+            (MEMORY, allocatable.memory.min(self.memory_limit(machine))),
+            (STORAGE, allocatable.storage),
+            (PIDS, self.pid_limit(machine).unwrap_or_default()),
+        ] {
+            if left == 0 && self.0.contains_key(resource) {
+                return Err(ReservationError::Exhausted(resource));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn less(capacity: i64, reserved: i64) -> i64 {
+    capacity.saturating_sub(reserved).max(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Allocatable milli-CPUs, MiB of memory and bytes of storage; then the cgroup's MiB and process IDs.
+    fn divide(flag: &str) -> Result<([i64; 4], Option<i64>), ReservationError> {
+        let machine = Machine {
+            cpu_milli: 2000,
+            memory: 4096 << 20,
+            storage: 10_000,
+            pids: 5000,
+            ..Machine::default()
+        };
+        let entries: Result<Vec<_>, _> = flag.split_terminator(',').map(str::parse).collect();
+        let reserved = SystemReserved::new(&entries?);
+        reserved.check(&machine, &EvictionPolicy::default())?;
+        let left = reserved.allocatable(&machine, &EvictionPolicy::default());
+        let limit = reserved.memory_limit(&machine) >> 20;
+        Ok((
+            [left.cpu_milli, left.memory >> 20, left.storage, limit],
+            reserved.pid_limit(&machine),
+        ))
+    }
+
+    #[test]
+    fn reservations_reduce_allocatable_and_the_cgroup() {
+        for (flag, expected) in [
+            ("", Ok(([2000, 4096, 9000, 4096], None))),
+            ("cpu=500m, memory=1Gi", Ok(([1500, 2972, 9000, 3072], None))),
+            (
+                "ephemeral-storage=1k,pid=1000",
+                Ok(([2000, 4096, 8000, 4096], Some(4000))),
+            ),
+            ("cpu=500", Err(ReservationError::Exhausted(CPU))),
+            ("memory=4000Mi", Err(ReservationError::Exhausted(MEMORY))),
+            ("pid=7Ei", Err(ReservationError::Exhausted(PIDS))),
+            ("memory=-1", Err(ReservationError::Quantity)),
+            ("memory=10%", Err(ReservationError::Quantity)),
+            ("pods=1", Err(ReservationError::Resource)),
+        ] {
+            assert_eq!(divide(flag), expected, "{flag}");
+        }
+    }
+}

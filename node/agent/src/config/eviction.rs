@@ -1,0 +1,171 @@
+//! Eviction thresholds, written as for the kubelet's `--eviction-*` flags.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::time::Duration;
+
+use caravel_api::Quantity;
+
+/// By default, a file system with this many free bytes is not under pressure, however large it is.
+const ENOUGH_DISK: i64 = 10 << 30;
+
+/// In the order in which they are reclaimed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Signal {
+    Memory,
+    NodeFs,
+    NodeFsInodes,
+    ImageFs,
+    ImageFsInodes,
+    Pids,
+}
+
+/// Writable layers are stored with the images, so `containerfs` is another name for `imagefs`.
+const NAMES: [(&str, Signal); 8] = [
+    ("memory.available", Signal::Memory),
+    ("nodefs.available", Signal::NodeFs),
+    ("nodefs.inodesFree", Signal::NodeFsInodes),
+    ("imagefs.available", Signal::ImageFs),
+    ("imagefs.inodesFree", Signal::ImageFsInodes),
+    ("containerfs.available", Signal::ImageFs),
+    ("containerfs.inodesFree", Signal::ImageFsInodes),
+    ("pid.available", Signal::Pids),
+];
+
+impl Signal {
+    pub fn name(self) -> &'static str {
+        let found = NAMES.iter().find(|(_, signal)| *signal == self);
+        found.map_or("", |(name, _)| name)
+    }
+
+    /// The resource's name in events and messages.
+    pub(crate) fn resource(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::NodeFs | Self::ImageFs => "ephemeral-storage",
+            Self::NodeFsInodes | Self::ImageFsInodes => "inodes",
+            Self::Pids => "pids",
+        }
+    }
+
+    pub(crate) fn is_disk(self) -> bool {
+        !matches!(self, Self::Memory | Self::Pids)
+    }
+
+    /// Splits `SIGNAL<VALUE` or `SIGNAL=VALUE`.
+    ///
+    /// # Errors
+    /// The operator is missing, or the signal is unknown.
+    pub fn split(text: &str, operator: char) -> Result<(Self, &str), ThresholdError> {
+        let (name, value) = text
+            .split_once(operator)
+            .ok_or(ThresholdError::Operator(operator))?;
+        let found = NAMES.iter().find(|(known, _)| *known == name.trim());
+        let (_, signal) = found.ok_or_else(|| ThresholdError::Signal(name.to_owned()))?;
+        Ok((*signal, value.trim()))
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ThresholdError {
+    #[error("expected SIGNAL{0}VALUE")]
+    Operator(char),
+    #[error("unsupported eviction signal {0:?}; supported: {known}", known = NAMES.map(|(name, _)| name).join(", "))]
+    Signal(String),
+    #[error("{0:?} is not an amount such as 500Mi, or a percentage from 0% to 100%")]
+    Amount(String),
+}
+
+/// Bytes, inodes or process IDs.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Amount {
+    Absolute(i64),
+    /// Of the capacity, and at most the second number.
+    Percent(f64, i64),
+}
+
+impl Amount {
+    pub(crate) fn of(self, capacity: i64) -> i64 {
+        match self {
+            Self::Absolute(amount) => amount,
+            Self::Percent(percent, most) => ((capacity as f64 * percent / 100.0) as i64).min(most),
+        }
+    }
+}
+
+impl FromStr for Amount {
+    type Err = ThresholdError;
+
+    fn from_str(text: &str) -> Result<Self, ThresholdError> {
+        let amount = match text.strip_suffix('%') {
+            // As upstream, this disables a threshold.
+            Some("100") => Some(Self::Absolute(0)),
+            Some(percent) => (percent.parse().ok())
+                .filter(|percent| (0.0..=100.0).contains(percent))
+                .map(|percent| Self::Percent(percent, i64::MAX)),
+            None => (Quantity::parse(text).ok().map(|it| it.value()))
+                .filter(|amount| *amount >= 0)
+                .map(Self::Absolute),
+        };
+        amount.ok_or_else(|| ThresholdError::Amount(text.to_owned()))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct EvictionPolicy {
+    pub hard: BTreeMap<Signal, Amount>,
+    /// With how long a threshold must be met before a pod is evicted.
+    pub soft: BTreeMap<Signal, (Amount, Duration)>,
+    /// Once a threshold is met, it stays met until this much more is available.
+    pub minimum_reclaim: BTreeMap<Signal, Amount>,
+    /// Limits the grace period, in seconds, of a pod that a soft threshold evicts. Negative: no limit.
+    pub max_pod_grace: i64,
+    /// How long a pressure condition outlasts its cause.
+    pub transition: Duration,
+}
+
+impl Default for EvictionPolicy {
+    /// Upstream's, except for `ENOUGH_DISK` and for process IDs, which have no default there.
+    fn default() -> Self {
+        Self {
+            hard: BTreeMap::from([
+                (Signal::Memory, Amount::Absolute(100 << 20)),
+                (Signal::NodeFs, Amount::Percent(10.0, ENOUGH_DISK)),
+                (Signal::NodeFsInodes, Amount::Percent(5.0, i64::MAX)),
+                (Signal::ImageFs, Amount::Percent(15.0, ENOUGH_DISK)),
+                (Signal::ImageFsInodes, Amount::Percent(5.0, i64::MAX)),
+                (Signal::Pids, Amount::Percent(5.0, i64::MAX)),
+            ]),
+            soft: BTreeMap::new(),
+            minimum_reclaim: BTreeMap::new(),
+            max_pod_grace: 0,
+            transition: Duration::from_secs(300),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thresholds_are_written_as_for_the_kubelet() {
+        for (text, expected) in [
+            ("memory.available<1Ki", Some((Signal::Memory, 1024))),
+            ("memory.available<7.5%", Some((Signal::Memory, 75))),
+            (" nodefs.inodesFree < 5%", Some((Signal::NodeFsInodes, 50))),
+            ("pid.available<1k", Some((Signal::Pids, 1000))),
+            ("imagefs.available<0%", Some((Signal::ImageFs, 0))),
+            ("imagefs.available<100%", Some((Signal::ImageFs, 0))),
+            ("memory.available<101%", None),
+            ("memory.available<NaN%", None),
+            ("memory.available<-1", None),
+            ("memory.available>1", None),
+            ("cpu.available<1", None),
+        ] {
+            let parsed = Signal::split(text, '<')
+                .and_then(|(signal, amount)| Ok((signal, amount.parse::<Amount>()?.of(1000))));
+            assert_eq!(parsed.ok(), expected, "{text}");
+        }
+    }
+}

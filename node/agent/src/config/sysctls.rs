@@ -1,0 +1,98 @@
+//! The sysctls that pods may set: the safe ones, and those that this node's administrator allows. Pure.
+//!
+//! Follows `pkg/kubelet/sysctl` (allowlist.go, safe_sysctls.go) and `component-helpers/node/util/sysctl`. A setting is safe if it
+//! belongs to the pod's own namespaces and cannot harm another pod.
+
+/// Every kernel that has what a node needs has all of them.
+const SAFE: &[&str] = &[
+    "kernel.shm_rmid_forced",
+    "net.ipv4.ip_local_port_range",
+    "net.ipv4.tcp_syncookies",
+    "net.ipv4.ping_group_range",
+    "net.ipv4.ip_unprivileged_port_start",
+    "net.ipv4.ip_local_reserved_ports",
+    "net.ipv4.tcp_keepalive_time",
+    "net.ipv4.tcp_fin_timeout",
+    "net.ipv4.tcp_keepalive_intvl",
+    "net.ipv4.tcp_keepalive_probes",
+    "net.ipv4.tcp_rmem",
+    "net.ipv4.tcp_wmem",
+];
+
+/// (beginning of a name, or all of it, and the namespace that it belongs to)
+const NAMESPACED: &[(&str, Namespace)] = &[
+    ("kernel.sem", Namespace::Ipc),
+    ("kernel.shm", Namespace::Ipc),
+    ("kernel.msg", Namespace::Ipc),
+    ("fs.mqueue.", Namespace::Ipc),
+    ("net.", Namespace::Net),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Namespace {
+    Ipc,
+    Net,
+}
+
+impl Namespace {
+    pub(crate) fn of(name: &str) -> Option<Self> {
+        let found = NAMESPACED.iter().find(|(start, _)| match *start {
+            "kernel.sem" => name == "kernel.sem",
+            start => name.starts_with(start),
+        });
+        found.map(|(_, namespace)| *namespace)
+    }
+}
+
+/// What is allowed beside the safe settings: names, and beginnings that end in `*` (`--allowed-unsafe-sysctls`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sysctls(Vec<String>);
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the sysctl {0:?} is not known to be namespaced")]
+pub struct NotNamespaced(String);
+
+impl Sysctls {
+    pub(crate) fn patterns(&self) -> &[String] {
+        &self.0
+    }
+
+    /// # Errors
+    /// What belongs to the whole machine cannot be allowed.
+    pub fn allowing(names: &[String]) -> Result<Self, NotNamespaced> {
+        let checked = names.iter().map(|name| {
+            let name = dotted(name);
+            let start = name.strip_suffix('*').unwrap_or(&name);
+            match Namespace::of(start) {
+                Some(_) if !start.contains('*') => Ok(name),
+                _ => Err(NotNamespaced(name)),
+            }
+        });
+        checked.collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(crate) fn allows(&self, name: &str) -> bool {
+        let own = self
+            .0
+            .iter()
+            .any(|allowed| match allowed.strip_suffix('*') {
+                Some(start) => name.starts_with(start),
+                None => allowed == name,
+            });
+        own || SAFE.contains(&name)
+    }
+}
+
+/// A name with dots between its parts. With slashes there (`net/ipv4/conf/eth0.1/rp_filter`) both stand for each other.
+pub(crate) fn dotted(name: &str) -> String {
+    let first = name.find(['.', '/']);
+    if first.is_none_or(|at| name[at..].starts_with('.')) {
+        return name.to_owned();
+    }
+    let swapped = |character| match character {
+        '.' => '/',
+        '/' => '.',
+        other => other,
+    };
+    name.chars().map(swapped).collect()
+}

@@ -1,0 +1,27 @@
+//! The labels by which a new daemon recognizes the runtime's containers, and a pod's name in messages.
+
+use k8s_openapi::api::core::v1::Pod;
+
+pub const CONTAINER: &str = "io.kubernetes.container.name";
+pub const RESTART: &str = "io.kubernetes.container.restartCount";
+pub const STREAK: &str = "caravel.io/restart-streak";
+pub const IMAGE: &str = "caravel.io/image";
+pub const IMAGE_ID: &str = "caravel.io/image-id";
+/// The image as the Pod asked for it: another one is another container.
+pub const ASKED: &str = "caravel.io/image-asked";
+pub const STOP_SIGNAL: &str = "caravel.io/stop-signal";
+pub const TERMINATION: &str = "caravel.io/termination-message";
+pub const NAMESPACE: &str = "io.kubernetes.pod.namespace";
+pub const POD: &str = "io.kubernetes.pod.name";
+
+/// `name_namespace(uid)`, as the kubelet's messages name a pod.
+pub(crate) fn pod_format(pod: &Pod) -> String {
+    let meta = &pod.metadata;
+    let text = |value: &Option<String>| value.clone().unwrap_or_default();
+    format!(
+        "{}_{}({})",
+        text(&meta.name),
+        text(&meta.namespace),
+        text(&meta.uid)
+    )
+}

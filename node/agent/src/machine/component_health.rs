@@ -1,0 +1,81 @@
+//! Makes the node NotReady while a component that its pods need is stalled or keeps failing.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use caravel_node_state::health::{self, Health, Part};
+use caravel_supervisor::Statuses;
+use tokio::sync::watch;
+
+/// The two components through which a problem reaches the Node.
+pub(crate) const COMPONENT_HEALTH: &str = "component-health";
+pub(crate) const NODE_STATUS: &str = "node-status";
+
+const PERIOD: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub(crate) struct ComponentHealth {
+    pub statuses: Statuses,
+    pub health: watch::Sender<Health>,
+}
+
+impl ComponentHealth {
+    pub async fn run(self) -> Infallible {
+        loop {
+            health::report(&self.health, Part::Components, self.statuses.unready());
+            tokio::time::sleep(PERIOD).await;
+        }
+    }
+}
+
+/// The component whose failure keeps the node from reporting that it is not Ready. Only an expired Lease can show that.
+pub(super) fn failed_reporter(statuses: &Statuses) -> Option<&'static str> {
+    [NODE_STATUS, COMPONENT_HEALTH]
+        .into_iter()
+        .find(|name| statuses.get(name).is_some_and(|status| status.is_down()))
+}
+
+#[cfg(test)]
+mod tests {
+    use caravel_supervisor::{Component, busy_for, supervise};
+    use tokio::time::sleep;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_component_is_reported_until_it_recovers() {
+        for (name, stops_lease) in [("pods", false), (NODE_STATUS, true)] {
+            let statuses = Statuses::default();
+            let health = watch::Sender::<Health>::default();
+            let inputs = ComponentHealth {
+                statuses: statuses.clone(),
+                health: health.clone(),
+            };
+            let stall = async {
+                let _round = busy_for(PERIOD);
+                sleep(PERIOD * 5).await;
+            };
+            let components = vec![
+                Component::restarting(COMPONENT_HEALTH, inputs, ComponentHealth::run),
+                Component::essential(name, stall).finite(),
+            ];
+            let stop = CancellationToken::new();
+            let check = async {
+                sleep(PERIOD * 4).await;
+                assert_eq!(
+                    health.borrow().message(),
+                    format!("component {name} makes no progress")
+                );
+                assert_eq!(failed_reporter(&statuses).is_some(), stops_lease);
+                sleep(PERIOD * 4).await;
+                assert!(health.borrow().is_ready());
+                assert_eq!(failed_reporter(&statuses), None);
+                stop.cancel();
+            };
+            tokio::join!(supervise(components, &statuses, stop.clone()), check)
+                .0
+                .unwrap();
+        }
+    }
+}

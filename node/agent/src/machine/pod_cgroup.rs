@@ -1,0 +1,64 @@
+//! Limits the cgroup of all pods to the node's allocatable resources, also when the machine is resized.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_exporter::warnings::Warning;
+use caravel_host::blocking;
+use caravel_node_state::machine::MachineInfo;
+use caravel_runtime::{Resources, Shims};
+
+use super::gate::OpenOnDrop;
+use crate::config::NodeConfig;
+use crate::container::qos;
+
+const PERIOD: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+pub(crate) struct PodCgroup {
+    pub config: Arc<NodeConfig>,
+    pub machine: Arc<dyn MachineInfo>,
+    pub shims: Arc<Shims>,
+    /// Becomes true after the first attempt.
+    pub limited: tokio::sync::watch::Sender<bool>,
+}
+
+impl PodCgroup {
+    pub async fn run(self) -> Infallible {
+        let _gate = OpenOnDrop(self.limited.clone());
+        // This lifts the limit of an earlier configuration. A machine without the pids controller has none.
+        _ = self.shims.limit_all_pods(&Resources {
+            pids: Some(0),
+            ..Resources::default()
+        });
+        let mut applied = None;
+        loop {
+            let _warning = blocking(|| self.reconcile(&mut applied));
+            self.limited.send_replace(true);
+            tokio::time::sleep(PERIOD).await;
+        }
+    }
+
+    /// A failure is only a warning: pods that already use more must not keep the node from starting.
+    fn reconcile(&self, applied: &mut Option<Resources>) -> Option<Warning> {
+        let reserved = &self.config.reserved;
+        let machine = self.machine.read(&self.config.kubelet_dir);
+        let cpu_milli = reserved
+            .allocatable(&machine, &self.config.eviction)
+            .cpu_milli;
+        let mut limits = qos::node(cpu_milli, reserved.memory_limit(&machine));
+        limits.pids = reserved.pid_limit(&machine);
+        if applied.as_ref() != Some(&limits)
+            && let Err(error) = self.shims.limit_all_pods(&limits)
+        {
+            tracing::warn!(%error, "pods are not limited to the node's allocatable resources");
+            return Some(Warning::notice(
+                format!("pods are not limited to the node's allocatable resources: {error}"),
+                "run `caravel check` on the node, which retries every minute",
+            ));
+        }
+        *applied = Some(limits);
+        None
+    }
+}

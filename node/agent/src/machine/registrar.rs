@@ -1,0 +1,150 @@
+//! Creates this machine's Node object, or updates the labels of an existing one. Upstream: pkg/kubelet/kubelet_node_status.go.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_exporter::warnings::Warning;
+use caravel_node_plugins::Csi;
+use caravel_node_state::annotations::Annotations;
+use caravel_node_state::api::{Api, code, message};
+use caravel_node_state::health::Health;
+use caravel_node_state::machine::Machine;
+use k8s_openapi::api::core::v1::{Node, NodeSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::{Patch, PatchParams, PostParams};
+use tokio::sync::watch;
+
+use super::refused_labels::{self, Labels};
+use super::{clone_guard, node_status};
+use crate::config::NodeConfig;
+
+const RETRY: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub(crate) struct Registrar {
+    pub config: Arc<NodeConfig>,
+    pub machine: Arc<Machine>,
+    pub api: Api,
+    pub health: watch::Receiver<Health>,
+    pub annotations: Annotations,
+    pub csi: Csi,
+}
+
+impl Registrar {
+    /// Retries until it succeeds.
+    pub async fn register(&self) -> Node {
+        let node = &self.config.name;
+        let mut labels = node_status::labels(&self.config);
+        loop {
+            match Box::pin(self.try_register(&labels)).await {
+                Ok(registered) => return registered,
+                Err(error) => {
+                    tracing::warn!(error = message(&error), node, "node not registered yet");
+                    if refused_labels::is_refusal(&error) {
+                        Box::pin(self.drop_refused_labels(&mut labels)).await;
+                    }
+                }
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    async fn drop_refused_labels(&self, labels: &mut Labels) {
+        let dry_run = |labels| self.dry_run(labels);
+        let refused = refused_labels::find(labels, &self.config.labels, dry_run).await;
+        for (key, refusal) in refused {
+            labels.remove(&key);
+            let problem = format!("node-label {key} is not applied: {}", message(&refusal));
+            let remedy = "remove it from the configuration. An administrator can set reserved labels with `kubectl label node`";
+            Warning::problem(problem, remedy).until_restart();
+        }
+    }
+
+    /// Asks whether the API would accept the Node with these labels.
+    async fn dry_run(&self, labels: Labels) -> kube::Result<()> {
+        let nodes = caravel_client::Api::<Node>::all(self.api.client());
+        let name = &self.config.name;
+        if self.api.request(nodes.get_opt(name)).await?.is_some() {
+            let params = PatchParams::default().dry_run();
+            let patch = serde_json::json!({"metadata": {"labels": labels}});
+            self.api
+                .request(nodes.patch(name, &params, &Patch::Merge(&patch)))
+                .await?;
+        } else {
+            let params = PostParams {
+                dry_run: true,
+                ..PostParams::default()
+            };
+            self.api
+                .request(nodes.create(&params, &self.new_node(&labels)))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn try_register(&self, labels: &Labels) -> kube::Result<Node> {
+        let nodes = caravel_client::Api::<Node>::all(self.api.client());
+        let name = &self.config.name;
+        let node = match self.api.request(nodes.get(name)).await {
+            Err(error) if code(&error) == Some(404) => {
+                let node = self.new_node(labels);
+                match self
+                    .api
+                    .request(nodes.create(&PostParams::default(), &node))
+                    .await
+                {
+                    Err(error) if code(&error) == Some(409) => {
+                        self.api.request(nodes.get(name)).await?
+                    }
+                    created => created?,
+                }
+            }
+            found => found?,
+        };
+        if self.config.is_offline() {
+            return Ok(node);
+        }
+        Box::pin(clone_guard::check(
+            &self.config,
+            &self.machine.boot_id,
+            &self.api,
+            &node,
+        ))
+        .await?;
+        let known = node.metadata.labels.clone().unwrap_or_default();
+        if labels
+            .iter()
+            .all(|(name, value)| known.get(name) == Some(value))
+        {
+            return Ok(node);
+        }
+        let patch = serde_json::json!({"metadata": {"labels": labels}});
+        self.api
+            .request(nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
+            .await
+    }
+
+    fn new_node(&self, labels: &Labels) -> Node {
+        let desired = self.annotations.subscribe().borrow().clone();
+        let annotations = desired
+            .into_iter()
+            .filter_map(|(key, value)| Some((key.to_owned(), value?)));
+        let mut status = node_status::initial(&self.config, &self.machine, &self.health.borrow());
+        // A Node that was deleted while it had volumes mounted must not come back without them.
+        let in_use = Vec::from_iter(self.csi.in_use());
+        status.volumes_in_use = (!in_use.is_empty()).then_some(in_use);
+        Node {
+            metadata: ObjectMeta {
+                name: Some(self.config.name.clone()),
+                labels: Some(labels.clone()),
+                annotations: Some(annotations.collect()),
+                ..ObjectMeta::default()
+            },
+            spec: Some(NodeSpec {
+                taints: Some(self.config.taints.clone()).filter(|taints| !taints.is_empty()),
+                ..NodeSpec::default()
+            }),
+            status: Some(status),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Registers the node at the start, which most components wait for. If that takes long, the node is standalone meanwhile (ADR 53).
+
+use std::time::Duration;
+
+use caravel_network_sync::{Standalone, require_probe};
+use caravel_node_state::connectivity::Connectivity;
+use caravel_node_state::health::Health;
+use k8s_openapi::api::core::v1::Node;
+use tokio::sync::watch;
+
+use super::registrar::Registrar;
+use crate::sources::bound::standalone::{needs_address, saved_network};
+use crate::sources::static_pods::DesiredPods;
+
+/// With a server, static pods get the variables of Services and the history in their mirror pods.
+const WAIT_FOR_SERVER: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+pub(crate) struct Registration {
+    pub registrar: Registrar,
+    pub connectivity: Connectivity,
+    pub statics: watch::Receiver<DesiredPods>,
+    pub network: Standalone,
+    pub health: watch::Sender<Health>,
+    /// Receives the registered Node, before `registered` becomes true.
+    pub node: watch::Sender<Node>,
+    pub registered: watch::Sender<bool>,
+}
+
+impl Registration {
+    pub async fn run(self) {
+        let register = async {
+            let mut registering = Box::pin(self.registrar.register());
+            let node = match tokio::time::timeout(WAIT_FOR_SERVER, &mut registering).await {
+                Ok(node) => node,
+                Err(_) => {
+                    tracing::warn!(
+                        "no server has registered this node yet: starting its static pods"
+                    );
+                    self.connectivity.set_standalone(true);
+                    registering.await
+                }
+            };
+            self.node.send_replace(node);
+            self.connectivity.set_standalone(false);
+        };
+        let mut register = Box::pin(register);
+        tokio::select! {
+            biased;
+            () = self.connectivity.until_standalone() => {
+                tokio::join!(register, self.serve_static_pods());
+            }
+            () = &mut register => {}
+        }
+        if !self.connectivity.is_offline() {
+            tracing::info!(node = self.registrar.config.name, "node registered");
+        }
+        require_probe(&self.health, &self.node.borrow());
+        self.registered.send_replace(true);
+    }
+
+    /// Requests the saved pod network once a static pod needs it.
+    async fn serve_static_pods(&self) {
+        let Some(saved) = saved_network(&self.registrar.config) else {
+            return;
+        };
+        let mut statics = self.statics.clone();
+        tokio::select! {
+            () = self.connectivity.until_standalone_ends() => return,
+            _ = statics.wait_for(|desired| desired.pods.values().any(|pod| needs_address(pod))) => {}
+        }
+        self.network.serve(&saved).await;
+    }
+}

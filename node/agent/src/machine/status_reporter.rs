@@ -1,0 +1,239 @@
+//! Writes the Node's status when it changes, when somebody else has changed it, and at long intervals.
+//!
+//! Never removes a label, taint or condition that somebody else set. Upstream: pkg/kubelet/kubelet_node_status.go.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use caravel_host::{blocking, spawn_blocking};
+use caravel_images::{Image, Images};
+use caravel_net::node::is_ready;
+use caravel_node_plugins::Devices;
+use caravel_node_state::api::{Api, code};
+use caravel_node_state::events::{Events, Kind};
+use caravel_node_state::health::Health;
+use caravel_node_state::machine::{Machine, MachineInfo};
+use k8s_openapi::api::core::v1::Node;
+use kube::api::{Patch, PatchParams};
+use kube::runtime::reflector::{ObjectRef, Store};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::registrar::Registrar;
+use super::{extended_resources, node_status};
+use crate::config::NodeConfig;
+use crate::container::handler;
+
+const RETRY: Duration = Duration::from_secs(1);
+/// How often the machine is read.
+const PERIOD: Duration = Duration::from_secs(10);
+/// How often the watched Node is checked, which costs no request.
+const WATCH_PERIOD: Duration = Duration::from_secs(1);
+/// A device plugin may report changes continuously.
+const DEVICE_DEBOUNCE: Duration = Duration::from_millis(250);
+
+#[derive(Clone)]
+pub(crate) struct StatusReporter {
+    pub config: Arc<NodeConfig>,
+    pub api: Api,
+    pub events: Events,
+    pub machine: Arc<dyn MachineInfo>,
+    pub images: Arc<dyn Images>,
+    pub devices: Devices,
+    pub health: watch::Receiver<Health>,
+    /// Receives the health that was last written.
+    pub reported_health: watch::Sender<Health>,
+    pub registered_node: watch::Receiver<Node>,
+    /// Shows what others have written, such as the status Unknown of a node that was unreachable.
+    pub nodes: Store<Node>,
+    /// Registers a deleted Node again.
+    pub registrar: Registrar,
+    pub has_started: Arc<AtomicBool>,
+}
+
+/// The inputs of one status.
+struct Observed {
+    health: Health,
+    machine: Machine,
+    images: Vec<Image>,
+    /// The capacity and the allocatable amount of each device plugin's resource.
+    devices: BTreeMap<String, [usize; 2]>,
+}
+
+impl Observed {
+    fn differs(&self, other: &Self) -> bool {
+        self.health != other.health
+            || self.images != other.images
+            || self.devices != other.devices
+            || self.machine.size() != other.machine.size()
+    }
+}
+
+impl StatusReporter {
+    pub async fn run(mut self) -> Infallible {
+        let mut node = self.registered_node.borrow().clone();
+        if !self.has_started.swap(true, Ordering::Relaxed) {
+            self.start(&node).await;
+        }
+        let mut last: Option<Observed> = None;
+        let mut was_listed = false;
+        // The status in the response to the last write, and when that arrived.
+        let mut stored = node.status.clone();
+        let mut written_at = Instant::now();
+        let mut compared: Option<Arc<Node>> = None;
+        let mut devices = self.devices.counts();
+        loop {
+            let round = caravel_supervisor::busy();
+            devices.mark_unchanged();
+            let observed = self.observe().await;
+            let watched = self.nodes.get(&ObjectRef::new(&self.config.name));
+            // A write confirms the deletion, and the node then registers again.
+            let is_deleted = was_listed && watched.is_none();
+            was_listed = watched.is_some();
+            // A copy that stays older than the last write is from a restored datastore.
+            if let Some(watched) = watched
+                && compared
+                    .as_ref()
+                    .is_none_or(|known| !Arc::ptr_eq(known, &watched))
+                && (revision(&watched) > revision(&node) || written_at.elapsed() >= PERIOD)
+            {
+                node = (*watched).clone();
+                compared = Some(watched);
+            }
+            if is_deleted
+                || last.as_ref().is_none_or(|last| last.differs(&observed))
+                || !node_status::has_same_facts(node.status.as_ref(), stored.as_ref())
+                || !node_status::says(&node, &observed.health)
+                || !self.extended_changes(&node).is_empty()
+                || written_at.elapsed() >= self.config.status_report
+            {
+                match Box::pin(self.write(&node, &observed)).await {
+                    Ok(written) => {
+                        node = written;
+                        stored.clone_from(&node.status);
+                        written_at = Instant::now();
+                        last = Some(observed);
+                    }
+                    Err(error) => {
+                        drop(round);
+                        tracing::warn!(%error, "node status not written");
+                        if code(&error) == Some(404) {
+                            node = self.registrar.register().await;
+                            last = None;
+                        }
+                        sleep(RETRY).await;
+                        continue;
+                    }
+                }
+            }
+            drop(round);
+            let mut health = self.health.clone();
+            tokio::select! {
+                Ok(()) = health.changed() => {}
+                Ok(()) = devices.changed() => sleep(DEVICE_DEBOUNCE).await,
+                () = self.until_contradicted(&node) => {}
+                () = sleep(PERIOD) => {}
+            }
+        }
+    }
+
+    async fn start(&mut self, node: &Node) {
+        if is_ready(node) {
+            // A restart of the daemon must not make the node NotReady for a moment: its pods would leave their Services.
+            let _ = timeout(PERIOD, self.health.wait_for(Health::is_ready)).await;
+        }
+        let info = node
+            .status
+            .as_ref()
+            .and_then(|status| status.node_info.as_ref());
+        let boot_id = &self.registrar.machine.boot_id;
+        if info.is_some_and(|info| !info.boot_id.is_empty() && info.boot_id != *boot_id) {
+            let name = &self.config.name;
+            let message = format!("Node {name} has been rebooted, boot id: {boot_id}");
+            self.events.node(node, Kind::Warning, "Rebooted", message);
+        }
+        self.events
+            .node(node, Kind::Normal, "Starting", "Starting kubelet.");
+    }
+
+    async fn observe(&mut self) -> Observed {
+        let store = self.images.clone();
+        let images = spawn_blocking(move || store.list_for_status()).await;
+        let machine = blocking(|| self.machine.read(&self.config.kubelet_dir));
+        let health = self.health.borrow_and_update().clone();
+        let devices = self.devices.counts().borrow().clone();
+        Observed {
+            health,
+            machine,
+            images: images.unwrap_or_default(),
+            devices,
+        }
+    }
+
+    fn extended_changes(&self, node: &Node) -> BTreeMap<String, Option<String>> {
+        extended_resources::changes(node, |name| self.devices.manages(name))
+    }
+
+    fn patch(&self, node: &Node, observed: &Observed) -> serde_json::Value {
+        let Observed {
+            health,
+            machine,
+            images,
+            devices,
+        } = observed;
+        let now = caravel_api::time::now();
+        let mut status = node_status::status(&self.config, machine, images, health, node, now);
+        status.runtime_handlers = Some(blocking(|| handler::all(&self.config.runtimes_dir)));
+        let mut patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
+        node_status::replace_addresses(&mut patch, node, !self.config.external_ips.is_empty());
+        for (resource, amount) in self.extended_changes(node) {
+            patch["status"]["allocatable"][resource] = amount.into();
+        }
+        for (resource, [capacity, allocatable]) in devices {
+            patch["status"]["capacity"][resource] = capacity.to_string().into();
+            patch["status"]["allocatable"][resource] = allocatable.to_string().into();
+        }
+        patch
+    }
+
+    async fn write(&self, node: &Node, observed: &Observed) -> kube::Result<Node> {
+        let name = &self.config.name;
+        let nodes = caravel_client::Api::<Node>::all(self.api.client());
+        let patch = self.patch(node, observed);
+        let written = self
+            .api
+            .request(nodes.patch_status(name, &PatchParams::default(), &Patch::Strategic(&patch)))
+            .await?;
+        *self.config.daemon.reported.lock() = Some(written.clone());
+        self.reported_health.send_replace(observed.health.clone());
+        caravel_upgrade::readiness::reported_ready(observed.health.is_ready());
+        if observed.health.is_ready() && !is_ready(node) {
+            let message = format!("Node {name} status is now: NodeReady");
+            self.events
+                .node(&written, Kind::Normal, "NodeReady", message);
+        }
+        Ok(written)
+    }
+
+    /// Waits for a newer Node than `known` that is not Ready, which evicts its pods, or that has other extended resources.
+    async fn until_contradicted(&self, known: &Node) {
+        let name = ObjectRef::new(&self.config.name);
+        let contradicts = |watched: Arc<Node>| {
+            revision(&watched) > revision(known)
+                && (!is_ready(&watched) || !self.extended_changes(&watched).is_empty())
+        };
+        loop {
+            sleep(WATCH_PERIOD).await;
+            if self.nodes.get(&name).is_some_and(contradicts) {
+                return;
+            }
+        }
+    }
+}
+
+fn revision(node: &Node) -> Option<u64> {
+    node.metadata.resource_version.as_ref()?.parse().ok()
+}

@@ -1,0 +1,377 @@
+//! ConfigMaps, Secrets and tokens that pods of this node use: fetched when needed, and again when they have changed.
+//!
+//! What the API server says is not there is absent; any other trouble is an error, never absence. Tokens are kept until
+//! four fifths of their life are over, as the kubelet's token manager does.
+
+mod environments;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_node_state::api::{Api, code};
+use caravel_volumes::{Needs, Objects, TokenRequest};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::authentication::v1::{
+    BoundObjectReference, TokenRequest as ApiTokenRequest, TokenRequestSpec,
+};
+use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, ServiceAccount};
+use kube::api::PostParams;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::watch_manager::{self, Key, Kind, WatchManager};
+use crate::config::offline::{CachedObjects, OfflineMode};
+use environments::{Environments, PATIENCE};
+
+/// In every namespace, and in every pod that has a token.
+const ROOT_CA: &str = "kube-root-ca.crt";
+const BUNDLES_PERIOD: SignedDuration = SignedDuration::from_secs(60);
+
+pub(crate) struct ObjectCache {
+    api: Api,
+    offline_cache: Option<CachedObjects>,
+    followed: WatchManager,
+    environments: Environments,
+    tokens: Mutex<BTreeMap<(String, TokenRequest), Token>>,
+    /// When each pod that projects ClusterTrustBundles reads them again.
+    bundles_due: Mutex<BTreeMap<String, Timestamp>>,
+}
+
+struct Token {
+    text: String,
+    /// When a new one is asked for.
+    renew: Timestamp,
+}
+
+/// What to do about a server that does not respond.
+#[derive(Clone, Copy, Default)]
+struct Fallback<'a> {
+    /// Instead of the usual deadline of a request.
+    patience: Option<Duration>,
+    cache: Option<&'a CachedObjects>,
+}
+
+/// A request that neither gave an object nor said that there is none.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "failed to get {kind} \"{name}\": {}",
+    caravel_node_state::api::message(source)
+)]
+pub(crate) struct FetchError {
+    pub kind: &'static str,
+    pub name: String,
+    pub source: Box<kube::Error>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TokenError {
+    #[error("{}", caravel_node_state::api::message(.0))]
+    Request(Box<kube::Error>),
+    #[error("the API server's answer holds no token")]
+    Missing,
+}
+
+impl ObjectCache {
+    pub fn new(api: Api, offline: OfflineMode) -> Self {
+        Self {
+            api,
+            offline_cache: match offline {
+                OfflineMode::Standby(cache) => Some(cache),
+                OfflineMode::Disabled | OfflineMode::Active(_) => None,
+            },
+            followed: WatchManager::default(),
+            environments: Environments::default(),
+            tokens: Mutex::default(),
+            bundles_due: Mutex::default(),
+        }
+    }
+
+    /// What the pod's volumes are made from.
+    pub async fn of_volumes(&self, pod: &Pod) -> Result<Objects, FetchError> {
+        let needs = caravel_volumes::needs(pod);
+        let uid = pod.metadata.uid();
+        // Followed before they are read: no change falls between the two.
+        let held = held(pod, &needs);
+        self.followed.hold(&self.api, uid, &held);
+        let newest: Vec<_> = held
+            .into_iter()
+            .map(|key| (self.followed.newest(&key), key))
+            .collect();
+        let tokens = needs.tokens.into_iter().map(|request| async move {
+            let token = self.token(pod, request.clone()).await;
+            (request, token.map_err(|error| error.to_string()))
+        });
+        let (objects, tokens) = tokio::join!(
+            fetch(
+                &self.api,
+                Fallback::default(),
+                pod,
+                needs.config_maps,
+                needs.secrets
+            ),
+            futures::future::join_all(tokens)
+        );
+        let mut objects = objects?;
+        for (newest, key) in newest {
+            // One that was not there is at least as new as the last word on it.
+            let read = version(&objects, &key).unwrap_or(0);
+            self.followed.used(uid, &key, read.max(newest));
+        }
+        objects.tokens.extend(tokens);
+        if needs.trust_bundles {
+            let bundles = caravel_client::Api::all(self.api.client());
+            let all = self.api.request(bundles.list(&Default::default())).await;
+            let failed = |error| FetchError {
+                kind: "ClusterTrustBundle",
+                name: "*".into(),
+                source: Box::new(error),
+            };
+            objects.trust_bundles = all.map_err(failed)?.items;
+            let due = caravel_api::time::local() + BUNDLES_PERIOD;
+            self.bundles_due.lock().insert(uid.to_owned(), due);
+        }
+        Ok(objects)
+    }
+
+    /// What a container's environment refers to: for most, nothing. During an outage, the offline cache supplies it,
+    /// or else what was read for the container before.
+    pub async fn of_environment(
+        &self,
+        pod: &Pod,
+        container: &Container,
+    ) -> Result<Objects, FetchError> {
+        self.read_environment(pod, container, self.offline_cache.as_ref())
+            .await
+    }
+
+    async fn read_environment(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        cache: Option<&CachedObjects>,
+    ) -> Result<Objects, FetchError> {
+        let (maps, secrets) = caravel_volumes::env_needs(container);
+        if maps.is_empty() && secrets.is_empty() {
+            return Ok(Objects::default());
+        }
+        let uid = pod.metadata.uid();
+        let patience = self
+            .environments
+            .has(uid, &container.name)
+            .then_some(PATIENCE);
+        let fetched = fetch(&self.api, Fallback { patience, cache }, pod, maps, secrets).await;
+        self.environments.resolve(uid, &container.name, fetched)
+    }
+
+    /// Reads the environments of a pod that began under an earlier daemon, in case its containers must restart during an outage.
+    pub async fn recall_environments(&self, pod: &Pod) {
+        let statuses = pod
+            .status
+            .iter()
+            .flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
+        if statuses
+            .flatten()
+            .flatten()
+            .all(|status| status.container_id.is_none())
+        {
+            return;
+        }
+        let containers = pod.spec.iter().flat_map(caravel_pod::spec::containers);
+        let reads =
+            Vec::from_iter(containers.map(|container| self.read_environment(pod, container, None)));
+        // A start reads them again, and reports what fails.
+        let _ = tokio::time::timeout(PATIENCE, futures::future::join_all(reads)).await;
+    }
+
+    /// Whether the pod's volumes are behind the objects that they are made of.
+    pub fn stale(&self, uid: &str) -> bool {
+        self.followed.stale(uid)
+    }
+
+    /// What wakes the pod's actor when they are.
+    pub fn waker(&self, uid: &str) -> Arc<Notify> {
+        self.followed.waker(uid)
+    }
+
+    /// When the first of the pod's tokens or trust bundles is to be renewed.
+    pub fn renewal(&self, uid: &str) -> Option<Timestamp> {
+        self.tokens
+            .lock()
+            .iter()
+            .filter(|((pod, _), _)| pod == uid)
+            .map(|(_, token)| token.renew)
+            .chain(self.bundles_due.lock().get(uid).copied())
+            .min()
+    }
+
+    pub fn forget(&self, uid: &str) {
+        self.followed.release(&self.api, uid);
+        self.environments.forget(uid);
+        self.bundles_due.lock().remove(uid);
+        self.tokens.lock().retain(|(pod, _), _| pod != uid);
+    }
+
+    pub async fn token(&self, pod: &Pod, request: TokenRequest) -> Result<String, TokenError> {
+        let uid = pod.metadata.uid().to_owned();
+        let key = (uid.clone(), request.clone());
+        let now = caravel_api::time::local();
+        if let Some(token) = self.tokens.lock().get(&key).filter(|t| t.renew > now) {
+            return Ok(token.text.clone());
+        }
+        let account = pod
+            .spec
+            .as_ref()
+            .and_then(|s| s.service_account_name.clone())
+            .filter(|n| !n.is_empty())
+            .unwrap_or_else(|| "default".into());
+        let body = ApiTokenRequest {
+            spec: Some(TokenRequestSpec {
+                audiences: Some(if request.audience.is_empty() {
+                    Vec::new()
+                } else {
+                    vec![request.audience.clone()]
+                }),
+                expiration_seconds: Some(request.expiration_seconds),
+                bound_object_ref: Some(BoundObjectReference {
+                    api_version: Some("v1".into()),
+                    kind: Some("Pod".into()),
+                    name: pod.metadata.name.clone(),
+                    uid: Some(uid),
+                }),
+                ..TokenRequestSpec::default()
+            }),
+            ..ApiTokenRequest::default()
+        };
+        let accounts = self
+            .api
+            .namespaced::<ServiceAccount>(pod.metadata.namespace());
+        match self
+            .api
+            .request(accounts.create_subresource("token", &account, &PostParams::default(), &body))
+            .await
+        {
+            Ok(answer) => match answer.status.and_then(|status| status.token) {
+                Some(text) => {
+                    // Not from its expiry, which is by the server's clock.
+                    let life = SignedDuration::from_secs(request.expiration_seconds);
+                    let renew = now
+                        .saturating_add(SignedDuration::from_secs(life.as_secs() * 4 / 5))
+                        .unwrap_or(now);
+                    self.tokens.lock().insert(
+                        key,
+                        Token {
+                            text: text.clone(),
+                            renew,
+                        },
+                    );
+                    Ok(text)
+                }
+                None => Err(TokenError::Missing),
+            },
+            Err(error) => Err(TokenError::Request(Box::new(error))),
+        }
+    }
+}
+
+/// What is watched for the pod. The cluster's CA is not: every pod has it, and it never changes.
+fn held(pod: &Pod, needs: &Needs) -> BTreeSet<Key> {
+    let key = |kind, name: &String| Key {
+        kind,
+        namespace: pod.metadata.namespace().to_owned(),
+        name: name.clone(),
+    };
+    let maps = needs.config_maps.iter().filter(|name| *name != ROOT_CA);
+    maps.map(|name| key(Kind::ConfigMap, name))
+        .chain(needs.secrets.iter().map(|name| key(Kind::Secret, name)))
+        .collect()
+}
+
+fn version(objects: &Objects, key: &Key) -> Option<u64> {
+    let metadata = match key.kind {
+        Kind::ConfigMap => &objects.config_maps.get(&key.name)?.metadata,
+        Kind::Secret => &objects.secrets.get(&key.name)?.metadata,
+    };
+    Some(watch_manager::number(metadata.resource_version.as_deref()))
+}
+
+async fn fetch(
+    api: &Api,
+    fallback: Fallback<'_>,
+    pod: &Pod,
+    maps: BTreeSet<String>,
+    secrets: BTreeSet<String>,
+) -> Result<Objects, FetchError> {
+    let namespace = pod.metadata.namespace();
+    let maps = maps
+        .into_iter()
+        .map(|name| get::<ConfigMap>(api, fallback, namespace, name, "configmap"));
+    let secrets = secrets
+        .into_iter()
+        .map(|name| get::<Secret>(api, fallback, namespace, name, "secret"));
+    let (maps, secrets) = tokio::join!(
+        futures::future::try_join_all(maps),
+        futures::future::try_join_all(secrets)
+    );
+    let mut objects = Objects::default();
+    objects.config_maps.extend(
+        maps?
+            .into_iter()
+            .filter_map(|(name, map)| Some((name, map?))),
+    );
+    objects.secrets.extend(
+        secrets?
+            .into_iter()
+            .filter_map(|(name, secret)| Some((name, secret?))),
+    );
+    Ok(objects)
+}
+
+type Named<K> = (String, Option<Arc<K>>);
+
+fn is_outage(error: &kube::Error) -> bool {
+    code(error).is_none_or(|code| code == 429 || code >= 500)
+}
+
+async fn get<K>(
+    api: &Api,
+    fallback: Fallback<'_>,
+    namespace: &str,
+    name: String,
+    kind: &'static str,
+) -> Result<Named<K>, FetchError>
+where
+    K: k8s_openapi::Resource<Scope = k8s_openapi::NamespaceResourceScope> + caravel_codec::Codec,
+{
+    let objects = api.namespaced::<K>(namespace);
+    let request = api.request(objects.get(&name));
+    let response = tokio::time::timeout(fallback.patience.unwrap_or(Duration::MAX), request).await;
+    let late = |_| {
+        Err(kube::Error::Service(
+            "the API server did not respond in time".into(),
+        ))
+    };
+    match response.unwrap_or_else(late) {
+        Ok(object) => Ok((name, Some(Arc::new(object)))),
+        Err(error) if code(&error) == Some(404) => Ok((name, None)),
+        Err(error) => {
+            let cached = fallback
+                .cache
+                .filter(|_| is_outage(&error))
+                .and_then(|cache| {
+                    let json = cache.0(K::URL_PATH_SEGMENT, namespace, &name)?;
+                    let decode = |json: String| caravel_codec::from_slice(json.as_bytes());
+                    caravel_host::blocking(|| json.map(decode)).transpose().ok()
+                });
+            match cached {
+                Some(object) => Ok((name, object.map(Arc::new))),
+                None => Err(FetchError {
+                    kind,
+                    name,
+                    source: Box::new(error),
+                }),
+            }
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Acquires and releases the volumes of a pod's claims and its CSI volumes. The claims are read again for each setup.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use caravel_api::ObjectMetaExt;
+use caravel_api::storage::{LOCAL_PATH, NODE_PATH, PROVISIONED_BY, annotation};
+use caravel_node_plugins::{Csi, CsiError, claims};
+use caravel_node_state::api::{Api, message};
+use caravel_node_state::pods::Pods;
+use caravel_pod::placement::NodeTerm;
+use caravel_volumes::{Claimed, Objects, local_path};
+use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume, Pod};
+
+use crate::config::NodeConfig;
+use exclusive::{ExclusiveClaims, ExclusiveError};
+
+mod exclusive;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ClaimsError {
+    #[error(transparent)]
+    Read(#[from] claims::ClaimError),
+    #[error("read Node {name:?}: {}", message(source))]
+    Node {
+        name: String,
+        source: Box<kube::Error>,
+    },
+    #[error(
+        "MountVolume.NodeAffinity check failed for volume {0:?} : no matching NodeSelectorTerms"
+    )]
+    NodeAffinity(String),
+    #[error(transparent)]
+    Exclusive(#[from] ExclusiveError),
+    #[error(transparent)]
+    Csi(#[from] CsiError),
+}
+
+#[derive(Clone)]
+pub(crate) struct Claims {
+    node_name: String,
+    api: Api,
+    csi: Csi,
+    pods: Pods,
+    exclusive: Arc<ExclusiveClaims>,
+}
+
+impl Claims {
+    pub fn new(config: &NodeConfig, api: Api, csi: Csi, pods: Pods) -> Self {
+        Self {
+            node_name: config.name.clone(),
+            api,
+            csi,
+            pods,
+            exclusive: Arc::default(),
+        }
+    }
+
+    /// Checks that the pod may use its claims on this node, publishes its CSI volumes, and adds both to `objects`.
+    pub async fn acquire(&self, pod: &Pod, objects: &mut Objects) -> Result<(), ClaimsError> {
+        objects.claims = claims::of_pod(&self.api, pod).await?;
+        check_node_affinity(&self.api, &self.node_name, &objects.claims).await?;
+        self.exclusive
+            .take(pod, &objects.claims, || self.pods.all())?;
+        objects.published = Box::pin(self.csi.publish(pod, objects)).await?;
+        Ok(())
+    }
+
+    /// Maintains the pod's CSI volumes while it runs.
+    pub async fn maintain(&self, pod: &Pod) {
+        self.csi.maintain(pod).await;
+    }
+
+    pub async fn release(&self, pod: &Pod) -> Result<(), CsiError> {
+        Box::pin(self.csi.unpublish(pod)).await
+    }
+}
+
+/// Corrects the paths of the local-path volumes that were moved with the data directory. Blocks.
+pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: &Path) {
+    let root = data_dir.join(local_path::DIRECTORY);
+    for volume in claims
+        .values_mut()
+        .filter_map(|claimed| claimed.volume.as_mut())
+    {
+        let volume = Arc::make_mut(volume);
+        if annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH)
+            && annotation(&volume.metadata, NODE_PATH).is_none()
+            && let Some(local) = volume.spec.as_mut().and_then(|spec| spec.local.as_mut())
+            && !Path::new(&local.path).starts_with(&root)
+        {
+            let path = Path::new(&local.path);
+            if let Some(moved) = local_path::moved::find(&root, path) {
+                local.path = moved.to_string_lossy().into_owned();
+            } else if let Some(copy) = local_path::moved::stale_copy(&root, path) {
+                tracing::warn!(
+                    "pods write to {}, so its copy {} is stale: stop them and move it there before you delete the old data directory",
+                    path.display(),
+                    copy.display()
+                );
+            }
+        }
+    }
+}
+
+/// Fails if a volume belongs to other nodes. A pod with `spec.nodeName` bypasses the scheduler, and the same path on this machine
+/// holds somebody else's data.
+async fn check_node_affinity(
+    api: &Api,
+    node: &str,
+    claims: &BTreeMap<String, Claimed>,
+) -> Result<(), ClaimsError> {
+    let volumes = claims.values().filter_map(|it| it.volume.as_deref());
+    let pinned: Vec<_> = volumes.filter(|it| !terms(it).is_empty()).collect();
+    if pinned.is_empty() {
+        return Ok(());
+    }
+    let nodes = caravel_client::Api::<Node>::all(api.client());
+    let own = api.request(nodes.get(node)).await;
+    let own = own.map_err(|error| ClaimsError::Node {
+        name: node.to_owned(),
+        source: Box::new(error),
+    })?;
+    match pinned.into_iter().find(|volume| !allows(volume, &own)) {
+        Some(volume) => Err(ClaimsError::NodeAffinity(volume.metadata.name().to_owned())),
+        None => Ok(()),
+    }
+}
+
+fn terms(volume: &PersistentVolume) -> &[NodeSelectorTerm] {
+    let affinity = volume
+        .spec
+        .as_ref()
+        .and_then(|it| it.node_affinity.as_ref());
+    let required = affinity.and_then(|it| it.required.as_ref());
+    required.map_or(&[], |it| &it.node_selector_terms)
+}
+
+fn allows(volume: &PersistentVolume, node: &Node) -> bool {
+    let name = node.metadata.name();
+    let labels = node.metadata.labels.clone().unwrap_or_default();
+    let mut terms = terms(volume).iter().map(NodeTerm::read);
+    terms.any(|term| term.matches(name, &labels))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn a_volume_is_mounted_only_on_the_nodes_that_it_names() {
+        let node = from_value(json!({"metadata": {"name": "a", "labels": {"zone": "x"}}})).unwrap();
+        for (kind, key, value, expected) in [
+            ("matchExpressions", "zone", "x", true),
+            ("matchExpressions", "zone", "y", false),
+            ("matchFields", "metadata.name", "a", true),
+            ("matchFields", "metadata.name", "b", false),
+        ] {
+            let term = json!({kind: [{"key": key, "operator": "In", "values": [value]}]});
+            let volume =
+                json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}});
+            assert_eq!(
+                allows(&from_value(volume).unwrap(), &node),
+                expected,
+                "{key}={value}"
+            );
+        }
+    }
+}

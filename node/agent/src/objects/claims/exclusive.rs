@@ -1,0 +1,134 @@
+//! Gives a `ReadWriteOncePod` claim to one pod at a time. The scheduler does too, but a pod with `spec.nodeName` bypasses it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use caravel_api::ObjectMetaExt;
+use caravel_node_state::pods::PodView;
+use caravel_volumes::{Claimed, needs};
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
+
+const MODE: &str = "ReadWriteOncePod";
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ExclusiveError {
+    #[error("the node's other pods are not known yet")]
+    PodsUnknown,
+    #[error(
+        "MountVolume.SetUp failed for volume {0:?} : volume uses the {MODE} access mode and is already in use by another pod"
+    )]
+    InUse(String),
+}
+
+/// The UIDs of the pods that were allowed to set up their exclusive claims. One that has started a container needs no entry, so
+/// nothing is lost when the daemon restarts.
+#[derive(Default)]
+pub(crate) struct ExclusiveClaims(Mutex<BTreeSet<String>>);
+
+impl ExclusiveClaims {
+    /// Takes all of the pod's exclusive claims until it is cleaned up, or none. `pods` lists the node's pods; it returns `None`
+    /// while those from before the daemon's start are not known.
+    pub fn take(
+        &self,
+        pod: &Pod,
+        claims: &BTreeMap<String, Claimed>,
+        pods: impl FnOnce() -> Option<Vec<Arc<PodView>>>,
+    ) -> Result<(), ExclusiveError> {
+        let mut exclusive = claims
+            .iter()
+            .filter(|(_, claimed)| is_exclusive(claimed))
+            .peekable();
+        if exclusive.peek().is_none() {
+            return Ok(());
+        }
+        let mut holders = self.0.lock();
+        let mut pods = pods().ok_or(ExclusiveError::PodsUnknown)?;
+        pods.retain(|view| !view.cleaned);
+        holders.retain(|uid| pods.iter().any(|view| view.uid == *uid));
+        pods.retain(|view| holders.contains(&view.uid) || !view.containers.is_empty());
+        let uid = pod.metadata.uid().to_owned();
+        if pods.iter().any(|view| view.uid == uid) {
+            return Ok(());
+        }
+        pods.retain(|view| view.pod.metadata.namespace == pod.metadata.namespace);
+        for (name, claimed) in exclusive {
+            if pods
+                .iter()
+                .any(|view| needs(&view.pod).claims.contains(name))
+            {
+                let volume = claimed
+                    .volume
+                    .as_ref()
+                    .and_then(|volume| volume.metadata.name.as_ref());
+                return Err(ExclusiveError::InUse(volume.unwrap_or(name).clone()));
+            }
+        }
+        holders.insert(uid);
+        Ok(())
+    }
+}
+
+fn is_exclusive(claimed: &Claimed) -> bool {
+    let spec = claimed.claim.spec.as_ref();
+    let modes = spec.and_then(|spec| spec.access_modes.as_ref());
+    let of_volume = claimed
+        .volume
+        .as_ref()
+        .and_then(|volume| volume.spec.as_ref()?.access_modes.as_ref());
+    modes.is_some_and(|modes| modes.iter().any(|mode| mode == MODE))
+        || of_volume.is_some_and(|modes| *modes == [MODE])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    fn view(uid: &str, namespace: &str) -> PodView {
+        let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}});
+        let container = json!({"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+        let pod = json!({"metadata": {"uid": uid, "namespace": namespace}, "spec": {"containers": [container], "volumes": [volume]}});
+        PodView {
+            uid: uid.into(),
+            pod: Arc::new(from_value(pod).unwrap()),
+            ..PodView::default()
+        }
+    }
+
+    fn takes(all: &ExclusiveClaims, mode: &str, who: &PodView, pods: &[&PodView]) -> bool {
+        let claim = Arc::new(from_value(json!({"spec": {"accessModes": [mode]}})).unwrap());
+        let claims = BTreeMap::from([(
+            "data".into(),
+            Claimed {
+                claim,
+                volume: None,
+            },
+        )]);
+        let pods = pods.iter().map(|view| Arc::new((*view).clone()));
+        all.take(&who.pod, &claims, || Some(pods.collect())).is_ok()
+    }
+
+    #[test]
+    fn the_second_pod_waits_until_the_first_is_cleaned_up() {
+        let all = ExclusiveClaims::default();
+        let (mut first, second, other) = (view("1", "a"), view("2", "a"), view("3", "b"));
+        assert!(takes(&all, MODE, &first, &[&first, &second]));
+        assert!(!takes(&all, MODE, &second, &[&first, &second]));
+        assert!(takes(&all, MODE, &first, &[&first, &second]));
+        assert!(takes(&all, MODE, &other, &[&first, &second, &other]));
+        assert!(takes(&all, "ReadWriteOnce", &second, &[&first, &second]));
+        first.cleaned = true;
+        assert!(takes(&all, MODE, &second, &[&first, &second]));
+    }
+
+    #[test]
+    fn a_started_pod_keeps_its_claim_when_the_daemon_restarts() {
+        let all = ExclusiveClaims::default();
+        let (mut first, second) = (view("1", "a"), view("2", "a"));
+        first.containers.insert("c".into(), Default::default());
+        assert!(!takes(&all, MODE, &second, &[&first, &second]));
+        assert!(takes(&all, MODE, &first, &[&first, &second]));
+    }
+}

@@ -1,0 +1,103 @@
+//! The world outside the agent: this machine and its API servers, or the fakes of a simulation.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use caravel_images::{ImageStore, Images, Registries, StoreError};
+use caravel_network_sync::{ListInterfaces, Network, host_interfaces};
+use caravel_node_state::api::Connector;
+use caravel_node_state::machine::{LocalMachine, MachineInfo};
+use caravel_runtime::{Runtime, Shims, ShimsConfig};
+use caravel_supervisor::Component;
+use caravel_volumes::{KernelMounter, Mounter};
+
+use crate::config::NodeConfig;
+
+pub struct Platform {
+    /// The agent starts once this has returned a client, whether or not a server responds to it.
+    pub connector: Arc<dyn Connector>,
+    pub runtime: Arc<dyn Runtime>,
+    pub images: Arc<dyn Images>,
+    pub network: NetworkBackend,
+    pub mounter: Arc<dyn Mounter>,
+    pub machine: Arc<dyn MachineInfo>,
+    /// The store behind `images`. Without it, no archive is imported and no image is shared with peers.
+    pub image_store: Option<ImageStore>,
+    /// The shims behind `runtime`. Without them, there is no cgroup of all pods to limit.
+    pub shims: Option<Arc<Shims>>,
+}
+
+/// Provides the uplink and the pod network.
+pub enum NetworkBackend {
+    Kernel,
+    /// Adds a component that stands in for those that drive the kernel's network.
+    #[cfg(any(test, feature = "test-hooks"))]
+    Fake(caravel_network_sync::fake::Open),
+}
+
+impl NetworkBackend {
+    pub(crate) fn interfaces(&self) -> ListInterfaces {
+        match self {
+            Self::Kernel => host_interfaces,
+            #[cfg(any(test, feature = "test-hooks"))]
+            Self::Fake(_) => caravel_network_sync::fake::no_interfaces,
+        }
+    }
+
+    pub(crate) fn fake(&self, network: &Network) -> Option<Component> {
+        match (self, network) {
+            (Self::Kernel, _) => None,
+            #[cfg(any(test, feature = "test-hooks"))]
+            (Self::Fake(open), network) => Some(network.fake(open.clone())),
+        }
+    }
+}
+
+impl Platform {
+    /// Opens this machine's container runtime and image store.
+    pub(crate) async fn local(config: &NodeConfig) -> anyhow::Result<Self> {
+        caravel_client::connect::install_crypto();
+        for directory in ["/".as_ref(), config.kubelet_dir.as_path()] {
+            if let Err(error) = caravel_runtime::share_mount(directory) {
+                tracing::warn!(%error, directory = %directory.display(), "mounts do not propagate");
+            }
+        }
+        let shims = Shims::open(ShimsConfig {
+            program: config.program.clone(),
+            run: config.run_dir.clone(),
+            data: config.data_dir.clone(),
+            cgroup_parent: config.cgroup_parent.clone(),
+        })
+        .await
+        .context("open the container runtime")?;
+        let image_store = open_images(config).await?;
+        Ok(Self {
+            connector: Arc::new(config.client.clone()),
+            runtime: shims.clone(),
+            images: Arc::new(image_store.clone()),
+            network: NetworkBackend::Kernel,
+            mounter: Arc::new(KernelMounter),
+            machine: Arc::new(LocalMachine),
+            image_store: Some(image_store),
+            shims: Some(shims),
+        })
+    }
+}
+
+async fn open_images(config: &NodeConfig) -> anyhow::Result<ImageStore> {
+    let registries = Registries::load(&config.registries)?;
+    let data_dir = config.data_dir.clone();
+    let settings = config.image_settings.clone();
+    let is_sharing = config.embedded_registry;
+    let open = move || {
+        let images = ImageStore::of_node(&data_dir, registries, settings)?;
+        // Before any archive is imported.
+        if is_sharing {
+            caravel_image_peers::store_setting(&images, true);
+        }
+        Ok::<_, StoreError>(images)
+    };
+    caravel_host::spawn_blocking(open)
+        .await
+        .context("open the image store")
+}

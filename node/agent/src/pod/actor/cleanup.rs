@@ -1,0 +1,85 @@
+//! Releases everything that a terminated pod holds, in order, and retries until that succeeds.
+
+use std::error::Error;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_host::Backoff;
+use caravel_network::NetworkError;
+use caravel_node_plugins::{CsiError, DraError};
+use caravel_runtime::RuntimeError;
+use k8s_openapi::api::core::v1::Pod;
+
+use super::{Actor, Executors, StepResult};
+use crate::pod::unwind;
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(16));
+
+#[derive(Debug, thiserror::Error)]
+enum CleanupError {
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    #[error(transparent)]
+    Dra(#[from] DraError),
+    #[error(transparent)]
+    Csi(#[from] CsiError),
+    #[error(transparent)]
+    Volumes(#[from] std::io::Error),
+}
+
+impl Actor {
+    pub(super) fn unprepare(&mut self) {
+        self.seen.unpreparing = true;
+        self.spawn(move |executors, pod| async move {
+            retry(&pod, || executors.sandboxes.unprepare_claims(&pod)).await;
+            StepResult::Finished
+        });
+    }
+
+    pub(super) fn clean_up(&mut self) {
+        self.seen.cleaning = true;
+        let attempts = self.seen.attempts.values().flatten();
+        let ids = Vec::from_iter(attempts.map(|attempt| attempt.id.clone()));
+        self.spawn(move |executors, pod| async move {
+            retry(&pod, || release(&executors, &pod, &ids)).await;
+            StepResult::CleanedUp
+        });
+    }
+}
+
+async fn release(
+    executors: &Executors,
+    pod: &Pod,
+    containers: &[String],
+) -> Result<(), CleanupError> {
+    let uid = pod.metadata.uid();
+    for id in containers {
+        executors.containers.runtime().remove(id).await?;
+    }
+    executors.network.detach(pod).await?;
+    executors.sandboxes.remove(uid).await?;
+    // A DRA driver that is absent must not keep a volume attached.
+    let unprepared = executors.sandboxes.unprepare_claims(pod).await;
+    executors.volumes.claims().release(pod).await?;
+    unprepared?;
+    executors.volumes.tear_down(pod).await?;
+    executors.images.forget(uid);
+    executors.network.sync_rules();
+    executors.network.sync_policies();
+    Ok(())
+}
+
+async fn retry<E: Error, F: Future<Output = Result<(), E>>>(pod: &Pod, attempt: impl Fn() -> F) {
+    let mut backoff = BACKOFF;
+    while let Err(error) = unwind::catch(attempt()).await {
+        tracing::warn!(
+            pod = pod.metadata.name,
+            namespace = pod.metadata.namespace,
+            message = error.to_string(),
+            "pod not yet cleaned up"
+        );
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}

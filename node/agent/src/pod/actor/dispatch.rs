@@ -1,0 +1,123 @@
+//! Starts the steps of a plan, each with the executor that carries it out.
+
+use caravel_host::spawn_blocking;
+use caravel_node_state::events::Kind;
+use caravel_node_state::metrics::{self, METRICS};
+
+use super::{Actor, StepResult};
+use crate::pod::observed::{ImageState, Stage};
+use crate::pod::plan::Step;
+use crate::pod::steps::image::NoImage;
+use crate::pod::steps::sandbox_files;
+use crate::pod::unwind;
+
+impl Actor {
+    pub(super) fn begin(&mut self, step: Step) {
+        match step {
+            Step::CreateSandbox => {
+                self.seen.sandbox = Stage::Making;
+                let is_new = self.seen.is_sandbox_unused();
+                let directory = self.node.paths.directory(&self.pod);
+                self.spawn(move |executors, pod| async move {
+                    if is_new {
+                        spawn_blocking(move || sandbox_files::discard(&directory)).await;
+                    }
+                    let result =
+                        unwind::catch(executors.sandboxes.create(&executors.network, &pod)).await;
+                    metrics::count(&METRICS.started_pods, &[]);
+                    if result.is_err() {
+                        metrics::count(&METRICS.started_pods_errors, &[]);
+                    }
+                    StepResult::Sandbox(result)
+                });
+            }
+            Step::SetUpVolumes => {
+                self.seen.volumes = Stage::Making;
+                self.spawn(move |executors, pod| async move {
+                    let began = std::time::Instant::now();
+                    let result = unwind::catch(executors.volumes.set_up(&pod)).await;
+                    METRICS.mounted(&pod, began, result.is_ok());
+                    StepResult::Volumes(result)
+                });
+            }
+            Step::Resize => self.resize(),
+            Step::GetImage {
+                container,
+                image,
+                policy,
+            } => {
+                self.seen
+                    .images
+                    .insert(container.clone(), ImageState::Pulling);
+                let whole = self.container(&container).unwrap_or_default();
+                self.spawn(move |executors, pod| async move {
+                    let pull = async {
+                        let images = &executors.images;
+                        images.ensure(&pod, &container, &image, policy).await?;
+                        executors.volumes.pull_images(images, &pod, &whole).await
+                    };
+                    let result = unwind::outcome(pull).await.unwrap_or_else(|| {
+                        Err(NoImage {
+                            image: image.clone(),
+                            reason: "ErrImagePull",
+                            message: unwind::PANICKED.to_owned(),
+                        })
+                    });
+                    StepResult::Image(container, image, result)
+                });
+            }
+            Step::Start {
+                container,
+                restart,
+                streak,
+            } => self.start(&container, restart, streak),
+            Step::PostStart { container, id } => self.post_start(container, id),
+            Step::Stop(stop) => self.stop(stop),
+            Step::Remove { container, id } => {
+                let attempts = self.seen.attempts.get_mut(&container);
+                let removed =
+                    attempts.and_then(|all| all.extract_if(.., |attempt| attempt.id == id).next());
+                self.seen.probes.remove(&id);
+                self.seen.condemned.remove(&id);
+                self.seen.hooks_begun.remove(&id);
+                let checkpoint = self.checkpoint(&container, &id);
+                self.seen.resize.containers.remove(&id);
+                self.spawn(move |executors, pod| async move {
+                    let runtime = executors.containers.runtime();
+                    if let Err(error) = unwind::catch(runtime.remove(&id)).await {
+                        tracing::warn!(container = id, %error, "old container not removed");
+                    }
+                    if let Some(old) = removed {
+                        unwind::outcome(spawn_blocking(move || {
+                            checkpoint.remove();
+                            executors.logs.remove_attempt(&pod, &container, old.restart);
+                        }))
+                        .await;
+                    }
+                    StepResult::Finished
+                });
+            }
+            Step::BackingOff { container, message } => {
+                if self.reported_backoffs.insert(container.clone()) {
+                    self.node.events.container(
+                        &self.pod,
+                        &container,
+                        Kind::Warning,
+                        "BackOff",
+                        message,
+                    );
+                }
+            }
+            Step::Unprepare => self.unprepare(),
+            Step::CleanUp => self.clean_up(),
+            Step::DeleteObject => {
+                self.seen.deleting = true;
+                self.spawn(move |executors, pod| async move {
+                    unwind::restart(|| executors.status.delete(&pod)).await;
+                    StepResult::Deleted
+                });
+            }
+            Step::Again(_) => {}
+        }
+    }
+}

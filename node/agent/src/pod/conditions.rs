@@ -1,0 +1,202 @@
+//! A pod's conditions as its node sees them. Pure; upstream: pkg/kubelet/status/generate.go.
+
+use caravel_api::time;
+use caravel_pod::resize;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
+
+use crate::admission::Pending;
+use crate::pod::phase::Phase;
+use crate::pod::termination::DISRUPTION_REASON;
+
+pub(crate) struct Facts {
+    pub phase: Phase,
+    pub sandbox: bool,
+    /// Init containers that have not done their part.
+    pub incomplete: Vec<String>,
+    pub unready: Vec<String>,
+    /// Why the node stops the pod, if the pod is not at fault.
+    pub disruption: Option<String>,
+    /// Whether all containers are being restarted, if the pod has a rule for that.
+    pub restarting: Option<bool>,
+    pub resize_pending: Option<Pending>,
+    pub is_resizing: bool,
+    /// The message of the last attempt to resize, if it failed.
+    pub resize_error: Option<String>,
+}
+
+/// The types that the node writes; every other condition belongs to somebody else.
+pub(crate) const OWN: [&str; 5] = [
+    "PodReadyToStartContainers",
+    "Initialized",
+    "Ready",
+    "ContainersReady",
+    "PodScheduled",
+];
+
+/// The node's too, and present only while they are true.
+pub(crate) const RESIZE: [&str; 2] = [resize::PENDING, resize::IN_PROGRESS];
+
+struct Verdict {
+    status: bool,
+    reason: Option<&'static str>,
+    message: Option<String>,
+}
+
+const YES: Verdict = Verdict {
+    status: true,
+    reason: None,
+    message: None,
+};
+
+fn no(reason: &'static str, message: String) -> Verdict {
+    Verdict {
+        status: false,
+        reason: Some(reason),
+        message: (!message.is_empty()).then_some(message),
+    }
+}
+
+pub(crate) fn conditions(
+    pod: &Pod,
+    facts: &Facts,
+    previous: Option<&PodStatus>,
+    now: Timestamp,
+) -> Vec<PodCondition> {
+    let containers = match facts.phase {
+        Phase::Succeeded => no("PodCompleted", String::new()),
+        Phase::Failed => no("PodFailed", String::new()),
+        _ if facts.unready.is_empty() => YES,
+        _ => no(
+            "ContainersNotReady",
+            format!(
+                "containers with unready status: [{}]",
+                facts.unready.join(" ")
+            ),
+        ),
+    };
+    let verdicts = [
+        if facts.sandbox {
+            YES
+        } else {
+            Verdict {
+                status: false,
+                ..YES
+            }
+        },
+        match facts.phase {
+            Phase::Succeeded => Verdict {
+                reason: Some("PodCompleted"),
+                ..YES
+            },
+            _ if facts.incomplete.is_empty() => YES,
+            _ => no(
+                "ContainersNotInitialized",
+                format!(
+                    "containers with incomplete status: [{}]",
+                    facts.incomplete.join(" ")
+                ),
+            ),
+        },
+        ready(pod, &containers),
+        containers,
+        YES,
+    ];
+    // Controllers set this type too, so it is written only while the node has a reason of its own.
+    let disruption = facts.disruption.clone().map(|message| Verdict {
+        status: true,
+        reason: Some(DISRUPTION_REASON),
+        message: Some(message),
+    });
+    let pending = facts.resize_pending.clone().map(|pending| Verdict {
+        status: true,
+        reason: Some(pending.reason),
+        message: Some(pending.message),
+    });
+    let resizing = facts.is_resizing.then(|| Verdict {
+        status: true,
+        reason: facts.resize_error.is_some().then_some("Error"),
+        message: facts.resize_error.clone(),
+    });
+    let restarting = facts.restarting.map(|status| Verdict {
+        status,
+        reason: status.then_some("RestartAllContainersStarted"),
+        message: status.then(|| "container exited with restart policy rule".into()),
+    });
+    let of_resize = RESIZE.into_iter().zip([pending, resizing]);
+    OWN.into_iter()
+        .zip(verdicts)
+        .chain(of_resize.filter_map(|(kind, verdict)| Some((kind, verdict?))))
+        .chain(restarting.map(|verdict| ("AllContainersRestarting", verdict)))
+        .chain(disruption.map(|verdict| ("DisruptionTarget", verdict)))
+        .map(|(kind, verdict)| condition(pod, kind, verdict, previous, now))
+        .collect()
+}
+
+/// Ready: its containers are, and every readiness gate is open.
+fn ready(pod: &Pod, containers: &Verdict) -> Verdict {
+    if !containers.status {
+        return Verdict {
+            status: false,
+            reason: containers.reason,
+            message: containers.message.clone(),
+        };
+    }
+    let conditions = pod.status.as_ref().and_then(|s| s.conditions.as_ref());
+    let mut closed = Vec::new();
+    for gate in pod
+        .spec
+        .iter()
+        .flat_map(|s| s.readiness_gates.iter().flatten())
+    {
+        match conditions
+            .into_iter()
+            .flatten()
+            .find(|c| c.type_ == gate.condition_type)
+        {
+            None => closed.push(format!(
+                "corresponding condition of pod readiness gate \"{}\" does not exist.",
+                gate.condition_type
+            )),
+            Some(c) if c.status != "True" => closed.push(format!(
+                "the status of pod readiness gate \"{}\" is not \"True\", but {}",
+                gate.condition_type, c.status
+            )),
+            Some(_) => {}
+        }
+    }
+    if closed.is_empty() {
+        YES
+    } else {
+        no("ReadinessGatesNotReady", closed.join(", "))
+    }
+}
+
+fn condition(
+    pod: &Pod,
+    kind: &str,
+    verdict: Verdict,
+    previous: Option<&PodStatus>,
+    now: Timestamp,
+) -> PodCondition {
+    let status = if verdict.status { "True" } else { "False" };
+    let known = |from: Option<&PodStatus>| {
+        from.and_then(|s| s.conditions.as_ref())
+            .and_then(|c| c.iter().find(|c| c.type_ == kind && c.status == status))
+            .cloned()
+    };
+    let before = known(previous).or_else(|| known(pod.status.as_ref()));
+    PodCondition {
+        type_: kind.into(),
+        status: status.into(),
+        reason: verdict.reason.map(Into::into),
+        message: verdict.message,
+        last_transition_time: Some(
+            before
+                .and_then(|c| c.last_transition_time)
+                .unwrap_or_else(|| time::time(now)),
+        ),
+        observed_generation: pod.metadata.generation,
+        ..PodCondition::default()
+    }
+}

@@ -1,0 +1,68 @@
+//! The locations of a pod's files on the node.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::config::NodeConfig;
+
+#[derive(Clone)]
+pub(crate) struct PodPaths {
+    data_dir: Arc<Path>,
+    kubelet_dir: Arc<Path>,
+    pod_logs: Arc<Path>,
+}
+
+impl PodPaths {
+    pub fn new(config: &NodeConfig) -> Self {
+        Self {
+            data_dir: config.data_dir.as_path().into(),
+            kubelet_dir: config.kubelet_dir.as_path().into(),
+            pod_logs: config.pod_logs.as_path().into(),
+        }
+    }
+
+    pub fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+
+    pub fn seccomp_root(&self) -> PathBuf {
+        self.kubelet_dir.join("seccomp")
+    }
+
+    /// Returns the directory of the pod's volumes and files.
+    pub fn directory(&self, pod: &Pod) -> PathBuf {
+        let uid = pod.metadata.uid.as_deref().unwrap_or("unknown");
+        self.kubelet_dir.join("pods").join(uid)
+    }
+
+    pub fn log_directory(&self, pod: &Pod) -> PathBuf {
+        let meta = &pod.metadata;
+        let text = |value: &Option<String>| value.clone().unwrap_or_default();
+        self.pod_logs.join(format!(
+            "{}_{}_{}",
+            text(&meta.namespace),
+            text(&meta.name),
+            text(&meta.uid)
+        ))
+    }
+
+    pub fn log_path(&self, pod: &Pod, container: &str, restart: u32) -> PathBuf {
+        self.log_directory(pod)
+            .join(container)
+            .join(format!("{restart}.log"))
+    }
+
+    /// `/var/log/containers`
+    pub fn log_links(&self) -> PathBuf {
+        self.pod_logs.with_file_name("containers")
+    }
+
+    pub fn message_path(&self, pod: &Pod, container: &str, restart: u32) -> PathBuf {
+        self.directory(pod)
+            .join("containers")
+            .join(container)
+            .join(format!("termination-{restart}"))
+    }
+}

@@ -1,0 +1,246 @@
+//! Builds the runtime's specification of one container: its environment, mounts, devices and files.
+//!
+//! As in the kubelet, `/etc/hosts` and the termination message file are written again for each start.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use caravel_host::spawn_blocking;
+use caravel_node_plugins::Devices;
+use caravel_node_state::events::Events;
+use caravel_runtime::PidMode;
+use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
+
+use super::environment::Environments;
+use super::image::ImagePuller;
+use super::sandbox_files::{self, HOSTNAME, RESOLV_CONF};
+use super::volumes::{Volumes, image_source};
+use crate::admission::unsupported;
+use crate::container::env::Environment;
+use crate::container::expand::expand_text;
+use crate::container::node_info::NodeInfo;
+use crate::container::spec::{self, Parts, SpecError};
+use crate::container::{apparmor, hosts, qos};
+use crate::pod::paths::PodPaths;
+
+/// A container to be started.
+pub(crate) struct Start {
+    pub pod: Arc<Pod>,
+    pub container: Container,
+    pub id: String,
+    pub restart: u32,
+    pub streak: u32,
+    pub ips: Vec<IpAddr>,
+    pub volumes: BTreeMap<String, PathBuf>,
+    /// The ID of the container whose process namespace it joins.
+    pub target: Option<Result<String, TargetNotRunning>>,
+}
+
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("the target container {0} is not running")]
+pub(crate) struct TargetNotRunning(pub String);
+
+/// The managed files with their paths in the container, and the termination message file.
+type Files = (Vec<(PathBuf, &'static str)>, PathBuf);
+
+#[derive(Clone)]
+pub(crate) struct SpecBuilder {
+    paths: PodPaths,
+    node: NodeInfo,
+    environments: Environments,
+    images: ImagePuller,
+    volumes: Volumes,
+    devices: Devices,
+    events: Events,
+}
+
+impl SpecBuilder {
+    pub fn new(
+        paths: PodPaths,
+        node: NodeInfo,
+        environments: Environments,
+        images: ImagePuller,
+        volumes: Volumes,
+        devices: Devices,
+        events: Events,
+    ) -> Self {
+        Self {
+            paths,
+            node,
+            environments,
+            images,
+            volumes,
+            devices,
+            events,
+        }
+    }
+
+    pub async fn build(
+        &self,
+        request: &Start,
+    ) -> Result<caravel_runtime::ContainerSpec, SpecError> {
+        let (pod, container) = (&request.pod, &request.container);
+        let target = request
+            .target
+            .clone()
+            .transpose()
+            .map_err(SpecError::config)?;
+        unsupported::admit_ephemeral(pod, container, apparmor::is_enabled(self.node.machine()))
+            .map_err(SpecError::config)?;
+        let env = self
+            .environments
+            .of_container(pod, container, &request.ips, &request.volumes)
+            .await
+            .map_err(SpecError::config)?;
+        let name = container.image.as_deref().unwrap_or_default();
+        let Ok(Some(image)) = spawn_blocking(self.images.lookup(pod, name)).await else {
+            return Err(SpecError::create("its image is no longer on this machine"));
+        };
+        let directory = self.paths.directory(pod);
+        let mut sources = Vec::new();
+        for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
+            sources.push(self.mount_source(request, index, mount, &env).await?);
+        }
+        let log = self.paths.log_path(pod, &container.name, request.restart);
+        let files = self.pod_files(request, &directory, &log).map_err(|error| {
+            SpecError::create(format!(
+                "write the pod's files in {}: {error}",
+                directory.display()
+            ))
+        })?;
+        let edits = Box::pin(self.devices.allocate(pod, container)).await;
+        let edits = edits.map_err(SpecError::config)?;
+        let own_variables = Vec::from_iter(env.keys().cloned());
+        let parts = Parts {
+            id: request.id.clone(),
+            restart: request.restart,
+            streak: request.streak,
+            image: &image,
+            env,
+            sources,
+            files: files.0,
+            termination: files.1,
+            log,
+            machine_memory: self.node.capacity().memory,
+            seccomp_root: self.paths.seccomp_root(),
+        };
+        let mut spec = spec::container(pod, container, parts)?;
+        let of_pod = pod
+            .spec
+            .iter()
+            .flat_map(|spec| qos::closed_page_sizes(spec, &self.node.capacity().huge_pages));
+        for size in of_pod {
+            spec.resources.hugepages.entry(size).or_default();
+        }
+        let profile = apparmor::profile(self.node.machine(), &self.events, pod, container).await;
+        spec.security.apparmor = profile.map_err(SpecError::create)?;
+        for device in container.volume_devices.iter().flatten() {
+            let missing = || SpecError::config(format!("volume {:?} is not set up", device.name));
+            spec.devices.push(caravel_runtime::Device {
+                source: request
+                    .volumes
+                    .get(&device.name)
+                    .ok_or_else(missing)?
+                    .clone(),
+                target: spec::absolute(&device.device_path),
+                permissions: spec::device_permissions(pod, &device.name).into(),
+                ..Default::default()
+            });
+        }
+        edits.apply(&mut spec, |name| {
+            own_variables.iter().any(|own| own == name)
+        });
+        if let Some(id) = target {
+            spec.pid = PidMode::Container(id);
+        }
+        Ok(spec)
+    }
+
+    /// Returns the path on the node that the container's mount number `index` shows.
+    async fn mount_source(
+        &self,
+        request: &Start,
+        index: usize,
+        mount: &VolumeMount,
+        env: &Environment,
+    ) -> Result<PathBuf, SpecError> {
+        let pod = &request.pod;
+        let name = &mount.name;
+        let volume = match image_source(pod, name) {
+            Some(source) => self
+                .volumes
+                .mount_image(&self.images, pod, name, source)
+                .await
+                .map_err(SpecError::config)?,
+            None => request
+                .volumes
+                .get(name)
+                .cloned()
+                .ok_or_else(|| SpecError::config(format!("volume \"{name}\" is not set up")))?,
+        };
+        let sub = match (&mount.sub_path, &mount.sub_path_expr) {
+            (Some(sub), _) if !sub.is_empty() => Some(sub.clone()),
+            (_, Some(sub)) if !sub.is_empty() => Some(
+                expand_text(sub, |name| env.get(name).map(Vec::as_slice)).map_err(|error| {
+                    SpecError::config(format!(
+                        "subPathExpr of volumeMount {:?} {error}",
+                        mount.name
+                    ))
+                })?,
+            ),
+            _ => None,
+        };
+        let Some(sub) = sub else {
+            return Ok(volume);
+        };
+        let container = &request.container.name;
+        let mounted = self
+            .volumes
+            .mount_sub_path(pod, container, index, name, volume, sub);
+        mounted.await.map_err(|error| {
+            SpecError::config(format!(
+                "failed to prepare subPath for volumeMount \"{name}\" of container \"{container}\": {error}"
+            ))
+        })
+    }
+
+    /// The files that the kubelet manages in each container.
+    fn pod_files(&self, request: &Start, directory: &Path, log: &Path) -> std::io::Result<Files> {
+        let host_files = self.node.host_files();
+        let dns = self.node.dns(&host_files);
+        let write = |name: &str, text: String| -> std::io::Result<PathBuf> {
+            let path = directory.join(name);
+            std::fs::write(&path, text)?;
+            std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
+            Ok(path)
+        };
+        std::fs::create_dir_all(directory)?;
+        if let Some(parent) = log.parent() {
+            std::fs::create_dir_all(parent)?;
+        }
+        let hosts = write("etc-hosts", hosts::hosts(&request.pod, &request.ips, &dns))?;
+        let resolv = hosts::resolv_conf(&request.pod, &dns);
+        let resolv = sandbox_files::ensure(directory, RESOLV_CONF, &resolv)?;
+        let hostname = format!("{}\n", hosts::hostname(&request.pod, &dns));
+        let hostname = sandbox_files::ensure(directory, HOSTNAME, &hostname)?;
+        let messages = directory.join("containers").join(&request.container.name);
+        std::fs::create_dir_all(&messages)?;
+        let termination = messages.join(format!("termination-{}", request.restart));
+        std::fs::write(&termination, "")?;
+        // Whoever the container runs as may write it.
+        std::fs::set_permissions(
+            &termination,
+            std::os::unix::fs::PermissionsExt::from_mode(0o666),
+        )?;
+        Ok((
+            vec![
+                (hosts, "/etc/hosts"),
+                (resolv, "/etc/resolv.conf"),
+                (hostname, "/etc/hostname"),
+            ],
+            termination,
+        ))
+    }
+}

@@ -1,0 +1,255 @@
+//! Ensures that a container's image is on the node and that its pod may use it, with the kubelet's events (pkg/kubelet/images).
+//!
+//! A private image that the pod has no credentials for counts as absent, so the pod does not even learn that it is here.
+
+use std::sync::Arc;
+
+use caravel_api::ObjectMetaExt;
+use caravel_host::spawn_blocking;
+use caravel_image_peers::ImagePeers;
+use caravel_images::{Credential, Image, Images, Origin, PeerUse, Pulled, Reference, StoreError};
+use caravel_node_state::connectivity::Connectivity;
+use caravel_node_state::events::{Events, Kind};
+use k8s_openapi::api::core::v1::Pod;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::verified_images::VerifiedImages;
+use crate::objects::credentials::Credentials;
+use crate::pod::plan::PullPolicy;
+
+/// Why a container has no image, with the reason it waits for.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct NoImage {
+    /// The container's image, or that of a volume which it mounts.
+    pub image: String,
+    pub reason: &'static str,
+    pub message: String,
+}
+
+#[derive(Clone)]
+pub(crate) struct ImagePuller {
+    images: Arc<dyn Images>,
+    verified: Arc<VerifiedImages>,
+    /// True once the archives that the node started with are imported.
+    imported: watch::Receiver<bool>,
+    peers: Option<Arc<ImagePeers>>,
+    credentials: Credentials,
+    connectivity: Connectivity,
+    events: Events,
+}
+
+impl ImagePuller {
+    pub fn new(
+        images: Arc<dyn Images>,
+        imported: watch::Receiver<bool>,
+        peers: Option<Arc<ImagePeers>>,
+        credentials: Credentials,
+        connectivity: Connectivity,
+        events: Events,
+    ) -> Self {
+        Self {
+            images,
+            verified: Arc::default(),
+            imported,
+            peers,
+            credentials,
+            connectivity,
+            events,
+        }
+    }
+
+    /// Lets the pod keep using the images of the containers that it ran under an earlier daemon.
+    pub fn adopt(&self, pod: &Pod, containers: &[caravel_runtime::Container]) {
+        self.verified.adopt(
+            pod,
+            containers.iter().map(caravel_runtime::Container::labels),
+        );
+    }
+
+    pub fn forget(&self, uid: &str) {
+        self.verified.forget(uid);
+    }
+
+    /// Returns a blocking lookup of the image that [`Self::ensure`] has verified.
+    pub fn lookup(
+        &self,
+        pod: &Pod,
+        name: &str,
+    ) -> impl FnOnce() -> Result<Option<Image>, StoreError> + Send + use<> {
+        self.verified.lookup(&self.images, pod, name)
+    }
+
+    pub async fn ensure(
+        &self,
+        pod: &Pod,
+        container: &str,
+        image: &str,
+        policy: PullPolicy,
+    ) -> Result<(), NoImage> {
+        let event = |kind, reason: &str, message: String| {
+            self.events.container(pod, container, kind, reason, message)
+        };
+        let fail = |event_reason, reason: &'static str, message: String| {
+            event(Kind::Warning, event_reason, message.clone());
+            event(Kind::Warning, "Failed", format!("Error: {reason}"));
+            NoImage {
+                image: image.to_owned(),
+                reason,
+                message,
+            }
+        };
+        let uninspected = |error| {
+            fail(
+                "InspectFailed",
+                "ImageInspectError",
+                format!("Failed to inspect image \"{image}\": {error}"),
+            )
+        };
+        let present = |found: Image| {
+            self.verified.insert(pod, image, &found);
+            event(
+                Kind::Normal,
+                "Pulled",
+                format!(
+                    "Container image \"{image}\" already present on machine and can be accessed by the pod"
+                ),
+            );
+            Ok(())
+        };
+        let name = Reference::parse(image).map_err(|error| {
+            fail(
+                "InspectFailed",
+                "InvalidImageName",
+                format!("Failed to apply default image tag \"{image}\": {error}"),
+            )
+        })?;
+
+        let mut found = self.find(image, &[]).await;
+        if let Ok(None) = found {
+            // It may be in an archive that is being imported. The sender is gone when the node stops.
+            let _ = self.imported.clone().wait_for(|done| *done).await;
+            found = self.find(image, &[]).await;
+        }
+        // A site without its servers rarely has its registry.
+        let may_reuse = !matches!(policy, PullPolicy::Always) || self.connectivity.is_offline();
+        if may_reuse && let Some(found) = found.map_err(uninspected)? {
+            return present(found);
+        }
+        // A restart must not depend on the API server, nor on a Secret that is gone. Only a tag that has moved is checked again.
+        let store = self.images.clone();
+        let tag = image.to_owned();
+        let lookup = self.lookup(pod, image);
+        let lookups = spawn_blocking(move || Ok::<_, StoreError>((lookup()?, store.get(&tag)?)));
+        let (verified, current) = lookups.await.unwrap_or_default();
+        let verified = verified.filter(|_| may_reuse);
+        if let (Some(verified), Some(current)) = (&verified, current)
+            && verified.id == current.id
+        {
+            return present(current);
+        }
+        let credentials = Box::pin(self.credentials.of_pod(pod, &name)).await;
+        if may_reuse
+            && let Some(found) = self
+                .find(image, &credentials)
+                .await
+                .map_err(uninspected)?
+                .or(verified)
+        {
+            return present(found);
+        }
+        if matches!(policy, PullPolicy::Never) {
+            let message =
+                format!("Container image \"{image}\" is not present with pull policy of Never");
+            return Err(fail("ErrImageNeverPull", "ErrImageNeverPull", message));
+        }
+
+        event(
+            Kind::Normal,
+            "Pulling",
+            format!("Pulling image \"{image}\""),
+        );
+        let begun = Instant::now();
+        let pulled = self
+            .images
+            .pull_for(
+                pod.metadata.namespace(),
+                image,
+                &credentials,
+                self.peer_use(pod, container, image, policy),
+            )
+            .await
+            .map_err(|error| NoImage {
+                message: error.message.clone(),
+                ..fail(
+                    "Failed",
+                    error.reason.as_str(),
+                    format!("Failed to pull image \"{image}\": {error}"),
+                )
+            })?;
+        self.verified.insert(pod, image, &pulled.image);
+        let took = begun.elapsed().as_millis();
+        let size = pulled.image.size;
+        let origins = self.enabled_peers().map(|_| origins(&pulled));
+        let origins = origins.unwrap_or_default();
+        event(
+            Kind::Normal,
+            "Pulled",
+            format!(
+                "Successfully pulled image \"{image}\" in {took}ms ({took}ms including waiting). Image size: {size} bytes.{origins}"
+            ),
+        );
+        Ok(())
+    }
+
+    /// `Always` asks for the registry's word on the tag and on the pod's access, so peers only supply layers.
+    fn peer_use(&self, pod: &Pod, container: &str, image: &str, policy: PullPolicy) -> PeerUse {
+        let Some(peers) = self.enabled_peers() else {
+            return PeerUse::Nothing;
+        };
+        let events = self.events.clone();
+        let pod = pod.clone();
+        let container = container.to_owned();
+        let image = image.to_owned();
+        let session = peers.session(move |problem| {
+            let message = format!("Pulling image \"{image}\": {problem}");
+            events.container(&pod, &container, Kind::Warning, "ImagePeerFailed", message);
+        });
+        match policy {
+            PullPolicy::Always => PeerUse::Layers(session),
+            _ => PeerUse::Images(session),
+        }
+    }
+
+    async fn find(
+        &self,
+        image: &str,
+        credentials: &[Credential],
+    ) -> Result<Option<Image>, StoreError> {
+        let store = self.images.clone();
+        let name = image.to_owned();
+        let credentials = credentials.to_vec();
+        spawn_blocking(move || store.get_for(&name, &credentials)).await
+    }
+
+    fn enabled_peers(&self) -> Option<&Arc<ImagePeers>> {
+        self.peers.as_ref().filter(|peers| peers.is_on())
+    }
+}
+
+/// The sentences that the event `Pulled` ends with.
+fn origins(pulled: &Pulled) -> String {
+    let mut text = String::new();
+    if let Some(peer) = &pulled.resolved_by {
+        text += &format!(" Tag resolved by node {peer}.");
+    }
+    let origins = Vec::from_iter(pulled.origins.iter().map(|origin| match origin {
+        Origin::Peer(name) => format!("node {name}"),
+        Origin::Registry(host) => format!("registry {host}"),
+    }));
+    if !origins.is_empty() {
+        text += &format!(" Layers from {}.", origins.join(", "));
+    }
+    text
+}

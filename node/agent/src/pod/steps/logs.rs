@@ -1,0 +1,124 @@
+//! Archives and removes a pod's logs, and reads its termination messages.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::Path;
+use std::sync::Arc;
+
+use caravel_api::ObjectMetaExt as _;
+use caravel_logs::KeptLogs;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::pod::paths::PodPaths;
+
+/// Bytes of a termination message; bytes and lines of a log that stands in for one. All as upstream.
+const MESSAGE: u64 = 4096;
+const LOG_BYTES: usize = 2048;
+const LOG_LINES: usize = 80;
+/// Enough for those with their time stamps, and for the longest line before them.
+const LOG_READ: u64 = 64 * 1024;
+
+/// Hands the logs of removed containers and pods over to the kept logs.
+#[derive(Clone)]
+pub(crate) struct PodLogs {
+    paths: PodPaths,
+    kept_logs: Arc<KeptLogs>,
+}
+
+impl PodLogs {
+    pub fn new(paths: PodPaths, kept_logs: Arc<KeptLogs>) -> Self {
+        Self { paths, kept_logs }
+    }
+
+    /// Records the metadata by which the pod's logs are searched. Blocks.
+    pub fn track(&self, pod: &Pod) {
+        self.kept_logs.track(pod);
+    }
+
+    /// Moves the logs of one attempt to the kept logs, and removes its other files. Blocks.
+    pub fn remove_attempt(&self, pod: &Pod, container: &str, restart: u32) {
+        let now = caravel_api::time::local();
+        (self.kept_logs.archive).keep_run(pod.metadata.uid(), container, restart, now);
+        let log = format!("{restart}.log");
+        for file in entries(&self.paths.log_directory(pod).join(container)) {
+            if file.file_name().to_string_lossy().starts_with(&log) {
+                let _ = fs::remove_file(file.path());
+            }
+        }
+        let _ = fs::remove_file(self.paths.message_path(pod, container, restart));
+        remove_links(&self.paths, &self.paths.log_path(pod, container, restart));
+    }
+
+    /// Moves the logs of a pod that leaves the node to the kept logs. Blocks.
+    pub fn retire(&self, pod: &Pod) {
+        let archive = &self.kept_logs.archive;
+        self.kept_logs.track(pod);
+        archive.keep_pod(pod.metadata.uid(), caravel_api::time::local());
+        remove_all(&self.paths, pod);
+        archive.untrack(pod.metadata.uid());
+    }
+}
+
+/// Keeps nothing. Blocks.
+pub(crate) fn remove_all(paths: &PodPaths, pod: &Pod) {
+    let directory = paths.log_directory(pod);
+    let _ = caravel_tree::remove(&directory);
+    remove_links(paths, &directory);
+}
+
+fn remove_links(paths: &PodPaths, below: &Path) {
+    for link in entries(&paths.log_links()) {
+        if fs::read_link(link.path()).is_ok_and(|to| to.starts_with(below)) {
+            let _ = fs::remove_file(link.path());
+        }
+    }
+}
+
+fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+/// What a container that has ended left to say.
+pub(crate) fn termination_message(file: &Path, log: &Path, fall_back: bool) -> Option<String> {
+    let mut text = tail(file, MESSAGE).unwrap_or_default();
+    if text.is_empty() && fall_back {
+        let log = tail(log, LOG_READ).ok()?;
+        let lines: Vec<&str> = log
+            .lines()
+            .map(|line| line.splitn(4, ' ').nth(3).unwrap_or_default())
+            .collect();
+        text = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
+        text.drain(..text.ceil_char_boundary(text.len().saturating_sub(LOG_BYTES)));
+    }
+    Some(text).filter(|text| !text.is_empty())
+}
+
+fn tail(path: &Path, most: u64) -> io::Result<String> {
+    let mut file = File::open(path)?;
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(most)))?;
+    let mut bytes = Vec::new();
+    file.take(most).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_is_kept_whatever_its_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, log) = (dir.path().join("file"), dir.path().join("log"));
+        fs::write(&log, b"time stdout F caf\xe9 is closed\n").unwrap();
+        assert_eq!(termination_message(&file, &log, false), None);
+        assert_eq!(
+            termination_message(&file, &log, true).unwrap(),
+            "caf\u{fffd} is closed"
+        );
+        fs::write(&file, "x".repeat(6000) + "last").unwrap();
+        assert_eq!(
+            termination_message(&file, &log, true).unwrap(),
+            "x".repeat(4092) + "last"
+        );
+    }
+}

@@ -1,0 +1,380 @@
+//! Probes of one container attempt: when each is asked, and what a row of answers means.
+//!
+//! `Tally` decides (pure); `watch` asks and reports changes. Follows pkg/kubelet/prober (worker.go), defaults included.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_node_state::events::{Events, Kind as EventKind};
+use caravel_node_state::pods::Pods;
+use caravel_runtime::{ExecOutput, Runtime, RuntimeError};
+use k8s_openapi::api::core::v1::{Container, Pod, Probe};
+use tokio::sync::{mpsc, watch};
+
+use crate::pod::observed::ProbeType;
+use crate::probes::handler::{self, ActionError};
+
+/// What a probe of a container has come to say.
+#[derive(Clone, Debug)]
+pub(crate) struct Verdict {
+    pub id: String,
+    pub which: ProbeType,
+    pub healthy: bool,
+}
+
+/// Why a probe did not succeed.
+#[derive(Debug, PartialEq, Eq)]
+enum ProbeError {
+    Failed(String),
+    /// It could not run, which says nothing about the container.
+    Errored(String),
+}
+
+/// Counts answers in a row until they count.
+#[derive(Debug)]
+pub(crate) struct Tally {
+    success: u32,
+    failure: u32,
+    last: Option<bool>,
+    run: u32,
+}
+
+impl Tally {
+    pub fn new(probe: &Probe) -> Self {
+        let or = |value: Option<i32>, default: u32| {
+            value
+                .and_then(|v| u32::try_from(v).ok())
+                .filter(|v| *v > 0)
+                .unwrap_or(default)
+        };
+        Self {
+            success: or(probe.success_threshold, 1),
+            failure: or(probe.failure_threshold, 3),
+            last: None,
+            run: 0,
+        }
+    }
+
+    /// The verdict, once enough answers agree; again with each that still does.
+    pub fn count(&mut self, success: bool) -> Option<bool> {
+        self.run = if self.last == Some(success) {
+            self.run.saturating_add(1)
+        } else {
+            1
+        };
+        self.last = Some(success);
+        (self.run >= if success { self.success } else { self.failure }).then_some(success)
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Watched {
+    pub runtime: Arc<dyn Runtime>,
+    pub pods: Pods,
+    pub events: Events,
+    pub pod: Arc<Pod>,
+    pub container: Container,
+    pub id: String,
+    pub ip: Option<IpAddr>,
+    pub which: ProbeType,
+    /// How long the container has run.
+    pub age: Duration,
+    /// Readiness and liveness wait for the startup probe.
+    pub started: watch::Receiver<bool>,
+    pub verdicts: mpsc::Sender<Verdict>,
+}
+
+/// Probes until it is aborted or the actor is gone.
+pub(crate) async fn watch(mut watched: Watched) {
+    let Some(probe) = watched.which.of(&watched.container).cloned() else {
+        return;
+    };
+    let seconds = |value: Option<i32>, default: u64| {
+        Duration::from_secs(
+            value
+                .and_then(|v| u64::try_from(v).ok())
+                .filter(|v| *v > 0)
+                .unwrap_or(default),
+        )
+    };
+    let period = seconds(probe.period_seconds, 10);
+    let timeout = seconds(probe.timeout_seconds, 1);
+    let delay = initial_delay(&probe, watched.age);
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
+    }
+    if watched.which != ProbeType::Startup
+        && watched.started.wait_for(|started| *started).await.is_err()
+    {
+        return;
+    }
+    let mut tally = Tally::new(&probe);
+    let mut told = None;
+    let mut tick = tokio::time::interval(period);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    // Commands are too costly to repeat, and several successes in a row are meant to be a period apart.
+    let is_eager =
+        watched.which != ProbeType::Liveness && probe.exec.is_none() && tally.success == 1;
+    let mut starting_since = is_eager.then(tokio::time::Instant::now);
+    loop {
+        let pause = starting_since.and_then(|since| early_pause(since.elapsed(), period));
+        let is_early = tokio::select! {
+            biased;
+            _ = tick.tick() => false,
+            () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => true,
+        };
+        let answer = ask(&watched, &probe, timeout).await;
+        if answer.is_ok() {
+            starting_since = None;
+        } else if is_early {
+            continue;
+        }
+        if let Err(error) = &answer {
+            let title = watched.which.title();
+            let message = match error {
+                ProbeError::Failed(message) => format!("{title} probe failed: {message}"),
+                ProbeError::Errored(message) => {
+                    format!("{title} probe errored and resulted in unknown state: {message}")
+                }
+            };
+            watched.events.container(
+                &watched.pod,
+                &watched.container.name,
+                EventKind::Warning,
+                "Unhealthy",
+                message,
+            );
+        }
+        if matches!(answer, Err(ProbeError::Errored(_))) {
+            continue;
+        }
+        watched.pods.count_probe(
+            &watched.pod,
+            (
+                watched.container.name.clone(),
+                watched.which.title(),
+                answer.is_ok(),
+            ),
+        );
+        let Some(healthy) = tally.count(answer.is_ok()) else {
+            continue;
+        };
+        if told == Some(healthy) {
+            continue;
+        }
+        told = Some(healthy);
+        let verdict = Verdict {
+            id: watched.id.clone(),
+            which: watched.which,
+            healthy,
+        };
+        if watched.verdicts.send(verdict).await.is_err()
+            || (watched.which == ProbeType::Startup && healthy)
+        {
+            return;
+        }
+    }
+}
+
+/// What is left of `initialDelaySeconds`, which counts from the container's start.
+fn initial_delay(probe: &Probe, age: Duration) -> Duration {
+    let seconds = u64::try_from(probe.initial_delay_seconds.unwrap_or(0)).unwrap_or(0);
+    Duration::from_secs(seconds).saturating_sub(age)
+}
+
+/// Until its first success, a container is also probed between periods, ever less often, so that it is ready as soon as it
+/// serves. Failures of these probes do not count.
+fn early_pause(starting_for: Duration, period: Duration) -> Option<Duration> {
+    let pause = (starting_for / 4).max(Duration::from_millis(10));
+    (pause < period).then_some(pause)
+}
+
+async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), ProbeError> {
+    let container = &watched.container;
+    if let Some(exec) = &probe.exec {
+        let command = exec.command.as_deref().unwrap_or_default();
+        let command = crate::container::expand::probe_command(container, command)
+            .map_err(|error| ProbeError::Errored(error.to_string()))?;
+        let shown = command.join(" ");
+        let runtime = &watched.runtime;
+        let result = runtime
+            .exec_sync(&watched.id, command, timeout, handler::OUTPUT)
+            .await;
+        return of_exec(result, &shown, timeout);
+    }
+    check_port(container, probe)?;
+    connect(watched, probe, timeout)
+        .await
+        .map_err(|error| ProbeError::Failed(error.to_string()))
+}
+
+fn of_exec(
+    result: Result<ExecOutput, RuntimeError>,
+    command: &str,
+    timeout: Duration,
+) -> Result<(), ProbeError> {
+    match result {
+        Ok(out) if out.code == 0 => Ok(()),
+        Ok(out) => Err(ProbeError::Failed(
+            String::from_utf8_lossy(&out.output).into_owned(),
+        )),
+        Err(RuntimeError::Timeout(_)) => Err(ProbeError::Failed(format!(
+            "command timed out: \"{command}\" timed out after {}s",
+            timeout.as_secs()
+        ))),
+        Err(error) => Err(ProbeError::Errored(error.to_string())),
+    }
+}
+
+/// A probe cannot run if it names a port that the container does not declare.
+fn check_port(container: &Container, probe: &Probe) -> Result<(), ProbeError> {
+    let of_http = probe.http_get.as_ref().map(|get| &get.port);
+    let of_tcp = probe.tcp_socket.as_ref().map(|tcp| &tcp.port);
+    match of_http.or(of_tcp) {
+        Some(port) => handler::port(container, port)
+            .map(drop)
+            .map_err(|error| ProbeError::Errored(error.to_string())),
+        None => Ok(()),
+    }
+}
+
+/// The probes that use the network.
+async fn connect(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), ActionError> {
+    let container = &watched.container;
+    if let Some(get) = &probe.http_get {
+        let (code, body) = handler::http_get(container, watched.ip, get, timeout).await?;
+        if (300..400).contains(&code) {
+            let (title, body) = (watched.which.title(), String::from_utf8_lossy(&body));
+            let message =
+                format!("{title} probe warning: Probe terminated redirects, Response body: {body}");
+            let (events, name) = (&watched.events, &container.name);
+            events.container(
+                &watched.pod,
+                name,
+                EventKind::Warning,
+                "ProbeWarning",
+                message,
+            );
+        }
+        return if (200..400).contains(&code) {
+            Ok(())
+        } else {
+            Err(ActionError::HttpStatus(code))
+        };
+    }
+    if let Some(tcp) = &probe.tcp_socket {
+        return handler::connect(
+            container,
+            tcp.host.as_deref(),
+            watched.ip,
+            &tcp.port,
+            timeout,
+        )
+        .await
+        .map(drop);
+    }
+    if let Some(grpc) = &probe.grpc {
+        return crate::probes::grpc_health::check(container, watched.ip, grpc, timeout).await;
+    }
+    Err(ActionError::EmptyProbe)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_that_never_starts_gets_few_early_probes() {
+        let next = |at: &Duration| Some(*at + early_pause(*at, Duration::from_secs(10))?);
+        let probes = Vec::from_iter(std::iter::successors(Some(Duration::ZERO), next));
+        assert_eq!(probes[1], Duration::from_millis(10));
+        assert!(probes.len() < 40, "{probes:?}");
+    }
+
+    #[test]
+    fn answers_in_a_row() {
+        let probe = Probe {
+            success_threshold: Some(2),
+            failure_threshold: Some(3),
+            ..Probe::default()
+        };
+        let mut tally = Tally::new(&probe);
+        let verdicts: String = "++-+--+---++"
+            .chars()
+            .map(|c| match tally.count(c == '+') {
+                None => '.',
+                Some(true) => 'R',
+                Some(false) => 'F',
+            })
+            .collect();
+        assert_eq!(verdicts, ".R.......F.R");
+    }
+
+    #[test]
+    fn the_initial_delay_counts_from_the_start_of_the_container() {
+        for (delay, age, left) in [
+            (Some(60), 0, 60),
+            (Some(60), 45, 15),
+            (Some(60), 900, 0),
+            (None, 0, 0),
+        ] {
+            let probe = Probe {
+                initial_delay_seconds: delay,
+                ..Probe::default()
+            };
+            assert_eq!(
+                initial_delay(&probe, Duration::from_secs(age)).as_secs(),
+                left
+            );
+        }
+    }
+
+    #[test]
+    fn a_command_that_cannot_run_is_not_a_failure() {
+        let second = Duration::from_secs(1);
+        let exit = |code| {
+            Ok(ExecOutput {
+                code,
+                output: Vec::new(),
+            })
+        };
+        let missing = RuntimeError::Exec {
+            id: "id".into(),
+            message: "executable file not found in $PATH".into(),
+        };
+        for (result, expected) in [
+            (exit(0), "succeeded"),
+            (exit(127), "failed"),
+            (Err(RuntimeError::Timeout(second)), "failed"),
+            (Err(missing), "errored"),
+            (Err(RuntimeError::NotRunning("id".into())), "errored"),
+        ] {
+            let outcome = match of_exec(result, "curl", second) {
+                Ok(()) => "succeeded",
+                Err(ProbeError::Failed(_)) => "failed",
+                Err(ProbeError::Errored(_)) => "errored",
+            };
+            assert_eq!(outcome, expected);
+        }
+    }
+
+    #[test]
+    fn a_port_that_is_not_declared_is_not_a_failure() {
+        use serde_json::{from_value, json};
+        let ports = json!([{"name": "web", "containerPort": 80}]);
+        let container = from_value(json!({"name": "main", "ports": ports})).unwrap();
+        let errored = || Err(ProbeError::Errored("couldn't find port".into()));
+        for (probe, expected) in [
+            (json!({"httpGet": {"port": "web"}}), Ok(())),
+            (json!({"httpGet": {"port": "other"}}), errored()),
+            (json!({"tcpSocket": {"port": "other"}}), errored()),
+            (json!({"grpc": {"port": 81}}), Ok(())),
+        ] {
+            assert_eq!(
+                check_port(&container, &from_value(probe).unwrap()),
+                expected
+            );
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Starts a pod's containers in the runtime, with the kubelet's events.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use caravel_api::ObjectMetaExt;
+use caravel_node_state::events::{Events, Kind};
+use caravel_runtime::{ContainerState, Runtime, RuntimeError, Started};
+use tokio::sync::Notify;
+
+use super::container_spec::{SpecBuilder, Start};
+use crate::container::label;
+use crate::container::spec::SpecError;
+use crate::pod::checkpoint::Checkpoint;
+use crate::pod::paths::PodPaths;
+use crate::pod::unwind;
+
+pub(crate) enum StartError {
+    /// Nothing was created: the container waits with this reason and is tried again.
+    Spec(SpecError),
+    /// The container was created and could not run: it counts as an attempt.
+    Run(String),
+}
+
+pub(crate) struct Running {
+    pub started: Started,
+    pub image: String,
+    pub image_id: String,
+    pub stop_signal: String,
+}
+
+#[derive(Clone)]
+pub(crate) struct Containers {
+    paths: PodPaths,
+    runtime: Arc<dyn Runtime>,
+    specs: SpecBuilder,
+    /// Makes the node check whether its runtime can start any container.
+    start_failed: Arc<Notify>,
+    events: Events,
+}
+
+impl Containers {
+    pub fn new(
+        paths: PodPaths,
+        runtime: Arc<dyn Runtime>,
+        specs: SpecBuilder,
+        start_failed: Arc<Notify>,
+        events: Events,
+    ) -> Self {
+        Self {
+            paths,
+            runtime,
+            specs,
+            start_failed,
+            events,
+        }
+    }
+
+    pub fn runtime(&self) -> &Arc<dyn Runtime> {
+        &self.runtime
+    }
+
+    pub async fn start(&self, request: &Start) -> Result<Running, StartError> {
+        if let Some(result) = unwind::outcome(self.build_and_start(request)).await {
+            return result;
+        }
+        // The container may exist, and the next attempt has another ID.
+        if let Err(error) = unwind::catch(self.runtime.remove(&request.id)).await {
+            tracing::warn!(container = request.id, %error, "container not removed after a panic");
+        }
+        Err(StartError::Spec(SpecError::create(unwind::PANICKED)))
+    }
+
+    async fn build_and_start(&self, request: &Start) -> Result<Running, StartError> {
+        let spec = caravel_host::offload(self.specs.build(request))
+            .await
+            .map_err(StartError::Spec)?;
+        let label = |name: &str| spec.labels.get(name).cloned().unwrap_or_default();
+        let (image, image_id) = (label(label::IMAGE), label(label::IMAGE_ID));
+        let name = &request.container.name;
+        let stop_signal = label(label::STOP_SIGNAL);
+        let link = spec
+            .log
+            .path
+            .clone()
+            .map(|log| (self.container_log_link(request), log));
+        let checkpoint = crate::pod::order::post_start(&request.container)
+            .map(|_| Checkpoint::new(&self.paths.directory(&request.pod), name, &request.id));
+        if let Some(checkpoint) = &checkpoint {
+            caravel_host::blocking(|| checkpoint.begin_hook());
+        }
+        let result = self.runtime.start(spec).await;
+        if let Some(checkpoint) = checkpoint.filter(|_| result.is_err()) {
+            caravel_host::blocking(|| checkpoint.remove());
+        }
+        match result {
+            Ok(started) => {
+                self.events.container(
+                    &request.pod,
+                    name,
+                    Kind::Normal,
+                    "Created",
+                    format!("Created container: {name}"),
+                );
+                self.events.container(
+                    &request.pod,
+                    name,
+                    Kind::Normal,
+                    "Started",
+                    format!("Started container {name}"),
+                );
+                if let Some((link, log)) = link {
+                    caravel_host::blocking(|| {
+                        let _ = std::fs::create_dir_all(link.parent().unwrap_or(Path::new("/")));
+                        let _ = std::os::unix::fs::symlink(log, link);
+                    });
+                }
+                Ok(Running {
+                    started,
+                    image,
+                    image_id,
+                    stop_signal,
+                })
+            }
+            Err(RuntimeError::Exists(_)) => match self.runtime.state(&request.id).await {
+                Ok(ContainerState::Running(started)) => Ok(Running {
+                    started,
+                    image,
+                    image_id,
+                    stop_signal,
+                }),
+                _ => Err(StartError::Run(format!(
+                    "container {} exists already",
+                    request.id
+                ))),
+            },
+            Err(error @ RuntimeError::StartTimeout(_)) => {
+                Err(StartError::Spec(SpecError::create(error)))
+            }
+            Err(error) => {
+                self.start_failed.notify_one();
+                let _ = self.runtime.remove(&request.id).await;
+                self.events.container(
+                    &request.pod,
+                    name,
+                    Kind::Warning,
+                    "Failed",
+                    format!("Error: {error}"),
+                );
+                Err(StartError::Run(error.to_string()))
+            }
+        }
+    }
+
+    /// Where log collectors look: `/var/log/containers/<pod>_<namespace>_<container>-<id>.log`.
+    fn container_log_link(&self, request: &Start) -> PathBuf {
+        let meta = &request.pod.metadata;
+        let name = format!(
+            "{}_{}_{}-{}",
+            meta.name().to_owned(),
+            meta.namespace().to_owned(),
+            request.container.name,
+            request.id
+        );
+        // A file name has at most 255 bytes. The kubelet cuts it the same way.
+        self.paths.log_links().join(format!("{name:.251}.log"))
+    }
+}

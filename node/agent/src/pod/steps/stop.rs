@@ -1,0 +1,181 @@
+//! Stops one container: preStop hook, the wait for a sidecar's turn, its stop signal, the grace period, SIGKILL.
+//!
+//! The deadline may move nearer while this runs (a second, harsher delete). Follows killContainer of
+//! pkg/kubelet/kuberuntime.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_node_state::events::{Events, Kind};
+use caravel_runtime::{ContainerState, Runtime, RuntimeError};
+use k8s_openapi::api::core::v1::{Container, Pod};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::pod::unwind;
+use crate::probes::handler;
+
+/// The least that a container gets between SIGTERM and SIGKILL after its hook or its wait has used the time up.
+const LEAST: Duration = Duration::from_secs(2);
+/// Between two looks at a container that was told to end; its end is also hinted at.
+const LOOK: Duration = Duration::from_millis(200);
+
+pub(crate) struct Order {
+    pub pod: Arc<Pod>,
+    pub container: Option<Container>,
+    pub id: String,
+    pub signal: i32,
+    pub ip: Option<std::net::IpAddr>,
+    /// The IDs of the containers that exit first.
+    pub after: Vec<String>,
+}
+
+pub(crate) async fn stop(
+    runtime: &dyn Runtime,
+    events: &Events,
+    order: Order,
+    mut deadline: watch::Receiver<Instant>,
+) -> Result<(), RuntimeError> {
+    let mut exits = runtime.exits();
+    let begun = Instant::now();
+    let hook = order
+        .container
+        .as_ref()
+        .and_then(|c| c.lifecycle.as_ref())
+        .and_then(|l| l.pre_stop.as_ref());
+    // A hook that outlasts the grace period runs on beside the stop signal. Dropping it would kill its process.
+    let mut running = (hook.zip(order.container.as_ref()))
+        .filter(|_| *deadline.borrow() > begun)
+        .map(|(hook, container)| {
+            let run = handler::run(runtime, &order.id, container, order.ip, hook);
+            (container, Box::pin(unwind::catch(run)))
+        });
+    if let Some((container, run)) = &mut running {
+        loop {
+            let until = *deadline.borrow_and_update();
+            tokio::select! {
+                result = &mut *run => {
+                    if let Err(message) = result {
+                        events.container(&order.pod, &container.name, Kind::Warning, "FailedPreStopHook", format!("PreStopHook failed: {message}"));
+                    }
+                    break;
+                }
+                () = tokio::time::sleep_until(until) => break,
+                changed = deadline.changed() => if changed.is_err() { break },
+            }
+        }
+    }
+    wait_for_turn(runtime, &order.id, &order.after, &mut deadline).await;
+    let was_delayed = hook.is_some() || !order.after.is_empty();
+    if *deadline.borrow() > begun {
+        runtime.signal(&order.id, order.signal).await?;
+    }
+    let least = if was_delayed {
+        Instant::now() + LEAST
+    } else {
+        begun
+    };
+    loop {
+        if !is_running(runtime, &order.id).await {
+            return Ok(());
+        }
+        let given = *deadline.borrow_and_update();
+        let until = given.max(least.min(given + LEAST));
+        if Instant::now() >= until {
+            break;
+        }
+        tokio::select! {
+            _ = exits.recv() => {}
+            () = tokio::time::sleep_until(until.min(Instant::now() + LOOK)) => {}
+            _ = deadline.changed() => {}
+        }
+    }
+    runtime.signal(&order.id, libc::SIGKILL).await?;
+    let end = Instant::now() + Duration::from_secs(30);
+    while matches!(
+        runtime.state(&order.id).await,
+        Ok(ContainerState::Running(_) | ContainerState::Creating)
+    ) {
+        if Instant::now() > end {
+            return Err(RuntimeError::Refused(format!(
+                "container {} did not end after SIGKILL",
+                order.id
+            )));
+        }
+        tokio::select! {
+            _ = exits.recv() => {}
+            () = tokio::time::sleep(LOOK) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Until the containers `after` have exited, or the container `id` itself, or the grace period expires.
+async fn wait_for_turn(
+    runtime: &dyn Runtime,
+    id: &str,
+    after: &[String],
+    deadline: &mut watch::Receiver<Instant>,
+) {
+    let mut exits = runtime.exits();
+    for other in after {
+        while is_running(runtime, other).await && is_running(runtime, id).await {
+            let until = *deadline.borrow_and_update();
+            if Instant::now() >= until {
+                return;
+            }
+            tokio::select! {
+                _ = exits.recv() => {}
+                () = tokio::time::sleep_until(until.min(Instant::now() + LOOK)) => {}
+            }
+        }
+    }
+}
+
+async fn is_running(runtime: &dyn Runtime, id: &str) -> bool {
+    runtime
+        .state(id)
+        .await
+        .is_ok_and(|state| state.is_running())
+}
+
+/// `SIGQUIT`, `QUIT`, `3`, `SIGRTMIN+3`: as images and Pods write a stop signal. SIGTERM where it says nothing.
+pub(crate) fn signal_number(text: &str) -> i32 {
+    if let Ok(number) = text.parse::<i32>() {
+        return number;
+    }
+    let name = if text.starts_with("SIG") {
+        text.to_owned()
+    } else {
+        format!("SIG{text}")
+    };
+    // As glibc numbers them, which most images use.
+    for (base, number) in [("SIGRTMIN", 34), ("SIGRTMAX", 64)] {
+        if let Some(offset) = name.strip_prefix(base) {
+            return number + i32::from(offset.parse::<i8>().unwrap_or(0));
+        }
+    }
+    name.parse::<nix::sys::signal::Signal>()
+        .map_or(libc::SIGTERM, |s| s as i32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::signal_number;
+
+    #[test]
+    fn signals() {
+        for (text, want) in [
+            ("", 15),
+            ("SIGQUIT", 3),
+            ("QUIT", 3),
+            ("9", 9),
+            ("SIGRTMIN+3", 37),
+            ("SIGRTMIN", 34),
+            ("SIGRTMAX-2", 62),
+            ("NONSENSE", 15),
+        ] {
+            assert_eq!(signal_number(text), want, "{text}");
+        }
+    }
+}

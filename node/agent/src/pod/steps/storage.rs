@@ -1,0 +1,156 @@
+//! Limits on a pod's local disk use: `emptyDir.sizeLimit` and `ephemeral-storage`.
+//!
+//! The kernel does not enforce them: the use is measured, and a pod above a limit is evicted. Upstream: pkg/kubelet/eviction.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::Quantity;
+use caravel_host::spawn_blocking;
+use caravel_node_state::api::Api;
+use caravel_node_state::events::Events;
+use caravel_node_state::machine::MachineInfo;
+use caravel_node_state::metrics::{self, METRICS};
+use caravel_node_state::pods::Pods;
+use caravel_pod::resources::{limited, limits};
+use caravel_pod::spec::containers;
+use caravel_runtime::Runtime;
+use caravel_runtime::cgroup::stats::disk;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use tokio::sync::Semaphore;
+
+use crate::pod::paths::PodPaths;
+
+mod monitor;
+
+const EVERY: Duration = Duration::from_secs(10);
+const RESOURCE: &str = "ephemeral-storage";
+
+#[derive(Clone)]
+pub(crate) struct StorageMonitor {
+    paths: PodPaths,
+    machine: Arc<dyn MachineInfo>,
+    runtime: Arc<dyn Runtime>,
+    api: Api,
+    pods: Pods,
+    events: Events,
+    /// The files of one volume are counted at a time.
+    counting: Arc<Semaphore>,
+}
+
+impl StorageMonitor {
+    pub fn new(
+        paths: PodPaths,
+        machine: Arc<dyn MachineInfo>,
+        runtime: Arc<dyn Runtime>,
+        api: Api,
+        pods: Pods,
+        events: Events,
+    ) -> Self {
+        Self {
+            paths,
+            machine,
+            runtime,
+            api,
+            pods,
+            events,
+            counting: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    /// Returns why the pod must go, or nothing if it has nothing to watch or has ended.
+    pub async fn watch(&self, pod: &Pod) -> Option<String> {
+        tokio::select! {
+            Some(why) = self.over_limit(pod) => Some(why),
+            Some(never) = async { monitor::watch(self, pod).await; None } => never,
+            else => None,
+        }
+    }
+
+    async fn over_limit(&self, pod: &Pod) -> Option<String> {
+        let spec = pod.spec.as_ref()?;
+        let total = limits(spec).remove(RESOURCE);
+        total.or_else(|| on_disk(spec).into_iter().find_map(|(_, limit)| limit))?;
+        loop {
+            tokio::time::sleep(EVERY).await;
+            let view = self
+                .pods
+                .by_uid(pod.metadata.uid.as_ref()?)
+                .filter(|view| caravel_pod::status::is_active(&view.pod))?;
+            let mut sum = 0;
+            for (name, limit) in on_disk(spec) {
+                let used = size(
+                    self.paths
+                        .directory(pod)
+                        .join("volumes/kubernetes.io~empty-dir")
+                        .join(name),
+                )
+                .await;
+                if let Some(limit) = exceeded(limit, used) {
+                    metrics::count(&METRICS.evictions, &["emptydirfs.limit"]);
+                    return Some(format!(
+                        "Usage of EmptyDir volume {name:?} exceeds the limit \"{limit}\". "
+                    ));
+                }
+                sum += used;
+            }
+            for container in containers(spec)
+                .filter(|_| total.is_some())
+                .collect::<Vec<_>>()
+            {
+                let name = &container.name;
+                let Some(id) = view
+                    .containers
+                    .get(name)
+                    .and_then(|known| known.id.as_ref())
+                else {
+                    continue;
+                };
+                let used = self.runtime.written(id).await.unwrap_or_default().bytes
+                    + size(self.paths.log_directory(pod).join(name)).await;
+                if let Some(limit) =
+                    exceeded(limited(container.resources.as_ref()).remove(RESOURCE), used)
+                {
+                    metrics::count(&METRICS.evictions, &["ephemeralcontainerfs.limit"]);
+                    return Some(format!(
+                        "Container {name} exceeded its local ephemeral storage limit \"{limit}\". "
+                    ));
+                }
+                sum += used;
+            }
+            if let Some(limit) = exceeded(total, sum) {
+                metrics::count(&METRICS.evictions, &["ephemeralpodfs.limit"]);
+                return Some(format!(
+                    "Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "
+                ));
+            }
+        }
+    }
+}
+
+/// The emptyDir volumes that are not in memory, with their limits.
+fn on_disk(spec: &PodSpec) -> Vec<(&str, Option<Quantity>)> {
+    let volumes = spec.volumes.iter().flatten().filter_map(|volume| {
+        let source = volume
+            .empty_dir
+            .as_ref()
+            .filter(|source| source.medium.as_deref().is_none_or(str::is_empty))?;
+        Some((
+            volume.name.as_str(),
+            source
+                .size_limit
+                .as_ref()
+                .and_then(|limit| limit.try_into().ok()),
+        ))
+    });
+    volumes.collect()
+}
+
+fn exceeded(limit: Option<Quantity>, used: u64) -> Option<Quantity> {
+    limit.filter(|limit| !limit.is_zero() && used > limit.value().unsigned_abs())
+}
+
+async fn size(directory: PathBuf) -> u64 {
+    spawn_blocking(move || disk(&directory).bytes).await
+}

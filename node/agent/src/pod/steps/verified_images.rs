@@ -1,0 +1,77 @@
+//! The image that each name meant when a pod's credentials were checked.
+//!
+//! Until the container starts, the tag may move to a private image, or the pod's spec may be changed to name one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use caravel_api::ObjectMetaExt;
+use caravel_images::{Image, Images, StoreError};
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
+
+use crate::container::label;
+
+/// Pod UID -> image name -> image ID or digest reference.
+#[derive(Default)]
+pub(crate) struct VerifiedImages(Mutex<BTreeMap<String, BTreeMap<String, String>>>);
+
+impl VerifiedImages {
+    pub fn insert(&self, pod: &Pod, name: &str, image: &Image) {
+        let uid = pod.metadata.uid().to_owned();
+        self.0
+            .lock()
+            .entry(uid)
+            .or_default()
+            .insert(name.to_owned(), image.id.clone());
+    }
+
+    /// Records the images that the pod ran before the node restarted, from its containers' labels. Its status is no proof.
+    pub fn adopt<'a>(
+        &self,
+        pod: &Pod,
+        containers: impl Iterator<Item = &'a BTreeMap<String, String>>,
+    ) {
+        let runs = containers.filter_map(|labels| {
+            let restart: u32 = labels.get(label::RESTART)?.parse().ok()?;
+            Some((
+                restart,
+                labels.get(label::ASKED)?,
+                labels.get(label::IMAGE_ID)?,
+            ))
+        });
+        let uid = pod.metadata.uid().to_owned();
+        let mut pods = self.0.lock();
+        for (_, name, id) in BTreeSet::from_iter(runs) {
+            pods.entry(uid.clone())
+                .or_default()
+                .insert(name.clone(), id.clone());
+        }
+    }
+
+    pub fn forget(&self, uid: &str) {
+        self.0.lock().remove(uid);
+    }
+
+    /// A blocking lookup of the verified image, or else of one that any pod may use.
+    pub fn lookup(
+        &self,
+        store: &Arc<dyn Images>,
+        pod: &Pod,
+        name: &str,
+    ) -> impl FnOnce() -> Result<Option<Image>, StoreError> + Send + use<> {
+        let uid = pod.metadata.uid();
+        let verified = self
+            .0
+            .lock()
+            .get(uid)
+            .and_then(|images| images.get(name).cloned());
+        let store = store.clone();
+        let name = name.to_owned();
+        move || match (store.get(&name)?, verified) {
+            (Some(image), Some(id)) if image.id == id => Ok(Some(image)),
+            (_, Some(id)) => store.get(&id),
+            (_, None) => store.get_for(&name, &[]),
+        }
+    }
+}

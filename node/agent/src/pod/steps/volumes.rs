@@ -1,0 +1,205 @@
+//! Sets up, refreshes and tears down a pod's volumes, and prepares their mounts for its containers.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use caravel_api::ObjectMetaExt;
+use caravel_host::spawn_blocking;
+use caravel_images::StoreError;
+use caravel_node_state::events::{Events, Kind};
+use caravel_volumes::{Cause, Mounter, VolumeError, image};
+use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::image::{ImagePuller, NoImage};
+use crate::container::node_info::NodeInfo;
+use crate::objects::cache::{FetchError, ObjectCache};
+use crate::objects::claims::{self, Claims, ClaimsError};
+use crate::pod::paths::PodPaths;
+use crate::pod::plan::PullPolicy;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VolumesError {
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    #[error(transparent)]
+    Claims(#[from] ClaimsError),
+    #[error(transparent)]
+    SetUp(#[from] VolumeError),
+    #[error(transparent)]
+    Image(#[from] StoreError),
+    #[error("the image of volume {0:?} is no longer on this machine")]
+    ImageRemoved(String),
+}
+
+#[derive(Clone)]
+pub(crate) struct Volumes {
+    paths: PodPaths,
+    node: NodeInfo,
+    mounter: Arc<dyn Mounter>,
+    objects: Arc<ObjectCache>,
+    claims: Claims,
+    events: Events,
+    /// Containers that share an image volume start at the same time.
+    mounting_image: Arc<Mutex<()>>,
+}
+
+impl Volumes {
+    pub fn new(
+        paths: PodPaths,
+        node: NodeInfo,
+        mounter: Arc<dyn Mounter>,
+        objects: Arc<ObjectCache>,
+        claims: Claims,
+        events: Events,
+    ) -> Self {
+        Self {
+            paths,
+            node,
+            mounter,
+            objects,
+            claims,
+            events,
+            mounting_image: Arc::default(),
+        }
+    }
+
+    /// Sets up every volume except images, and returns their paths by name.
+    pub async fn set_up(&self, pod: &Arc<Pod>) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
+        Box::pin(self.objects.recall_environments(pod)).await;
+        let mut objects = self.objects.of_volumes(pod).await?;
+        self.claims.acquire(pod, &mut objects).await?;
+        let facts = self.node.facts(&[]);
+        let paths = self.paths.clone();
+        let mounter = self.mounter.clone();
+        let pod = pod.clone();
+        let set_up = move || {
+            claims::follow_data_dir(&mut objects.claims, paths.data_dir());
+            caravel_volumes::setup(&paths.directory(&pod), &pod, &objects, &facts, &*mounter)
+        };
+        Ok(spawn_blocking(set_up).await?)
+    }
+
+    /// The result is notified when an object of the pod's volumes changes.
+    pub fn changes(&self, uid: &str) -> Arc<Notify> {
+        self.objects.waker(uid)
+    }
+
+    /// Whether an object has changed, or a token or trust bundle is due for renewal.
+    pub fn are_stale(&self, uid: &str) -> bool {
+        let renewal = self.objects.renewal(uid);
+        renewal.is_some_and(|at| at <= caravel_api::time::local()) || self.objects.stale(uid)
+    }
+
+    /// Updates the volumes whose files come from API objects.
+    pub async fn refresh(&self, pod: &Arc<Pod>, ips: &[IpAddr]) -> Result<(), VolumesError> {
+        let objects = self.objects.of_volumes(pod).await?;
+        let directory = self.paths.directory(pod);
+        let facts = self.node.facts(ips);
+        let pod = pod.clone();
+        spawn_blocking(move || caravel_volumes::refresh(&directory, &pod, &objects, &facts))
+            .await?;
+        Ok(())
+    }
+
+    pub fn claims(&self) -> &Claims {
+        &self.claims
+    }
+
+    /// Unmounts the volumes, and deletes the pod's directory. Its claims must be released first.
+    pub async fn tear_down(&self, pod: &Pod) -> std::io::Result<()> {
+        let directory = self.paths.directory(pod);
+        let mounter = self.mounter.clone();
+        let blocked =
+            spawn_blocking(move || caravel_volumes::teardown(&directory, &*mounter)).await;
+        let warn = |message| {
+            self.events
+                .pod(pod, Kind::Warning, "FailedUnmount", message)
+        };
+        for path in blocked.inspect_err(|error| warn(format!("UnmountVolume failed: {error}")))? {
+            let name = path.file_name().unwrap_or_default();
+            warn(format!(
+                "Volume {name:?} is detached from the pod, but its disk or server has not confirmed its last writes"
+            ));
+        }
+        self.objects.forget(pod.metadata.uid());
+        Ok(())
+    }
+
+    /// Bind-mounts `sub_path` of the volume at `source` for the container's mount number `index`, and returns the mount point.
+    pub async fn mount_sub_path(
+        &self,
+        pod: &Pod,
+        container: &str,
+        index: usize,
+        volume: &str,
+        source: PathBuf,
+        sub_path: String,
+    ) -> Result<PathBuf, Cause> {
+        let directory = self.paths.directory(pod);
+        let mounter = self.mounter.clone();
+        let container = container.to_owned();
+        let volume = volume.to_owned();
+        spawn_blocking(move || {
+            caravel_volumes::sub_path(
+                &directory, &volume, &source, &container, index, &sub_path, &*mounter,
+            )
+        })
+        .await
+    }
+
+    /// Pulls the container's image volumes that are not mounted yet. They are pulled with its own image, so that a failure shows in its
+    /// status and backs off.
+    pub async fn pull_images(
+        &self,
+        images: &ImagePuller,
+        pod: &Pod,
+        container: &Container,
+    ) -> Result<(), NoImage> {
+        for mount in container.volume_mounts.iter().flatten() {
+            if let Some(source) = image_source(pod, &mount.name)
+                && image::mounted(&self.paths.directory(pod), &mount.name, &*self.mounter).is_none()
+            {
+                let reference = source.reference.as_deref().unwrap_or_default();
+                let policy = PullPolicy::of(source.pull_policy.as_deref());
+                images
+                    .ensure(pod, &container.name, reference, policy)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Mounts an image volume, and returns the mount point.
+    pub async fn mount_image(
+        &self,
+        images: &ImagePuller,
+        pod: &Pod,
+        volume: &str,
+        source: &ImageVolumeSource,
+    ) -> Result<PathBuf, VolumesError> {
+        let directory = self.paths.directory(pod);
+        let mounter = self.mounter.clone();
+        let mounting = self.mounting_image.clone();
+        let volume = volume.to_owned();
+        let lookup = images.lookup(pod, source.reference.as_deref().unwrap_or_default());
+        spawn_blocking(move || {
+            let _turn = mounting.lock();
+            if let Some(path) = image::mounted(&directory, &volume, &*mounter) {
+                return Ok(path);
+            }
+            let found = lookup()?.ok_or_else(|| VolumesError::ImageRemoved(volume.clone()))?;
+            image::mount(&directory, &volume, &found.layers, &*mounter)
+                .map_err(|cause| cause.of(&volume).into())
+        })
+        .await
+    }
+}
+
+pub(crate) fn image_source<'a>(pod: &'a Pod, name: &str) -> Option<&'a ImageVolumeSource> {
+    let mut volumes = pod.spec.as_ref()?.volumes.iter().flatten();
+    volumes.find(|volume| volume.name == name)?.image.as_ref()
+}

@@ -1,0 +1,197 @@
+//! Selects the images to delete when the image file system fills up. Pure.
+//!
+//! It never selects an image that is in use or pinned. Follows pkg/kubelet/images/image_gc_manager.go.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use caravel_images::Image;
+use caravel_node_state::machine::Disk;
+use jiff::{SignedDuration, Timestamp};
+
+use crate::config::ImageThresholds;
+
+/// An image is kept at least this long after it was first seen.
+const MIN_AGE: SignedDuration = SignedDuration::from_secs(120);
+
+/// One image, as image garbage collection sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ImageRecord {
+    id: String,
+    size: u64,
+    pinned: bool,
+    in_use: bool,
+    /// When it was first seen. `None` if it was present at the first collection.
+    first: Option<Timestamp>,
+    used: Option<Timestamp>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Plan {
+    pub wanted: u64,
+    /// In the order of their last use.
+    pub images: Vec<String>,
+    pub eligible: u64,
+}
+
+/// `None` while the file system is below the high threshold.
+pub(super) fn plan(
+    disk: Disk,
+    limits: ImageThresholds,
+    mut images: Vec<ImageRecord>,
+    now: Timestamp,
+) -> Option<Plan> {
+    let (total, free) = (i128::from(disk.total), i128::from(disk.free));
+    if total <= 0 || 100 - free * 100 / total < i128::from(limits.high) {
+        return None;
+    }
+    let wanted = total * (100 - i128::from(limits.low)) / 100 - free;
+    let wanted = u64::try_from(wanted).unwrap_or(0);
+    images.retain(|image| {
+        let old = image
+            .first
+            .is_none_or(|at| now.duration_since(at) >= MIN_AGE);
+        old && !image.pinned && !image.in_use
+    });
+    images.sort_by(|a, b| (a.used, a.first, &a.id).cmp(&(b.used, b.first, &b.id)));
+    let mut plan = Plan {
+        wanted,
+        images: Vec::new(),
+        eligible: 0,
+    };
+    for image in images {
+        if plan.eligible >= wanted {
+            break;
+        }
+        plan.eligible = plan.eligible.saturating_add(image.size);
+        plan.images.push(image.id);
+    }
+    Some(plan)
+}
+
+/// When each image was first seen and last used, since the daemon started.
+#[derive(Default)]
+pub(super) struct Records {
+    has_observed: bool,
+    images: BTreeMap<String, (Option<Timestamp>, Option<Timestamp>)>,
+}
+
+impl Records {
+    pub fn observe(
+        &mut self,
+        found: &[Image],
+        used: &dyn Fn(&Image) -> bool,
+        pinned: &BTreeSet<String>,
+        now: Timestamp,
+    ) -> Vec<ImageRecord> {
+        let first = self.has_observed.then_some(now);
+        self.has_observed = true;
+        self.images
+            .retain(|id, _| found.iter().any(|image| image.id == *id));
+        let one = |image: &Image| {
+            let in_use = used(image);
+            let record = self.images.entry(image.id.clone()).or_insert((first, None));
+            if in_use {
+                record.1 = Some(now);
+            }
+            ImageRecord {
+                id: image.id.clone(),
+                size: image.size,
+                pinned: pinned.contains(&image.id),
+                in_use,
+                first: record.0,
+                used: record.1,
+            }
+        };
+        found.iter().map(one).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp::from_second(1_800_000_000 + seconds).unwrap()
+    }
+
+    fn seen(id: &str, first: Option<i64>, used: Option<i64>) -> ImageRecord {
+        ImageRecord {
+            id: id.into(),
+            size: 10,
+            pinned: false,
+            in_use: false,
+            first: first.map(at),
+            used: used.map(at),
+        }
+    }
+
+    fn planned(free: i64, images: Vec<ImageRecord>) -> Option<Vec<String>> {
+        let disk = Disk {
+            total: 1000,
+            free,
+            ..Disk::default()
+        };
+        plan(disk, ImageThresholds::default(), images, at(1000)).map(|plan| plan.images)
+    }
+
+    #[test]
+    fn thresholds() {
+        let images = || {
+            (0..9)
+                .map(|n| seen(&n.to_string(), None, None))
+                .collect::<Vec<_>>()
+        };
+        for (free, taken) in [
+            (1000, None),
+            (160, None),
+            (159, Some(5)), // whole percents, as upstream counts
+            (150, Some(5)),
+            (145, Some(6)),
+            (0, Some(9)),
+        ] {
+            assert_eq!(planned(free, images()).map(|i| i.len()), taken, "{free}");
+        }
+    }
+
+    #[test]
+    fn the_least_recently_used_eligible_images_are_deleted_first() {
+        let mut pinned = seen("pinned", None, None);
+        pinned.pinned = true;
+        let mut in_use = seen("in use", None, Some(999));
+        in_use.in_use = true;
+        let images = vec![
+            seen("used late", None, Some(900)),
+            seen("young", Some(900), None),
+            seen("came late", Some(500), None),
+            in_use,
+            seen("old", None, None),
+            pinned,
+            seen("used early", Some(100), Some(200)),
+        ];
+        let everything = ["old", "came late", "used early", "used late"];
+        assert_eq!(planned(0, images.clone()).unwrap(), everything);
+        assert_eq!(
+            planned(150, images).unwrap().len(),
+            4,
+            "50 bytes are wanted and 40 are there"
+        );
+    }
+
+    #[test]
+    fn an_image_that_was_present_at_the_start_is_old() {
+        let image = |id: &str| Image {
+            id: id.into(),
+            references: vec![],
+            size: 1,
+            config: Default::default(),
+            layers: vec![],
+        };
+        let mut records = Records::default();
+        let none = BTreeSet::new();
+        let first = records.observe(&[image("a")], &|_| false, &none, at(0));
+        assert_eq!((first[0].first, first[0].used), (None, None));
+        let second = records.observe(&[image("a"), image("b")], &|i| i.id == "a", &none, at(5));
+        assert_eq!((second[0].first, second[0].used), (None, Some(at(5))));
+        assert_eq!((second[1].first, second[1].used), (Some(at(5)), None));
+    }
+}

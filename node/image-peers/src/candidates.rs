@@ -1,0 +1,210 @@
+//! Chooses the few nodes to ask for an image, from the Nodes that every node watches anyway. Pure.
+//!
+//! `status.images` is only a hint: it lags, lists the largest images only, and its node may lie.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use caravel_images::{Peer, Reference};
+use caravel_net::Family;
+use caravel_net::node::EMBEDDED_REGISTRY;
+use k8s_openapi::api::core::v1::Node;
+
+/// If any Node has this label, only such nodes are trusted to resolve tags. A node cannot set it on itself.
+const TAG_SOURCE: &str = "node-restriction.kubernetes.io/image-source";
+
+const MAX_CANDIDATES: usize = 12;
+/// Of the candidates, those that are chosen for their label alone.
+const MAX_TAG_SOURCES: usize = 4;
+/// A node lists no more, so a full list may lack the image.
+const MAX_LISTED: usize = 50;
+
+/// The likeliest holders first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Hint {
+    ListsImage,
+    ListsRepository,
+    ListIsFull,
+    Nothing,
+}
+
+/// `separators` follow the repository in the names that count.
+fn hint(node: &Node, names: &[String], repository: &str, separators: &[char]) -> Hint {
+    let images = node
+        .status
+        .as_ref()
+        .and_then(|status| status.images.as_deref());
+    let images = images.unwrap_or_default();
+    let listed = || images.iter().flat_map(|image| &image.names).flatten();
+    let is_of_repository = |name: &String| {
+        name.strip_prefix(repository)
+            .is_some_and(|rest| rest.starts_with(separators))
+    };
+    if listed().any(|name| names.contains(name)) {
+        Hint::ListsImage
+    } else if listed().any(is_of_repository) {
+        Hint::ListsRepository
+    } else if images.len() >= MAX_LISTED {
+        Hint::ListIsFull
+    } else {
+        Hint::Nothing
+    }
+}
+
+fn name(node: &Node) -> &str {
+    node.metadata.name.as_deref().unwrap_or_default()
+}
+
+fn is_tag_source(node: &Node) -> bool {
+    (node.metadata.labels.as_ref()).is_some_and(|labels| labels.contains_key(TAG_SOURCE))
+}
+
+fn participates(node: &Node) -> bool {
+    let annotations = node.metadata.annotations.as_ref();
+    let value = annotations.and_then(|all| all.get(EMBEDDED_REGISTRY));
+    value.is_some_and(|value| value == "true") && caravel_net::node::is_alive(node)
+}
+
+/// Equally likely nodes keep the order of `nodes`, which the caller shuffles.
+pub(super) fn select(
+    nodes: &[Arc<Node>],
+    own: &str,
+    image: &Reference,
+    failed: &BTreeSet<String>,
+) -> Vec<Peer> {
+    let repository = image.name();
+    let wanted = match &image.digest {
+        Some(digest) => image.at(digest),
+        None => image.to_string(),
+    };
+    let tagged = image.tag.iter().map(|tag| format!("{repository}:{tag}"));
+    let names = Vec::from_iter(tagged.chain([wanted]));
+    let trusts_all = !nodes.iter().any(|node| is_tag_source(node));
+    let mut others: Vec<&Node> = nodes.iter().map(|node| &**node).collect();
+    others.retain(|node| name(node) != own && participates(node));
+    // Copies are listed by digest and resolve no tag, so they must not crowd out the node that can.
+    let separators: &[char] = if image.digest.is_some() {
+        &[':', '@']
+    } else {
+        &[':']
+    };
+    others.sort_by_cached_key(|node| {
+        let hint = hint(node, &names, &repository, separators);
+        (hint, failed.contains(name(node)))
+    });
+
+    let mut chosen =
+        Vec::from_iter((others.extract_if(.., |node| is_tag_source(node))).take(MAX_TAG_SOURCES));
+    chosen.extend(others);
+    let peer = |node: &Node| Peer {
+        name: name(node).to_owned(),
+        may_resolve_tags: trusts_all || is_tag_source(node),
+        has_failed_recently: failed.contains(name(node)),
+    };
+    chosen.into_iter().take(MAX_CANDIDATES).map(peer).collect()
+}
+
+/// Where the node's kubelet API may be, in order of preference. The last is its pod bridge, which the pod network reaches behind NAT.
+pub(super) fn addresses(node: &Node) -> Vec<SocketAddr> {
+    let endpoints = node
+        .status
+        .as_ref()
+        .and_then(|status| status.daemon_endpoints.as_ref());
+    let port = endpoints
+        .and_then(|endpoints| u16::try_from(endpoints.kubelet_endpoint.as_ref()?.port).ok());
+    let mut all = caravel_net::node::addresses(node, "InternalIP");
+    all.extend(caravel_net::node::addresses(node, "ExternalIP"));
+    let ranges = caravel_net::node::pod_ranges(node);
+    let ranges = Family::BOTH
+        .into_iter()
+        .filter_map(|family| ranges.as_ref()?.of(family));
+    all.extend(ranges.map(|range| caravel_net::nth(range, 1)));
+    let with_port = |address: IpAddr| Some(SocketAddr::new(address, port?));
+    let routable = all.into_iter().filter(|address| is_routable(*address));
+    routable.filter_map(with_port).collect()
+}
+
+/// A node writes its own addresses, and must not direct others to their own services.
+fn is_routable(address: IpAddr) -> bool {
+    let address = address.to_canonical();
+    let is_link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    !(is_link_local || address.is_loopback() || address.is_unspecified() || address.is_multicast())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// The name determines its properties.
+    fn node(name: &str) -> Arc<Node> {
+        let images = match name {
+            "image" | "me" | "off" | "dead" => vec!["r.test/app:1"],
+            "repository" => vec!["r.test/app:0"],
+            "copy" => vec!["r.test/app@sha256:0"],
+            "full" => vec!["r.test/other:1"; MAX_LISTED],
+            _ => vec!["r.test/application:1"],
+        };
+        let node = json!({
+            "metadata": {
+                "name": name,
+                "annotations": {EMBEDDED_REGISTRY: (name != "off").to_string()},
+                "labels": if name == "source" { json!({TAG_SOURCE: "true"}) } else { json!({}) },
+            },
+            "status": {
+                "conditions": [{"type": "Ready", "status": if name == "dead" { "Unknown" } else { "True" }}],
+                "images": Vec::from_iter(images.iter().map(|name| json!({"names": [name]}))),
+            },
+        });
+        Arc::new(serde_json::from_value(node).unwrap())
+    }
+
+    #[test]
+    fn a_few_likely_nodes_are_asked_however_many_there_are() {
+        let image = Reference::parse("r.test/app:1").unwrap();
+        for (special, first, trusted) in [
+            (
+                "me off dead full repository image",
+                "image repository full n0",
+                MAX_CANDIDATES,
+            ),
+            ("copy full", "full n0 n1 n2", MAX_CANDIDATES),
+            ("image source", "source image n0 n1", 1),
+        ] {
+            let plain = (0..500).map(|number| node(&format!("n{number}")));
+            let nodes = Vec::from_iter(plain.chain(special.split(' ').map(node)));
+            let peers = select(&nodes, "me", &image, &BTreeSet::new());
+            let names = Vec::from_iter(peers.iter().map(|peer| peer.name.as_str()));
+            assert_eq!(
+                (names.len(), &*names[..4].join(" ")),
+                (MAX_CANDIDATES, first)
+            );
+            assert_eq!(
+                peers.iter().filter(|peer| peer.may_resolve_tags).count(),
+                trusted
+            );
+        }
+    }
+
+    #[test]
+    fn the_pod_bridge_follows_the_routable_addresses() {
+        for (internal, expected) in [
+            ("192.168.1.2", "[192.168.1.2:10250, 10.42.3.1:10250]"),
+            ("127.0.0.1", "[10.42.3.1:10250]"),
+            ("169.254.0.7", "[10.42.3.1:10250]"),
+            ("::ffff:127.0.0.1", "[10.42.3.1:10250]"),
+        ] {
+            let node = json!({"spec": {"podCIDR": "10.42.3.0/24"}, "status": {
+                "addresses": [{"type": "InternalIP", "address": internal}],
+                "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}},
+            }});
+            let found = addresses(&serde_json::from_value(node).unwrap());
+            assert_eq!(format!("{found:?}"), expected);
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! The embedded registry: this node's connections to the peers that it gets images from, and its limits as a peer of others.
+//!
+//! The protocol and all verification are in `caravel_images`. See docs/operate/images.md and docs/adr/065-*.
+
+mod candidates;
+mod client;
+mod metrics;
+mod setting;
+mod uploads;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use caravel_host::fair::FairSemaphore;
+use caravel_images::{
+    ImageStore, Origin, Peer, PeerBody, PeerError, PeerRequest, Peers, Reference,
+};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::Node;
+use kube::runtime::reflector::{ObjectRef, Store};
+use parking_lot::Mutex;
+use rand::seq::SliceRandom;
+use tokio::time::Instant;
+
+pub use client::PATH;
+pub use metrics::METRICS;
+pub use setting::SettingSync;
+
+/// How long a peer that has failed is avoided.
+const AVOID: Duration = Duration::from_secs(300);
+/// The limit on concurrent lookups in the store for peers.
+const LOOKUPS: usize = 2;
+
+pub struct ImagePeers {
+    name: String,
+    nodes: Store<Node>,
+    credentials: caravel_client::Config,
+    /// This node's own configuration enables it.
+    is_always_on: bool,
+    is_on: AtomicBool,
+    /// When each peer last failed.
+    failures: Mutex<BTreeMap<String, Instant>>,
+    pub images: ImageStore,
+    pub uploads: uploads::Uploads,
+    pub lookups: FairSemaphore<String>,
+}
+
+impl ImagePeers {
+    pub fn new(
+        name: &str,
+        credentials: &caravel_client::Config,
+        is_always_on: bool,
+        images: &ImageStore,
+        nodes: &Store<Node>,
+    ) -> Arc<Self> {
+        let was_on = caravel_host::blocking(|| images.is_sharing());
+        Arc::new(Self {
+            name: name.to_owned(),
+            nodes: nodes.clone(),
+            credentials: credentials.clone(),
+            is_always_on,
+            is_on: AtomicBool::new(is_always_on || was_on),
+            failures: Mutex::default(),
+            images: images.clone(),
+            uploads: uploads::Uploads::default(),
+            lookups: FairSemaphore::new(LOOKUPS),
+        })
+    }
+
+    pub fn is_on(&self) -> bool {
+        self.is_on.load(Ordering::Relaxed)
+    }
+
+    /// Applies the servers' setting. Blocks.
+    fn switch(&self, is_on_for_all: bool) {
+        let is_on = is_on_for_all || self.is_always_on;
+        store_setting(&self.images, is_on);
+        self.is_on.store(is_on, Ordering::Relaxed);
+    }
+
+    /// A certificate outlives its Node, so every request and every part of a response is checked.
+    pub fn is_member(&self, node: &str) -> bool {
+        self.nodes.get(&ObjectRef::new(node)).is_some()
+    }
+
+    /// Returns the peers for one pull. `warn` gets a message for each peer that misbehaves.
+    pub fn session(
+        self: &Arc<Self>,
+        warn: impl Fn(String) + Send + Sync + 'static,
+    ) -> Arc<dyn Peers> {
+        Arc::new(Session {
+            peers: self.clone(),
+            warn,
+        })
+    }
+}
+
+/// A failure is only logged: a node must run on a full disk too. Blocks.
+pub fn store_setting(images: &ImageStore, is_on: bool) {
+    if let Err(error) = images.set_sharing(is_on) {
+        tracing::warn!(%error, "the change of embedded-registry does not apply to new images");
+    }
+}
+
+struct Session<F> {
+    peers: Arc<ImagePeers>,
+    warn: F,
+}
+
+impl<F: Fn(String) + Send + Sync> Peers for Session<F> {
+    fn own_name(&self) -> &str {
+        &self.peers.name
+    }
+
+    fn candidates(&self, image: &Reference) -> Vec<Peer> {
+        let mut nodes = self.peers.nodes.state();
+        nodes.shuffle(&mut caravel_host::random::rng());
+        let failed = {
+            let mut failures = self.peers.failures.lock();
+            failures.retain(|_, at| at.elapsed() < AVOID);
+            failures.keys().cloned().collect()
+        };
+        candidates::select(&nodes, &self.peers.name, image, &failed)
+    }
+
+    fn request<'a>(
+        &'a self,
+        peer: &'a str,
+        request: &'a PeerRequest,
+    ) -> BoxFuture<'a, Result<PeerBody, PeerError>> {
+        let send = async move {
+            let node = self.peers.nodes.get(&ObjectRef::new(peer));
+            let addresses = candidates::addresses(&*node.ok_or(PeerError::Absent)?);
+            let client = client::Client::new(&self.peers.credentials);
+            let client = client.map_err(|error| PeerError::Unreachable(error.to_string()))?;
+            client.send(peer, &addresses, request).await
+        };
+        send.boxed()
+    }
+
+    fn failed(&self, peer: &str, error: &PeerError) {
+        tracing::warn!(peer, %error, "image peer failed");
+        let reason = error.fault().unwrap_or_default();
+        METRICS.failures.with_label_values(&[reason]).inc();
+        let mut failures = self.peers.failures.lock();
+        failures.insert(peer.to_owned(), Instant::now());
+        // An unreachable node is not worth an event on the pod.
+        if !matches!(error, PeerError::Unreachable(_)) {
+            (self.warn)(format!("node {peer} {error}"));
+        }
+    }
+
+    fn received(&self, origin: &Origin) {
+        let source = match origin {
+            Origin::Peer(_) => "peer",
+            Origin::Registry(_) => "registry",
+        };
+        METRICS.layers.with_label_values(&[source]).inc();
+    }
+}

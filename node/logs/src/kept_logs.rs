@@ -1,0 +1,135 @@
+//! Keeps the archive of logs within its limits, and in step with the cluster's namespaces (ADR 68).
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt as _;
+use caravel_log_search::{Owner, wire};
+use caravel_node_state::api::{Api, code};
+use caravel_node_state::pods::is_static;
+use caravel_supervisor::Component;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::{Archive, PodRecord, Retention};
+
+const SWEEP: Duration = Duration::from_secs(60);
+/// How often every namespace is read. A search does not wait for that: it names the namespace's UID.
+const RECHECK: Duration = Duration::from_secs(600);
+/// Pods that start together share one request.
+const BATCH: Duration = Duration::from_secs(1);
+
+pub struct KeptLogs {
+    pub archive: Archive,
+    /// A record lacks its namespace's UID.
+    unbound: Notify,
+}
+
+impl KeptLogs {
+    /// Blocks.
+    pub fn open(data_dir: &Path, pod_logs: &Path, retention: Retention) -> Arc<Self> {
+        let root = data_dir.join(crate::DIRECTORY);
+        Arc::new(Self {
+            archive: Archive::open(root, pod_logs.to_owned(), retention),
+            unbound: Notify::new(),
+        })
+    }
+
+    /// Records a pod, or its change. Blocks.
+    pub fn track(&self, pod: &Pod) {
+        // Of a pod that was deleted while the daemon was down, only the name is known. Its record is on disk.
+        let is_known = (pod.spec.as_ref()).is_some_and(|spec| !spec.containers.is_empty());
+        if is_known && self.archive.track(record(pod)) {
+            self.unbound.notify_one();
+        }
+    }
+
+    /// Enforces the retention limits. An offline node has no `api`, and does not check namespaces.
+    pub fn component(self: &Arc<Self>, api: Option<Api>) -> Component {
+        let inputs = (self.clone(), api);
+        Component::restarting("log-retention", inputs, |(logs, api)| logs.run(api)).auxiliary()
+    }
+
+    async fn run(self: Arc<Self>, api: Option<Api>) {
+        let mut sweep_at = Instant::now();
+        let mut recheck_at = sweep_at;
+        loop {
+            let now = Instant::now();
+            if now >= sweep_at {
+                sweep_at = now + SWEEP;
+                let logs = self.clone();
+                let _round = caravel_supervisor::busy();
+                caravel_host::spawn_blocking(move || {
+                    logs.archive.sweep(caravel_api::time::local())
+                })
+                .await;
+            }
+            let only_unbound = now < recheck_at;
+            if !only_unbound {
+                recheck_at = now + RECHECK;
+            }
+            if let Some(api) = &api {
+                for name in caravel_host::blocking(|| self.archive.namespaces(only_unbound)) {
+                    if let Err(error) = self.reconcile(api, &name).await {
+                        tracing::debug!(%error, namespace = name, "namespace of kept logs not read");
+                        recheck_at = recheck_at.min(sweep_at);
+                        break;
+                    }
+                }
+            }
+            let _ = tokio::time::timeout_at(sweep_at, self.unbound.notified()).await;
+            tokio::time::sleep(BATCH).await;
+        }
+    }
+
+    async fn reconcile(&self, api: &Api, name: &str) -> kube::Result<()> {
+        let pods = caravel_host::blocking(|| self.archive.pods_of(name));
+        let namespaces = caravel_client::Api::<Namespace>::all(api.client());
+        let current = api.request(namespaces.get_opt(name)).await?;
+        let current = current.and_then(|namespace| wire::Namespace::of(&namespace.metadata));
+        let undecided = caravel_host::blocking(|| self.archive.reconcile(&pods, current.as_ref()));
+        for record in undecided {
+            // A pod that exists both before and after the namespace was read is of that namespace.
+            let pods = api.namespaced::<Pod>(name);
+            let pod = api.request(pods.get_opt(&record.name)).await;
+            let exists = match pod {
+                Ok(pod) => pod.is_some_and(|pod| pod.metadata.uid() == record.uid),
+                // A node may only read the pods that are bound to it.
+                Err(error) if code(&error) == Some(403) => false,
+                Err(error) => return Err(error),
+            };
+            let uid = current
+                .as_ref()
+                .filter(|_| exists)
+                .map(|namespace| &*namespace.uid);
+            caravel_host::blocking(|| self.archive.bind(&record.uid, uid));
+        }
+        Ok(())
+    }
+}
+
+fn record(pod: &Pod) -> PodRecord {
+    let meta = &pod.metadata;
+    let mut owners = meta.owner_references.iter().flatten();
+    let controller = owners.find(|owner| owner.controller == Some(true));
+    let is_static = is_static(meta.uid());
+    let revision = meta.resource_version.as_deref().unwrap_or_default();
+    PodRecord {
+        namespace: meta.namespace().to_owned(),
+        namespace_uid: None,
+        name: meta.name().to_owned(),
+        uid: meta.uid().to_owned(),
+        revision: (!is_static).then(|| revision.parse().unwrap_or(0)),
+        owner: controller
+            .filter(|owner| owner.kind.len() <= 63 && owner.name.len() <= 253)
+            .map(|owner| Owner {
+                kind: owner.kind.clone(),
+                name: owner.name.clone(),
+            }),
+        labels: (meta.labels.as_ref())
+            .map(PodRecord::bounded_labels)
+            .unwrap_or_default(),
+    }
+}

@@ -1,0 +1,132 @@
+//! Keeps the node NotReady while its CNI plugins cannot connect a pod, and runs the plugins' garbage collection.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_cni::config::ConfigError;
+use caravel_cni::{CniError, Network, builtin, netns};
+use caravel_host::blocking;
+use caravel_node_state::health::{self, Health, Part};
+use caravel_supervisor::busy;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Cni;
+use crate::shared::warnings::{NodeEvents, Warnings};
+
+const NOT_READY: &str = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:Network plugin returns error:";
+/// The kubelet checks its runtime at the same period.
+const PERIOD: Duration = Duration::from_secs(5);
+const RETRY: Duration = Duration::from_millis(500);
+const GC_PERIOD: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, thiserror::Error)]
+enum StatusError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Plugin(#[from] CniError),
+    #[error("share {directory}: {source}")]
+    Share {
+        directory: PathBuf,
+        source: io::Error,
+    },
+    #[error("STATUS has not returned")]
+    Timeout,
+}
+
+#[derive(Clone)]
+pub(crate) struct StatusCheck {
+    pub cni: Cni,
+    /// The first check and the loop share these, so that an invalid file is reported once.
+    pub config_warnings: Arc<Mutex<Warnings>>,
+    pub node_events: NodeEvents,
+    pub health: watch::Sender<Health>,
+}
+
+impl StatusCheck {
+    pub async fn prepare(&self) {
+        blocking(|| self.install());
+        let result = if self.cni.attachments.is_empty() {
+            // The plugin's own agent may be a pod that waits for this node's start.
+            timeout(PERIOD, self.check())
+                .await
+                .unwrap_or(Err(StatusError::Timeout))
+        } else {
+            // A node that runs pods has only restarted its daemon.
+            self.check_config()
+        };
+        self.report(result.as_ref().err());
+    }
+
+    pub async fn run(self) {
+        let mut has_failed = false;
+        let mut gc_at = Instant::now();
+        loop {
+            let round = busy();
+            let result = self.check().await;
+            // One failure may be a file that is being written.
+            if result.is_ok() || has_failed {
+                self.report(result.as_ref().err());
+            }
+            has_failed = result.is_err();
+            if let Ok(network) = &result
+                && gc_at <= Instant::now()
+                && let Some(collected) = self.cni.attachments.collect_garbage(network).await
+            {
+                gc_at = Instant::now() + GC_PERIOD;
+                if let Err(error) = collected {
+                    tracing::warn!(%error, "the CNI plugins' garbage collection failed");
+                }
+            }
+            drop(round);
+            sleep(if has_failed { RETRY } else { PERIOD }).await;
+        }
+    }
+
+    fn install(&self) {
+        let settings = &self.cni.settings;
+        let plugins = &settings.cni.plugins;
+        let records = settings.data_dir.join(caravel_cni::DIRECTORY);
+        if settings.has_plugin_network() {
+            // Installers would chain onto it.
+            builtin::uninstall(plugins);
+        } else if let Err(error) = builtin::install_plugin(plugins, &settings.program, &records) {
+            tracing::warn!(%error, "other plugins cannot delegate to the built-in network");
+        }
+    }
+
+    async fn check(&self) -> Result<Network, StatusError> {
+        let network = self.check_config()?;
+        self.cni.attachments.status(&network).await?;
+        Ok(network)
+    }
+
+    fn check_config(&self) -> Result<Network, StatusError> {
+        let plugins = &self.cni.settings.cni.plugins;
+        if !self.cni.settings.has_plugin_network() {
+            blocking(|| builtin::install_config(plugins))?;
+        }
+        let network = self.cni.load();
+        let mut invalid = Vec::new();
+        if let Err(error @ ConfigError::Invalid { .. }) = &network {
+            invalid.push((error.to_string(), "correct or remove the file".to_owned()));
+        }
+        self.config_warnings
+            .lock()
+            .set(&self.node_events, "InvalidCNIConfig", invalid);
+        blocking(|| netns::prepare(&plugins.netns_dir)).map_err(|source| StatusError::Share {
+            directory: plugins.netns_dir.clone(),
+            source,
+        })?;
+        Ok(network?)
+    }
+
+    fn report(&self, error: Option<&StatusError>) {
+        let problem = error.map(|error| format!("{NOT_READY} {error}"));
+        health::report(&self.health, Part::Cni, problem);
+    }
+}

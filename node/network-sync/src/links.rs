@@ -1,0 +1,330 @@
+//! Reconciles the pod range, the bridge, pods' links, routes, the tunnel and sysctls: when a Node changes, on netlink events, and on a timer.
+//!
+//! A failure on this machine makes the node NotReady. A route that fails because of what another node reports never does.
+
+pub(crate) mod desired;
+pub(crate) mod encryption;
+mod guard;
+mod host_routes;
+mod plugin_host;
+pub(crate) mod uplink;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use caravel_host::blocking;
+use caravel_net::{Family, node};
+use caravel_network::routes::{self, PeerNode};
+use caravel_network::{Monitor, NetworkError, PodNetwork, tunnel};
+use caravel_node_state::annotations::Annotations;
+use caravel_node_state::api::Api;
+use caravel_node_state::connectivity::Connectivity;
+use caravel_node_state::health::{self, Health, Part};
+use caravel_node_state::pods::Pods;
+use caravel_supervisor::busy;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use kube::runtime::reflector::Store;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::settings::Settings;
+use crate::shared::bridge::Bridge;
+use crate::shared::facts::{Facts, publish};
+use crate::shared::netlink::Subscription;
+use crate::shared::warnings::{NodeEvents, Warnings};
+use desired::DesiredLinks;
+use encryption::Encryption;
+use guard::Guard;
+use host_routes::HostRoutes;
+use uplink::{Uplink, UplinkObserver, host_interfaces};
+
+/// A burst of events is one reconcile.
+const SETTLE: Duration = Duration::from_millis(200);
+const RETRY: Duration = Duration::from_secs(2);
+const PERIOD: Duration = Duration::from_secs(30);
+/// A restart of the machine's network service does not make the node NotReady.
+const TOLERATED: Duration = Duration::from_secs(5);
+
+#[derive(Clone)]
+pub(crate) struct LinkSync {
+    pub settings: Arc<Settings>,
+    pub nodes: Store<Node>,
+    pub service_cidrs: Store<ServiceCIDR>,
+    pub service_cidrs_synced: watch::Receiver<bool>,
+    /// Both stores notify this.
+    pub links_changed: Arc<Notify>,
+    pub pods: Pods,
+    pub api: Api,
+    pub connectivity: Connectivity,
+    pub uplink: UplinkObserver,
+    /// Whether the node's address has ever been on this machine. If not, a router may translate it.
+    pub had_address: Arc<AtomicBool>,
+    /// Receives the pod network once the node has a range, and again when the range changes.
+    pub bridge: Bridge,
+    pub facts: Arc<Facts>,
+    pub rules_changed: Arc<Notify>,
+    pub annotations: Annotations,
+    pub node_events: NodeEvents,
+    pub health: watch::Sender<Health>,
+    /// A round is finished first, since half-changed routes would cut off pods until the next start.
+    pub stop: CancellationToken,
+}
+
+impl LinkSync {
+    pub async fn run(self) {
+        let netlink = Subscription::new(Monitor::links());
+        let mut reconciler = Reconciler {
+            inputs: &self,
+            failing_since: None,
+            refused_routes: Warnings::default(),
+            uplink: self.uplink.last(),
+            guard: Guard::new(Monitor::tunnel_guard),
+            encryption: Encryption::new(),
+            host_routes: HostRoutes::default(),
+        };
+        let mut service_ranges = self.facts.service_ranges.subscribe();
+        let mut answers = self.facts.answers.subscribe();
+        let mut last = None;
+        let mut due = Instant::now();
+        loop {
+            let wanted = self.desired();
+            if wanted != last || due <= Instant::now() {
+                netlink.drain();
+                if let Some(wanted) = &wanted {
+                    reconciler.reconcile(wanted).await;
+                }
+                last = wanted;
+                due = Instant::now() + reconciler.failing_since.map_or(PERIOD, |_| RETRY);
+            }
+            tokio::select! {
+                () = self.stop.cancelled() => return,
+                () = self.links_changed.notified() => {}
+                Ok(()) = answers.changed() => due = Instant::now(),
+                () = reconciler.encryption.guard.changed() => due = Instant::now(),
+                () = netlink.changed() => due = due.min(Instant::now() + SETTLE),
+                Ok(()) = service_ranges.changed() => due = Instant::now(),
+                () = reconciler.guard.changed() => due = due.min(Instant::now() + SETTLE),
+                () = tokio::time::sleep_until(due) => {}
+            }
+        }
+    }
+
+    fn desired(&self) -> Option<DesiredLinks> {
+        // No pod starts before the node knows whether to encrypt.
+        if !*self.service_cidrs_synced.borrow() {
+            return None;
+        }
+        // A Node that was deleted keeps its range until it gets another.
+        let previous = *self.facts.pod_ranges.borrow();
+        let ranges = desired::own_ranges(&self.settings, &self.nodes).or(previous)?;
+        Some(blocking(|| {
+            DesiredLinks::new(
+                &self.settings,
+                ranges,
+                &self.nodes.state(),
+                &self.service_cidrs,
+            )
+        }))
+    }
+
+    fn has_problem(&self, part: Part) -> bool {
+        self.health.borrow().problems.contains_key(&part)
+    }
+}
+
+/// The state that a restart discards.
+struct Reconciler<'a> {
+    inputs: &'a LinkSync,
+    failing_since: Option<Instant>,
+    refused_routes: Warnings,
+    uplink: Arc<Uplink>,
+    guard: Guard,
+    encryption: Encryption,
+    host_routes: HostRoutes,
+}
+
+impl Reconciler<'_> {
+    async fn reconcile(&mut self, wanted: &DesiredLinks) {
+        let _round = busy();
+        self.uplink = self.inputs.uplink.observe(host_interfaces).await;
+        let network = self.repair(wanted).await.err().map(|error| {
+            format!("container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:{error}")
+        });
+        // The Services' rules wait for these, and a failure of WireGuard must not hold them back.
+        let bridge_addresses = &self.inputs.facts.bridge_addresses;
+        if bridge_addresses.borrow().is_none() {
+            bridge_addresses.send_replace(Some(Arc::default()));
+            self.inputs.rules_changed.notify_one();
+        }
+        let address = self.address_problem(wanted);
+        let failing = network.is_some() || address.is_some();
+        self.failing_since = failing.then(|| self.failing_since.unwrap_or_else(Instant::now));
+        let is_new = self
+            .failing_since
+            .is_some_and(|at| at.elapsed() < TOLERATED);
+        let is_up = if self.inputs.settings.has_plugin_network() {
+            !self.inputs.has_problem(Part::Network)
+        } else {
+            self.inputs.bridge.get().is_some()
+        };
+        if !is_new || !is_up {
+            let was_lost = self.inputs.has_problem(Part::Address);
+            if address.is_some() && !was_lost {
+                // Connections from the lost address hang, and the NotReady status must get through.
+                let _ = tokio::time::timeout(RETRY, self.inputs.api.reconnect()).await;
+            }
+            health::report(&self.inputs.health, Part::Network, network);
+            health::report(&self.inputs.health, Part::Address, address);
+        }
+    }
+
+    async fn repair(&mut self, wanted: &DesiredLinks) -> Result<(), NetworkError> {
+        let settings = &self.inputs.settings;
+        let ranges = wanted.ranges;
+        let mut site = self.uplink.site.clone();
+        site.segments.take_if(|_| settings.tunnels == Some(false));
+        let own = PeerNode {
+            name: settings.name.clone(),
+            ranges,
+            site,
+            wireguard: None,
+        };
+        let mode = wanted.encryption.as_deref();
+        publish(&self.inputs.facts.pod_ranges, Some(ranges));
+        if settings.has_plugin_network() {
+            return Box::pin(self.repair_under_plugin(wanted, &own)).await;
+        }
+        let encrypted = self
+            .encryption
+            .plan(self.inputs, mode, &own, &wanted.peers)
+            .await?;
+        let plan = match &encrypted {
+            Some((_, encrypted)) => encrypted.routes.clone(),
+            None => routes::plan(&own, &wanted.peers, settings.cluster_cidr),
+        };
+        let next_hops = Arc::new(plan.routes.iter().map(|route| route.via).collect());
+        publish(&self.inputs.facts.next_hops, next_hops);
+        let endpoint = self.uplink.tunnel.as_ref();
+        let is_tunnelled = !plan.remotes.is_empty();
+        let mtu = match encrypted {
+            Some(_) => self.uplink.encrypted_pod_mtu(settings.mtu),
+            None => self.uplink.pod_mtu(settings.mtu, is_tunnelled),
+        };
+        let current = self.inputs.bridge.get();
+        let network = match current.filter(|network| network.ranges() == ranges) {
+            Some(network) => network,
+            None => {
+                let network = Arc::new(PodNetwork::open(settings.pod_network(ranges, mtu)).await?);
+                self.inputs.bridge.publish(network.clone());
+                network
+            }
+        };
+        let views = self.inputs.pods.list();
+        let attached = views
+            .iter()
+            .filter(|view| view.ip.is_some() && !view.cleaned);
+        let pods: Vec<_> = attached
+            .filter_map(|view| Some((view.uid.clone(), view.netns.clone()?)))
+            .collect();
+        network.repair(&pods, mtu).await?;
+        let rules = tunnel::guard(endpoint, &plan.remotes, &settings.bridge);
+        let unguarded = self.guard.apply(rules, is_tunnelled).await.err();
+        let refused = match &encrypted {
+            Some((key, plan)) => {
+                self.encryption
+                    .apply(settings, &network, *key, plan)
+                    .await?
+            }
+            None => {
+                network
+                    .set_peers(&plan, endpoint.filter(|_| unguarded.is_none()))
+                    .await?
+            }
+        };
+        let apart = |range| format!("the node of {range} and this one have no IP family in common");
+        let taken = |range| format!("the pod range {range} is a part of another node's");
+        let refused: Vec<String> = (refused.iter().map(ToString::to_string))
+            .chain(unguarded.map(|error| error.to_string()))
+            .chain(plan.unreachable.iter().map(apart))
+            .chain(plan.overlapping.iter().map(taken))
+            .collect();
+        let remedy =
+            "pods on the two nodes cannot reach each other; see `caravel doctor --network`";
+        let refused = refused.iter().map(|error| {
+            (
+                format!("Could not create route to another node's pods: {error}"),
+                remedy.to_owned(),
+            )
+        });
+        self.refused_routes.set(
+            &self.inputs.node_events,
+            "FailedToCreateRoute",
+            refused.collect(),
+        );
+        self.repair_host_routes().await;
+        Ok(())
+    }
+
+    async fn repair_under_plugin(
+        &mut self,
+        wanted: &DesiredLinks,
+        own: &PeerNode,
+    ) -> Result<(), NetworkError> {
+        let inputs = self.inputs;
+        plugin_host::remove_builtin(&inputs.settings).await?;
+        let is_encrypted = match wanted.encryption.as_deref() {
+            Some("wireguard") => true,
+            Some("none") => false,
+            _ => Encryption::was_on(&inputs.settings),
+        };
+        if !is_encrypted {
+            self.encryption.plan(inputs, Some("none"), own, &[]).await?;
+        }
+        publish(
+            &inputs.facts.next_hops,
+            Arc::new(wanted.source_addresses.clone()),
+        );
+        let has_gateways = plugin_host::has_gateways(wanted.ranges, &self.uplink);
+        if publish(
+            &inputs.facts.gateway_ranges,
+            has_gateways.then_some(wanted.ranges),
+        ) {
+            inputs.rules_changed.notify_one();
+        }
+        let family = Family::of(inputs.settings.cluster_dns).name();
+        inputs
+            .annotations
+            .set(node::SERVES_DNS, has_gateways.then(|| family.to_owned()));
+        self.repair_host_routes().await;
+        plugin_host::reconcile(&inputs.settings, is_encrypted).await
+    }
+
+    async fn repair_host_routes(&mut self) {
+        let LinkSync {
+            settings,
+            facts,
+            node_events,
+            ..
+        } = self.inputs;
+        self.host_routes
+            .reconcile(settings, facts, node_events, &self.uplink.interfaces)
+            .await;
+    }
+
+    fn address_problem(&self, wanted: &DesiredLinks) -> Option<String> {
+        let address = self.inputs.settings.node_ip;
+        let links = &self.uplink.interfaces;
+        let is_local =
+            address.is_loopback() || links.is_empty() || links.iter().any(|link| link.has(address));
+        let had_address = self.inputs.had_address.fetch_or(is_local, Relaxed);
+        // A neighbour reaches this node without a router, so the address cannot be a translated one.
+        let mut peers = wanted.peers.iter().flat_map(|peer| &peer.site.addresses);
+        let is_needed =
+            had_address || peers.any(|peer| links.iter().any(|link| link.is_neighbour_of(*peer)));
+        (!is_local && is_needed)
+            .then(|| format!("node IP {address} is not on any network interface of the machine"))
+    }
+}

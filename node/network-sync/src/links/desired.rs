@@ -1,0 +1,109 @@
+//! Computes the desired state of the links from the cluster's Nodes and its default ServiceCIDR.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use caravel_net::Cidrs;
+use caravel_net::node::{POD_ENCRYPTION, Site, pod_range_rank, pod_ranges};
+use caravel_network::member::Member;
+use caravel_network::routes::PeerNode;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use kube::runtime::reflector::{ObjectRef, Store};
+
+use super::plugin_host;
+use crate::settings::Settings;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct DesiredLinks {
+    pub ranges: Cidrs,
+    pub peers: Vec<PeerNode>,
+    /// It is `None` if the cluster has no such setting.
+    pub encryption: Option<String>,
+    /// The source addresses of the other nodes' own packets, on a CNI plugin's network.
+    pub source_addresses: BTreeSet<IpAddr>,
+}
+
+impl DesiredLinks {
+    pub fn new(
+        settings: &Settings,
+        ranges: Cidrs,
+        nodes: &[Arc<Node>],
+        service_cidrs: &Store<ServiceCIDR>,
+    ) -> Self {
+        Self {
+            ranges,
+            peers: peers(nodes, &settings.name),
+            encryption: encryption_setting(service_cidrs),
+            source_addresses: if settings.has_plugin_network() {
+                plugin_host::source_addresses(nodes, &settings.name)
+            } else {
+                BTreeSet::new()
+            },
+        }
+    }
+}
+
+/// Returns the node's pod CIDRs. A node that joined before the cluster got its second IP family stays without that family.
+pub(crate) fn own_ranges(settings: &Settings, nodes: &Store<Node>) -> Option<Cidrs> {
+    let own = nodes.get(&ObjectRef::new(&settings.name))?;
+    let assigned = pod_ranges(&own)?;
+    let families = settings.cluster_cidr.families();
+    Cidrs::new(&Vec::from_iter(
+        families.filter_map(|family| assigned.of(family)),
+    ))
+    .ok()
+}
+
+fn encryption_setting(service_cidrs: &Store<ServiceCIDR>) -> Option<String> {
+    let default = service_cidrs.get(&ObjectRef::new("kubernetes"))?;
+    default
+        .metadata
+        .annotations
+        .as_ref()?
+        .get(POD_ENCRYPTION)
+        .cloned()
+}
+
+fn peers(nodes: &[Arc<Node>], own: &str) -> Vec<PeerNode> {
+    let mut others: Vec<_> = nodes
+        .iter()
+        .filter(|node| node.metadata.name.as_deref() != Some(own))
+        .collect();
+    // The node that had a range first comes first. Nodes without a recorded rank are ordered by age.
+    others.sort_by_key(|node| {
+        (
+            pod_range_rank(node),
+            &node.metadata.creation_timestamp,
+            &node.metadata.name,
+        )
+    });
+    let peer = |node: &Arc<Node>| {
+        pod_ranges(node).map(|ranges| PeerNode {
+            name: node.metadata.name.clone().unwrap_or_default(),
+            ranges,
+            site: Site::of(node),
+            wireguard: Member::of(node),
+        })
+    };
+    others.into_iter().filter_map(peer).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recorded_rank_counts_before_a_nodes_age() {
+        let stored = include_str!("../../../../tests/upgrade/pod-cidr-rank/nodes.json");
+        let nodes: Vec<Node> = serde_json::from_str(stored).unwrap();
+        let nodes = Vec::from_iter(nodes.into_iter().map(Arc::new));
+        let ranges = Vec::from_iter(
+            peers(&nodes, "own")
+                .iter()
+                .map(|peer| peer.ranges.to_string()),
+        );
+        assert_eq!(ranges, ["10.42.1.0/24", "10.42.1.0/26", "10.42.1.128/25"]);
+    }
+}

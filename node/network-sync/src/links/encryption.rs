@@ -1,0 +1,236 @@
+//! Switches WireGuard on and off, and reconciles its key, link, guard and peers (ADR 66).
+//!
+//! It is on while the node has a key. Only the cluster's explicit `none` removes that, so no outage leads back to clear text.
+
+mod files;
+pub(crate) mod paths;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use caravel_host::blocking;
+use caravel_net::node::{POD_ENCRYPTION, WIREGUARD_KEY, WIREGUARD_PORT};
+use caravel_network::encryption::{self, EncryptedPlan, Holders, Users};
+use caravel_network::links::{LinkError, Links};
+use caravel_network::routes::{PeerNode, RoutePlan};
+use caravel_network::services::Nft;
+use caravel_network::{Firewall as _, Monitor, NetworkError, PodNetwork};
+use caravel_node_state::record;
+use caravel_privileges::Service;
+use caravel_wireguard::{Config, PublicKey};
+
+use super::LinkSync;
+use super::guard::Guard;
+use crate::settings::Settings;
+use crate::shared::facts::publish;
+use crate::shared::warnings::{NodeEvents, Warnings};
+
+pub(crate) struct Encryption {
+    pub guard: Guard,
+    key: Option<PublicKey>,
+    holders: Holders,
+    warnings: Warnings,
+}
+
+impl Encryption {
+    pub fn new() -> Self {
+        Self {
+            guard: Guard::new(Monitor::wireguard_guard),
+            key: None,
+            holders: Holders::new(),
+            warnings: Warnings::default(),
+        }
+    }
+
+    pub fn was_on(settings: &Settings) -> bool {
+        blocking(|| settings.wireguard_dir().exists())
+    }
+
+    /// Follows the cluster's setting. If WireGuard is on, returns this node's key and the plan for its peers.
+    pub async fn plan(
+        &mut self,
+        inputs: &LinkSync,
+        mode: Option<&str>,
+        own: &PeerNode,
+        peers: &[PeerNode],
+    ) -> Result<Option<(PublicKey, EncryptedPlan)>, NetworkError> {
+        let settings = &inputs.settings;
+        let was_on = self.key.is_some() || Self::was_on(settings);
+        let is_on = self.parse_mode(&inputs.node_events, mode).unwrap_or(was_on);
+        if is_on && self.key.is_none() {
+            // This precedes everything that can fail.
+            self.block_clear_text(settings).await?;
+        }
+        if is_on {
+            let directory = settings.wireguard_dir();
+            let is_taken = |key| {
+                peers
+                    .iter()
+                    .flat_map(|peer| &peer.wireguard)
+                    .any(|member| member.key == key)
+            };
+            let key = blocking(|| files::load_or_create_key(&directory, is_taken));
+            let doing = format!("keep the WireGuard key in {}", directory.display());
+            self.key = Some(key.map_err(failed(doing))?);
+        } else if was_on {
+            self.switch_off(settings).await?;
+        }
+        inputs
+            .annotations
+            .set(WIREGUARD_KEY, self.key.map(String::from));
+        let port = self.key.map(|_| settings.wireguard_port.to_string());
+        inputs.annotations.set(WIREGUARD_PORT, port);
+        if publish(&inputs.facts.encrypts, is_on) {
+            inputs.rules_changed.notify_one();
+        }
+        let planned = self.key.map(|key| {
+            self.update_holders(inputs, peers);
+            (
+                key,
+                encryption::plan(own, peers, settings.cluster_cidr, &self.holders),
+            )
+        });
+        let bridges = planned
+            .as_ref()
+            .map(|(_, plan)| plan.bridge_addresses.clone());
+        let bridges = Some(Arc::new(bridges.unwrap_or_default()));
+        if publish(&inputs.facts.bridge_addresses, bridges) {
+            inputs.rules_changed.notify_one();
+        }
+        Ok(planned)
+    }
+
+    fn parse_mode(&mut self, events: &NodeEvents, mode: Option<&str>) -> Option<bool> {
+        let is_on = match mode {
+            Some("wireguard") => Some(true),
+            Some("none") => Some(false),
+            _ => None,
+        };
+        let warning = (mode.is_some() && is_on.is_none()).then(|| {
+            let message =
+                format!("the annotation {POD_ENCRYPTION} of the ServiceCIDR kubernetes is ignored");
+            (message, "set it to wireguard or none".to_owned())
+        });
+        self.warnings
+            .set(events, "InvalidPodEncryption", Vec::from_iter(warning));
+        is_on
+    }
+
+    fn update_holders(&mut self, inputs: &LinkSync, peers: &[PeerNode]) {
+        // The offline cache has no other nodes.
+        if inputs.connectivity.is_offline() {
+            return;
+        }
+        let settings = &inputs.settings;
+        let answers = inputs.facts.answers.borrow().clone();
+        let holders = encryption::holders(&self.holders, peers, &answers, settings.wireguard_port);
+        if holders != self.holders
+            && let Err(error) =
+                blocking(|| files::save_holders(&settings.wireguard_dir(), &holders))
+        {
+            tracing::warn!(%error, "the other nodes' addresses are not saved");
+        }
+        self.holders = holders;
+    }
+
+    /// The directory is removed last, so that a failure is retried.
+    async fn switch_off(&mut self, settings: &Settings) -> Result<(), NetworkError> {
+        let ignore_missing = |result: io::Result<()>| match result {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            other => other.map_err(failed("switch WireGuard off".into())),
+        };
+        for file in [
+            settings.wireguard_config_file(),
+            settings.bridge_addresses_file(),
+        ] {
+            ignore_missing(blocking(|| std::fs::remove_file(file)))?;
+        }
+        Links::open()?.remove_wireguard().await?;
+        *self = Self::new();
+        ignore_missing(blocking(|| Nft.apply(&encryption::no_guard())).map_err(io::Error::other))?;
+        ignore_missing(blocking(|| {
+            std::fs::remove_dir_all(settings.wireguard_dir())
+        }))?;
+        tracing::warn!("pod traffic between nodes is no longer encrypted");
+        Ok(())
+    }
+
+    /// Applies the guard from the saved addresses, for a node that does not know its peers yet.
+    pub async fn block_clear_text(&mut self, settings: &Settings) -> Result<(), NetworkError> {
+        self.holders = blocking(|| files::load_holders(&settings.wireguard_dir()));
+        self.apply_guard(settings, self.holders.keys().copied().collect())
+            .await
+    }
+
+    async fn apply_guard(
+        &mut self,
+        settings: &Settings,
+        node_ips: BTreeSet<IpAddr>,
+    ) -> Result<(), NetworkError> {
+        let users = Users {
+            ingress: Service::Ingress.user(),
+            balancer: Service::Balancer.user(),
+        };
+        let rules = encryption::guard(
+            settings.cluster_cidr,
+            &settings.bridge,
+            settings.wireguard_port,
+            &node_ips,
+            users,
+        );
+        let applied = self
+            .guard
+            .apply(rules, true)
+            .await
+            .map_err(io::Error::other);
+        applied.map_err(failed("block clear text between nodes".into()))
+    }
+
+    /// Returns the errors of the routes that the kernel refused.
+    pub async fn apply(
+        &mut self,
+        settings: &Settings,
+        network: &PodNetwork,
+        key: PublicKey,
+        plan: &EncryptedPlan,
+    ) -> Result<Vec<LinkError>, NetworkError> {
+        let guarded = plan.node_ips.iter().chain(self.holders.keys()).copied();
+        if let Err(error) = self.apply_guard(settings, guarded.collect()).await {
+            network.set_peers(&RoutePlan::default(), None).await?;
+            return Err(error);
+        }
+        let ((link, implementation), refused) = network.set_encrypted_peers(plan).await?;
+        let wanted = Config {
+            implementation,
+            link,
+            key,
+            port: settings.wireguard_port,
+            pod_ranges: settings.cluster_cidr.iter().collect(),
+            peers: plan.peers.clone(),
+        };
+        let written = blocking(|| {
+            update(
+                &settings.wireguard_config_file(),
+                &serde_json::to_vec(&wanted)?,
+            )?;
+            let bridges = serde_json::to_vec(&plan.bridge_addresses)?;
+            update(&settings.bridge_addresses_file(), &bridges)
+        });
+        written.map_err(failed("write WireGuard's peers".into()))?;
+        Ok(refused)
+    }
+}
+
+fn update(file: &Path, bytes: &[u8]) -> io::Result<()> {
+    if std::fs::read(file).is_ok_and(|old| old == bytes) {
+        return Ok(());
+    }
+    record::replace(file, bytes)
+}
+
+fn failed(doing: String) -> impl FnOnce(io::Error) -> NetworkError {
+    |source| NetworkError::Io { doing, source }
+}

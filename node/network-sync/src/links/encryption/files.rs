@@ -1,0 +1,75 @@
+//! Stores the node's private WireGuard key, and which node holds which address (ADR 66).
+
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use caravel_network::encryption::Holders;
+use caravel_node_state::record;
+use caravel_wireguard::{PrivateKey, PublicKey};
+
+use crate::settings::WIREGUARD_KEY_FILE as KEY;
+
+/// Without this file, a port that is blocked after a reboot would send pods' packets to a node's address in clear text.
+const HOLDERS: &str = "addresses.json";
+
+/// Replaces a key that is missing, damaged, or taken, as on a copy of another node's disk. The others learn the new one from the Node.
+pub(super) fn load_or_create_key(
+    directory: &Path,
+    is_taken: impl Fn(PublicKey) -> bool,
+) -> io::Result<PublicKey> {
+    let file = directory.join(KEY);
+    let stored = match std::fs::read(&file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        read => read?,
+    };
+    let stored = String::from_utf8_lossy(&stored).parse::<PrivateKey>().ok();
+    if let Some(key) = stored.map(|key| key.public()).filter(|key| !is_taken(*key)) {
+        return Ok(key);
+    }
+    let key = PrivateKey::generate();
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)?;
+    caravel_host::files::replace(file, format!("{}\n", key.to_base64()), 0o600)?;
+    // The directory may be new, and its existence switches encryption on.
+    if let Some(parent) = directory.parent() {
+        std::fs::File::open(parent)?.sync_all()?;
+    }
+    Ok(key.public())
+}
+
+pub(super) fn load_holders(directory: &Path) -> Holders {
+    let stored = std::fs::read(directory.join(HOLDERS)).unwrap_or_default();
+    serde_json::from_slice(&stored).unwrap_or_default()
+}
+
+pub(super) fn save_holders(directory: &Path, holders: &Holders) -> io::Result<()> {
+    record::replace(&directory.join(HOLDERS), &serde_json::to_vec(holders)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_files_are_read_and_an_unusable_key_is_replaced() {
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/wireguard");
+        assert_eq!(load_holders(&fixture)[&[192, 0, 2, 2].into()], "node-2");
+        let directory = tempfile::tempdir().unwrap();
+        let (directory, free) = (directory.path(), |_| false);
+        std::fs::copy(fixture.join(KEY), directory.join(KEY)).unwrap();
+        let released = load_or_create_key(directory, free).unwrap();
+        // From `wg pubkey`.
+        assert_eq!(
+            String::from(released),
+            "9ut+DbvbRu7mPCFlEtZtswJx0Snw+QkKnUYhA7sLhQ0="
+        );
+        let second = load_or_create_key(directory, |key| key == released).unwrap();
+        std::fs::write(directory.join(KEY), b"\xff").unwrap();
+        let third = load_or_create_key(directory, free).unwrap();
+        assert!(second != released && third != second);
+        assert_eq!(load_or_create_key(directory, free).unwrap(), third);
+    }
+}

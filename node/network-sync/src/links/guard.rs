@@ -1,0 +1,47 @@
+//! Applies an nftables table that guards VXLAN or WireGuard, and notices when another process changes it.
+
+use caravel_host::spawn_blocking;
+use caravel_network::services::Nft;
+use caravel_network::{Firewall as _, FirewallError, Monitor, RuleDiff};
+
+use crate::shared::netlink::Subscription;
+
+pub(crate) struct Guard {
+    monitor: fn() -> std::io::Result<Monitor>,
+    applied: Option<RuleDiff>,
+    /// The subscription exists only while there is a table.
+    events: Option<Subscription>,
+}
+
+impl Guard {
+    pub fn new(monitor: fn() -> std::io::Result<Monitor>) -> Self {
+        Self {
+            monitor,
+            applied: None,
+            events: None,
+        }
+    }
+
+    /// `has_table` is false for rules that only remove it.
+    pub async fn apply(&mut self, rules: RuleDiff, has_table: bool) -> Result<(), FirewallError> {
+        if self.applied.take().as_ref() != Some(&rules) {
+            self.events = has_table.then(|| Subscription::new((self.monitor)()));
+            let change = rules.clone();
+            // Without a tunnel, the kernel need not have this family of tables.
+            (spawn_blocking(move || Nft.apply(&change)).await)
+                .or_else(|error| if has_table { Err(error) } else { Ok(()) })?;
+            self.events.as_ref().map(Subscription::drain);
+        }
+        self.applied = Some(rules);
+        Ok(())
+    }
+
+    /// Waits until another process changes the table. Cancel-safe.
+    pub async fn changed(&mut self) {
+        match &self.events {
+            Some(events) => events.changed().await,
+            None => std::future::pending().await,
+        }
+        self.applied = None;
+    }
+}

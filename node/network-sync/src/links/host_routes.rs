@@ -1,0 +1,81 @@
+//! Keeps Services reachable without a default route, and reports host routes that overlap the cluster's CIDRs.
+
+use caravel_network::links::{Interface, LinkError, Links, Overlap};
+use ipnet::IpNet;
+
+use crate::settings::Settings;
+use crate::shared::facts::Facts;
+use crate::shared::warnings::{NodeEvents, Warnings};
+
+const MAX_REPORTED: usize = 4;
+
+#[derive(Default)]
+pub(super) struct HostRoutes {
+    warnings: Warnings,
+}
+
+impl HostRoutes {
+    /// A failure is only logged: pods do not depend on any of this.
+    pub async fn reconcile(
+        &mut self,
+        settings: &Settings,
+        facts: &Facts,
+        events: &NodeEvents,
+        interfaces: &[Interface],
+    ) {
+        match reconcile(settings, facts, interfaces).await {
+            Ok(overlaps) => {
+                let reported = overlaps.iter().take(MAX_REPORTED);
+                let texts =
+                    reported.map(|overlap| (overlap.to_string(), Overlap::REMEDY.to_owned()));
+                self.warnings
+                    .set(events, "NetworkRangeOverlap", texts.collect());
+            }
+            Err(error) => tracing::warn!(%error, "the host's routes are not reconciled"),
+        }
+    }
+}
+
+async fn reconcile(
+    settings: &Settings,
+    facts: &Facts,
+    interfaces: &[Interface],
+) -> Result<Vec<Overlap>, LinkError> {
+    let links = Links::open()?;
+    let mut ranges: Vec<IpNet> = facts.service_ranges.borrow().iter().copied().collect();
+    // Until the ranges are known, the previous daemon's routes stay.
+    if !ranges.is_empty() {
+        let is_local = |ip: &_| interfaces.iter().any(|link| link.has(*ip));
+        let sources: Vec<_> = settings.node_ips().filter(is_local).collect();
+        // A plugin's network may have no bridge.
+        let uplink = interfaces.iter().find(|link| link.has(settings.node_ip));
+        let link = if settings.has_plugin_network() {
+            uplink.map(|link| &link.name)
+        } else {
+            Some(&settings.bridge)
+        };
+        if let Some(link) = link {
+            links.route_services(&ranges, &sources, link).await?;
+        }
+    }
+    // A plugin's own routes cannot be told from the host's.
+    ranges.extend(
+        settings
+            .cluster_cidr
+            .iter()
+            .filter(|_| !settings.has_plugin_network()),
+    );
+    let mut overlaps = links
+        .overlaps(&ranges, interfaces, &settings.bridge)
+        .await?;
+    // With `overlay: never` the administrator routes the pod ranges.
+    let is_intended = |overlap: &Overlap| {
+        settings.tunnels == Some(false)
+            && settings.cluster_cidr.contains(overlap.host.addr())
+            && !interfaces
+                .iter()
+                .any(|link| link.segments.contains(&overlap.host))
+    };
+    overlaps.retain(|overlap| !is_intended(overlap));
+    Ok(overlaps)
+}

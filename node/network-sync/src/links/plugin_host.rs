@@ -1,0 +1,87 @@
+//! Reconciles the machine under a CNI plugin's network, in place of the bridge, the routes and the tunnel.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use caravel_net::{Cidrs, node};
+use caravel_network::{NetworkError, ipam, plugin};
+use k8s_openapi::api::core::v1::Node;
+
+use super::uplink::Uplink;
+use crate::settings::Settings;
+
+const NO_ENCRYPTION: &str = "the cluster has `pod-encryption: wireguard`, which needs the built-in network, and this node has `pod-network: cni`. Set `pod-encryption: none` and use the plugin's own encryption";
+const CALICO_TUNNELS: [&str; 4] = [
+    "projectcalico.org/IPv4IPIPTunnelAddr",
+    "projectcalico.org/IPv4VXLANTunnelAddr",
+    "projectcalico.org/IPv4WireguardInterfaceAddr",
+    "projectcalico.org/IPv6VXLANTunnelAddr",
+];
+const FLANNEL: &str = "flannel.alpha.coreos.com/backend-type";
+
+/// Removes what the built-in network has left, which would take the plugin's ranges and routes. Its pods then start over.
+pub(super) async fn remove_builtin(settings: &Settings) -> Result<(), NetworkError> {
+    let ipam_dir = settings.address_dir();
+    // The plugin may have a bridge of the same name.
+    if !caravel_host::blocking(|| ipam_dir.exists()) {
+        return Ok(());
+    }
+    caravel_network::disconnect(&settings.bridge).await?;
+    let doing = format!("remove {}", ipam_dir.display());
+    caravel_host::blocking(|| caravel_tree::remove(&ipam_dir))
+        .map_err(|source| NetworkError::Io { doing, source })
+}
+
+pub(super) async fn reconcile(settings: &Settings, is_encrypted: bool) -> Result<(), NetworkError> {
+    plugin::prepare(
+        settings.cluster_cidr,
+        &[settings.cluster_dns, settings.nameserver()],
+    )
+    .await?;
+    if is_encrypted {
+        return Err(NetworkError::Io {
+            doing: "encrypt pod traffic".to_owned(),
+            source: io::Error::other(NO_ENCRYPTION),
+        });
+    }
+    Ok(())
+}
+
+/// The built-in network serves DNS and loopback node ports through the first address of the node's range. A plugin may give that to its
+/// bridge, to a pod, or to nobody.
+pub(super) fn has_gateways(ranges: Cidrs, uplink: &Uplink) -> bool {
+    let is_local = |range| {
+        uplink
+            .interfaces
+            .iter()
+            .any(|link| link.has(ipam::gateway(range)))
+    };
+    ranges.iter().all(is_local)
+}
+
+/// The addresses from which the processes of other nodes, such as their Ingress proxies, reach this node's pods.
+pub(super) fn source_addresses(nodes: &[Arc<Node>], own: &str) -> BTreeSet<IpAddr> {
+    let mut all = BTreeSet::new();
+    for other in nodes
+        .iter()
+        .filter(|other| other.metadata.name.as_deref() != Some(own))
+    {
+        let annotation = |key: &str| other.metadata.annotations.as_ref()?.get(key);
+        all.extend(node::addresses(other, "InternalIP"));
+        all.extend(
+            CALICO_TUNNELS
+                .iter()
+                .filter_map(|key| annotation(key)?.parse::<IpAddr>().ok()),
+        );
+        let flannel = annotation(FLANNEL).and_then(|_| node::pod_ranges(other));
+        all.extend(
+            flannel
+                .into_iter()
+                .flat_map(Cidrs::iter)
+                .map(|range| range.network()),
+        );
+    }
+    all
+}

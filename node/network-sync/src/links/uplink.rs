@@ -1,0 +1,179 @@
+//! Observes the segments and the MTU of the links that carry the node's addresses.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use caravel_net::Family;
+use caravel_net::node::{self, MAX_SEGMENTS, Site};
+use caravel_network::links::{Interface, LinkError, Links};
+use caravel_network::tunnel::Tunnel;
+use caravel_node_state::annotations::Annotations;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::settings::Settings;
+use crate::shared::facts::{Facts, publish};
+
+/// Each address multiplies the rules of every load balancer.
+const MAX_OTHER_ADDRESSES: usize = 32;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Uplink {
+    pub site: Site,
+    pub mtu: u32,
+    pub tunnel: Option<Tunnel>,
+    pub interfaces: Vec<Interface>,
+}
+
+pub type ListInterfaces = fn() -> BoxFuture<'static, Result<Vec<Interface>, LinkError>>;
+
+/// Lists this machine's network interfaces.
+pub fn host_interfaces() -> BoxFuture<'static, Result<Vec<Interface>, LinkError>> {
+    Box::pin(async { Links::open()?.interfaces().await })
+}
+
+/// Observes the uplink, and publishes it in the Node's annotations. Clones share the last observation.
+#[derive(Clone)]
+pub(crate) struct UplinkObserver {
+    pub settings: Arc<Settings>,
+    pub annotations: Annotations,
+    pub facts: Arc<Facts>,
+    pub rules_changed: Arc<Notify>,
+    pub last: Arc<Mutex<Option<Arc<Uplink>>>>,
+}
+
+impl UplinkObserver {
+    /// While a link is down or has lost its address, its previous segments remain: a flap must not make every other node change
+    /// its routes and MTU.
+    pub async fn observe(&self, list: ListInterfaces) -> Arc<Uplink> {
+        let interfaces = list().await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot list the machine's links");
+            Vec::new()
+        });
+        let is_up = |ip| {
+            interfaces
+                .iter()
+                .any(|link| link.has(ip) && link.is_running)
+        };
+        let are_all_up = self.settings.node_ips().all(is_up);
+        let mut uplink = Uplink::of(&self.settings, interfaces);
+        if !are_all_up && let Some(last) = &*self.last.lock() {
+            uplink.site = last.site.clone();
+            uplink.tunnel = last.tunnel;
+            uplink.mtu = last.mtu;
+        }
+        self.annotate(&uplink.site);
+        if publish(
+            &self.facts.other_addresses,
+            uplink.other_addresses(&self.settings),
+        ) {
+            self.rules_changed.notify_one();
+        }
+        self.last.lock().insert(Arc::new(uplink)).clone()
+    }
+
+    /// Returns an uplink without interfaces before the first observation.
+    pub fn last(&self) -> Arc<Uplink> {
+        let last = self.last.lock().clone();
+        last.unwrap_or_else(|| Arc::new(Uplink::of(&self.settings, Vec::new())))
+    }
+
+    fn annotate(&self, site: &Site) {
+        let segments = Vec::from_iter(site.segments.iter().flatten().map(ToString::to_string));
+        self.annotations
+            .set(node::SEGMENTS, Some(segments.join(",")));
+        let overlay = self
+            .settings
+            .tunnels
+            .map(|always| if always { "always" } else { "never" });
+        self.annotations
+            .set(node::OVERLAY, overlay.map(String::from));
+        if !self.settings.has_plugin_network() {
+            let family = Family::of(self.settings.cluster_dns).name();
+            self.annotations
+                .set(node::SERVES_DNS, Some(family.to_owned()));
+        }
+    }
+}
+
+impl Uplink {
+    /// With the Node's own, these are "this node's addresses", on which it serves node ports, host ports, load balancers and Ingresses:
+    /// 127.0.0.1 and every permanent address of the machine, except those that belong to the cluster.
+    fn other_addresses(&self, settings: &Settings) -> Vec<IpAddr> {
+        let all = self
+            .interfaces
+            .iter()
+            .flat_map(|link| &link.addresses)
+            .copied();
+        let is_other = |ip: &IpAddr| {
+            *ip != settings.cluster_dns
+                && *ip != settings.nameserver()
+                && !settings.cluster_cidr.contains(*ip)
+                && settings.node_ips().all(|own| own != *ip)
+        };
+        let others = all.filter(is_other).take(MAX_OTHER_ADDRESSES);
+        others.chain([Ipv4Addr::LOCALHOST.into()]).collect()
+    }
+
+    fn of(settings: &Settings, interfaces: Vec<Interface>) -> Self {
+        let own = || {
+            interfaces
+                .iter()
+                .filter(|link| settings.node_ips().any(|ip| link.has(ip)))
+        };
+        let is_used = |segment: &&ipnet::IpNet| {
+            settings
+                .node_ips()
+                .any(|ip| ip.is_ipv4() == segment.addr().is_ipv4())
+        };
+        let mut segments: Vec<_> = own()
+            .flat_map(|link| &link.segments)
+            .filter(is_used)
+            .copied()
+            .collect();
+        segments.sort_by_key(|segment| {
+            (
+                !settings.node_ips().any(|ip| segment.contains(&ip)),
+                *segment,
+            )
+        });
+        segments.dedup();
+        segments.truncate(MAX_SEGMENTS);
+        let site = Site {
+            addresses: settings.node_ips().collect(),
+            segments: Some(segments),
+            always_tunnels: settings.tunnels == Some(true),
+        };
+        let tunnel = site.tunnel_address().map(|address| Tunnel {
+            address,
+            is_local: interfaces.iter().any(|link| link.has(address)),
+            port: settings.vxlan_port,
+        });
+        // An address on loopback, or behind NAT, says nothing of the link.
+        let mtu = own()
+            .map(|link| link.mtu)
+            .filter(|mtu| *mtu < 65_536)
+            .min()
+            .unwrap_or(1500);
+        Self {
+            site,
+            mtu,
+            tunnel,
+            interfaces,
+        }
+    }
+
+    /// Returns the largest MTU up to `max` that fits the link.
+    pub fn pod_mtu(&self, max: u32, is_tunnelled: bool) -> u32 {
+        let overhead = self
+            .tunnel
+            .filter(|_| is_tunnelled)
+            .map_or(0, |tunnel| tunnel.overhead());
+        max.min(self.mtu.saturating_sub(overhead))
+    }
+
+    pub fn encrypted_pod_mtu(&self, max: u32) -> u32 {
+        max.min(self.mtu.saturating_sub(caravel_wireguard::OVERHEAD))
+    }
+}

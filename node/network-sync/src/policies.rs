@@ -1,0 +1,118 @@
+//! Enforces NetworkPolicies: `feed` receives them, `rules` loads them into the kernel, and a new pod waits until they cover it.
+
+pub(crate) mod feed;
+pub(crate) mod rules;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_network::policy::Objects;
+use caravel_network::services::forget_address;
+use caravel_network::{Attached, FirewallError};
+use caravel_node_state::connectivity::Connectivity;
+use caravel_node_state::pods::is_static;
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+/// A pod waits this long for its policies before it reports an error.
+const COVER_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Debug, thiserror::Error)]
+pub enum CoverError {
+    #[error(
+        "network policies are not in force: the node has not received them from the API server"
+    )]
+    NotReceived,
+    #[error("network policies are not in force: {0}")]
+    NotApplied(#[source] Arc<FirewallError>),
+    #[error("remove the tracked connections of {ip}: {source}")]
+    Conntrack { ip: IpAddr, source: io::Error },
+}
+
+/// The policies that the node has received, and those that are in force. Both outlive a restart of their component.
+#[derive(Clone)]
+pub struct Policies {
+    connectivity: Connectivity,
+    pub(crate) received: Arc<Mutex<Received>>,
+    pub(crate) in_force: watch::Sender<InForce>,
+    pub(crate) changed: Arc<Notify>,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Received {
+    /// `None` until a stream has synced once.
+    pub objects: Option<Arc<Objects>>,
+    /// Every policy up to this revision is in `objects`. It is the maximum while the server's release has no NetworkPolicy.
+    pub revision: u64,
+}
+
+/// The policies and pods that the kernel's rules cover.
+#[derive(Default)]
+pub(crate) struct InForce {
+    pub revision: u64,
+    /// Maps each pod's UID to its IP and the revision of its namespace's policies. It is `None` if there is no policy.
+    pods: Option<BTreeMap<String, (IpAddr, u64)>>,
+    error: Option<Arc<FirewallError>>,
+}
+
+impl InForce {
+    fn covers(&self, uid: &str, ip: IpAddr, revision: u64) -> bool {
+        match &self.pods {
+            None => self.revision >= revision,
+            Some(pods) => pods
+                .get(uid)
+                .is_some_and(|(covered_ip, applied)| *covered_ip == ip && *applied >= revision),
+        }
+    }
+}
+
+impl Policies {
+    pub(crate) fn new(connectivity: Connectivity) -> Self {
+        Self {
+            connectivity,
+            received: Arc::default(),
+            in_force: watch::Sender::default(),
+            changed: Arc::default(),
+        }
+    }
+
+    /// Requests new rules. A pod calls this when it gets or loses its IP, and when its labels change.
+    pub fn request_sync(&self) {
+        self.changed.notify_one();
+    }
+
+    /// Waits until every policy that is older than the pod applies to it. The pod has its IP and no container yet.
+    pub async fn cover(&self, pod: &Pod, attached: Attached) -> Result<(), CoverError> {
+        if self.connectivity.is_standalone() {
+            // Only the pods of namespaces without policies are started then.
+            return Ok(());
+        }
+        let Attached { ip, second_ip } = attached;
+        let uid = pod.metadata.uid();
+        let revision = if is_static(uid) {
+            1
+        } else {
+            let version = pod.metadata.resource_version.as_deref();
+            version.and_then(|text| text.parse().ok()).unwrap_or(0)
+        };
+        self.request_sync();
+        let mut in_force = self.in_force.subscribe();
+        let covered = in_force.wait_for(|in_force| in_force.covers(uid, ip, revision));
+        if tokio::time::timeout(COVER_TIMEOUT, covered).await.is_err() {
+            let error = in_force.borrow().error.clone();
+            return Err(error.map_or(CoverError::NotReceived, CoverError::NotApplied));
+        }
+        if in_force.borrow().pods.is_none() {
+            return Ok(());
+        }
+        let mut ips = std::iter::once(ip).chain(second_ip);
+        caravel_host::spawn_blocking(move || ips.try_for_each(forget_address))
+            .await
+            .map_err(|source| CoverError::Conntrack { ip, source })
+    }
+}

@@ -1,0 +1,168 @@
+//! Receives the API server's stream of NetworkPolicies and their peers. The last state is kept while no server responds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_host::blocking_if_large;
+use caravel_node_state::api::{Api, code};
+use caravel_pod::policy_feed::{HEARTBEAT, PATH, Update};
+use futures::{AsyncBufReadExt, StreamExt};
+use imbl::OrdMap;
+use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};
+use tokio::time::error::Elapsed;
+
+use super::{Policies, Received};
+
+const RETRY: Duration = Duration::from_millis(500);
+/// The delay after a stream that the server closed.
+const RESUME: Duration = Duration::from_millis(10);
+const POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies?limit=1";
+
+#[derive(Debug, thiserror::Error)]
+enum StreamError {
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    #[error(transparent)]
+    Api(#[from] Box<kube::Error>),
+    #[error(transparent)]
+    NoHeartbeat(#[from] Elapsed),
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+    #[error("the stream ended before it was complete")]
+    Incomplete,
+}
+
+impl StreamError {
+    fn is_refused(&self) -> bool {
+        matches!(self, Self::Api(error) if matches!(code(error), Some(403 | 404)))
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Feed {
+    /// It is false on a node that leaves policies to a CNI plugin.
+    pub is_enabled: bool,
+    pub api: Api,
+    pub policies: Policies,
+}
+
+impl Feed {
+    /// Returns only if policies are disabled.
+    pub async fn run(self) {
+        if !self.is_enabled {
+            // An empty set removes the rules of an earlier configuration.
+            return self.apply(Vec::new(), true, u64::MAX);
+        }
+        loop {
+            let Err(error) = self.stream().await else {
+                tokio::time::sleep(RESUME).await;
+                continue;
+            };
+            // The request also moves to another server if this one is down.
+            if lacks_policies(&self.api).await && error.is_refused() {
+                if self.policies.received.lock().objects.is_none() {
+                    self.policies.received.lock().revision = u64::MAX;
+                    self.policies.request_sync();
+                } else {
+                    tracing::warn!("this server's release has no NetworkPolicy: trying another");
+                    self.api.reconnect().await;
+                }
+            } else {
+                tracing::warn!(%error, "the stream of NetworkPolicies was interrupted");
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    async fn stream(&self) -> Result<(), StreamError> {
+        let client = self.api.client();
+        let request = http::Request::get(PATH).body(Vec::new())?;
+        let body = self
+            .api
+            .request(client.request_stream(request))
+            .await
+            .map_err(Box::new)?;
+        let mut lines = std::pin::pin!(body.lines());
+        let mut updates = Vec::new();
+        let mut is_first = true;
+        let mut bytes = 0;
+        while let Some(line) = tokio::time::timeout(HEARTBEAT * 3, lines.next()).await? {
+            let _round = caravel_supervisor::busy();
+            let line = line?;
+            bytes += line.len();
+            // Lines that are buffered already would otherwise be parsed in one poll.
+            tokio::task::coop::consume_budget().await;
+            match blocking_if_large(line.len(), || serde_json::from_str(&line))? {
+                Update::Synced(revision) => {
+                    let is_snapshot = std::mem::take(&mut is_first);
+                    let updates = std::mem::take(&mut updates);
+                    blocking_if_large(std::mem::take(&mut bytes), || {
+                        self.apply(updates, is_snapshot, revision)
+                    });
+                }
+                update => updates.push(update),
+            }
+        }
+        if is_first {
+            return Err(StreamError::Incomplete);
+        }
+        Ok(())
+    }
+
+    /// The updates of a snapshot replace all previous objects.
+    fn apply(&self, updates: Vec<Update>, is_snapshot: bool, revision: u64) {
+        // Only this task writes, so the lock need not be held meanwhile.
+        let before = self
+            .policies
+            .received
+            .lock()
+            .objects
+            .clone()
+            .filter(|_| !is_snapshot);
+        let mut objects = before.unwrap_or_default();
+        for update in updates {
+            let objects = Arc::make_mut(&mut objects);
+            match update {
+                Update::Policy(key, json) => {
+                    let policy = json.map(|json| decode(&key, json.get()));
+                    set(&mut objects.policies, key, policy);
+                }
+                Update::Namespace(name, labels) => set(&mut objects.namespaces, name, labels),
+                Update::Pod(key, peer) => set(&mut objects.pods, key, peer),
+                Update::Synced(_) => {}
+            }
+        }
+        let objects = Some(objects);
+        *self.policies.received.lock() = Received { objects, revision };
+        self.policies.request_sync();
+    }
+}
+
+/// A policy that cannot be decoded isolates its own namespace, and does not hold up the others.
+fn decode(key: &str, json: &str) -> NetworkPolicy {
+    caravel_codec::from_slice(json.as_bytes()).unwrap_or_else(|error| {
+        tracing::warn!(policy = key, %error, "invalid NetworkPolicy: denying all traffic of its namespace");
+        let spec = NetworkPolicySpec {
+            policy_types: Some(vec!["Ingress".into(), "Egress".into()]),
+            ..NetworkPolicySpec::default()
+        };
+        NetworkPolicy { spec: Some(spec), ..NetworkPolicy::default() }
+    })
+}
+
+fn set<T>(all: &mut OrdMap<String, Arc<T>>, key: String, value: Option<T>) {
+    match value {
+        Some(value) => all.insert(key, Arc::new(value)),
+        None => all.remove(&key),
+    };
+}
+
+async fn lacks_policies(api: &Api) -> bool {
+    let Ok(request) = http::Request::get(POLICIES).body(Vec::new()) else {
+        return false;
+    };
+    let response = api.request(api.client().request_text(request)).await;
+    response.is_err_and(|error| code(&error) == Some(404))
+}

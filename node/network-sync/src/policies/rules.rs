@@ -1,0 +1,248 @@
+//! Reconciles the NetworkPolicy rules, and publishes which pods they cover.
+//!
+//! The kernel's previous rules stay in force until the policies and all pods of the node are known.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_cni::Attachments;
+use caravel_host::spawn_blocking;
+use caravel_network::policy::{Enforcer, Machine, Objects};
+use caravel_network::services::Nft;
+use caravel_network::{Attached, FirewallError, Monitor};
+use caravel_node_state::events::Events;
+use caravel_node_state::pods::Pods;
+use caravel_pod::policy_feed::Peer;
+use caravel_supervisor::busy;
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::runtime::reflector::{ObjectRef, Store};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::{Policies, Received};
+use crate::cni::attached;
+use crate::settings::Settings;
+use crate::shared::api_servers::api_endpoints;
+use crate::shared::bridge::KernelNetwork;
+use crate::shared::netlink::Subscription;
+use crate::shared::warnings::{NodeEvents, Warnings};
+
+/// Limits the rate at which another process can make the node rebuild its tables.
+const SETTLE: Duration = Duration::from_millis(250);
+const RETRY: Duration = Duration::from_secs(1);
+const PERIOD: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+pub(crate) struct PolicyRules {
+    pub settings: Arc<Settings>,
+    pub policies: Policies,
+    pub pods: Pods,
+    pub attachments: Arc<Attachments>,
+    pub network: KernelNetwork,
+    pub next_hops: watch::Receiver<Arc<BTreeSet<IpAddr>>>,
+    pub services: Store<Service>,
+    pub slices: Store<EndpointSlice>,
+    pub events: Events,
+    /// A round is finished first, so that its transaction cannot overwrite a successor's.
+    pub stop: CancellationToken,
+}
+
+impl PolicyRules {
+    pub async fn run(mut self) {
+        let netlink = Subscription::new(Monitor::policies());
+        let mut enforcer = Enforcer::new(Nft);
+        let mut warnings = Warnings::default();
+        let mut timer = tokio::time::interval(PERIOD);
+        let mut applied: Option<(Arc<Objects>, Machine)> = None;
+        let mut reported = BTreeSet::new();
+        loop {
+            let round = busy();
+            let Received { objects, revision } = self.policies.received.lock().clone();
+            if netlink.drain() {
+                enforcer.invalidate();
+                applied = None;
+            }
+            let mut error = None;
+            let needs_rules = objects
+                .as_ref()
+                .is_some_and(|objects| !objects.policies.is_empty());
+            if let Some(machine) = self.machine(needs_rules).await {
+                let is_applied = |objects: &Arc<Objects>| {
+                    applied.as_ref().is_some_and(|(old_objects, old_machine)| {
+                        Arc::ptr_eq(old_objects, objects) && *old_machine == machine
+                    })
+                };
+                if let Some(objects) = objects.filter(|objects| !is_applied(objects)) {
+                    let result;
+                    (enforcer, result) = sync(enforcer, objects.clone(), machine.clone()).await;
+                    if matches!(result, Ok(true)) {
+                        // These are the node's own changes.
+                        netlink.drain();
+                    }
+                    error = result.err().map(Arc::new);
+                    if error.is_none() {
+                        let over_budget = enforcer.over_budget();
+                        self.report_too_large(&objects, over_budget.difference(&reported));
+                        reported = over_budget;
+                    }
+                    let is_complete = error.is_none() && enforcer.stale().is_empty();
+                    applied = is_complete.then(|| (objects, machine.clone()));
+                }
+                self.report_failure(&mut warnings, error.as_deref());
+                let stale = enforcer.stale();
+                if !stale.is_empty() {
+                    self.policies.request_sync();
+                }
+                self.policies.in_force.send_modify(|in_force| {
+                    if error.is_none() {
+                        let before = in_force.pods.take().unwrap_or_default();
+                        in_force.pods =
+                            needs_rules.then(|| covered(&machine, &stale, revision, &before));
+                        in_force.revision = revision;
+                    }
+                    in_force.error.clone_from(&error);
+                });
+            }
+            drop(round);
+            tokio::select! {
+                () = self.stop.cancelled() => return,
+                () = self.policies.changed.notified(), if error.is_none() => {}
+                () = tokio::time::sleep(RETRY), if error.is_some() => {}
+                Ok(()) = self.network.changed() => {}
+                Ok(()) = self.next_hops.changed() => {}
+                () = netlink.changed() => {
+                    tracing::warn!("another process changed the nftables tables `caravel-policy`: restoring them");
+                    enforcer.invalidate();
+                    applied = None;
+                    tokio::time::sleep(SETTLE).await;
+                }
+                _ = timer.tick() => {
+                    applied = None;
+                    enforcer = check(enforcer).await;
+                }
+            }
+        }
+    }
+
+    /// Returns `None` until the node's pods are known.
+    async fn machine(&self, needs_rules: bool) -> Option<Machine> {
+        let network = self.network.borrow().clone();
+        let cluster = self.settings.cluster_cidr;
+        let of_plugin = self.settings.has_plugin_network().then_some(cluster);
+        let mut machine = Machine {
+            ranges: of_plugin.or_else(|| Some(network.as_ref()?.ranges()))?,
+            is_builtin: of_plugin.is_none(),
+            pods: BTreeMap::new(),
+            dns: self.settings.cluster_dns,
+            api: self.settings.api_for_pods,
+            api_aliases: Vec::new(),
+            nodes: self.next_hops.borrow().clone(),
+        };
+        if needs_rules {
+            if !self.pods.are_known() {
+                return None;
+            }
+            let addresses = match network {
+                Some(network) => network.addresses().await,
+                None => (self.attachments.all_addresses().into_iter())
+                    .filter_map(|(uid, ips)| Some((uid, attached(&ips, cluster)?)))
+                    .collect(),
+            };
+            for (uid, Attached { ip, second_ip }) in addresses {
+                let pod = self
+                    .pods
+                    .by_uid(&uid)
+                    .map(|view| Peer::at(&view.pod, ip, second_ip));
+                let ips: Vec<IpAddr> = std::iter::once(ip).chain(second_ip).collect();
+                machine.pods.insert(uid, (ips, pod));
+            }
+            machine.api_aliases = self.api_aliases();
+        }
+        Some(machine)
+    }
+
+    fn api_aliases(&self) -> Vec<SocketAddr> {
+        let service = self
+            .services
+            .get(&ObjectRef::new("kubernetes").within("default"));
+        let cluster_ip =
+            service.and_then(|service| service.spec.as_ref()?.cluster_ip.as_ref()?.parse().ok());
+        let cluster_ip = cluster_ip.map(|ip| SocketAddr::new(ip, 443));
+        cluster_ip
+            .into_iter()
+            .chain(api_endpoints(&self.slices))
+            .collect()
+    }
+
+    fn report_too_large<'a>(
+        &self,
+        objects: &Objects,
+        over_budget: impl Iterator<Item = &'a String>,
+    ) {
+        for policy in over_budget.filter_map(|key| objects.policies.get(key)) {
+            let message = format!(
+                "The policies of this namespace are too large for node {}: this one isolates its pods there and allows nothing",
+                self.settings.name
+            );
+            let about = kube::Resource::object_ref(&**policy, &());
+            self.events.warn(about, "PolicyTooLarge", message);
+        }
+    }
+
+    fn report_failure(&self, warnings: &mut Warnings, error: Option<&FirewallError>) {
+        let remedy = "run `caravel check` on the node, which retries by itself";
+        let failure = error.map(|cause| {
+            (
+                format!("NetworkPolicy rules cannot be applied: {cause}"),
+                remedy.to_owned(),
+            )
+        });
+        let events = NodeEvents::new(&self.settings.name, &self.events);
+        warnings.set(&events, "NetworkPolicyFailed", Vec::from_iter(failure));
+    }
+}
+
+async fn sync(
+    mut enforcer: Enforcer<Nft>,
+    objects: Arc<Objects>,
+    machine: Machine,
+) -> (Enforcer<Nft>, Result<bool, FirewallError>) {
+    spawn_blocking(move || {
+        let result = enforcer.sync(&objects, &machine);
+        (enforcer, result)
+    })
+    .await
+}
+
+async fn check(mut enforcer: Enforcer<Nft>) -> Enforcer<Nft> {
+    let _round = busy();
+    spawn_blocking(move || {
+        enforcer.check();
+        enforcer
+    })
+    .await
+}
+
+/// The pods of a stale namespace are covered as far as they were before.
+fn covered(
+    machine: &Machine,
+    stale: &BTreeSet<&str>,
+    revision: u64,
+    before: &BTreeMap<String, (IpAddr, u64)>,
+) -> BTreeMap<String, (IpAddr, u64)> {
+    let pods = machine.pods.iter().filter_map(|(uid, (ips, pod))| {
+        let is_stale = pod
+            .as_ref()
+            .is_some_and(|pod| stale.contains(pod.namespace.as_str()));
+        let covered = if is_stale {
+            *before.get(uid)?
+        } else {
+            (*ips.first()?, revision)
+        };
+        Some((uid.clone(), covered))
+    });
+    pods.collect()
+}

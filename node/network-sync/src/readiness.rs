@@ -1,0 +1,231 @@
+//! Keeps the host's firewall open for pods, and makes the node NotReady while a pod would have no DNS, no API or no neighbours.
+//!
+//! The probe from the bridge runs at the start, when a firewall changes and while it fails; in between, the host only queries its DNS
+//! server. Nothing here depends on an API server, so a dead one or a partition changes nothing.
+
+pub(crate) mod residents;
+mod verdict;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_exporter::warnings::Warning;
+use caravel_host::{Backoff, spawn_blocking};
+use caravel_network::Monitor;
+use caravel_network::firewall;
+use caravel_network::probe::{ProbeResults, Targets};
+use caravel_network::services::DnsPorts;
+use caravel_node_state::health::{self, Health, Part};
+use caravel_supervisor::busy;
+use k8s_openapi::api::core::v1::{Node, Service};
+use kube::runtime::reflector::{ObjectRef, Store};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::settings::Settings;
+use crate::shared::bridge::KernelNetwork;
+use crate::shared::netlink::Subscription;
+use verdict::Fault;
+
+const UNCHECKED: &str = "cluster DNS and the API have not been reached from the pods' bridge yet";
+/// Finds changes of the legacy iptables, which send no notification.
+const PERIOD: Duration = Duration::from_secs(30);
+/// Each probe from the bridge leaves a few lines in the kernel's log.
+const PROBE_PERIOD: Duration = Duration::from_secs(1800);
+/// A firewall that starts makes many changes.
+const SETTLE: Duration = Duration::from_secs(1);
+/// The first delay is short because, at the start, the DNS server may be about to listen.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+
+/// Keeps a Node that is not Ready yet in that state until its first probe succeeds. A Ready one has only restarted its daemon.
+pub fn require_probe(health: &watch::Sender<Health>, registered: &Node) {
+    if !caravel_net::node::is_ready(registered) {
+        health.send_modify(|health| {
+            health
+                .problems
+                .insert(Part::Reachability, UNCHECKED.to_owned());
+        });
+    }
+}
+
+/// Counts consecutive failures.
+#[derive(Default)]
+struct Streak(Option<(Instant, u32)>);
+
+impl Streak {
+    /// Adds a failure, and returns their number and the time since the first.
+    fn extend(&mut self) -> (u32, Duration) {
+        let (since, rounds) = self.0.get_or_insert((Instant::now(), 0));
+        *rounds = rounds.saturating_add(1);
+        (*rounds, since.elapsed())
+    }
+}
+
+/// The state since the last successful probe.
+#[derive(Default)]
+struct Failures {
+    all: Streak,
+    /// Failures that a busy machine explains do not count against the firewall.
+    blocked: Streak,
+    notice: Option<Warning>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Readiness {
+    pub settings: Arc<Settings>,
+    pub network: KernelNetwork,
+    pub services: Store<Service>,
+    pub translated_to: watch::Sender<Option<DnsPorts>>,
+    pub health: watch::Sender<Health>,
+}
+
+impl Readiness {
+    pub async fn run(mut self) {
+        let netlink = Subscription::new(Monitor::firewall());
+        let mut listing = None;
+        let mut probed_at: Option<Instant> = None;
+        let mut failures = Failures::default();
+        loop {
+            let has_changed = self.open_firewall(&mut listing).await;
+            // The events may not be the node's own: a native nftables table is not in the listing.
+            if netlink.drain() || has_changed {
+                probed_at = None;
+            }
+            // Probes cannot start before a server has responded, and the firewall must stay open meanwhile.
+            tokio::select! {
+                biased;
+                () = self.until_configured() => {}
+                () = sleep(PERIOD) => continue,
+                () = netlink.changed() => {
+                    sleep(SETTLE).await;
+                    continue;
+                }
+            }
+
+            let round = busy();
+            let targets = self.targets();
+            let is_fresh = probed_at.is_some_and(|at| at.elapsed() < PROBE_PERIOD);
+            let mut delay = PERIOD;
+            if !is_fresh || !targets.resolves().await {
+                if let Err(fault) = self.probe(&targets).await {
+                    delay = self.record_failure(&fault, &mut failures).await;
+                    probed_at = None;
+                } else {
+                    health::report(&self.health, Part::Reachability, None);
+                    failures = Failures::default();
+                    probed_at = Some(Instant::now());
+                }
+            }
+            drop(round);
+            tokio::select! {
+                () = sleep(delay) => continue,
+                () = netlink.changed() => sleep(SETTLE).await,
+                Ok(()) = self.network.changed() => {}
+            }
+            probed_at = None;
+        }
+    }
+
+    /// Adds the node's rules to iptables. Returns whether its output, a listing or an error, differs from `last_output`.
+    async fn open_firewall(&self, last_output: &mut Option<String>) -> bool {
+        let _round = busy();
+        let needs = self.settings.firewall_needs();
+        let result = spawn_blocking(move || firewall::allow(&needs)).await;
+        let output = Some(
+            result
+                .as_ref()
+                .map_or_else(ToString::to_string, String::clone),
+        );
+        let has_changed = *last_output != output;
+        if has_changed && let Err(error) = result {
+            tracing::warn!(%error, "the node cannot add its rules to iptables");
+        }
+        *last_output = output;
+        has_changed
+    }
+
+    /// Waits for the Service rules and the bridge.
+    async fn until_configured(&mut self) {
+        let mut translated_to = self.translated_to.subscribe();
+        drop(translated_to.wait_for(Option::is_some).await);
+        // On a plugin's network only the host is probed.
+        if !self.settings.has_plugin_network() {
+            drop(self.network.wait_for(Option::is_some).await);
+        }
+    }
+
+    /// Reports the fault if it has lasted long enough, and returns the delay before the next probe.
+    async fn record_failure(&self, fault: &Fault, failures: &mut Failures) -> Duration {
+        tracing::debug!(?fault, "the probe of the pod network failed");
+        let (mut rounds, mut duration) = failures.all.extend();
+        let delay = RETRY.delay(rounds);
+        if matches!(fault, Fault::Blocked(_)) {
+            (rounds, duration) = failures.blocked.extend();
+        } else {
+            failures.blocked = Streak::default();
+        }
+        if fault.is_established(rounds, duration) {
+            self.report(fault, &mut failures.notice).await;
+        }
+        delay
+    }
+
+    async fn probe(&self, targets: &Targets) -> Result<(), Fault> {
+        let from_host = async || {
+            let direct = Targets {
+                api: self.settings.api_for_pods,
+                ..targets.clone()
+            };
+            match direct.reach().await {
+                ProbeResults::ALL => Ok(()),
+                reached => Err(Fault::Silent(reached)),
+            }
+        };
+        from_host().await?;
+        let Some(network) = self.network.borrow().clone() else {
+            return Ok(());
+        };
+        match network.probe(targets).await {
+            Ok(None | Some(ProbeResults::ALL)) => Ok(()),
+            // The host is probed again, because a process may have exited meanwhile.
+            Ok(Some(reached)) => from_host().await.and(Err(Fault::Blocked(reached))),
+            Err(error) => Err(Fault::NoProbe(error)),
+        }
+    }
+
+    async fn report(&self, fault: &Fault, notice: &mut Option<Warning>) {
+        let needs = self.settings.firewall_needs();
+        let hooks = fault.hooks();
+        let commands = spawn_blocking(move || firewall::remedy(&needs, &hooks)).await;
+        let mut problem = Some(fault.message(&commands));
+        let allowed = problem
+            .take_if(|_| self.settings.allow_blocked_pods && matches!(fault, Fault::Blocked(_)));
+        let remedy = "the node stays Ready, since allow-blocked-pods is set";
+        *notice = allowed.map(|message| Warning::notice(message, remedy));
+        health::report(&self.health, Part::Reachability, problem);
+    }
+
+    /// The API is tried at the address of its Service, as pods reach it. An edit of that Service must not fail every node.
+    fn targets(&self) -> Targets {
+        let settings = &self.settings;
+        let service = self
+            .services
+            .get(&ObjectRef::new("kubernetes").within("default"));
+        let api = service.and_then(|service| {
+            let spec = service.spec.as_ref()?;
+            let https = spec
+                .ports
+                .iter()
+                .flatten()
+                .find(|port| port.name.as_deref() == Some("https"))?;
+            let ip = spec.cluster_ip.as_ref()?.parse().ok()?;
+            Some(SocketAddr::new(ip, u16::try_from(https.port).ok()?))
+        });
+        Targets {
+            dns: settings.nameserver(),
+            name: format!("kubernetes.default.svc.{}", settings.cluster_domain),
+            api: api.unwrap_or(settings.api_for_pods),
+        }
+    }
+}

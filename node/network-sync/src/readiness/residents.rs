@@ -1,0 +1,39 @@
+//! Makes the node NotReady while a resident process keeps exiting. Pods work without the Ingress proxy, so its failure is a warning.
+
+use std::collections::BTreeMap;
+
+use caravel_node_state::health::{self, Health, Part};
+use tokio::sync::watch;
+
+use crate::shared::warnings::{NodeEvents, Warnings};
+
+#[derive(Clone)]
+pub(crate) struct ResidentCheck {
+    pub failures: watch::Sender<BTreeMap<&'static str, String>>,
+    pub health: watch::Sender<Health>,
+    pub node_events: NodeEvents,
+}
+
+impl ResidentCheck {
+    pub async fn run(self) {
+        let mut failures = self.failures.subscribe();
+        let mut warnings = Warnings::default();
+        loop {
+            let mut current = failures.borrow_and_update().clone();
+            let describe = |(command, error)| format!("`caravel {command}` keeps exiting: {error}");
+            let ingress = current.remove_entry("ingress").map(describe);
+            let remedy = |message| (message, "see the node's log".to_owned());
+            warnings.set(
+                &self.node_events,
+                "IngressProxyFailed",
+                Vec::from_iter(ingress.map(remedy)),
+            );
+            let problems: Vec<String> = current.into_iter().map(describe).collect();
+            let problem = (!problems.is_empty()).then(|| problems.join("; "));
+            health::report(&self.health, Part::Residents, problem);
+            if failures.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}

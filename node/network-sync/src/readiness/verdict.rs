@@ -1,0 +1,102 @@
+//! Decides from the probes' results whether the node is NotReady. Pure.
+//!
+//! Only a fault that repeats counts, and one that a busy machine could cause must last much longer than one that it could not.
+
+use std::time::Duration;
+
+use caravel_network::NetworkError;
+use caravel_network::firewall::Hook;
+use caravel_network::probe::ProbeResults;
+
+#[derive(Debug)]
+pub(super) enum Fault {
+    /// The host itself gets no response from its DNS server or API load balancer.
+    Silent(ProbeResults),
+    /// The host gets responses, but a pod would not.
+    Blocked(ProbeResults),
+    /// No network namespace could be put on the bridge.
+    NoProbe(NetworkError),
+}
+
+impl Fault {
+    /// Whether it counts after `rounds` failures in a row over `time`.
+    pub fn is_established(&self, rounds: u32, time: Duration) -> bool {
+        match self {
+            Self::Blocked(_) => rounds >= 3 && time >= Duration::from_secs(10),
+            Self::Silent(_) | Self::NoProbe(_) => rounds >= 10 && time >= Duration::from_secs(60),
+        }
+    }
+
+    /// The hooks at which a firewall would have to accept more.
+    pub fn hooks(&self) -> Vec<Hook> {
+        let Self::Blocked(reached) = self else {
+            return Vec::new();
+        };
+        let input = (!reached.dns || !reached.api).then_some(Hook::Input);
+        input
+            .into_iter()
+            .chain((!reached.neighbour).then_some(Hook::Forward))
+            .collect()
+    }
+
+    /// `commands` are the firewall's remedy for [`Self::hooks`].
+    pub fn message(&self, commands: &str) -> String {
+        match self {
+            Self::Silent(reached) => format!(
+                "the node gets no response from its own {}: see the node's log, and whether a firewall filters the loopback interface",
+                missing(*reached, "API load balancer")
+            ),
+            Self::Blocked(reached) => {
+                format!(
+                    "the host's firewall keeps pods from reaching {}: {commands}",
+                    missing(*reached, "the API")
+                )
+            }
+            Self::NoProbe(error) => format!("a pod cannot be connected to the bridge: {error}"),
+        }
+    }
+}
+
+fn missing(reached: ProbeResults, api_name: &str) -> String {
+    let all = [
+        (reached.dns, "cluster DNS"),
+        (reached.api, api_name),
+        (reached.neighbour, "each other"),
+    ];
+    let missing = all.into_iter().filter(|(is_reached, _)| !is_reached);
+    Vec::from_iter(missing.map(|(_, name)| name)).join(" and ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_counts_only_once_it_has_repeated_and_lasted() {
+        let reached = ProbeResults {
+            dns: false,
+            ..ProbeResults::ALL
+        };
+        for (fault, rounds, seconds, expected) in [
+            (Fault::Blocked(reached), 3, 10, true),
+            (Fault::Blocked(reached), 20, 9, false),
+            // A daemon that was paused has seen one failure, however long ago.
+            (Fault::Blocked(reached), 2, 600, false),
+            (Fault::Silent(reached), 50, 59, false),
+            (Fault::Silent(reached), 9, 600, false),
+            (Fault::Silent(reached), 10, 60, true),
+        ] {
+            let time = Duration::from_secs(seconds);
+            assert_eq!(
+                fault.is_established(rounds, time),
+                expected,
+                "{fault:?} {rounds} {seconds}"
+            );
+        }
+        assert_eq!(Fault::Blocked(reached).hooks(), [Hook::Input]);
+        assert_eq!(
+            Fault::Blocked(reached).message("run `x`"),
+            "the host's firewall keeps pods from reaching cluster DNS: run `x`"
+        );
+    }
+}

@@ -1,0 +1,114 @@
+//! Finds the ports that the machine's own programs use, among those that load balancers, external IPs and Ingresses request.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use caravel_ingress_rules::traffic::LISTENERS;
+use caravel_net::external::INGRESS_PORTS;
+use caravel_net::{Port, node};
+use caravel_network::listeners::{self, Listeners};
+use caravel_network::services::{HostPort, Machine, Usage};
+use caravel_privileges::SharedFile;
+
+/// An Ingress proxy records two listeners, and leaves the records behind when it is killed.
+const MAX_LISTENERS: usize = 4096;
+/// A program that starts later gets its port within this time.
+pub(super) const PERIOD: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(super) struct BusyPorts {
+    is_watching: bool,
+    /// Excludes the Ingress proxy's sockets, because the leader decides between the proxy and a load balancer.
+    listening: Listeners,
+    /// Includes those sockets. It is read only while an external IP is an address of this machine.
+    all_listening: Option<Listeners>,
+    read_at: Option<Instant>,
+}
+
+impl BusyPorts {
+    pub fn is_watching(&self) -> bool {
+        self.is_watching
+    }
+
+    /// Fills in the machine's ports in use. Blocks.
+    pub fn find(
+        &mut self,
+        usage: &Usage,
+        machine: &mut Machine,
+        host_ports: &[HostPort],
+        run_dir: &Path,
+    ) {
+        let proxy = SharedFile::open(&run_dir.join(LISTENERS))
+            .and_then(|directory| std::fs::read_dir(directory.path()));
+        let has_proxy = proxy.is_ok();
+        let external = Vec::from_iter(
+            machine
+                .own_addresses()
+                .filter(|ip| usage.external_ips.contains_key(ip)),
+        );
+        let has_external = !external.is_empty();
+        self.is_watching = has_proxy || has_external || !usage.balanced_ports.is_empty();
+        let is_stale = has_external != self.all_listening.is_some()
+            || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
+        if is_stale && self.is_watching {
+            let files = proxy.into_iter().flatten().take(MAX_LISTENERS).flatten();
+            let inodes = files
+                .filter_map(|file| file.file_name().to_str()?.parse().ok())
+                .collect();
+            self.listening = listeners::read(&inodes);
+            self.all_listening = has_external.then(|| listeners::read(&BTreeSet::new()));
+            self.read_at = Some(Instant::now());
+        }
+        let open = |listening: &Listeners, addresses: &[IpAddr]| {
+            let mut ports = listening.ports(addresses);
+            let is_there = |port: &&HostPort| port.host_ip.is_none_or(|ip| addresses.contains(&ip));
+            ports.extend(
+                host_ports
+                    .iter()
+                    .filter(is_there)
+                    .map(|host_port| host_port.port),
+            );
+            ports
+        };
+        // Only wanted ports are listed, since each change of the machine compiles Services again.
+        let is_balanced = |port: &Port| usage.balanced_ports.contains_key(port);
+        let is_external = |port: &Port| has_external && usage.external_ports.contains_key(port);
+        let in_use = |addresses: &[IpAddr]| {
+            let mut ports = open(&self.listening, addresses);
+            ports.retain(|port| is_balanced(port) || has_proxy && INGRESS_PORTS.contains(port));
+            ports
+        };
+        machine.ports_in_use = in_use(&machine.addresses);
+        for (address, ports) in &mut machine.other_addresses {
+            *ports = in_use(&[*address]);
+        }
+        if let Some(listening) = &self.all_listening {
+            for ip in external {
+                let of_programs = open(&self.listening, &[ip]);
+                for port in open(listening, &[ip]).into_iter().filter(is_external) {
+                    if of_programs.contains(&port) {
+                        machine.occupied.ports.insert((ip, port));
+                    } else {
+                        machine.occupied.ingress_ports.insert((ip, port));
+                    }
+                }
+            }
+        }
+        let pooled = usage
+            .pool_addresses
+            .keys()
+            .filter(|(ip, _)| usage.external_ips.contains_key(ip));
+        machine.occupied.pool_addresses = pooled.cloned().collect();
+        let node_ports = usage.node_ports.keys().copied();
+        machine.occupied.node_ports = node_ports
+            .filter(|port| is_balanced(port) || is_external(port))
+            .collect();
+    }
+}
+
+pub(super) fn annotation(ports: &BTreeSet<Port>) -> Option<String> {
+    let each = ports.iter().take(node::MAX_PORTS).map(Port::to_string);
+    (!ports.is_empty()).then(|| Vec::from_iter(each).join(","))
+}

@@ -1,0 +1,162 @@
+//! Serves `healthCheckNodePort`, which tells a load balancer whether this node has a ready endpoint of a Service.
+//!
+//! Upstream: pkg/proxy/healthcheck.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use caravel_host::shares::Pool;
+use caravel_network::services::HealthCheck;
+use http::{Response, StatusCode, header};
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use serde_json::json;
+use socket2::{Domain, Socket, Type};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio_util::sync::CancellationToken;
+
+/// The limit for all ports together. Each source address gets a share of it.
+const MAX_CONNECTIONS: usize = 256;
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct HealthPorts {
+    open: BTreeMap<u16, (watch::Sender<HealthCheck>, AbortHandle)>,
+    listeners: JoinSet<()>,
+    connections: Pool<IpAddr>,
+}
+
+impl Default for HealthPorts {
+    fn default() -> Self {
+        Self {
+            open: BTreeMap::new(),
+            listeners: JoinSet::new(),
+            connections: Pool::new(MAX_CONNECTIONS),
+        }
+    }
+}
+
+impl HealthPorts {
+    /// Listens on exactly these ports.
+    pub fn serve(&mut self, wanted: BTreeMap<u16, HealthCheck>, ip: IpAddr) {
+        for (_, (_, listener)) in self
+            .open
+            .extract_if(.., |port, _| !wanted.contains_key(port))
+        {
+            listener.abort();
+        }
+        while self.listeners.try_join_next().is_some() {}
+        for (port, check) in wanted {
+            if let Some((known, _)) = self.open.get(&port) {
+                known.send_replace(check);
+                continue;
+            }
+            match listen((ip, port).into()) {
+                Ok(listener) => {
+                    let (sender, check) = watch::channel(check);
+                    let accept = accept(listener, check, self.connections.clone());
+                    self.open
+                        .insert(port, (sender, self.listeners.spawn(accept)));
+                }
+                Err(error) => tracing::warn!(port, %error, "health check node port not opened"),
+            }
+        }
+    }
+}
+
+/// An unspecified IPv6 address also accepts IPv4.
+fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM.nonblocking(),
+        None,
+    )?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(1024)?;
+    TcpListener::from_std(socket.into())
+}
+
+async fn accept(listener: TcpListener, check: watch::Receiver<HealthCheck>, pool: Pool<IpAddr>) {
+    let mut connections = JoinSet::new();
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            Some(_) = connections.join_next() => continue,
+        };
+        let Ok((stream, source)) = accepted else {
+            // Out of descriptors: do not spin.
+            tokio::time::sleep(TIMEOUT).await;
+            continue;
+        };
+        // The pods of another node share its address, so an address over its share loses its oldest connection.
+        let evicted = CancellationToken::new();
+        if let Ok(permit) = pool.take_replacing(source.ip(), 1, evicted.clone()) {
+            let responding = respond(stream, check.borrow().clone());
+            connections.spawn(async move {
+                evicted.run_until_cancelled(responding).await;
+                drop(permit);
+            });
+        }
+    }
+}
+
+async fn respond(stream: TcpStream, check: HealthCheck) {
+    let status = if check.ready > 0 {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    let service = json!({"namespace": check.namespace, "name": check.name});
+    let body =
+        json!({"service": service, "localEndpoints": check.ready, "serviceProxyHealthy": true})
+            .to_string();
+    let handler = service_fn(move |_| {
+        let response = Response::builder()
+            .status(status)
+            .header(header::CONTENT_TYPE, "application/json");
+        std::future::ready(response.body(body.clone()))
+    });
+    let connection = hyper::server::conn::http1::Builder::new()
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), handler);
+    let _ = tokio::time::timeout(TIMEOUT, connection).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn silent_connections_to_a_health_check_port_make_way() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let check = HealthCheck {
+            namespace: "ns".into(),
+            name: "a".into(),
+            ready: 1,
+        };
+        let mut running = JoinSet::new();
+        running.spawn(accept(listener, watch::channel(check).1, Pool::new(1)));
+        let silent = caravel_host::net::connect(address).await.unwrap();
+        let mut client = caravel_host::net::connect(address).await.unwrap();
+        client
+            .write_all(b"GET / HTTP/1.1\r\nHost: n\r\n\r\n")
+            .await
+            .unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert!(
+            silent.into_std().unwrap().peek(&mut [0]).is_ok(),
+            "it is closed already"
+        );
+    }
+}

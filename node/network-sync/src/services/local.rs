@@ -1,0 +1,144 @@
+//! The part of the Service rules that needs no server: the machine's addresses and reserved ports, masquerading, and host ports.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use caravel_cni::Attachments;
+use caravel_net::{Port, node};
+use caravel_network::services::{DnsPorts, HostPort, Machine, Nft, Occupied};
+use caravel_network::{FirewallError, ServiceProxy};
+use caravel_node_state::pods::Pods;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use tokio::sync::watch;
+
+use crate::cni::PORT_MAPPINGS;
+use crate::settings::Settings;
+use crate::shared::bridge::KernelNetwork;
+use crate::shared::facts::Facts;
+
+/// The default ports of SSH and Raft. Any other port is protected while its server listens.
+const RESERVED_PORTS: [Port; 2] = [Port::tcp(22), Port::tcp(2380)];
+
+#[derive(Clone)]
+pub(crate) struct LocalRules {
+    pub settings: Arc<Settings>,
+    pub pods: Pods,
+    pub attachments: Arc<Attachments>,
+    pub network: KernelNetwork,
+    pub facts: Arc<Facts>,
+    pub dns_ports: watch::Receiver<DnsPorts>,
+}
+
+impl LocalRules {
+    /// Applies these rules alone, for a standalone node.
+    pub fn sync(&self, proxy: &mut ServiceProxy<Nft>) -> Result<(), FirewallError> {
+        let (host_ports, _) = self.host_ports();
+        proxy.sync(&self.machine(None), &host_ports)?;
+        route_loopback(
+            &self.settings.bridge,
+            host_ports.iter().any(|port| port.pod.is_ipv4()),
+        );
+        Ok(())
+    }
+
+    pub(super) fn machine(&self, own: Option<&Node>) -> Machine {
+        let external = own
+            .iter()
+            .flat_map(|own| node::addresses(own, "ExternalIP"));
+        let assigned = own.and_then(node::pod_ranges);
+        Machine {
+            addresses: self.settings.node_ips().chain(external).collect(),
+            ports_in_use: BTreeSet::new(),
+            reserved_ports: RESERVED_PORTS
+                .into_iter()
+                .chain([
+                    Port::tcp(self.settings.listen.port()),
+                    Port::udp(self.settings.vxlan_port),
+                ])
+                .chain(
+                    (*self.facts.encrypts.borrow())
+                        .then(|| Port::udp(self.settings.wireguard_port)),
+                )
+                .collect(),
+            api_ports: BTreeSet::new(),
+            occupied: Occupied::default(),
+            bridge_addresses: Arc::default(),
+            other_addresses: (self.facts.other_addresses.borrow().iter())
+                .map(|address| (*address, BTreeSet::new()))
+                .collect(),
+            pod_ranges: if self.settings.has_plugin_network() {
+                *self.facts.gateway_ranges.borrow()
+            } else {
+                assigned.or_else(|| Some(self.network.borrow().as_ref()?.ranges()))
+            },
+            masquerades_pods: !self.settings.has_plugin_network(),
+            proxies_services: self.settings.cni.services,
+            dns_ports: *self.dns_ports.borrow(),
+            ranges: BTreeSet::new(),
+            zone: None,
+            node: self.settings.name.clone(),
+            cluster_cidr: self.settings.cluster_cidr,
+            dns_ip: self.settings.cluster_dns,
+            api: self.settings.api_for_pods,
+        }
+    }
+
+    /// Returns the host ports of non-terminal pods with an address: those that need rules, and those that a CNI plugin maps.
+    pub(super) fn host_ports(&self) -> (Vec<HostPort>, Vec<HostPort>) {
+        let mut own = BTreeSet::new();
+        let mut mapped = BTreeSet::new();
+        for view in self.pods.list() {
+            let is_terminal = view
+                .pod
+                .status
+                .as_ref()
+                .and_then(|status| status.phase.as_deref())
+                .is_some_and(|phase| matches!(phase, "Succeeded" | "Failed"));
+            let spec = view.pod.spec.as_ref();
+            if is_terminal || spec.and_then(|spec| spec.host_network) == Some(true) {
+                continue;
+            }
+            let ports = if self.attachments.was_given(&view.uid, PORT_MAPPINGS) {
+                &mut mapped
+            } else {
+                &mut own
+            };
+            ports.extend(
+                view.ip
+                    .iter()
+                    .chain(&view.second_ip)
+                    .flat_map(|ip| of_pod(&view.pod, *ip)),
+            );
+        }
+        (Vec::from_iter(own), Vec::from_iter(mapped))
+    }
+}
+
+fn of_pod(pod: &Pod, pod_ip: IpAddr) -> Vec<HostPort> {
+    let containers = pod.spec.iter().flat_map(caravel_pod::spec::long_running);
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    ports
+        .filter_map(|port| {
+            let host_ip = port
+                .host_ip
+                .as_deref()
+                .and_then(|ip| ip.parse::<IpAddr>().ok());
+            Some(HostPort {
+                host_ip: host_ip.filter(|ip| !ip.is_unspecified()),
+                port: Port::new(port.protocol.as_deref(), port.host_port?)?,
+                pod: SocketAddr::new(pod_ip, u16::try_from(port.container_port).ok()?),
+            })
+        })
+        .collect()
+}
+
+/// Lets packets from and to the loopback range cross the bridge, only while a host port needs it and the rules guard it.
+pub(super) fn route_loopback(bridge: &str, enabled: bool) {
+    let name = format!("net.ipv4.conf.{bridge}.route_localnet");
+    if let Err(error) = caravel_network::sysctl::set(&name, if enabled { "1" } else { "0" })
+        && enabled
+    {
+        tracing::warn!(%error, "host ports are not reachable on loopback");
+    }
+}

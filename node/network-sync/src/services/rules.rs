@@ -1,0 +1,293 @@
+//! Reconciles the packet rules for Services and host ports: when the cluster changes, when another process changes them, and on a timer.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_host::blocking;
+use caravel_net::{Cidrs, Port, node};
+use caravel_network::announce::Announcements;
+use caravel_network::services::{Catalog, DnsPorts, Machine, Nft};
+use caravel_network::{Monitor, ServiceProxy};
+use caravel_node_state::annotations::Annotations;
+use caravel_node_state::changes::{Changed, Changes};
+use caravel_node_state::events::Events;
+use caravel_node_state::health::{self, Health, Part};
+use caravel_supervisor::busy_for;
+use futures::FutureExt;
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use kube::runtime::reflector::{ObjectRef, Store};
+use tokio::sync::{Notify, watch};
+use tokio::time::sleep;
+
+use super::announcements;
+use super::busy_ports::{self, BusyPorts};
+use super::health_ports::HealthPorts;
+use super::local::{LocalRules, route_loopback};
+use crate::links::encryption::Encryption;
+use crate::settings::Settings;
+use crate::shared::api_servers::api_endpoints;
+use crate::shared::facts::{Facts, publish};
+use crate::shared::netlink::Subscription;
+
+/// Changes within this time are applied together.
+const DEBOUNCE: Duration = Duration::from_millis(5);
+/// Limits the rate at which another process can make the node rebuild its table.
+const SETTLE: Duration = Duration::from_millis(250);
+const RETRY: Duration = Duration::from_secs(2);
+const PERIOD: Duration = Duration::from_secs(60);
+/// The timeout of `nft` grows with the size of the rules, and a large cluster must not make its nodes NotReady.
+const ROUND_LIMIT: Duration = Duration::from_secs(900);
+
+#[derive(Clone)]
+pub(crate) struct ServiceRules {
+    pub settings: Arc<Settings>,
+    pub local: LocalRules,
+    pub services: Store<Service>,
+    pub services_synced: watch::Receiver<bool>,
+    pub service_changes: Arc<Changes>,
+    pub slices: Store<EndpointSlice>,
+    pub slice_changes: Arc<Changes>,
+    pub nodes: Store<Node>,
+    pub node_changes: Arc<Changes>,
+    pub service_cidrs: Store<ServiceCIDR>,
+    pub rules_changed: Arc<Notify>,
+    pub facts: Arc<Facts>,
+    /// Receives the load balancer addresses that the rules serve.
+    pub announcements: watch::Sender<Announcements>,
+    pub translated_to: watch::Sender<Option<DnsPorts>>,
+    pub annotations: Annotations,
+    pub events: Events,
+    pub health: watch::Sender<Health>,
+}
+
+/// The state that a restart discards. The first round then replaces the kernel's table in one transaction.
+struct State {
+    proxy: ServiceProxy<Nft>,
+    health_ports: HealthPorts,
+    busy_ports: BusyPorts,
+    machines: Machines,
+    is_announced: bool,
+    failures: u32,
+}
+
+impl ServiceRules {
+    pub async fn run(self) {
+        let netlink = Subscription::new(Monitor::rules());
+        let mut state = self.initial_state();
+        let mut timer = tokio::time::interval(PERIOD);
+        let mut dns_ports = self.local.dns_ports.clone();
+        loop {
+            if let Some(machine) = self.machine() {
+                self.reconcile(&mut state, &netlink, machine);
+            }
+            tokio::select! {
+                () = self.rules_changed.notified() => sleep(DEBOUNCE).await,
+                Ok(()) = dns_ports.changed() => {}
+                () = netlink.changed() => {
+                    tracing::warn!("another process changed the nftables table `caravel`: restoring it");
+                    state.proxy.invalidate();
+                    sleep(SETTLE).await;
+                }
+                () = sleep(RETRY * state.failures.min(5)), if state.failures > 0 => {}
+                () = sleep(busy_ports::PERIOD), if state.busy_ports.is_watching() => {}
+                _ = timer.tick() => check(&mut state.proxy, self.settings.cluster_cidr),
+            }
+        }
+    }
+
+    fn initial_state(&self) -> State {
+        // An earlier run has consumed the changes, and an incomplete catalog would delete the other Services' rules.
+        for changes in [
+            &self.service_changes,
+            &self.slice_changes,
+            &self.node_changes,
+        ] {
+            changes.reset();
+        }
+        State {
+            proxy: ServiceProxy::new(Nft),
+            health_ports: HealthPorts::default(),
+            busy_ports: BusyPorts::default(),
+            machines: Machines::default(),
+            is_announced: false,
+            failures: 0,
+        }
+    }
+
+    fn reconcile(&self, state: &mut State, netlink: &Subscription, mut machine: Machine) {
+        let _round = busy_for(ROUND_LIMIT);
+        let proxy = &mut state.proxy;
+        if netlink.drain() {
+            proxy.invalidate();
+        }
+        let (host_ports, mapped) = self.local.host_ports();
+        let has_host_ports =
+            !self.settings.has_plugin_network() && host_ports.iter().any(|port| port.pod.is_ipv4());
+        let (result, has_table) = blocking(|| {
+            self.update_catalog(&mut proxy.catalog);
+            let nodes_changed = !self.node_changes.take().is_empty();
+            state.is_announced &= !nodes_changed && !proxy.catalog.has_changed_balancers();
+            state.machines.update(self, nodes_changed, &mut machine);
+            state.busy_ports.find(
+                &proxy.catalog.usage,
+                &mut machine,
+                &[host_ports.as_slice(), &mapped].concat(),
+                &self.settings.run_dir,
+            );
+            let result = proxy.sync(&machine, &host_ports);
+            let has_table = result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
+            (result, has_table)
+        });
+        for problem in proxy.take_problems() {
+            let about = kube::Resource::object_ref(&*problem.service, &());
+            self.events.warn(about, problem.reason, problem.message);
+        }
+        if proxy.has_backlog() {
+            self.rules_changed.notify_one();
+        }
+        let checks = proxy.catalog.health_checks(&machine.node);
+        if machine.proxies_services {
+            state.health_ports.serve(checks, self.settings.listen.ip());
+        }
+        self.annotations.set(
+            node::PORTS_IN_USE,
+            busy_ports::annotation(&machine.ports_in_use),
+        );
+        publish(&self.facts.service_ranges, machine.ranges.clone());
+        if result.is_ok() {
+            publish(&self.translated_to, Some(machine.dns_ports));
+        }
+        if result.is_ok() && !std::mem::replace(&mut state.is_announced, true) {
+            let new =
+                blocking(|| announcements::candidates(&proxy.catalog, &self.nodes, &self.settings));
+            self.announcements.send_if_modified(|current| {
+                std::mem::replace(&mut current.addresses, new.clone()) != new
+            });
+        }
+        if matches!(result, Ok(true)) {
+            // These are the node's own changes.
+            netlink.drain();
+        }
+        blocking(|| route_loopback(&self.settings.bridge, has_host_ports && has_table));
+        state.failures = if result.is_ok() {
+            0
+        } else {
+            state.failures.saturating_add(1)
+        };
+        let problem = result
+            .err()
+            .map(|error| format!("Service rules cannot be applied: {error}"));
+        if let Some(problem) = &problem {
+            tracing::warn!("{problem}");
+        }
+        // With the previous rules in force the node still works, and one bad Service must not make every node NotReady.
+        health::report(
+            &self.health,
+            Part::Rules,
+            problem.filter(|_| !has_table && state.failures > 1),
+        );
+    }
+
+    /// Returns `None` until all inputs have synced, so that incomplete rules never replace the previous daemon's.
+    fn machine(&self) -> Option<Machine> {
+        let has_slices = self.slices.wait_until_ready().now_or_never().is_some();
+        self.nodes.wait_until_ready().now_or_never()?.ok()?;
+        let known = *self.services_synced.borrow() && self.local.pods.are_known();
+        let own = self.nodes.get(&ObjectRef::new(&self.settings.name));
+        let bridge_addresses = self.facts.bridge_addresses.borrow().clone();
+        let has_paths = bridge_addresses.is_some() || !Encryption::was_on(&self.settings);
+        (known && has_slices && has_paths).then(|| Machine {
+            bridge_addresses: bridge_addresses.unwrap_or_default(),
+            ranges: service_ranges(&self.service_cidrs),
+            zone: zone(&self.nodes, &self.settings.name),
+            ..self.local.machine(own.as_deref())
+        })
+    }
+
+    /// Gives the catalog the Services and slices that have changed since the last call.
+    fn update_catalog(&self, catalog: &mut Catalog) {
+        match self.service_changes.take() {
+            Changed::All => catalog.replace_services(self.services.state()),
+            Changed::Only(names) => {
+                for name in names {
+                    let service = self
+                        .services
+                        .get(&ObjectRef::new(&name.name).within(&name.namespace));
+                    catalog.set_service(name, service);
+                }
+            }
+        }
+        match self.slice_changes.take() {
+            Changed::All => catalog.replace_slices(self.slices.state()),
+            Changed::Only(names) => {
+                for name in names {
+                    let slice = self
+                        .slices
+                        .get(&ObjectRef::new(&name.name).within(&name.namespace));
+                    catalog.set_slice(name, slice);
+                }
+            }
+        }
+    }
+}
+
+/// The addresses of all Nodes and API servers.
+#[derive(Default)]
+struct Machines {
+    servers: Vec<SocketAddr>,
+    addresses: Arc<BTreeSet<IpAddr>>,
+}
+
+impl Machines {
+    fn update(&mut self, rules: &ServiceRules, nodes_changed: bool, machine: &mut Machine) {
+        let servers = api_endpoints(&rules.slices);
+        // A restarting server leaves the list for a moment, and its port stays reserved meanwhile.
+        let servers_changed = !servers.is_empty() && servers != self.servers;
+        if servers_changed {
+            self.servers = servers;
+        }
+        if nodes_changed || servers_changed {
+            let mut all: BTreeSet<IpAddr> = self.servers.iter().map(SocketAddr::ip).collect();
+            for node in rules.nodes.state() {
+                all.extend(node::addresses(&node, "InternalIP"));
+                all.extend(node::addresses(&node, "ExternalIP"));
+            }
+            self.addresses = Arc::new(all);
+        }
+        machine.occupied.machines = self.addresses.clone();
+        machine.api_ports = self
+            .servers
+            .iter()
+            .map(|server| Port::tcp(server.port()))
+            .collect();
+    }
+}
+
+fn check(proxy: &mut ServiceProxy<Nft>, pods: Cidrs) {
+    let _round = busy_for(ROUND_LIMIT);
+    if let Err(error) = blocking(|| proxy.check(pods)) {
+        tracing::warn!(%error, "service rules not checked");
+    }
+}
+
+fn service_ranges(ranges: &Store<ServiceCIDR>) -> BTreeSet<ipnet::IpNet> {
+    let all = ranges.state();
+    let cidrs = all
+        .iter()
+        .flat_map(|range| &range.spec)
+        .flat_map(|spec| spec.cidrs.iter().flatten());
+    cidrs.filter_map(|cidr| cidr.parse().ok()).collect()
+}
+
+fn zone(nodes: &Store<Node>, own: &str) -> Option<String> {
+    let node = nodes.get(&ObjectRef::new(own))?;
+    node.metadata
+        .labels
+        .as_ref()?
+        .get("topology.kubernetes.io/zone")
+        .cloned()
+}

@@ -1,0 +1,118 @@
+//! The network's part of the node's configuration, and the paths that follow from it.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use caravel_net::Cidrs;
+use caravel_network::{NetworkConfig, firewall};
+
+pub(crate) const WIREGUARD_KEY_FILE: &str = "key";
+
+/// Selects what connects pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NetworkMode {
+    Builtin,
+    /// The built-in network, and then plugins.
+    Chained,
+    Cni,
+}
+
+#[derive(Clone, Debug)]
+pub struct CniConfig {
+    pub mode: NetworkMode,
+    pub plugins: caravel_cni::Settings,
+    /// Whether the node implements Services, or leaves them to a plugin.
+    pub services: bool,
+    /// Whether the node enforces NetworkPolicies, or leaves them to a plugin.
+    pub network_policy: bool,
+}
+
+/// Each field has the name and the meaning of a field of the agent's `NodeConfig`.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub name: String,
+    pub node_ip: IpAddr,
+    pub second_ip: Option<IpAddr>,
+    pub listen: SocketAddr,
+    pub data_dir: PathBuf,
+    pub run_dir: PathBuf,
+    pub program: PathBuf,
+    pub cluster_domain: String,
+    pub cluster_cidr: Cidrs,
+    pub cluster_dns: IpAddr,
+    pub api_for_pods: SocketAddr,
+    pub cni: CniConfig,
+    pub bridge: String,
+    pub mtu: u32,
+    pub vxlan_port: u16,
+    pub wireguard_port: u16,
+    pub tunnels: Option<bool>,
+    pub allow_blocked_pods: bool,
+}
+
+impl Settings {
+    /// Whether a plugin replaces the built-in network.
+    pub fn has_plugin_network(&self) -> bool {
+        self.cni.mode == NetworkMode::Cni
+    }
+
+    /// The address of cluster DNS in pods' `resolv.conf`.
+    pub fn nameserver(&self) -> IpAddr {
+        if self.cni.services {
+            self.cluster_dns
+        } else {
+            caravel_network::plugin::dns_alias(self.cluster_dns)
+        }
+    }
+
+    pub fn node_ips(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        std::iter::once(self.node_ip).chain(self.second_ip)
+    }
+
+    /// The IPAM state, with a file for each pod that has an address.
+    pub fn address_dir(&self) -> PathBuf {
+        self.data_dir.join("network")
+    }
+
+    pub(crate) fn wireguard_dir(&self) -> PathBuf {
+        self.data_dir.join("wireguard")
+    }
+
+    pub fn wireguard_key_file(&self) -> PathBuf {
+        self.wireguard_dir().join(WIREGUARD_KEY_FILE)
+    }
+
+    /// `caravel wireguard` is needed while this file exists.
+    pub fn wireguard_config_file(&self) -> PathBuf {
+        self.run_dir.join("wireguard.json")
+    }
+
+    pub fn wireguard_status_file(&self) -> PathBuf {
+        self.run_dir.join("wireguard.status")
+    }
+
+    /// The Ingress proxy reads this file while WireGuard is on.
+    pub fn bridge_addresses_file(&self) -> PathBuf {
+        self.run_dir.join("bridge-addresses.json")
+    }
+
+    pub(crate) fn pod_network(&self, pod_cidr: Cidrs, mtu: u32) -> NetworkConfig {
+        NetworkConfig {
+            bridge: self.bridge.clone(),
+            pod_cidr,
+            cluster_cidr: self.cluster_cidr,
+            mtu,
+            state_dir: self.address_dir(),
+            dns_ip: self.cluster_dns,
+        }
+    }
+
+    pub(crate) fn firewall_needs(&self) -> firewall::Needs {
+        firewall::Needs {
+            pods: self.cluster_cidr,
+            bridge: self.bridge.clone(),
+            dns: self.cluster_dns,
+            api_port: self.api_for_pods.port(),
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! The observations that the network components publish for each other. They outlive a restart of their publisher.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use caravel_net::Cidrs;
+use caravel_network::encryption::{Answers, BridgeAddresses};
+use ipnet::IpNet;
+use tokio::sync::watch;
+
+#[derive(Default)]
+pub(crate) struct Facts {
+    /// The machine's addresses besides those of the Node: see `Uplink::other_addresses`.
+    pub other_addresses: watch::Sender<Vec<IpAddr>>,
+    /// The next hops to the other nodes' pods. Those nodes' own packets to pods come from there.
+    pub next_hops: watch::Sender<Arc<BTreeSet<IpAddr>>>,
+    /// The node's `podCIDRs`.
+    pub pod_ranges: watch::Sender<Option<Cidrs>>,
+    /// The `podCIDRs` on a CNI plugin's network, while this machine has the first address of each.
+    pub gateway_ranges: watch::Sender<Option<Cidrs>>,
+    /// A CNI plugin has put a pod on a Linux bridge.
+    pub has_plugin_bridge: AtomicBool,
+    /// The ranges of cluster IPs.
+    pub service_ranges: watch::Sender<BTreeSet<IpNet>>,
+    /// Whether pod traffic between nodes uses WireGuard.
+    pub encrypts: watch::Sender<bool>,
+    /// `None` until the links have been reconciled once.
+    pub bridge_addresses: watch::Sender<Option<Arc<BridgeAddresses>>>,
+    /// The addresses at which the other nodes have responded to WireGuard's pings.
+    pub answers: watch::Sender<Arc<Answers>>,
+}
+
+/// Sets the value, and returns whether it changed. Subscribers are woken only then.
+pub(crate) fn publish<T: PartialEq>(sender: &watch::Sender<T>, new: T) -> bool {
+    sender.send_if_modified(|old| {
+        let is_changed = *old != new;
+        *old = new;
+        is_changed
+    })
+}

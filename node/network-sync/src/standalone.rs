@@ -1,0 +1,172 @@
+//! Sets up the pod network of a node that starts without a server, from what it saved while it had one (ADR 53).
+//!
+//! Never replaces the routes or rules of the previous daemon, whose pods may still be running.
+
+pub(crate) mod saved;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_host::blocking;
+use caravel_network::firewall::{self, IptablesError};
+use caravel_network::services::Nft;
+use caravel_network::{FirewallError, NetworkError, PodNetwork, ServiceProxy};
+use caravel_node_state::connectivity::Connectivity;
+use caravel_supervisor::busy;
+use futures::future::OptionFuture;
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::sleep;
+
+use crate::links::encryption::Encryption;
+use crate::links::uplink::UplinkObserver;
+use crate::services::local::LocalRules;
+use crate::settings::Settings;
+use crate::shared::bridge::Bridge;
+use saved::{InvalidCidrs, SavedNetwork};
+
+const RETRY: Duration = Duration::from_secs(10);
+/// A pod publishes its address right after it requests new rules.
+const DEBOUNCE: Duration = Duration::from_millis(50);
+
+#[derive(Debug, thiserror::Error)]
+enum SetupError {
+    #[error(transparent)]
+    Saved(#[from] InvalidCidrs),
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    #[error(transparent)]
+    Rules(#[from] FirewallError),
+    #[error("add rules to iptables: {0}")]
+    Iptables(#[from] IptablesError),
+}
+
+/// The handle with which static pods request their network.
+#[derive(Clone)]
+pub struct Standalone {
+    connectivity: Connectivity,
+    pub(crate) requested: watch::Sender<Option<SavedNetwork>>,
+    /// The component holds this lock while it may change the kernel. The value says whether the kernel had no Service rules at
+    /// its first start; after a restart it would mistake its own rules for the previous daemon's.
+    owns_rules: Arc<Mutex<Option<bool>>>,
+}
+
+impl Standalone {
+    pub(crate) fn new(connectivity: Connectivity) -> Self {
+        Self {
+            connectivity,
+            requested: watch::Sender::default(),
+            owns_rules: Arc::default(),
+        }
+    }
+
+    /// Has the network set up. Returns when the node is no longer standalone, and the other components may take over the kernel.
+    pub async fn serve(&self, saved: &SavedNetwork) {
+        self.requested.send_replace(Some(saved.clone()));
+        self.connectivity.until_standalone_ends().await;
+        drop(self.owns_rules.lock().await);
+    }
+}
+
+/// Opens the bridge on request, and reconciles masquerading and host ports until the node is registered.
+#[derive(Clone)]
+pub(crate) struct StandaloneNetwork {
+    pub settings: Arc<Settings>,
+    pub standalone: Standalone,
+    pub bridge: Bridge,
+    pub uplink: UplinkObserver,
+    pub local: LocalRules,
+    pub rules_changed: Arc<Notify>,
+}
+
+impl StandaloneNetwork {
+    pub async fn run(self) {
+        let mut requested = self.standalone.requested.subscribe();
+        drop(requested.wait_for(Option::is_some).await);
+        let Some(saved) = requested.borrow().clone() else {
+            return;
+        };
+        let mut lock = self.standalone.owns_rules.lock().await;
+        let mut proxy = ServiceProxy::new(Nft);
+        let owns_rules = *lock.get_or_insert_with(|| {
+            matches!(
+                blocking(|| proxy.check(self.settings.cluster_cidr)),
+                Ok(false)
+            )
+        });
+        let mut encryption =
+            (owns_rules && Encryption::was_on(&self.settings)).then(Encryption::new);
+        let connectivity = &self.standalone.connectivity;
+        while connectivity.is_standalone() {
+            let proxy = owns_rules.then_some(&mut proxy);
+            if let Err(error) = self.reconcile(&saved, encryption.as_mut(), proxy).await {
+                tracing::warn!("cannot set up the network of static pods: {error}");
+            }
+            let guard_changed = encryption
+                .as_mut()
+                .map(|encryption| encryption.guard.changed());
+            tokio::select! {
+                () = connectivity.until_standalone_ends() => {}
+                Some(()) = OptionFuture::from(guard_changed) => {}
+                () = self.rules_changed.notified() => sleep(DEBOUNCE).await,
+                () = sleep(RETRY) => {}
+            }
+        }
+    }
+
+    async fn reconcile(
+        &self,
+        saved: &SavedNetwork,
+        encryption: Option<&mut Encryption>,
+        proxy: Option<&mut ServiceProxy<Nft>>,
+    ) -> Result<(), SetupError> {
+        let _round = busy();
+        if let Some(encryption) = encryption {
+            encryption.block_clear_text(&self.settings).await?;
+        }
+        if self.bridge.get().is_none() {
+            let config = self.settings.pod_network(saved.pod_cidrs()?, self.mtu());
+            let network = PodNetwork::open(config).await?;
+            self.bridge.publish(Arc::new(network));
+        }
+        if let Some(proxy) = proxy {
+            blocking(|| self.local.sync(proxy))?;
+        }
+        blocking(|| firewall::allow(&self.settings.firewall_needs()))?;
+        Ok(())
+    }
+
+    /// An existing bridge keeps its MTU.
+    fn mtu(&self) -> u32 {
+        let uplink = self.uplink.last();
+        let mut links = uplink.interfaces.iter();
+        match links.find(|link| link.name == self.settings.bridge) {
+            Some(bridge) => bridge.mtu,
+            None => uplink.pod_mtu(self.settings.mtu, false),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_handover_waits_for_registration_and_for_the_last_round() {
+        let saved = r#"{"podCidrs": "10.42.0.0/24", "namespacesWithPolicies": []}"#;
+        let saved = serde_json::from_str(saved).unwrap();
+        let connectivity = Connectivity::default();
+        connectivity.set_standalone(true);
+        let standalone = Standalone::new(connectivity.clone());
+        let mut serving = Box::pin(standalone.serve(&saved));
+        assert!(serving.as_mut().now_or_never().is_none());
+        assert_eq!(standalone.requested.borrow().as_ref(), Some(&saved));
+
+        let round = standalone.owns_rules.lock().await;
+        connectivity.set_standalone(false);
+        assert!(serving.as_mut().now_or_never().is_none());
+        drop(round);
+        assert!(serving.now_or_never().is_some());
+    }
+}

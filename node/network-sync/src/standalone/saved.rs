@@ -1,0 +1,110 @@
+//! Saves the pod CIDRs, and the names of the namespaces with NetworkPolicies, for a start without a server (ADR 53).
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use caravel_host::blocking;
+use caravel_net::Cidrs;
+use caravel_node_state::record;
+use caravel_supervisor::busy;
+use serde::{Deserialize, Serialize};
+
+use crate::policies::Policies;
+use crate::shared::bridge::OpenedNetwork;
+
+const FILE: &str = "pod-network.json";
+/// Limits the rate at which tenants can make the node write the file.
+const SAVE_EVERY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+#[error("{FILE}: {0}")]
+pub(crate) struct InvalidCidrs(String);
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SavedNetwork {
+    pod_cidrs: String,
+    /// Their pods wait for a server, since the policies themselves are not saved.
+    namespaces_with_policies: BTreeSet<String>,
+}
+
+impl SavedNetwork {
+    /// Returns `None` if the file is missing or damaged.
+    pub fn load(data_dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(data_dir.join(FILE)).ok()?).ok()
+    }
+
+    pub fn allows(&self, namespace: &str) -> bool {
+        !self.namespaces_with_policies.contains(namespace)
+    }
+
+    pub(crate) fn pod_cidrs(&self) -> Result<Cidrs, InvalidCidrs> {
+        self.pod_cidrs.parse().map_err(InvalidCidrs)
+    }
+
+    fn save(&self, data_dir: &Path) -> std::io::Result<()> {
+        let path = data_dir.join(FILE);
+        // An outdated file could let a pod start without its policies.
+        record::replace(&path, &serde_json::to_vec(self)?)
+            .inspect_err(|_| drop(std::fs::remove_file(&path)))
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Saver {
+    pub data_dir: PathBuf,
+    pub network: OpenedNetwork,
+    pub policies: Policies,
+}
+
+impl Saver {
+    pub async fn run(self) {
+        let data_dir = &self.data_dir;
+        let mut saved = blocking(|| SavedNetwork::load(data_dir));
+        // This is notified after each change of the pod CIDR or the policies, and every minute.
+        let mut changes = self.policies.in_force.subscribe();
+        loop {
+            let round = busy();
+            blocking(|| {
+                let current = self.observe();
+                if let Some(current) = current.filter(|current| saved.as_ref() != Some(current)) {
+                    let result = current.save(data_dir);
+                    if let Err(error) = &result {
+                        tracing::warn!(%error, "{FILE} is not saved: without a server, only static pods with hostNetwork will start");
+                    }
+                    saved = result.is_ok().then_some(current);
+                }
+            });
+            drop(round);
+            tokio::time::sleep(SAVE_EVERY).await;
+            let _ = changes.changed().await;
+        }
+    }
+
+    fn observe(&self) -> Option<SavedNetwork> {
+        let pod_cidrs = self.network.borrow().as_ref()?.ranges().to_string();
+        let objects = self.policies.received.lock().objects.clone()?;
+        let namespaces = objects
+            .policies
+            .keys()
+            .filter_map(|key| Some(key.split_once('/')?.0.to_owned()));
+        Some(SavedNetwork {
+            pod_cidrs,
+            namespaces_with_policies: namespaces.collect(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_released_file_is_read() {
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/standalone");
+        let saved = SavedNetwork::load(&fixture).unwrap();
+        assert_eq!(saved.pod_cidrs().unwrap().to_string(), saved.pod_cidrs);
+        assert!(saved.allows("default") && !saved.allows("isolated"));
+    }
+}

@@ -1,0 +1,212 @@
+//! Replaces the `:authority` of every request on a connection.
+//!
+//! Go's gRPC clients send the socket's path there, plain or percent-encoded. Go's servers accept that; the `h2` crate resets the stream.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, BufMut as _, BytesMut};
+use loona_hpack::Decoder;
+use loona_hpack::encoder::encode_integer;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::UnixStream;
+use tonic::transport::server::Connected;
+
+const PREFACE: usize = 24;
+const HEAD: usize = 9;
+/// HTTP/2's default, which the server does not raise. Also the limit of one request's headers.
+const MAX_FRAME: usize = 16_384;
+const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+const END_STREAM: u8 = 0x1;
+const END_HEADERS: u8 = 0x4;
+const PADDED: u8 = 0x8;
+const PRIORITY: u8 = 0x20;
+
+/// The client's side of a connection, frame by frame. Pure.
+struct Rewriter {
+    input: BytesMut,
+    output: BytesMut,
+    past_preface: bool,
+    decoder: Decoder<'static>,
+    /// The header block so far, and the flags of its first frame.
+    block: (Vec<u8>, u8),
+}
+
+impl Rewriter {
+    fn new() -> Self {
+        let mut decoder = Decoder::new();
+        decoder.set_max_allowed_table_size(4096);
+        Self {
+            input: BytesMut::new(),
+            output: BytesMut::new(),
+            past_preface: false,
+            decoder,
+            block: (Vec::new(), 0),
+        }
+    }
+
+    /// `None` if the client has broken the protocol.
+    fn feed(&mut self, bytes: &[u8]) -> Option<()> {
+        self.input.put(bytes);
+        if !self.past_preface && self.input.len() >= PREFACE {
+            self.output.put(self.input.split_to(PREFACE));
+            self.past_preface = true;
+        }
+        while self.past_preface && self.input.len() >= HEAD {
+            let length = usize::try_from((&self.input[..3]).get_uint(3)).ok();
+            let length = length.filter(|length| *length <= MAX_FRAME)?;
+            if self.input.len() < HEAD + length {
+                break;
+            }
+            let frame = self.input.split_to(HEAD + length);
+            match frame[3] {
+                HEADERS | CONTINUATION => self.headers(&frame)?,
+                _ => self.output.put(frame),
+            }
+        }
+        Some(())
+    }
+
+    fn headers(&mut self, frame: &[u8]) -> Option<()> {
+        let (flags, mut fragment) = (frame[4], &frame[HEAD..]);
+        if frame[3] == HEADERS {
+            self.block = (Vec::new(), flags);
+            if flags & PADDED != 0 {
+                let (padding, rest) = fragment.split_first()?;
+                fragment = &rest[..rest.len().checked_sub(usize::from(*padding))?];
+            }
+            if flags & PRIORITY != 0 {
+                fragment = fragment.get(5..)?;
+            }
+        }
+        self.block.0.extend(fragment);
+        (self.block.0.len() <= MAX_FRAME).then_some(())?;
+        if flags & END_HEADERS == 0 {
+            return Some(());
+        }
+        // As literals without indexing, so that the server needs no table.
+        let mut block = Vec::new();
+        let decoded = self.decoder.decode_with_cb(&self.block.0, |name, value| {
+            if block.len() <= MAX_FRAME {
+                let is_authority = *name == *b":authority";
+                block.push(0);
+                for text in [&*name, if is_authority { b"localhost" } else { &*value }] {
+                    block.extend(encode_integer(text.len(), 7));
+                    block.extend(text);
+                }
+            }
+        });
+        (decoded.is_ok() && block.len() <= MAX_FRAME).then_some(())?;
+        self.output.put_uint(block.len() as u64, 3);
+        self.output
+            .put_slice(&[HEADERS, END_HEADERS | self.block.1 & END_STREAM]);
+        self.output.put(&frame[5..HEAD]);
+        self.output.put(&block[..]);
+        Some(())
+    }
+}
+
+/// Wraps the server's end of a gRPC connection.
+pub struct AuthorityRewriter(UnixStream, Rewriter);
+
+impl AuthorityRewriter {
+    pub fn new(stream: UnixStream) -> Self {
+        Self(stream, Rewriter::new())
+    }
+}
+
+impl Connected for AuthorityRewriter {
+    type ConnectInfo = ();
+
+    fn connect_info(&self) {}
+}
+
+impl AsyncRead for AuthorityRewriter {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self(stream, rewriter) = self.get_mut();
+        while rewriter.output.is_empty() {
+            let mut bytes = [0; 4096];
+            let mut read = ReadBuf::new(&mut bytes);
+            ready!(Pin::new(&mut *stream).poll_read(context, &mut read))?;
+            if read.filled().is_empty() {
+                break;
+            }
+            (rewriter.feed(read.filled())).ok_or(io::ErrorKind::InvalidData)?;
+        }
+        let count = rewriter.output.len().min(buffer.remaining());
+        buffer.put_slice(&rewriter.output.split_to(count));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for AuthorityRewriter {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn frame(kind: u8, flags: u8, body: &[u8]) -> Vec<u8> {
+        [&[0, 0, body.len() as u8, kind, flags, 0, 0, 0, 1], body].concat()
+    }
+
+    #[test]
+    fn the_authority_is_replaced_however_the_block_is_cut() {
+        let headers = [(&b":authority"[..], &b"/a/b.sock"[..]), (b"x", b"y")];
+        let block = loona_hpack::Encoder::new().encode(headers);
+        let padded = [&[2], &block[..3], &[0, 0]].concat();
+        let data = frame(0, END_STREAM, b"data");
+        let input = [
+            vec![b'P'; PREFACE],
+            frame(HEADERS, PADDED, &padded),
+            frame(CONTINUATION, END_HEADERS, &block[3..]),
+            data.clone(),
+        ];
+        let plain = b"\0\x0a:authority\x09localhost\0\x01x\x01y";
+        let expected = [
+            vec![b'P'; PREFACE],
+            frame(HEADERS, END_HEADERS, plain),
+            data,
+        ];
+        for size in 1..30 {
+            let mut rewriter = Rewriter::new();
+            for piece in input.concat().chunks(size) {
+                rewriter.feed(piece).unwrap();
+            }
+            assert_eq!(rewriter.output, expected.concat());
+        }
+    }
+
+    #[test]
+    fn a_broken_frame_ends_the_connection() {
+        for bad in [
+            vec![0xff; HEAD],
+            frame(HEADERS, PADDED, &[9]),
+            frame(HEADERS, END_HEADERS, &[0xff]),
+        ] {
+            let input = [vec![b'P'; PREFACE], bad].concat();
+            assert_eq!(Rewriter::new().feed(&input), None);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! CSI volumes on this node. Follows `pkg/volume/csi` and the kubelet's volume manager.
+//!
+//! Whatever a driver is asked to set up is recorded first, and removed from the record only after the driver has torn it down (ADR 25). Operations on
+//! one volume are serialized.
+
+mod attachment;
+mod client;
+pub(crate) mod driver;
+pub(crate) mod error;
+mod expand;
+mod maintain;
+mod node_info;
+mod publish;
+mod request;
+mod unpublish;
+mod volume;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use caravel_node_state::api::Api;
+use caravel_node_state::events::Events;
+use caravel_node_state::health::Health;
+use caravel_node_state::pods::Pods;
+use caravel_node_state::record::{Record, RecordError};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, watch};
+
+use crate::locks::Locks;
+use crate::settings::Settings;
+use client::Driver;
+use error::CsiError;
+
+#[derive(Clone)]
+pub struct Csi {
+    settings: Arc<Settings>,
+    api: Api,
+    events: Events,
+    pods: Pods,
+    health: watch::Sender<Health>,
+    /// The last driver of a name is used: during an update, two pods of a driver may be registered.
+    drivers: watch::Sender<Vec<Arc<Driver>>>,
+    uses: Arc<Record<Uses>>,
+    /// Each volume has a lock.
+    locks: Locks,
+    writing_node_info: Arc<Mutex<()>>,
+    writing_in_use: Arc<Mutex<()>>,
+}
+
+/// The keys are the pod's UID and the target path.
+type Uses = BTreeMap<String, BTreeMap<PathBuf, Use>>;
+
+/// One pod's use of one volume.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Use {
+    driver: String,
+    handle: String,
+    /// Its names in the pod.
+    names: Vec<String>,
+    /// Whether it is listed in the Node's `volumesInUse`.
+    attached: bool,
+    /// Where it may be staged.
+    staged: Option<PathBuf>,
+    /// Whether it may be published.
+    published: bool,
+    /// The boot in which it became ready for containers.
+    ready_in: Option<String>,
+    /// Whether its target was a mount point then.
+    mounted: bool,
+}
+
+impl Use {
+    fn unique_name(&self) -> String {
+        caravel_api::csi::unique_name(&self.driver, &self.handle)
+    }
+
+    fn is_same_volume(&self, other: &Self) -> bool {
+        (&self.driver, &self.handle) == (&other.driver, &other.handle)
+    }
+}
+
+impl Csi {
+    pub fn open(
+        settings: &Settings,
+        api: Api,
+        events: Events,
+        pods: Pods,
+        health: watch::Sender<Health>,
+    ) -> Result<Self, RecordError> {
+        Ok(Self {
+            settings: Arc::new(settings.clone()),
+            api,
+            events,
+            pods,
+            health,
+            drivers: watch::Sender::default(),
+            uses: Arc::new(open_record(&settings.data_dir)?),
+            locks: Locks::default(),
+            writing_node_info: Arc::default(),
+            writing_in_use: Arc::default(),
+        })
+    }
+
+    /// Returns the names for the Node's `volumesInUse`.
+    pub fn in_use(&self) -> BTreeSet<String> {
+        let uses = self.uses.lock();
+        let all = uses.values().flat_map(BTreeMap::values);
+        all.filter(|used| used.attached)
+            .map(Use::unique_name)
+            .collect()
+    }
+
+    fn uses_of(&self, uid: &str) -> BTreeMap<PathBuf, Use> {
+        self.uses.lock().get(uid).cloned().unwrap_or_default()
+    }
+
+    async fn record(&self, uid: &str, target: &Path, used: &Use) -> Result<(), CsiError> {
+        (self.uses.lock().entry(uid.to_owned()).or_default())
+            .insert(target.to_owned(), used.clone());
+        Ok(self.uses.save().await?)
+    }
+}
+
+fn open_record(data_dir: &Path) -> Result<Record<Uses>, RecordError> {
+    Record::open(data_dir.join("csi.json"))
+}
+
+pub(crate) fn check_record(data_dir: &Path) -> Result<(), RecordError> {
+    open_record(data_dir).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_released_record_is_read() {
+        let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/upgrade/plugins");
+        let record = open_record(Path::new(fixtures)).unwrap();
+        let (target, used) = record.lock()["pod-uid"].clone().pop_first().unwrap();
+        assert!(target.ends_with("pv/mount") && used.attached && used.published);
+        assert_eq!(used.unique_name(), "kubernetes.io/csi/example.com^disk-1");
+        assert_eq!(used.names, ["data"]);
+        assert!(used.staged.is_some() && used.ready_in.is_some());
+    }
+}

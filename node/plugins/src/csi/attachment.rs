@@ -1,0 +1,89 @@
+//! The node's half of attaching: it lists a volume in `volumesInUse` before it mounts it, and mounts only what the same Node object
+//! lists as attached. The controller removes a volume from that list before it detaches it, so neither overtakes the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use caravel_api::csi::attachment_name;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use kube::api::{Patch, PatchParams};
+use tokio::time::Instant;
+
+use super::client::TIMEOUT;
+use super::error::CsiError;
+use super::{Csi, Use};
+
+const FIRST_POLL: Duration = Duration::from_millis(50);
+const MAX_POLL: Duration = Duration::from_secs(2);
+
+pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
+    let _guard = csi.writing_in_use.lock().await;
+    let patch = serde_json::json!({"status": {"volumesInUse": csi.in_use()}});
+    let nodes = caravel_client::Api::<Node>::all(csi.api.client());
+    let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
+    let written = nodes.patch_status(&csi.settings.node_name, &params, &patch);
+    csi.api.request(written).await.map_err(CsiError::from)
+}
+
+pub(super) async fn repair_in_use(csi: &Csi, node: &Node) {
+    let listed = node.status.iter().flat_map(|status| &status.volumes_in_use);
+    if BTreeSet::from_iter(listed.flatten().cloned()) != csi.in_use()
+        && let Err(error) = report_in_use(csi).await
+    {
+        tracing::warn!(%error, "volumesInUse not written");
+    }
+}
+
+/// Waits until the recorded volume is attached, or its pod is deleted.
+pub(super) async fn wait(csi: &Csi, uid: &str, used: &Use) -> Result<(), CsiError> {
+    let name = used.unique_name();
+    let deadline = Instant::now() + TIMEOUT;
+    let mut pause = FIRST_POLL;
+    let nodes = caravel_client::Api::<Node>::all(csi.api.client());
+    let mut node = report_in_use(csi).await?;
+    loop {
+        let status = node.status.unwrap_or_default();
+        if status
+            .volumes_attached
+            .iter()
+            .flatten()
+            .any(|attached| attached.name == name)
+            && status
+                .volumes_in_use
+                .iter()
+                .flatten()
+                .any(|in_use| *in_use == name)
+        {
+            return Ok(());
+        }
+        let pod = csi.pods.by_uid(uid);
+        let is_deleted = pod.is_some_and(|view| view.pod.metadata.deletion_timestamp.is_some());
+        if is_deleted || Instant::now() > deadline || csi.health.borrow().is_shutting_down() {
+            return Err(CsiError::NotAttached);
+        }
+        tokio::time::sleep(pause).await;
+        pause = MAX_POLL.min(pause * 3 / 2);
+        let read = csi.api.request(nodes.get(&csi.settings.node_name)).await;
+        node = read?;
+    }
+}
+
+/// Returns the metadata that the driver's controller passes to its node plugin, such as the device's path.
+pub(super) async fn publish_context(
+    csi: &Csi,
+    used: &Use,
+) -> Result<BTreeMap<String, String>, CsiError> {
+    if !used.attached {
+        return Ok(BTreeMap::new());
+    }
+    let name = attachment_name(&used.driver, &used.handle, &csi.settings.node_name);
+    let attachments = caravel_client::Api::<VolumeAttachment>::all(csi.api.client());
+    let found = csi.api.request(attachments.get(&name)).await;
+    let found = found.map_err(|error| CsiError::read("VolumeAttachment", &name, error))?;
+    let status = found.status.filter(|status| status.attached);
+    match status.filter(|_| found.metadata.deletion_timestamp.is_none()) {
+        Some(status) => Ok(status.attachment_metadata.unwrap_or_default()),
+        None => Err(CsiError::AttachmentNotReady(name)),
+    }
+}

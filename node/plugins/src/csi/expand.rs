@@ -1,0 +1,213 @@
+//! The node's step of expanding a volume, after the driver's resizer has done its own. Follows `operationexecutor/node_expander.go`.
+
+use caravel_api::storage::annotation;
+use caravel_api::{ObjectMetaExt, Quantity, time};
+use caravel_kubelet::csi::expand::Size;
+use caravel_kubelet::csi::{Expand, Feature};
+use caravel_node_state::events::Kind;
+use caravel_volumes::Claimed;
+use k8s_openapi::api::core::v1::{
+    PersistentVolumeClaim as Claim, PersistentVolumeClaimCondition as Condition, Pod,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
+use tonic::Code;
+
+use super::client::{Driver, TIMEOUT};
+use super::error::CsiError;
+use super::volume::Volume;
+use super::{Csi, request};
+use crate::socket::call;
+
+const STORAGE: &str = "storage";
+const ERROR: &str = "NodeResizeError";
+const PENDING: &str = "FileSystemResizePending";
+const RESIZE_CONDITIONS: [&str; 4] = ["Resizing", PENDING, ERROR, "ControllerResizeError"];
+
+/// The size that the claim waits for.
+fn pending(claimed: &Claimed) -> Option<&Text> {
+    let (status, volume) = (claimed.claim.status.as_ref()?, claimed.volume.as_ref()?);
+    let size = volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE)?;
+    let stages = status.allocated_resource_statuses.as_ref();
+    let is_due = match stages
+        .and_then(|stages| stages.get(STORAGE))
+        .map(String::as_str)
+    {
+        Some(stage) => matches!(stage, "NodeResizePending" | "NodeResizeInProgress"),
+        // Older resizers set only the condition.
+        None => status
+            .conditions
+            .iter()
+            .flatten()
+            .any(|condition| condition.type_ == PENDING),
+    };
+    is_due.then_some(size)
+}
+
+fn bytes(size: &Text) -> i64 {
+    Quantity::parse(&size.0).map_or(0, |quantity| quantity.value())
+}
+
+fn requested(claim: &Claim) -> Option<i64> {
+    let resources = claim.spec.as_ref()?.resources.as_ref()?;
+    resources.requests.as_ref()?.get(STORAGE).map(bytes)
+}
+
+pub(super) fn capacity(volume: &Volume) -> Option<&Text> {
+    let status = volume.claimed.as_ref()?.claim.status.as_ref()?;
+    status.capacity.as_ref()?.get(STORAGE)
+}
+
+/// The caller holds the volume's lock. A failure is an event: the volume is usable at its old size.
+pub(super) async fn if_pending(
+    csi: &Csi,
+    pod: &Pod,
+    volume: &Volume,
+    driver: &Driver,
+    features: &[Feature],
+) {
+    let is_expandable = features.contains(&Feature::Expand) && !volume.read_only;
+    let claimed = volume.claimed.as_ref().filter(|_| is_expandable);
+    let Some((claimed, size)) = claimed.and_then(|claimed| Some((claimed, pending(claimed)?)))
+    else {
+        return;
+    };
+    let expanded = async {
+        let claim = report(
+            csi,
+            &claimed.claim,
+            Some("NodeResizeInProgress"),
+            None,
+            None,
+        )
+        .await?;
+        let message = message(csi, pod, volume, features, size).await?;
+        let mut client = driver.client();
+        let Err(failure) = call(TIMEOUT, message, |request| {
+            client.node_expand_volume(request)
+        })
+        .await
+        else {
+            return report(csi, &claim, None, Some(size), None).await;
+        };
+        let stage = match failure.code() {
+            Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
+            // The user has asked for another size since, which the resizer takes up only after this.
+            _ if requested(&claim).is_some_and(|wanted| wanted != bytes(size)) => {
+                "NodeResizeInfeasible"
+            }
+            _ => "NodeResizeInProgress",
+        };
+        if failure.is_final() && failure.code() != Code::FailedPrecondition {
+            let message = format!("failed to expand pvc with {failure}");
+            report(csi, &claim, Some(stage), None, Some(message)).await?;
+        }
+        Err(failure.into())
+    };
+    let (name, node) = (&volume.name, &csi.settings.node_name);
+    let (kind, reason, message) = match expanded.await {
+        Ok(_) => (
+            Kind::Normal,
+            "FileSystemResizeSuccessful",
+            format!("MountVolume.NodeExpandVolume succeeded for volume {name:?} {node}"),
+        ),
+        Err(error) => (
+            Kind::Warning,
+            "VolumeResizeFailed",
+            error
+                .during("NodeExpandVolume.NodeExpandVolume", name)
+                .to_string(),
+        ),
+    };
+    csi.events.pod(pod, kind, reason, message);
+}
+
+/// A volume that several nodes have mounted is expanded on each, although the first one finishes the claim.
+pub(super) async fn follow_other_node(
+    csi: &Csi,
+    pod: &Pod,
+    volume: &Volume,
+    driver: &Driver,
+    features: &[Feature],
+) -> Result<(), CsiError> {
+    let is_shared = volume
+        .access_modes
+        .iter()
+        .any(|mode| mode == "ReadWriteMany");
+    let key = "volume.kubernetes.io/node-expansion-not-required";
+    let is_exempt = volume
+        .claimed
+        .iter()
+        .any(|claimed| annotation(&claimed.claim.metadata, key).is_some());
+    if let Some(size) = capacity(volume).filter(|_| is_shared && !is_exempt && !volume.read_only) {
+        let message = message(csi, pod, volume, features, size).await?;
+        let mut client = driver.client();
+        call(TIMEOUT, message, |request| {
+            client.node_expand_volume(request)
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+async fn message(
+    csi: &Csi,
+    pod: &Pod,
+    volume: &Volume,
+    features: &[Feature],
+    size: &Text,
+) -> Result<Expand, CsiError> {
+    let (directory, uid) = (&csi.settings.kubelet_dir, pod.metadata.uid.as_deref());
+    let staging = (features.contains(&Feature::Stage)).then(|| volume.staging_path(directory));
+    let target = volume.target_path(directory, uid.unwrap_or_default());
+    let required_bytes = bytes(size);
+    Ok(Expand {
+        volume_id: volume.source.volume_handle.clone(),
+        path: target.display().to_string(),
+        size: Some(Size { required_bytes }),
+        staging_path: staging.unwrap_or_default().display().to_string(),
+        access: Some(volume.access(features, None)),
+        secrets: request::secrets(csi, volume.source.node_expand_secret_ref.as_ref()).await?,
+    })
+}
+
+/// Fails if the claim has changed since it was read. With a `capacity`, the resize is over.
+async fn report(
+    csi: &Csi,
+    claim: &Claim,
+    stage: Option<&str>,
+    capacity: Option<&Text>,
+    error: Option<String>,
+) -> Result<Claim, CsiError> {
+    let status = claim.status.clone().unwrap_or_default();
+    let mut conditions = status.conditions.unwrap_or_default();
+    conditions.retain(|condition| {
+        capacity.is_none() || !RESIZE_CONDITIONS.contains(&condition.type_.as_str())
+    });
+    if let Some(message) = error {
+        conditions.retain(|condition| condition.type_ != ERROR);
+        conditions.push(Condition {
+            type_: ERROR.into(),
+            status: "True".into(),
+            message: Some(message),
+            last_transition_time: Some(time::time(time::now())),
+            ..Condition::default()
+        });
+    }
+    let mut changed = Claim::default();
+    changed.status.get_or_insert_default().conditions = Some(conditions);
+    let conditions = caravel_codec::to_value(&changed)["status"]["conditions"].take();
+    let meta = &claim.metadata;
+    let mut patch = json!({
+        "metadata": {"resourceVersion": meta.resource_version},
+        "status": {"conditions": conditions, "allocatedResourceStatuses": {STORAGE: stage}},
+    });
+    if let Some(size) = capacity {
+        patch["status"]["capacity"] = json!({STORAGE: size.0});
+    }
+    let claims = csi.api.namespaced::<Claim>(meta.namespace());
+    let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
+    let written = claims.patch_status(meta.name(), &params, &patch);
+    csi.api.request(written).await.map_err(CsiError::from)
+}

@@ -1,0 +1,136 @@
+//! Maintains a running pod's CSI volumes: expands them, republishes them for `requiresRepublish`, and reads their usage.
+
+use std::path::Path;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_kubelet::csi::{Feature, Location, Stats, Unit};
+use caravel_node_state::events::Kind;
+use caravel_node_state::pods::VolumeUsage;
+use caravel_volumes::Objects;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+
+use super::client::TIMEOUT;
+use super::error::CsiError;
+use super::publish::is_ready;
+use super::{Csi, driver};
+use super::{Use, expand, request, volume};
+use crate::claims;
+use crate::socket::call;
+
+/// A node may not watch claims, so it reads them this often.
+const PERIOD: Duration = Duration::from_secs(15);
+/// Every so many rounds, usage is read and volumes are republished.
+const SLOW_EVERY: u32 = 4;
+/// A round is skipped if the volume's lock is not free within this time.
+const LOCK_WAIT: Duration = Duration::from_secs(1);
+
+impl Csi {
+    /// Maintains the pod's published volumes, and returns once it has none.
+    pub async fn maintain(&self, pod: &Pod) {
+        let uid = pod.metadata.uid();
+        let each = self.uses_of(uid).into_iter();
+        let each = each.map(|(target, used)| async move {
+            let mut size = None;
+            for round in (0..SLOW_EVERY).cycle() {
+                tokio::time::sleep(PERIOD).await;
+                if !is_published(self, uid, &target) {
+                    return;
+                }
+                if let Err(error) =
+                    reconcile(self, pod, (&target, &used), round == 0, &mut size).await
+                {
+                    tracing::debug!(%error, pod = pod.metadata.name, "CSI volume not maintained");
+                }
+            }
+        });
+        futures::future::join_all(each).await;
+    }
+}
+
+fn is_published(csi: &Csi, uid: &str, target: &Path) -> bool {
+    (csi.uses_of(uid).get(target)).is_some_and(|used| is_ready(csi, used))
+}
+
+/// `size` is the claim's capacity in the round before.
+async fn reconcile(
+    csi: &Csi,
+    pod: &Pod,
+    (target, used): (&Path, &Use),
+    is_slow_round: bool,
+    size: &mut Option<Quantity>,
+) -> Result<(), CsiError> {
+    let uid = pod.metadata.uid();
+    let driver = driver::find(csi, &used.driver).await?;
+    let (features, mut client) = (driver.features().await?, driver.client());
+    let mut spec = Default::default();
+    if is_slow_round {
+        if features.contains(&Feature::Stats) {
+            let location = Location {
+                volume_id: used.handle.clone(),
+                path: target.display().to_string(),
+            };
+            let stats = call(PERIOD, location, |request| {
+                client.node_get_volume_stats(request)
+            })
+            .await;
+            let stats = stats.ok().filter(|_| is_published(csi, uid, target));
+            csi.pods.report_volume(target, stats.map(usage));
+        }
+        spec = request::driver_spec(csi, &used.driver).await?;
+    }
+    let republishes = spec.requires_republish == Some(true);
+    if !republishes && !features.contains(&Feature::Expand) {
+        return Ok(());
+    }
+    let is_this = |name: &str| used.names.iter().any(|own| own == name);
+    let mut filtered = pod.clone();
+    let volumes = filtered
+        .spec
+        .iter_mut()
+        .filter_map(|spec| spec.volumes.as_mut());
+    volumes.for_each(|all| all.retain(|volume| is_this(&volume.name)));
+    let claims = claims::of_pod(&csi.api, &filtered).await;
+    let objects = Objects {
+        claims: claims?,
+        ..Objects::default()
+    };
+    for volume in volume::of_pod(pod, &objects, is_this)? {
+        let name = used.unique_name();
+        let guard = tokio::time::timeout(LOCK_WAIT, csi.locks.lock(&name)).await;
+        if guard.is_err() || !is_published(csi, uid, target) {
+            break;
+        }
+        if republishes {
+            let published = async {
+                let message = request::publish(csi, pod, (&volume, used), &spec, &features);
+                let message = message.await?;
+                Ok::<_, CsiError>(
+                    call(TIMEOUT, message, |request| {
+                        client.node_publish_volume(request)
+                    })
+                    .await?,
+                )
+            };
+            if let Err(error) = published.await {
+                let message = error.during("MountVolume.SetUp", &volume.name).to_string();
+                csi.events.pod(pod, Kind::Warning, "FailedMount", message);
+            }
+        }
+        expand::if_pending(csi, pod, &volume, &driver, &features).await;
+        let now = expand::capacity(&volume).cloned();
+        if size.is_some() && *size != now && features.contains(&Feature::Expand) {
+            expand::follow_other_node(csi, pod, &volume, &driver, &features).await?;
+        }
+        *size = now;
+    }
+    Ok(())
+}
+
+fn usage(stats: Stats) -> VolumeUsage {
+    [Unit::Bytes, Unit::Inodes].map(|unit| {
+        let found = stats.usage.iter().find(|usage| usage.unit() == unit)?;
+        Some([found.total, found.available, found.used].map(|amount| amount.max(0).unsigned_abs()))
+    })
+}

@@ -1,0 +1,185 @@
+//! Publishes the registered drivers in the node's CSINode, labels and annotation. Follows `pkg/volume/csi/nodeinfomanager`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_kubelet::csi::Empty;
+use caravel_node_state::api::code;
+use caravel_supervisor::{Component, busy};
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, VolumeNodeResources};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::api::{Patch, PatchParams, PostParams};
+use kube::runtime::reflector::{ObjectRef, Store};
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::client::Driver;
+use super::{Csi, attachment, request};
+use crate::api_error::ApiError;
+use crate::registration::RegistrationError;
+use crate::socket::call;
+
+const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
+/// After the daemon's start, drivers have this long to register again before they are removed.
+const SETTLE: Duration = Duration::from_secs(10);
+const PERIOD: Duration = Duration::from_secs(5);
+
+/// Fails if the driver's topology contradicts the node's labels.
+pub(super) async fn add(csi: &Csi, driver: &Driver) -> Result<(), RegistrationError> {
+    let nodes = caravel_client::Api::<Node>::all(csi.api.client());
+    let node = csi.api.request(nodes.get(&csi.settings.node_name)).await;
+    let node = node.map_err(ApiError::from)?;
+    for (key, value) in &driver.topology {
+        let labels = node.metadata.labels.as_ref();
+        if let Some(other) = labels
+            .and_then(|labels| labels.get(key))
+            .filter(|label| *label != value)
+        {
+            return Err(RegistrationError::TopologyCollision {
+                key: key.clone(),
+                reported: value.clone(),
+                existing: other.clone(),
+            });
+        }
+    }
+    Ok(write(csi, &node, true).await.map_err(ApiError::from)?)
+}
+
+impl Csi {
+    /// Reconciles the CSINode and the Node's `volumesInUse`. It needs a real server.
+    pub fn node_info_component(&self, nodes: Store<Node>) -> Component {
+        Component::restarting("csi-node", (self.clone(), nodes), run).auxiliary()
+    }
+}
+
+async fn run((csi, nodes): (Csi, Store<Node>)) {
+    let mut changes = csi.drivers.subscribe();
+    let (mut written, mut refreshed) = (None, BTreeMap::new());
+    tokio::time::sleep(SETTLE).await;
+    loop {
+        changes.mark_unchanged();
+        if let Some(node) = nodes.get(&ObjectRef::new(&csi.settings.node_name)) {
+            let _round = busy();
+            refresh_limits(&csi, &mut refreshed).await;
+            // A Node that was deleted and has registered again has another UID.
+            let wanted = Some((node.metadata.uid.clone(), entries(&csi)));
+            if written != wanted {
+                match write(&csi, &node, false).await {
+                    Ok(()) => written = wanted,
+                    Err(error) => tracing::debug!(%error, "CSINode not written"),
+                }
+            }
+            attachment::repair_in_use(&csi, &node).await;
+        }
+        if tokio::time::timeout(PERIOD, changes.changed())
+            .await
+            .is_ok()
+        {
+            written = None;
+        }
+    }
+}
+
+/// Asks the drivers with `nodeAllocatableUpdatePeriodSeconds` for their limit again.
+async fn refresh_limits(csi: &Csi, due: &mut BTreeMap<String, Instant>) {
+    let drivers = csi.drivers.borrow().clone();
+    due.retain(|name, at| {
+        *at > Instant::now() && drivers.iter().any(|driver| driver.name == *name)
+    });
+    for driver in drivers {
+        if due.contains_key(&driver.name) {
+            continue;
+        }
+        let spec = request::driver_spec(csi, &driver.name).await;
+        let period = spec.unwrap_or_default();
+        let period = period.node_allocatable_update_period_seconds;
+        let seconds = period.map_or(60, |period| period.unsigned_abs().min(86_400));
+        due.insert(
+            driver.name.clone(),
+            Instant::now() + Duration::from_secs(seconds),
+        );
+        let mut client = driver.client();
+        if period.is_some()
+            && let Ok(info) = call(PERIOD, Empty {}, |request| client.node_get_info(request)).await
+        {
+            *driver.max_volumes.lock() = info.max_volumes;
+        }
+    }
+}
+
+fn entries(csi: &Csi) -> BTreeMap<String, CSINodeDriver> {
+    let entry = |driver: &Arc<Driver>| {
+        let limit = i32::try_from(*driver.max_volumes.lock()).unwrap_or(i32::MAX);
+        let entry = CSINodeDriver {
+            name: driver.name.clone(),
+            node_id: driver.node_id.clone(),
+            topology_keys: Some(Vec::from_iter(driver.topology.keys().cloned()))
+                .filter(|keys| !keys.is_empty()),
+            allocatable: (limit > 0).then_some(VolumeNodeResources { count: Some(limit) }),
+        };
+        (driver.name.clone(), entry)
+    };
+    csi.drivers.borrow().iter().map(entry).collect()
+}
+
+/// With `only_add`, drivers that are not registered stay listed.
+async fn write(csi: &Csi, node: &Node, only_add: bool) -> kube::Result<()> {
+    let _guard = csi.writing_node_info.lock().await;
+    let (api, name, params) = (&csi.api, &csi.settings.node_name, PostParams::default());
+    let objects = caravel_client::Api::<CSINode>::all(api.client());
+    let owners = Some(vec![OwnerReference {
+        api_version: "v1".into(),
+        kind: "Node".into(),
+        name: name.clone(),
+        uid: node.metadata.uid().to_owned(),
+        ..OwnerReference::default()
+    }]);
+    let mut object = match api.request(objects.get(name)).await {
+        Err(error) if code(&error) == Some(404) => {
+            let mut new = CSINode::default();
+            new.metadata.name = Some(name.clone());
+            new.metadata.owner_references.clone_from(&owners);
+            api.request(objects.create(&params, &new)).await?
+        }
+        found => found?,
+    };
+    let mut wanted = entries(csi);
+    for old in object.spec.drivers.iter().filter(|_| only_add) {
+        wanted.entry(old.name.clone()).or_insert(old.clone());
+    }
+    let wanted = Vec::from_iter(wanted.into_values());
+
+    let ids = BTreeMap::from_iter(wanted.iter().map(|driver| (&driver.name, &driver.node_id)));
+    let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
+    let drivers = csi.drivers.borrow().clone();
+    let labels = BTreeMap::from_iter(drivers.iter().flat_map(|driver| &driver.topology));
+    if ids.is_some() || caravel_api::storage::annotation(&node.metadata, NODE_IDS).is_some() {
+        let patch = json!({"metadata": {"labels": labels, "annotations": {NODE_IDS: ids}}});
+        let nodes = caravel_client::Api::<Node>::all(api.client());
+        (api.request(nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))).await?;
+    }
+
+    // An entry's ID and topology are immutable, so a changed one is removed first.
+    let is_same = |old: &CSINodeDriver, new: &CSINodeDriver| {
+        old.node_id == new.node_id && old.topology_keys == new.topology_keys
+    };
+    let mut kept = object.spec.drivers.clone();
+    kept.retain(|old| {
+        wanted
+            .iter()
+            .all(|new| new.name != old.name || is_same(old, new))
+    });
+    for drivers in [kept, wanted] {
+        if object.spec.drivers != drivers || object.metadata.owner_references != owners {
+            object.spec.drivers = drivers;
+            object.metadata.owner_references.clone_from(&owners);
+            let patch = caravel_codec::to_value(&object);
+            let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
+            object = api.request(objects.patch(name, &params, &patch)).await?;
+        }
+    }
+    Ok(())
+}

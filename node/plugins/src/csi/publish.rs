@@ -1,0 +1,274 @@
+//! Stages and publishes a pod's CSI volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use caravel_api::ObjectMetaExt;
+use caravel_host::spawn_blocking;
+use caravel_kubelet::csi::{Publish, Stage};
+use caravel_node_state::events::Kind;
+use caravel_volumes::{KernelMounter, Mounter as _, Objects};
+use k8s_openapi::api::core::v1::Pod;
+
+use super::client::{Driver, TIMEOUT};
+use super::error::CsiError;
+use super::volume::{self, Volume};
+use super::{Csi, driver};
+use super::{Use, attachment, expand, request};
+use crate::socket::call;
+
+impl Csi {
+    /// Returns each volume's path by its name in the pod. A volume that is ready needs neither its driver nor its claim again.
+    pub async fn publish(
+        &self,
+        pod: &Pod,
+        objects: &Objects,
+    ) -> Result<BTreeMap<String, PathBuf>, CsiError> {
+        let uid = pod.metadata.uid();
+        let mut paths = BTreeMap::new();
+        for (target, used) in self.uses_of(uid) {
+            if is_usable(self, &target, &used) {
+                paths.extend(used.names.into_iter().map(|name| (name, target.clone())));
+            }
+        }
+        let missing = volume::of_pod(pod, objects, |name| !paths.contains_key(name))?;
+        let mut targets = BTreeSet::from_iter(paths.values().cloned());
+        for volume in &missing {
+            if !targets.insert(volume.target_path(&self.settings.kubelet_dir, uid)) {
+                return Err(CsiError::NameCollision(volume.name.clone()));
+            }
+        }
+        // No call is cancelled: that would release its volume's lock while the driver still works.
+        let results = futures::future::join_all(
+            missing
+                .iter()
+                .map(|volume| set_up_volume(self, pod, volume)),
+        )
+        .await;
+        for (volume, result) in missing.iter().zip(results) {
+            let target = result?;
+            paths.extend(
+                volume
+                    .names
+                    .iter()
+                    .map(|name| (name.clone(), target.clone())),
+            );
+        }
+        Ok(paths)
+    }
+}
+
+pub(super) fn is_ready(csi: &Csi, used: &Use) -> bool {
+    used.ready_in.as_ref() == Some(&csi.settings.boot_id)
+}
+
+/// Mounts can vanish without a reboot, and a container would then write to the node's own disk.
+fn is_usable(csi: &Csi, target: &Path, used: &Use) -> bool {
+    is_ready(csi, used) && (!used.mounted || is_mounted(target))
+}
+
+/// This runs outside the shared thread pool: the volume's server may be dead.
+async fn apply_fs_group(target: &Path, pod: &Pod) -> std::io::Result<()> {
+    loop {
+        let (path, pod) = (target.to_owned(), pod.clone());
+        let apply = move || caravel_volumes::apply_fs_group(&path, &pod);
+        match caravel_volumes::detached(caravel_volumes::Operation::FsGroup, target, apply).await {
+            Some(result) => return result,
+            None => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
+        }
+    }
+}
+
+/// Also true if the mount table cannot be read.
+fn is_mounted(path: &Path) -> bool {
+    !caravel_host::blocking(|| KernelMounter.below(path)).is_ok_and(|mounts| mounts.is_empty())
+}
+
+/// The error names the step as the kubelet does.
+async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
+    let during =
+        |operation: &'static str| move |error: CsiError| error.during(operation, &volume.name);
+    let set_up = during("MountVolume.SetUp");
+    let (uid, source) = (pod.metadata.uid(), &volume.source);
+    let spec = request::driver_spec(csi, &source.driver).await;
+    let spec = spec.map_err(set_up)?;
+    let mode = volume
+        .claimed
+        .as_ref()
+        .map_or("Ephemeral", |_| "Persistent");
+    let modes = spec
+        .volume_lifecycle_modes
+        .clone()
+        .unwrap_or(vec!["Persistent".into()]);
+    if !modes.iter().any(|supported| supported == mode) {
+        let driver = source.driver.clone();
+        return Err(set_up(match spec.volume_lifecycle_modes {
+            None => CsiError::NoCsiDriver(driver),
+            Some(modes) => CsiError::UnsupportedMode {
+                mode,
+                driver,
+                modes,
+            },
+        }));
+    }
+    let target = volume.target_path(&csi.settings.kubelet_dir, uid);
+    let mut used = Use {
+        driver: source.driver.clone(),
+        handle: source.volume_handle.clone(),
+        names: volume.names.clone(),
+        attached: volume.claimed.is_some() && spec.attach_required != Some(false),
+        ..Use::default()
+    };
+    let name = used.unique_name();
+    // Another pod's clean-up may have handed its staging over to this use, so the record is read under the lock.
+    let recorded = || csi.uses_of(uid).remove(&target);
+    if used.attached {
+        let guard = csi.locks.lock(&name).await;
+        if recorded().is_none() {
+            (csi.record(uid, &target, &used).await).map_err(set_up)?;
+        }
+        drop(guard);
+        (attachment::wait(csi, uid, &used).await).map_err(during("MountVolume.WaitForAttach"))?;
+    }
+    let driver = driver::find(csi, &source.driver).await.map_err(set_up)?;
+    let _guard = csi.locks.lock(&name).await;
+    if let Some(old) = recorded() {
+        (used.staged, used.published) = (old.staged, old.published);
+    }
+    let features = driver
+        .features()
+        .await
+        .map_err(|error| set_up(error.into()))?;
+    let message = request::publish(csi, pod, (volume, &used), &spec, &features).await;
+    let message = message.map_err(set_up)?;
+    let mut progress = Progress {
+        csi,
+        driver: &driver,
+        uid,
+        target: &target,
+        used,
+    };
+    (progress.stage(volume, &message).await).map_err(during("MountVolume.MountDevice"))?;
+    progress.publish(volume, message).await.map_err(set_up)?;
+    let policy = spec.fs_group_policy.as_deref();
+    if request::fs_group(pod).is_some() && volume.gets_group(&features, policy) {
+        // As in the kubelet, the pod starts anyway: NFS servers that squash root refuse this.
+        if let Err(error) = apply_fs_group(&target, pod).await {
+            let message = format!("applyFSGroup failed for volume {:?}: {error}", volume.name);
+            csi.events.pod(pod, Kind::Warning, "FailedFSGroup", message);
+        }
+    }
+    progress.used.mounted = is_mounted(&target);
+    expand::if_pending(csi, pod, volume, &driver, &features).await;
+    progress.used.ready_in = Some(csi.settings.boot_id.clone());
+    progress.save().await.map_err(set_up)?;
+    Ok(target)
+}
+
+/// A step is recorded before its call, and rolled back only if the driver has returned a final error and mounted nothing.
+struct Progress<'a> {
+    csi: &'a Csi,
+    driver: &'a Driver,
+    uid: &'a str,
+    target: &'a Path,
+    used: Use,
+}
+
+impl Progress<'_> {
+    async fn save(&self) -> Result<(), CsiError> {
+        (self.csi.record(self.uid, self.target, &self.used)).await
+    }
+
+    fn is_staged_for_another(&self) -> bool {
+        let uses = self.csi.uses.lock();
+        let mut all = uses.values().flatten();
+        all.any(|(target, other)| {
+            other.staged == self.used.staged && is_usable(self.csi, target, other)
+        })
+    }
+
+    async fn stage(&mut self, volume: &Volume, publish: &Publish) -> Result<(), CsiError> {
+        if publish.staging_path.is_empty() {
+            return Ok(());
+        }
+        let path = PathBuf::from(&publish.staging_path);
+        let secrets = volume.source.node_stage_secret_ref.as_ref();
+        let secrets = request::secrets(self.csi, secrets).await?;
+        let before = self.used.staged.replace(path.clone());
+        self.save().await?;
+        if self.is_staged_for_another() {
+            return Ok(());
+        }
+        create(path.clone()).await?;
+        let message = Stage {
+            volume_id: publish.volume_id.clone(),
+            publish_context: publish.publish_context.clone(),
+            staging_path: publish.staging_path.clone(),
+            access: publish.access.clone(),
+            secrets,
+            volume_context: volume.source.volume_attributes.clone().unwrap_or_default(),
+        };
+        let mut client = self.driver.client();
+        let result = call(TIMEOUT, message, |request| {
+            client.node_stage_volume(request)
+        })
+        .await;
+        if before.is_none()
+            && result.as_ref().is_err_and(|error| error.is_final())
+            && !is_mounted(&path)
+        {
+            self.used.staged = None;
+            self.save().await?;
+            let _ = super::unpublish::remove(path).await;
+        }
+        Ok(result.map(drop)?)
+    }
+
+    async fn publish(&mut self, volume: &Volume, message: Publish) -> Result<(), CsiError> {
+        let before = std::mem::replace(&mut self.used.published, true);
+        self.save().await?;
+        let parent = self.target.parent().unwrap_or(self.target);
+        create(parent.to_owned()).await?;
+        if !volume.is_block {
+            // Some drivers and backup tools read the kubelet's description of a volume.
+            let data = serde_json::json!({
+                "specVolID": volume.name, "volumeHandle": self.used.handle, "driverName": self.used.driver,
+                "nodeName": self.csi.settings.node_name,
+                "volumeLifecycleMode": volume.claimed.as_ref().map_or("Ephemeral", |_| "Persistent"),
+            });
+            let _ = tokio::fs::write(parent.join("vol_data.json"), data.to_string()).await;
+        }
+        let mut client = self.driver.client();
+        let result = call(TIMEOUT, message, |request| {
+            client.node_publish_volume(request)
+        })
+        .await;
+        if !before
+            && result.as_ref().is_err_and(|error| error.is_final())
+            && !is_mounted(self.target)
+        {
+            self.used.published = false;
+            self.save().await?;
+        }
+        result?;
+        let target = self.target.to_owned();
+        match spawn_blocking(move || target.try_exists()).await {
+            Ok(false) => Err(CsiError::TargetMissing),
+            _ => Ok(()),
+        }
+    }
+}
+
+async fn create(path: PathBuf) -> Result<(), CsiError> {
+    let mut builder = std::fs::DirBuilder::new();
+    builder.recursive(true).mode(0o750);
+    spawn_blocking(move || match builder.create(&path) {
+        // A broken mount is the driver's to repair.
+        Err(source) if source.kind() != std::io::ErrorKind::AlreadyExists => {
+            Err(CsiError::CreateDirectory { path, source })
+        }
+        _ => Ok(()),
+    })
+    .await
+}

@@ -1,0 +1,132 @@
+//! Builds the requests to a driver from the API: its CSIDriver, secrets, tokens and the pod's identity.
+
+use std::collections::BTreeMap;
+
+use caravel_api::ObjectMetaExt;
+use caravel_kubelet::csi::{Feature, Publish};
+use caravel_node_state::api::code;
+use k8s_openapi::api::authentication::v1::TokenRequest;
+use k8s_openapi::api::core::v1::{Pod, Secret, SecretReference, ServiceAccount};
+use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec};
+use kube::api::PostParams;
+use serde_json::json;
+
+use super::error::CsiError;
+use super::volume::Volume;
+use super::{Csi, Use, attachment};
+
+const PREFIX: &str = "csi.storage.k8s.io/";
+
+/// Returns the defaults for a driver without a CSIDriver.
+pub(super) async fn driver_spec(csi: &Csi, name: &str) -> Result<CSIDriverSpec, CsiError> {
+    let drivers = caravel_client::Api::<CSIDriver>::all(csi.api.client());
+    match csi.api.request(drivers.get(name)).await {
+        Ok(found) => Ok(found.spec),
+        Err(error) if code(&error) == Some(404) => Ok(CSIDriverSpec::default()),
+        Err(error) => Err(CsiError::read("CSIDriver", name, error)),
+    }
+}
+
+pub(super) async fn secrets(
+    csi: &Csi,
+    reference: Option<&SecretReference>,
+) -> Result<BTreeMap<String, String>, CsiError> {
+    let Some(reference) = reference.cloned() else {
+        return Ok(BTreeMap::new());
+    };
+    let [namespace, name] = [reference.namespace, reference.name].map(Option::unwrap_or_default);
+    let all = csi.api.namespaced::<Secret>(&namespace);
+    let secret = csi.api.request(all.get(&name)).await;
+    let full_name = format!("{namespace}/{name}");
+    let secret = secret.map_err(|error| CsiError::read("Secret", &full_name, error))?;
+    let text = |(key, value): (String, k8s_openapi::ByteString)| match String::from_utf8(value.0) {
+        Ok(text) => Ok((key, text)),
+        Err(error) => Err(CsiError::BinarySecret {
+            key,
+            secret: full_name.clone(),
+            source: error.utf8_error(),
+        }),
+    };
+    secret.data.into_iter().flatten().map(text).collect()
+}
+
+pub(super) fn fs_group(pod: &Pod) -> Option<i64> {
+    pod.spec.as_ref()?.security_context.as_ref()?.fs_group
+}
+
+pub(super) async fn publish(
+    csi: &Csi,
+    pod: &Pod,
+    (volume, used): (&Volume, &Use),
+    spec: &CSIDriverSpec,
+    features: &[Feature],
+) -> Result<Publish, CsiError> {
+    let (meta, directory) = (&pod.metadata, &csi.settings.kubelet_dir);
+    let text = |value: &Option<String>| value.clone().unwrap_or_default();
+    let account = pod
+        .spec
+        .as_ref()
+        .map(|spec| text(&spec.service_account_name));
+    let account = (account.filter(|name| !name.is_empty())).unwrap_or_else(|| "default".into());
+    let mut attributes = volume.source.volume_attributes.clone().unwrap_or_default();
+    if spec.pod_info_on_mount == Some(true) {
+        let facts = [
+            ("pod.name", text(&meta.name)),
+            ("pod.namespace", text(&meta.namespace)),
+            ("pod.uid", text(&meta.uid)),
+            ("serviceAccount.name", account.clone()),
+            ("ephemeral", volume.claimed.is_none().to_string()),
+        ];
+        attributes.extend(facts.map(|(key, value)| (format!("{PREFIX}{key}"), value)));
+    }
+    let mut secrets = secrets(csi, volume.source.node_publish_secret_ref.as_ref()).await?;
+    if let Some(tokens) = tokens(csi, pod, &account, spec).await? {
+        let place = match spec.service_account_token_in_secrets {
+            Some(true) => &mut secrets,
+            _ => &mut attributes,
+        };
+        place.insert(format!("{PREFIX}serviceAccount.tokens"), tokens);
+    }
+    let is_staged = volume.claimed.is_some() && features.contains(&Feature::Stage);
+    let staging = is_staged.then(|| volume.staging_path(directory));
+    let target = volume.target_path(directory, &text(&meta.uid));
+    Ok(Publish {
+        volume_id: used.handle.clone(),
+        publish_context: attachment::publish_context(csi, used).await?,
+        staging_path: staging.unwrap_or_default().display().to_string(),
+        target_path: target.display().to_string(),
+        access: Some(volume.access(features, fs_group(pod))),
+        read_only: volume.read_only,
+        secrets,
+        volume_context: attributes,
+    })
+}
+
+/// Returns the service account tokens as a JSON object, by audience.
+async fn tokens(
+    csi: &Csi,
+    pod: &Pod,
+    account: &str,
+    spec: &CSIDriverSpec,
+) -> Result<Option<String>, CsiError> {
+    let (meta, mut tokens) = (&pod.metadata, BTreeMap::new());
+    let namespace = meta.namespace();
+    let accounts = csi.api.namespaced::<ServiceAccount>(namespace);
+    for wanted in spec.token_requests.iter().flatten() {
+        let audiences =
+            Vec::from_iter(Some(&wanted.audience).filter(|audience| !audience.is_empty()));
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "name": meta.name, "uid": meta.uid});
+        let token_spec = json!({"audiences": audiences, "expirationSeconds": wanted.expiration_seconds, "boundObjectRef": pod});
+        let body: TokenRequest = caravel_codec::from_value(&json!({"spec": token_spec}))
+            .map_err(CsiError::TokenRequest)?;
+        let params = PostParams::default();
+        let created = accounts.create_subresource("token", account, &params, &body);
+        let created = csi.api.request(created).await;
+        let created = created.map_err(|error| CsiError::Token(error.into()))?;
+        tokens.insert(
+            &wanted.audience,
+            caravel_codec::to_value(&created)["status"].take(),
+        );
+    }
+    Ok((!tokens.is_empty()).then(|| json!(tokens).to_string()))
+}

@@ -1,0 +1,151 @@
+//! Unpublishes a pod's CSI volumes, and unstages those that no other pod uses. Never deletes a volume's data.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use caravel_api::ObjectMetaExt;
+use caravel_host::spawn_blocking;
+use caravel_kubelet::csi::Location;
+use caravel_node_state::events::Kind;
+use caravel_volumes::{KernelMounter, Mounter as _};
+use k8s_openapi::api::core::v1::Pod;
+
+use super::client::TIMEOUT;
+use super::error::CsiError;
+use super::{Csi, driver};
+use super::{Use, attachment};
+use crate::socket::{RpcError, call};
+
+impl Csi {
+    /// Tears down the pod's volumes. Its containers must have exited. The caller retries after an error.
+    pub async fn unpublish(&self, pod: &Pod) -> Result<(), CsiError> {
+        let uid = pod.metadata.uid();
+        let uses = self.uses_of(uid);
+        if uses.is_empty() {
+            return Ok(());
+        }
+        // A subPath would keep its volume's device busy.
+        let directory = self
+            .settings
+            .kubelet_dir
+            .join("pods")
+            .join(uid)
+            .join("volume-subpaths");
+        let unmounted =
+            spawn_blocking(move || caravel_volumes::teardown(&directory, &KernelMounter));
+        unmounted.await.map_err(CsiError::Unmount)?;
+        let each = uses.iter().map(|(target, used)| async move {
+            let result = tear_down_volume(self, uid, target, used).await;
+            result.map_err(|error| {
+                let name = used.names.first().map_or("", String::as_str);
+                let error = error.during("UnmountVolume", name);
+                self.events
+                    .pod(pod, Kind::Warning, "FailedUnmount", error.to_string());
+                error
+            })
+        });
+        let results = futures::future::join_all(each).await;
+        if uses.values().any(|used| used.attached) {
+            // If this fails, the `csi-node` component repairs it.
+            let _ = attachment::report_in_use(self).await;
+        }
+        results.into_iter().collect()
+    }
+}
+
+async fn tear_down_volume(
+    csi: &Csi,
+    uid: &str,
+    target: &Path,
+    known: &Use,
+) -> Result<(), CsiError> {
+    let _guard = csi.locks.lock(&known.unique_name()).await;
+    let Some(mut used) = csi.uses_of(uid).remove(target) else {
+        return Ok(());
+    };
+    // A full disk must not keep a pod from being deleted. If the record is stale, calls are repeated, which drivers allow.
+    let record = async |used: &Use| drop(csi.record(uid, target, used).await);
+    used.ready_in = None;
+    record(&used).await;
+    csi.pods.report_volume(target, None);
+    let location = |path: &Path| Location {
+        volume_id: known.handle.clone(),
+        path: path.display().to_string(),
+    };
+    if used.published {
+        let mut client = driver::find(csi, &used.driver).await?.client();
+        call(TIMEOUT, location(target), |request| {
+            client.node_unpublish_volume(request)
+        })
+        .await?;
+    }
+    remove(target.to_owned()).await?;
+    // The pod's directory is deleted next, with whatever is in it.
+    if tokio::fs::symlink_metadata(target).await.is_ok() {
+        return Err(CsiError::TargetNotEmpty(target.to_owned()));
+    }
+    used.published = false;
+    record(&used).await;
+    if let Some(path) = &used.staged
+        && !hand_over(csi, (uid, target), &used)
+    {
+        let mut client = driver::find(csi, &used.driver).await?.client();
+        let unstaged = call(TIMEOUT, location(path), |request| {
+            client.node_unstage_volume(request)
+        })
+        .await;
+        if unstaged.as_ref().is_err_and(RpcError::is_final) {
+            // Some drivers count each publish, also the one after a reboot, and refuse to unstage until as many have been undone.
+            let _ = call(TIMEOUT, location(target), |request| {
+                client.node_unpublish_volume(request)
+            })
+            .await;
+        }
+        unstaged?;
+        remove(path.clone()).await?;
+    }
+    csi.uses.lock().retain(|owner, uses| {
+        uses.retain(|path, _| owner != uid || path != target);
+        !uses.is_empty()
+    });
+    if let Err(error) = csi.uses.save().await {
+        tracing::warn!(%error, "the release of a volume is not recorded");
+    }
+    Ok(())
+}
+
+/// Leaves the unstaging to the volume's other users, if it has any.
+fn hand_over(csi: &Csi, own: (&str, &Path), used: &Use) -> bool {
+    let mut found = false;
+    for (uid, uses) in csi.uses.lock().iter_mut() {
+        for (target, other) in uses
+            .iter_mut()
+            .filter(|(_, other)| other.is_same_volume(used))
+        {
+            let fits = other.staged.is_none() || other.staged == used.staged;
+            if fits && (uid.as_str(), target.as_path()) != own {
+                other.staged.clone_from(&used.staged);
+                found = true;
+            }
+        }
+    }
+    found
+}
+
+/// Removes an empty mount point, and its parent if that is the volume's own and empty.
+pub(super) async fn remove(path: PathBuf) -> Result<(), CsiError> {
+    spawn_blocking(move || {
+        let mounts = KernelMounter.below(&path).map_err(CsiError::Unmount)?;
+        if let Some(left) = mounts.first() {
+            return Err(CsiError::StillMounted(left.clone()));
+        }
+        if std::fs::remove_dir(&path).is_err_and(|error| error.kind() == ErrorKind::NotADirectory) {
+            let _ = std::fs::remove_file(&path);
+        }
+        if let Some(parent) = path.parent().filter(|parent| !parent.ends_with("staging")) {
+            let _ = std::fs::remove_dir(parent);
+        }
+        Ok(())
+    })
+    .await
+}

@@ -1,0 +1,222 @@
+//! Allocates a container's devices.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_host::spawn_blocking;
+use caravel_kubelet::device_plugin::{Choice, Choices, Selection, Selections};
+use caravel_pod::resources::limited;
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use super::edits::Edits;
+use super::error::DeviceError;
+use super::{Allocation, Devices, Plugin, cdi};
+use crate::dra::references::is_provided_by_claim;
+use crate::socket::call;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Devices {
+    /// Returns the edits of the container's device plugins and DRA drivers. It keeps its devices until its pod terminates.
+    pub async fn allocate(&self, pod: &Pod, container: &Container) -> Result<Edits, DeviceError> {
+        let mut edits = Edits::default();
+        for (resource, amount) in limited(container.resources.as_ref()) {
+            let count = usize::try_from(amount.value()).unwrap_or(0);
+            let has_plugin = self.state.lock().resources.contains(&resource);
+            if count == 0 || !has_plugin || is_provided_by_claim(pod, &resource) {
+                continue;
+            }
+            let wanted = Allocation {
+                pod: pod.metadata.uid().to_owned(),
+                container: container.name.clone(),
+                resource: resource.clone(),
+                reusable: is_regular_init_container(pod, container),
+                boot: self.settings.boot_id.clone(),
+                ..Allocation::default()
+            };
+            let allocated = allocate_resource(self, wanted, count).await;
+            edits.merge(allocated.map_err(|error| DeviceError::Allocate {
+                resource,
+                source: Box::new(error),
+            })?);
+        }
+        let claims = self.dra.of_container(pod, container)?.into_iter();
+        let cdi = claims
+            .flat_map(|claim| claim.devices)
+            .flat_map(|device| device.cdi);
+        edits.cdi.extend(cdi.map(|device| device.name));
+        // Missing sources are created, as in containerd. If this fails, the start of the container says why.
+        for mount in edits.mounts.iter().filter(|mount| !mount.source.exists()) {
+            let _ = std::fs::create_dir_all(&mount.source);
+        }
+        if edits.cdi.is_empty() {
+            Ok(edits)
+        } else {
+            Ok(spawn_blocking(move || cdi::resolve(edits, &cdi::DIRECTORIES)).await?)
+        }
+    }
+}
+
+fn is_regular_init_container(pod: &Pod, container: &Container) -> bool {
+    let mut inits = pod
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.init_containers)
+        .flatten();
+    inits.any(|init| init.name == container.name)
+        && container.restart_policy.as_deref() != Some("Always")
+}
+
+async fn allocate_resource(
+    devices: &Devices,
+    mut new: Allocation,
+    count: usize,
+) -> Result<Edits, DeviceError> {
+    let resource = new.resource.clone();
+    let _guard = devices.allocating.lock(&resource).await;
+    let registered = devices
+        .resources
+        .lock()
+        .get(&resource)
+        .and_then(|resource| {
+            let healthy = BTreeSet::from_iter(resource.healthy().map(|(id, _)| id.clone()));
+            Some((resource.plugin.clone().ok()?, healthy))
+        });
+    let mut others = devices.state.lock().allocations.clone();
+    others.retain(|other| other.resource == resource);
+    let old = others
+        .extract_if(.., |other| new.is_of_same_container(other))
+        .next();
+    if let Some(current) = old.as_ref().filter(|old| old.boot == new.boot) {
+        if current.pre_start {
+            pre_start(
+                &registered.ok_or(DeviceError::NotRegistered)?.0,
+                &current.ids,
+            )
+            .await?;
+        }
+        return Ok(current.edits.clone());
+    }
+    let (plugin, healthy) = registered.ok_or(DeviceError::NotRegistered)?;
+    new.pre_start = plugin.options.pre_start;
+    let (mut chosen, mut free) = candidates(&new.pod, old.as_ref(), &others, healthy);
+    chosen.truncate(count);
+    if chosen.len() + free.len() < count {
+        let available = chosen.len() + free.len();
+        return Err(DeviceError::Unavailable {
+            requested: count,
+            available,
+        });
+    }
+    let mut client = plugin.client.clone();
+    if plugin.options.has_preference && chosen.len() < count {
+        let containers = vec![Choice {
+            available: [&chosen[..], &free].concat(),
+            must_include: chosen.clone(),
+            size: i32::try_from(count).unwrap_or(i32::MAX),
+        }];
+        let response = call(TIMEOUT, Choices { containers }, |request| {
+            client.get_preferred_allocation(request)
+        });
+        let preferred = response
+            .await?
+            .containers
+            .into_iter()
+            .flat_map(|container| container.ids);
+        let preferred = BTreeSet::from_iter(preferred);
+        free.sort_by_key(|id| !preferred.contains(id));
+    }
+    new.ids = chosen.into_iter().chain(free).take(count).collect();
+    let containers = vec![selection(&new.ids)];
+    let response = call(TIMEOUT, Selections { containers }, |request| {
+        client.allocate(request)
+    })
+    .await?;
+    let response = response.containers.into_iter().next();
+    new.edits = response.ok_or(DeviceError::EmptyResponse)?.into();
+    {
+        let all = &mut devices.state.lock().allocations;
+        all.retain(|other| !new.is_of_same_container(other));
+        all.push(new.clone());
+    }
+    devices.state.save().await?;
+    pre_start(&plugin, &new.ids).await?;
+    Ok(new.edits)
+}
+
+impl Allocation {
+    fn is_of_same_container(&self, other: &Self) -> bool {
+        (&self.pod, &self.container, &self.resource)
+            == (&other.pod, &other.container, &other.resource)
+    }
+}
+
+/// The healthy devices that a container takes first, because it or an init container of its pod had them, and the free ones.
+fn candidates(
+    pod: &str,
+    old: Option<&Allocation>,
+    others: &[Allocation],
+    mut healthy: BTreeSet<String>,
+) -> (Vec<String>, Vec<String>) {
+    let (reusable, taken): (Vec<_>, Vec<_>) = others
+        .iter()
+        .partition(|other| other.pod == pod && other.reusable);
+    let mut first = Vec::new();
+    let own = old.iter().flat_map(|old| &old.ids);
+    first.extend(own.filter_map(|id| healthy.take(id)));
+    for id in taken.iter().flat_map(|other| &other.ids) {
+        healthy.remove(id);
+    }
+    let reusable = reusable.iter().flat_map(|other| &other.ids);
+    first.extend(reusable.filter_map(|id| healthy.take(id)));
+    (first, healthy.into_iter().collect())
+}
+
+fn selection(ids: &BTreeSet<String>) -> Selection {
+    let ids = ids.iter().cloned().collect();
+    Selection { ids }
+}
+
+async fn pre_start(plugin: &Arc<Plugin>, ids: &BTreeSet<String>) -> Result<(), DeviceError> {
+    if plugin.options.pre_start {
+        let mut client = plugin.client.clone();
+        call(TIMEOUT, selection(ids), |request| {
+            client.pre_start_container(request)
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_device_is_shared_only_with_an_init_container_of_the_same_pod() {
+        let ids = |text: &str| BTreeSet::from_iter(text.chars().map(String::from));
+        let has = |pod: &str, text: &str, reusable| Allocation {
+            pod: pod.into(),
+            ids: ids(text),
+            reusable,
+            ..Allocation::default()
+        };
+        for (old, others, expected) in [
+            (None, vec![], ["", "abc"]),
+            (None, vec![has("other", "a", true)], ["", "bc"]),
+            (None, vec![has("own", "b", false)], ["", "ac"]),
+            (None, vec![has("own", "bc", true)], ["bc", "a"]),
+            (
+                None,
+                vec![has("own", "bc", true), has("own", "b", false)],
+                ["c", "a"],
+            ),
+            (Some(has("own", "cz", false)), vec![], ["c", "ab"]),
+        ] {
+            let (first, free) = candidates("own", old.as_ref(), &others, ids("abc"));
+            assert_eq!([first.concat(), free.concat()], expected);
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Looks devices up in the files of the Container Device Interface.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use caravel_runtime::{Device, Hook, Mount};
+use serde::Deserialize;
+
+use super::edits::Edits;
+
+/// The first directory takes precedence.
+pub(super) const DIRECTORIES: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
+const MAX_FILE: u64 = 3 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub enum CdiError {
+    #[error("{}: {feature} are not supported", file.display())]
+    Unsupported {
+        file: PathBuf,
+        feature: &'static str,
+    },
+    #[error("unresolvable CDI devices {devices:.500}: not in {directories}{}", hint(invalid.as_deref()))]
+    Unresolvable {
+        devices: String,
+        directories: String,
+        /// The last invalid spec file, which may be the one that defines the devices.
+        invalid: Option<Box<(PathBuf, SpecError)>>,
+    },
+}
+
+/// A CDI spec file cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum SpecError {
+    #[error("not a file of at most 3 MiB")]
+    TypeOrSize,
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error(transparent)]
+    Parse(#[from] caravel_yaml::Error),
+}
+
+fn hint(invalid: Option<&(PathBuf, SpecError)>) -> String {
+    invalid.map_or_else(String::new, |(file, error)| {
+        format!(" ({} is invalid: {error})", file.display())
+    })
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    kind: String,
+    name: String,
+    devices: Vec<Spec>,
+    container_edits: ContainerEdits,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ContainerEdits {
+    env: Vec<String>,
+    device_nodes: Vec<Entry>,
+    mounts: Vec<Entry>,
+    hooks: Vec<Entry>,
+    additional_gids: Vec<u32>,
+    net_devices: Vec<Entry>,
+}
+
+/// A device node, a mount or a hook.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Entry {
+    path: PathBuf,
+    host_path: Option<PathBuf>,
+    container_path: PathBuf,
+    permissions: String,
+    r#type: String,
+    major: i64,
+    minor: i64,
+    file_mode: Option<u32>,
+    uid: Option<u32>,
+    gid: Option<u32>,
+    options: Vec<String>,
+    hook_name: String,
+    args: Vec<String>,
+    env: Vec<String>,
+    timeout: Option<i64>,
+}
+
+/// Adds what the devices in `edits.cdi` need. A file that cannot be read matters only if a device is missing.
+pub(super) fn resolve(mut edits: Edits, directories: &[&str]) -> Result<Edits, CdiError> {
+    let mut missing = BTreeSet::from_iter(std::mem::take(&mut edits.cdi));
+    let mut invalid = None;
+    for directory in directories {
+        let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+        let files = BTreeSet::from_iter(entries.map(|entry| entry.path()));
+        let is_spec = |file: &&PathBuf| {
+            file.extension()
+                .is_some_and(|extension| extension == "json" || extension == "yaml")
+        };
+        for file in files.iter().filter(is_spec) {
+            let spec = read(file).unwrap_or_else(|error| {
+                invalid = Some(Box::new((file.clone(), error)));
+                Spec::default()
+            });
+            let devices = spec.devices.iter();
+            let found =
+                devices.filter(|device| missing.remove(&format!("{}={}", spec.kind, device.name)));
+            let found = Vec::from_iter(found);
+            for one in (!found.is_empty())
+                .then_some(&spec)
+                .into_iter()
+                .chain(found)
+            {
+                add(&mut edits, &one.container_edits).map_err(|feature| CdiError::Unsupported {
+                    file: file.clone(),
+                    feature,
+                })?;
+            }
+        }
+    }
+    if missing.is_empty() {
+        return Ok(edits);
+    }
+    Err(CdiError::Unresolvable {
+        devices: Vec::from_iter(missing).join(", "),
+        directories: directories.join(" or "),
+        invalid,
+    })
+}
+
+fn read(file: &Path) -> Result<Spec, SpecError> {
+    let size = std::fs::metadata(file)
+        .ok()
+        .filter(|metadata| metadata.is_file());
+    if size.is_none_or(|metadata| metadata.len() > MAX_FILE) {
+        return Err(SpecError::TypeOrSize);
+    }
+    let text = caravel_yaml::read_file(file)?;
+    Ok(caravel_yaml::from_str(&text)?)
+}
+
+fn add(edits: &mut Edits, more: &ContainerEdits) -> Result<(), &'static str> {
+    if !more.net_devices.is_empty() {
+        return Err("network devices");
+    }
+    let pairs = more
+        .env
+        .iter()
+        .filter_map(|variable| variable.split_once('='));
+    edits
+        .forced_env
+        .extend(pairs.map(|(name, value)| (name.into(), value.into())));
+    for node in more.device_nodes.iter().cloned() {
+        let is_numbered = node.major > 0 && matches!(node.r#type.as_str(), "b" | "c" | "u");
+        edits.devices.push(Device {
+            number: is_numbered.then_some((node.r#type == "b", node.major, node.minor)),
+            source: node.host_path.unwrap_or(node.path.clone()),
+            target: node.path,
+            permissions: node.permissions,
+            access: [node.file_mode, node.uid, node.gid],
+        });
+    }
+    for mount in more.mounts.iter().cloned() {
+        if !matches!(mount.r#type.as_str(), "" | "bind" | "none") {
+            return Err("mounts other than bind mounts");
+        }
+        let read_only = mount.options.iter().any(|option| option == "ro");
+        let source = mount.host_path.unwrap_or_default();
+        let mut options = mount.options;
+        options.retain(|option| caravel_pod::spec::BIND_MOUNT_OPTIONS.contains(&option.as_str()));
+        let bind = Mount::bind(source, mount.container_path, read_only);
+        edits.mounts.push(Mount { options, ..bind });
+    }
+    edits
+        .hooks
+        .extend(more.hooks.iter().cloned().map(|hook| Hook {
+            stage: hook.hook_name,
+            path: hook.path,
+            args: hook.args,
+            env: hook.env,
+            timeout_seconds: hook.timeout,
+        }));
+    edits
+        .groups
+        .extend(more.additional_gids.iter().filter(|gid| **gid != 0));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_device_brings_its_own_edits_and_those_of_its_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let spec = "\u{feff}kind: a.com/gpu\r\ncontainerEdits: {env: [ALL=1]}\r\ndevices:\r\n\
+            - {name: '0', containerEdits: {env: [ONE=a=b], deviceNodes: [{path: /dev/gpu0}, {path: /b, type: b, major: 1, fileMode: 432, gid: 44}], mounts: [{options: [ro, bind, noexec]}]}}\r\n\
+            - {name: '1', containerEdits: {env: [OTHER=1]}}\r\n";
+        std::fs::write(directory.path().join("a.yaml"), spec).unwrap();
+        std::fs::write(directory.path().join("b.json"), "{").unwrap();
+        let of = |name: &str| {
+            let edits = Edits {
+                cdi: vec![name.into()],
+                ..Edits::default()
+            };
+            resolve(edits, &[directory.path().to_str().unwrap()])
+        };
+        let edits = of("a.com/gpu=0").unwrap();
+        assert_eq!(
+            format!("{:?}", edits.forced_env),
+            r#"{"ALL": "1", "ONE": "a=b"}"#
+        );
+        assert_eq!(edits.devices[0].source, Path::new("/dev/gpu0"));
+        assert_eq!(edits.devices[1].number, Some((true, 1, 0)));
+        assert_eq!(edits.devices[1].access, [Some(0o660), None, Some(44)]);
+        assert!(edits.mounts[0].read_only && edits.mounts[0].options == ["noexec"]);
+        let error = of("a.com/gpu=2").unwrap_err().to_string();
+        assert!(error.starts_with("unresolvable CDI devices a.com/gpu=2"));
+        assert!(error.contains("b.json is invalid"), "{error}");
+    }
+}

@@ -1,0 +1,90 @@
+//! The variables, mounts, device nodes and hooks that devices add to a container. Pure.
+
+use std::collections::BTreeMap;
+
+use caravel_kubelet::device_plugin::Allocation;
+use caravel_runtime::{ContainerSpec, Device, Hook, Mount};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Edits {
+    /// The container's own variables win over these.
+    pub(super) env: BTreeMap<String, String>,
+    pub(super) mounts: Vec<Mount>,
+    pub(super) devices: Vec<Device>,
+    /// Names of CDI devices. They are resolved at each start, since their files change with the driver.
+    pub(super) cdi: Vec<String>,
+    /// These come from CDI, and win over the container's.
+    #[serde(skip)]
+    pub(super) forced_env: BTreeMap<String, String>,
+    #[serde(skip)]
+    pub(super) hooks: Vec<Hook>,
+    #[serde(skip)]
+    pub(super) groups: Vec<u32>,
+}
+
+impl From<Allocation> for Edits {
+    fn from(allocation: Allocation) -> Self {
+        let mounts = allocation.mounts.into_iter();
+        let devices = allocation.devices.into_iter().map(|device| Device {
+            source: device.host_path.into(),
+            target: device.container_path.into(),
+            permissions: device.permissions,
+            ..Default::default()
+        });
+        let annotations = allocation.annotations.iter();
+        let annotated = annotations.filter(|(key, _)| key.starts_with("cdi.k8s.io/"));
+        let annotated = annotated.flat_map(|(_, names)| names.split(',').map(str::to_owned));
+        Self {
+            env: allocation.env,
+            mounts: (mounts
+                .map(|mount| Mount::bind(mount.host_path, mount.container_path, mount.read_only)))
+            .collect(),
+            devices: devices.collect(),
+            cdi: annotated
+                .chain(allocation.cdi.into_iter().map(|device| device.name))
+                .collect(),
+            ..Self::default()
+        }
+    }
+}
+
+impl Edits {
+    pub(super) fn merge(&mut self, other: Self) {
+        self.env.extend(other.env);
+        self.mounts.extend(other.mounts);
+        self.devices.extend(other.devices);
+        self.cdi.extend(other.cdi);
+    }
+
+    /// `is_own` selects the variables that the pod sets, as opposed to its image. The first mount or device at a path stays.
+    pub fn apply(self, spec: &mut ContainerSpec, is_own: impl Fn(&str) -> bool) {
+        let env = self.env.into_iter().filter(|(name, _)| !is_own(name));
+        for (name, value) in env.chain(self.forced_env) {
+            spec.env.retain(|(existing, _)| *existing != name);
+            spec.env.push((name, value));
+        }
+        for mount in self.mounts {
+            if spec
+                .mounts
+                .iter()
+                .all(|existing| existing.target != mount.target)
+            {
+                let foreign = true;
+                spec.mounts.push(Mount { foreign, ..mount });
+            }
+        }
+        for device in self.devices {
+            if spec
+                .devices
+                .iter()
+                .all(|existing| existing.target != device.target)
+            {
+                spec.devices.push(device);
+            }
+        }
+        spec.hooks.extend(self.hooks);
+        spec.user.supplemental.extend(self.groups);
+    }
+}

@@ -1,0 +1,172 @@
+//! Connects to device plugins and watches their devices.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::names::qualified_name;
+use caravel_kubelet::device_plugin::device_plugin_client::DevicePluginClient;
+use caravel_kubelet::device_plugin::{self as api, Empty};
+use caravel_node_state::record::RecordError;
+use tokio::time::Instant;
+
+use super::{Device, Devices, Plugin, Resource};
+use crate::registration::RegistrationError;
+use crate::socket::{self, RpcError, call};
+
+const VERSION: &str = "v1beta1";
+const CONNECT: Duration = Duration::from_secs(10);
+const MAX_RESOURCES: usize = 256;
+
+#[derive(Debug, thiserror::Error)]
+enum WatchError {
+    #[error("a node has at most {MAX_RESOURCES} such resources")]
+    TooManyResources,
+    #[error("it closed the connection")]
+    Closed,
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    #[error(transparent)]
+    Record(#[from] RecordError),
+}
+
+pub(crate) async fn connect(
+    resource: &str,
+    endpoint: &Path,
+    versions: &[String],
+) -> Result<Plugin, RegistrationError> {
+    check(resource, versions)?;
+    let mut client = DevicePluginClient::new(socket::channel(endpoint)?);
+    let deadline = Instant::now() + CONNECT;
+    // A plugin may register a moment before it listens.
+    let options = loop {
+        match call(CONNECT, Empty {}, |request| {
+            client.get_device_plugin_options(request)
+        })
+        .await
+        {
+            Err(failure) if !failure.is_final() && Instant::now() < deadline => {
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+            response => break response.map_err(RegistrationError::Dial)?,
+        }
+    };
+    Ok(Plugin {
+        resource: resource.to_owned(),
+        options,
+        client,
+    })
+}
+
+fn check(resource: &str, versions: &[String]) -> Result<(), RegistrationError> {
+    // As for the API, where a quota names the resource with this prefix.
+    let is_extended = resource.contains('/')
+        && !resource.contains("kubernetes.io/")
+        && !resource.starts_with("requests.")
+        && qualified_name(&format!("requests.{resource}")).is_empty();
+    if !is_extended {
+        return Err(RegistrationError::ResourceName(resource.to_owned()));
+    }
+    if !versions.iter().any(|version| version == VERSION) {
+        return Err(RegistrationError::DevicePluginVersion(VERSION));
+    }
+    Ok(())
+}
+
+/// Watches the devices until the plugin disconnects, or another has registered its resource.
+pub(crate) async fn watch(devices: &Devices, plugin: Plugin) {
+    let subscription = Subscription(devices, Arc::new(plugin));
+    let resource = &subscription.1.resource;
+    if let Err(error) = subscription.run().await {
+        let message = format!("the device plugin of {resource} has stopped: {error}");
+        devices
+            .events
+            .warn_node(&devices.settings.node_name, "DevicePluginStopped", message);
+    }
+}
+
+/// Marks the plugin as gone when dropped.
+struct Subscription<'a>(&'a Devices, Arc<Plugin>);
+
+impl Subscription<'_> {
+    async fn run(&self) -> Result<(), WatchError> {
+        let (devices, name) = (self.0, &self.1.resource);
+        {
+            let known = &mut devices.state.lock().resources;
+            if known.len() >= MAX_RESOURCES && !known.contains(name) {
+                return Err(WatchError::TooManyResources);
+            }
+            known.insert(name.clone());
+        }
+        devices.state.save().await?;
+        let mut client = self.1.client.clone();
+        let updates = client.list_and_watch(Empty {}).await;
+        let mut updates = updates.map_err(RpcError::from)?.into_inner();
+        let mut is_first = true;
+        while let Some(update) = updates.message().await.map_err(RpcError::from)? {
+            let resource = Resource {
+                plugin: Ok(self.1.clone()),
+                devices: update.all.into_iter().map(read).collect(),
+            };
+            let is_current = devices.change(|all| {
+                let is_current = is_first || self.own(all).is_some();
+                all.extend(is_current.then(|| (name.clone(), resource)));
+                is_current
+            });
+            if !is_current {
+                return Ok(());
+            }
+            is_first = false;
+        }
+        Err(WatchError::Closed)
+    }
+
+    fn own<'a>(&self, all: &'a mut BTreeMap<String, Resource>) -> Option<&'a mut Resource> {
+        let is_own = |resource: &&mut Resource| {
+            resource
+                .plugin
+                .iter()
+                .any(|plugin| Arc::ptr_eq(plugin, &self.1))
+        };
+        all.get_mut(&self.1.resource).filter(is_own)
+    }
+}
+
+impl Drop for Subscription<'_> {
+    fn drop(&mut self) {
+        self.0.change(|all| {
+            if let Some(resource) = self.own(all) {
+                resource.plugin = Err(Instant::now());
+            }
+        });
+    }
+}
+
+fn read(device: api::Device) -> (String, Device) {
+    let nodes = device.topology.iter().flat_map(|topology| &topology.nodes);
+    let read = Device {
+        is_healthy: device.health == "Healthy",
+        numa_nodes: nodes.map(|node| node.id).collect(),
+    };
+    (device.id, read)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_extended_resources_are_registered() {
+        for (resource, expected) in [
+            ("nvidia.com/gpu", true),
+            ("nvidia.com/mig-1g.5gb", true),
+            ("cpu", false),
+            ("kubernetes.io/gpu", false),
+            ("requests.example.com/gpu", false),
+            ("example.com/a/b", false),
+            ("example.com/", false),
+        ] {
+            let checked = super::check(resource, &["v1beta1".into()]);
+            assert_eq!(checked.is_ok(), expected, "{resource}");
+        }
+    }
+}

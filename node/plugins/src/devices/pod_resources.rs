@@ -1,0 +1,119 @@
+//! The socket on which exporters such as DCGM's learn which container has which device.
+
+use caravel_api::ObjectMetaExt;
+use caravel_kubelet::pod_resources::devices::{NumaNode, Topology};
+use caravel_kubelet::pod_resources::pod_resources_lister_server::{
+    PodResourcesLister, PodResourcesListerServer,
+};
+use caravel_kubelet::pod_resources::{
+    Allocatable, Container, Devices as ContainerDevices, Empty, Name, OnePod, Pod, Pods,
+};
+use caravel_node_state::pods::PodView;
+use caravel_supervisor::Component;
+use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+
+use super::{Device, Devices};
+use crate::socket::{self, ServeError};
+
+struct Lister(Devices);
+
+impl Devices {
+    /// Serves the PodResources API on its socket.
+    pub fn pod_resources_component(&self) -> Component {
+        Component::restarting("pod-resources", self.clone(), serve).auxiliary()
+    }
+}
+
+async fn serve(devices: Devices) -> Result<(), ServeError> {
+    let path = devices
+        .settings
+        .kubelet_dir
+        .join("pod-resources/kubelet.sock");
+    let routes = Routes::new(PodResourcesListerServer::new(Lister(devices)));
+    socket::serve(path, routes).await
+}
+
+fn describe(resource: &str, id: &str, device: Option<&Device>) -> ContainerDevices {
+    let nodes = device.iter().flat_map(|device| &device.numa_nodes);
+    let nodes = Vec::from_iter(nodes.map(|&id| NumaNode { id }));
+    ContainerDevices {
+        resource: resource.to_owned(),
+        ids: vec![id.to_owned()],
+        topology: (!nodes.is_empty()).then_some(Topology { nodes }),
+    }
+}
+
+impl Lister {
+    fn pod(&self, view: &PodView) -> Pod {
+        let mut allocations = self.0.state.lock().allocations.clone();
+        allocations.retain(|allocation| allocation.pod == view.uid);
+        let resources = self.0.resources.lock();
+        let container = |container: &k8s_openapi::api::core::v1::Container| {
+            let name = container.name.clone();
+            let mut devices = Vec::new();
+            for allocation in allocations
+                .iter()
+                .filter(|allocation| allocation.container == name)
+            {
+                let device = |id| resources.get(&allocation.resource)?.devices.get(id);
+                devices.extend(
+                    allocation
+                        .ids
+                        .iter()
+                        .map(|id| describe(&allocation.resource, id, device(id))),
+                );
+            }
+            let claims = self.0.dra.of_container(&view.pod, container);
+            let claims = claims.unwrap_or_default();
+            Container {
+                name,
+                devices,
+                claims,
+            }
+        };
+        let containers = view
+            .pod
+            .spec
+            .iter()
+            .flat_map(caravel_pod::spec::long_running);
+        Pod {
+            name: view.pod.metadata.name().to_owned(),
+            namespace: view.pod.metadata.namespace().to_owned(),
+            containers: containers.map(container).collect(),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl PodResourcesLister for Lister {
+    async fn list(&self, _: Request<Empty>) -> Result<Response<Pods>, Status> {
+        let mut views = self.0.pods.list();
+        views.retain(|view| !caravel_pod::status::is_terminal(&view.pod));
+        let all = views.iter().map(|view| self.pod(view)).collect();
+        Ok(Response::new(Pods { all }))
+    }
+
+    async fn get_allocatable_resources(
+        &self,
+        _: Request<Empty>,
+    ) -> Result<Response<Allocatable>, Status> {
+        let mut devices = Vec::new();
+        for (name, resource) in self.0.resources.lock().iter() {
+            devices.extend(
+                resource
+                    .healthy()
+                    .map(|(id, device)| describe(name, id, Some(device))),
+            );
+        }
+        Ok(Response::new(Allocatable { devices }))
+    }
+
+    async fn get(&self, request: Request<Name>) -> Result<Response<OnePod>, Status> {
+        let Name { name, namespace } = request.into_inner();
+        let missing = || Status::unknown(format!("pod {name} in namespace {namespace} not found"));
+        let view = self.0.pods.get(&namespace, &name).ok_or_else(missing)?;
+        let pod = Some(self.pod(&view));
+        Ok(Response::new(OnePod { pod }))
+    }
+}

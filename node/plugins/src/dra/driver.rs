@@ -1,0 +1,137 @@
+//! Registers DRA drivers, and deletes the ResourceSlices of those that are gone, so that no pod is scheduled to their devices.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_node_state::api::code;
+use caravel_supervisor::{Component, busy};
+use k8s_openapi::api::resource::v1::ResourceSlice;
+use kube::api::{DeleteParams, ListParams};
+use tokio::time::Instant;
+
+use super::Dra;
+use super::client::Driver;
+use super::error::DraError;
+use crate::registration::{RegistrationError, check_driver_name};
+use crate::socket::channel;
+
+/// After a restart of the daemon or the driver, registration takes a moment.
+const REGISTRATION: Duration = Duration::from_secs(5);
+/// A driver that is back within this time keeps its slices, as in the kubelet.
+const GRACE: Duration = Duration::from_secs(30);
+const CHECK: Duration = Duration::from_secs(3);
+
+/// Deregisters the driver when dropped.
+pub(crate) struct Registered<'a>(&'a Dra, Arc<Driver>);
+
+impl Drop for Registered<'_> {
+    fn drop(&mut self) {
+        self.0
+            .drivers
+            .send_modify(|all| all.retain(|driver| !Arc::ptr_eq(driver, &self.1)));
+    }
+}
+
+pub(crate) fn register<'a>(
+    dra: &'a Dra,
+    name: &str,
+    endpoint: &Path,
+    versions: &[String],
+) -> Result<Registered<'a>, RegistrationError> {
+    check_driver_name("DRA", name)?;
+    let has = |service: &str| versions.iter().any(|version| version == service);
+    if !has("v1.DRAPlugin") && !has("v1beta1.DRAPlugin") {
+        return Err(RegistrationError::DraVersion(name.to_owned()));
+    }
+    let driver = Arc::new(Driver {
+        name: name.to_owned(),
+        endpoint: endpoint.to_owned(),
+        is_beta: !has("v1.DRAPlugin"),
+        channel: channel(endpoint)?,
+    });
+    dra.drivers.send_modify(|all| all.push(driver.clone()));
+    tracing::info!(driver = name, "DRA driver registered");
+    Ok(Registered(dra, driver))
+}
+
+pub(super) async fn find(dra: &Dra, name: &str) -> Result<Arc<Driver>, DraError> {
+    let mut drivers = dra.drivers.subscribe();
+    let registered = drivers.wait_for(|all| all.iter().any(|driver| driver.name == name));
+    let _ = tokio::time::timeout(REGISTRATION, registered).await;
+    let mut named = drivers.borrow().clone();
+    named.retain(|driver| driver.name == name);
+    for driver in named.iter().rev() {
+        if named.len() == 1 || driver.is_listening().await {
+            return Ok(driver.clone());
+        }
+    }
+    Err(DraError::NotRegistered(name.to_owned()))
+}
+
+impl Dra {
+    /// Deletes the ResourceSlices of drivers that have stopped. It needs a real server.
+    pub fn slice_cleanup_component(&self) -> Component {
+        Component::restarting(
+            "resource-slice-cleanup",
+            self.clone(),
+            delete_orphaned_slices,
+        )
+        .auxiliary()
+    }
+}
+
+async fn delete_orphaned_slices(dra: Dra) {
+    let mut drivers = dra.drivers.subscribe();
+    let published = loop {
+        match slices(&dra).await {
+            Ok(found) => break found,
+            Err(_) => tokio::time::sleep(GRACE).await,
+        }
+    };
+    let published = published.into_iter().map(|slice| slice.spec.driver);
+    let mut last_seen = BTreeMap::from_iter(published.map(|name| (name, Instant::now())));
+    loop {
+        let registered = drivers.borrow_and_update().clone();
+        if registered.is_empty() && last_seen.is_empty() {
+            let _ = drivers.changed().await;
+            continue;
+        }
+        let round = busy();
+        for driver in registered {
+            if driver.is_listening().await {
+                last_seen.insert(driver.name.clone(), Instant::now());
+            }
+        }
+        let gone = last_seen.iter().filter(|(_, seen)| seen.elapsed() >= GRACE);
+        for name in Vec::from_iter(gone.map(|(name, _)| name.clone())) {
+            match delete_slices(&dra, &name).await {
+                Ok(()) => drop(last_seen.remove(&name)),
+                Err(error) => tracing::warn!(%error, driver = name, "ResourceSlices not deleted"),
+            }
+        }
+        drop(round);
+        let _ = tokio::time::timeout(CHECK, drivers.changed()).await;
+    }
+}
+
+async fn slices(dra: &Dra) -> kube::Result<Vec<ResourceSlice>> {
+    let api = caravel_client::Api::<ResourceSlice>::all(dra.api.client());
+    let own = ListParams::default().fields(&format!("spec.nodeName={}", dra.settings.node_name));
+    Ok(dra.api.request(api.list(&own)).await?.items)
+}
+
+async fn delete_slices(dra: &Dra, driver: &str) -> kube::Result<()> {
+    let api = caravel_client::Api::<ResourceSlice>::all(dra.api.client());
+    let all = slices(dra).await?;
+    for slice in all.iter().filter(|slice| slice.spec.driver == driver) {
+        let name = slice.metadata.name();
+        match (dra.api.request(api.delete(name, &DeleteParams::default()))).await {
+            Err(error) if code(&error) != Some(404) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}

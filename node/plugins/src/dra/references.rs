@@ -1,0 +1,87 @@
+//! The ResourceClaims that a pod and its containers refer to. Pure.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{
+    Container, ContainerExtendedResourceRequest, Pod, PodResourceClaim,
+};
+
+use super::error::DraError;
+
+/// The claim's name. None if the control plane has decided that the pod needs none.
+fn name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, DraError> {
+    if let Some(name) = &entry.resource_claim_name {
+        return Ok(Some(name));
+    }
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|status| &status.resource_claim_statuses);
+    let status = statuses.flatten().find(|status| status.name == entry.name);
+    let status = status.ok_or_else(|| DraError::NotCreated(entry.name.clone()))?;
+    Ok(status.resource_claim_name.as_deref())
+}
+
+fn entries(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
+    pod.spec
+        .iter()
+        .flat_map(|spec| &spec.resource_claims)
+        .flatten()
+}
+
+/// The claim that the scheduler made for requests such as `example.com/gpu: 1`, with the requests that it covers.
+fn extended(pod: &Pod) -> Option<(&str, &[ContainerExtendedResourceRequest])> {
+    let status = pod
+        .status
+        .as_ref()?
+        .extended_resource_claim_status
+        .as_ref()?;
+    Some((&status.resource_claim_name, &status.request_mappings))
+}
+
+/// Whether a claim, and not a device plugin, provides this resource to the pod.
+pub fn is_provided_by_claim(pod: &Pod, resource: &str) -> bool {
+    extended(pod).is_some_and(|(_, requests)| {
+        requests
+            .iter()
+            .any(|request| request.resource_name == resource)
+    })
+}
+
+/// Returns the claims by name, with whether each was generated for this pod, which must then own it.
+pub(super) fn of_pod(pod: &Pod) -> Result<BTreeMap<&str, bool>, DraError> {
+    let mut all = BTreeMap::from_iter(extended(pod).map(|(name, _)| (name, true)));
+    for entry in entries(pod) {
+        all.extend(name(pod, entry)?.map(|name| (name, entry.resource_claim_name.is_none())));
+    }
+    Ok(all)
+}
+
+/// Returns the claims by name, with the requests that the container uses. An empty one is the whole claim.
+pub(super) fn of_container(
+    pod: &Pod,
+    container: &Container,
+) -> Result<BTreeMap<String, Vec<String>>, DraError> {
+    let mut all = BTreeMap::<String, Vec<String>>::new();
+    for used in container
+        .resources
+        .iter()
+        .flat_map(|resources| &resources.claims)
+        .flatten()
+    {
+        let entry = entries(pod).find(|entry| entry.name == used.name);
+        if let Some(name) = entry.map(|entry| name(pod, entry)).transpose()?.flatten() {
+            (all.entry(name.to_owned()).or_default())
+                .push(used.request.clone().unwrap_or_default());
+        }
+    }
+    if let Some((name, requests)) = extended(pod) {
+        for request in requests
+            .iter()
+            .filter(|request| request.container_name == container.name)
+        {
+            (all.entry(name.to_owned()).or_default()).push(request.request_name.clone());
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,35 @@
+//! The node's side of CSI drivers, device plugins and DRA drivers: registers them, calls them, and records what they have set up.
+//!
+//! [`Csi`], [`Devices`] and [`Dra`] are cloneable handles, and opening one only reads its record in the data directory. Every component
+//! here is auxiliary: a plugin must not make the node unready.
+
+mod api_error;
+mod authority;
+pub mod claims;
+mod csi;
+mod devices;
+mod dra;
+mod locks;
+mod preflight;
+mod registration;
+#[cfg(test)]
+mod restart_tests;
+mod settings;
+mod socket;
+mod watcher;
+
+pub use api_error::ApiError;
+pub use authority::AuthorityRewriter;
+pub use csi::Csi;
+pub use csi::error::CsiError;
+pub use devices::Devices;
+pub use devices::cdi::{CdiError, SpecError};
+pub use devices::edits::Edits;
+pub use devices::error::DeviceError;
+pub use dra::Dra;
+pub use dra::error::{DraError, UnusableClaim};
+pub use dra::references::is_provided_by_claim;
+pub use preflight::check_records;
+pub use settings::Settings;
+pub use socket::RpcError;
+pub use watcher::PluginWatcher;

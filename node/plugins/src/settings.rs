@@ -1,0 +1,14 @@
+//! The node's identity and directories, as far as plugins need them.
+
+use std::path::PathBuf;
+
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub node_name: String,
+    /// Volumes and devices that were set up in another boot are set up again.
+    pub boot_id: String,
+    /// Holds the records.
+    pub data_dir: PathBuf,
+    /// Holds the plugins' sockets and the pods' volumes.
+    pub kubelet_dir: PathBuf,
+}

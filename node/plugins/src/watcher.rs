@@ -1,0 +1,172 @@
+//! Registers the plugins that put a socket into `plugins_registry`, for as long as that socket exists.
+//!
+//! Follows `pkg/kubelet/pluginmanager`.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_host::Backoff;
+use caravel_kubelet::registration::registration_client::RegistrationClient;
+use caravel_kubelet::registration::{Empty, Info, Outcome};
+use caravel_node_state::events::Events;
+use caravel_supervisor::{Component, busy};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use tokio::task::{AbortHandle, JoinSet};
+
+use crate::csi::{self, Csi};
+use crate::devices::{self, Devices};
+use crate::dra::{self, Dra};
+use crate::registration::RegistrationError;
+use crate::settings::Settings;
+use crate::socket::{call, channel};
+
+const SCAN: Duration = Duration::from_secs(1);
+const CALL: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_ENTRIES: usize = 256;
+const MAX_DEPTH: usize = 3;
+
+/// A socket's path, inode and modification time: a plugin that restarts creates a new socket at the same path.
+type Socket = (PathBuf, u64, i64, i64);
+
+#[derive(Clone)]
+pub struct PluginWatcher {
+    pub settings: Settings,
+    pub events: Events,
+    pub csi: Csi,
+    pub devices: Devices,
+    pub dra: Dra,
+}
+
+impl PluginWatcher {
+    /// The plugins are deregistered when the component stops, and found again when it restarts.
+    pub fn component(self) -> Component {
+        Component::restarting("plugin-watcher", Arc::new(self), Self::run).auxiliary()
+    }
+
+    async fn run(self: Arc<Self>) {
+        let directory = self.settings.kubelet_dir.join("plugins_registry");
+        let mut running = JoinSet::new();
+        let mut known = BTreeMap::<Socket, AbortHandle>::new();
+        loop {
+            let round = busy();
+            let mut found = Vec::new();
+            caravel_host::blocking(|| scan(&directory, MAX_DEPTH, &mut found));
+            for (_, task) in known.extract_if(.., |socket, _| !found.contains(socket)) {
+                task.abort();
+            }
+            // A task that has panicked restarts alone, so that one plugin cannot deregister the others.
+            for ((path, ..), _) in known.extract_if(.., |_, task| task.is_finished()) {
+                tracing::error!(socket = %path.display(), "a plugin's task panicked and is restarted");
+            }
+            while running.try_join_next().is_some() {}
+            for socket in found {
+                let task = register_with_retries(self.clone(), socket.0.clone());
+                known.entry(socket).or_insert_with(|| running.spawn(task));
+            }
+            drop(round);
+            tokio::time::sleep(SCAN).await;
+        }
+    }
+}
+
+fn scan(directory: &Path, depth: usize, found: &mut Vec<Socket>) {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    for entry in entries.take(MAX_ENTRIES) {
+        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+        match entry.metadata() {
+            _ if is_hidden || found.len() == MAX_ENTRIES => {}
+            Ok(metadata) if metadata.is_dir() && depth > 0 => scan(&entry.path(), depth - 1, found),
+            Ok(metadata) if metadata.file_type().is_socket() => {
+                found.push((
+                    entry.path(),
+                    metadata.ino(),
+                    metadata.mtime(),
+                    metadata.mtime_nsec(),
+                ));
+            }
+            _ => {}
+        }
+    }
+}
+
+async fn register_with_retries(watcher: Arc<PluginWatcher>, socket: PathBuf) {
+    let mut backoff = Backoff::new(SCAN, MAX_BACKOFF);
+    loop {
+        match register(&watcher, &socket).await {
+            Ok(registered) => {
+                registered.await;
+                backoff.reset();
+            }
+            Err(error) => {
+                tracing::warn!(%error, socket = %socket.display(), "plugin not registered")
+            }
+        }
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
+/// The plugin is registered until the future ends or is dropped.
+async fn register<'a>(
+    watcher: &'a PluginWatcher,
+    socket: &Path,
+) -> Result<BoxFuture<'a, ()>, RegistrationError> {
+    let mut client = RegistrationClient::new(channel(socket)?);
+    let info = call(CALL, Empty {}, |request| client.get_info(request)).await?;
+    let accepted = accept(watcher, socket, &info).await;
+    let error = accepted
+        .as_ref()
+        .err()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    if accepted.is_err() {
+        let message = format!("the plugin at {} was refused: {error}", socket.display());
+        watcher.events.warn_node(
+            &watcher.settings.node_name,
+            "PluginRegistrationFailed",
+            message,
+        );
+    }
+    let registered = accepted.is_ok();
+    let outcome = Outcome { registered, error };
+    let notified = call(CALL, outcome, |request| {
+        client.notify_registration_status(request)
+    })
+    .await;
+    let accepted = accepted?;
+    notified?;
+    Ok(accepted)
+}
+
+fn hold<'a>(registered: impl Send + 'a) -> BoxFuture<'a, ()> {
+    let forever = std::future::pending::<()>();
+    forever.map(move |()| drop(registered)).boxed()
+}
+
+async fn accept<'a>(
+    watcher: &'a PluginWatcher,
+    socket: &Path,
+    info: &Info,
+) -> Result<BoxFuture<'a, ()>, RegistrationError> {
+    let endpoint = match info.endpoint.as_str() {
+        "" => socket,
+        path => Path::new(path.strip_prefix("unix://").unwrap_or(path)),
+    };
+    let (name, versions) = (&info.name, &info.versions);
+    match info.kind.as_str() {
+        "CSIPlugin" => {
+            let registered = csi::driver::register(&watcher.csi, name, endpoint, versions).await?;
+            Ok(hold(registered))
+        }
+        "DRAPlugin" => dra::driver::register(&watcher.dra, name, endpoint, versions).map(hold),
+        "DevicePlugin" => {
+            let plugin = devices::plugin::connect(name, endpoint, versions).await?;
+            Ok(devices::plugin::watch(&watcher.devices, plugin).boxed())
+        }
+        other => Err(RegistrationError::UnsupportedType(other.to_owned())),
+    }
+}

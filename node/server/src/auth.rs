@@ -1,0 +1,49 @@
+//! Authenticates and authorizes a request.
+
+pub(crate) mod access;
+pub(crate) mod attributes;
+pub(crate) mod identity;
+
+use http::{Request, Response, StatusCode};
+
+use crate::message::{Body, RequestBody, text};
+use access::Access;
+use identity::Caller;
+
+/// Returns the authorized caller, or the response that rejects the request.
+pub(crate) async fn admit(
+    access: &dyn Access,
+    node: &str,
+    certificate: Option<Caller>,
+    request: &Request<RequestBody>,
+) -> Result<Caller, Response<Body>> {
+    let unauthorized = || text(StatusCode::UNAUTHORIZED, "Unauthorized");
+    let review_failed = |error: access::AccessError| {
+        tracing::warn!(%error, "a request to this node could not be judged");
+        text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string())
+    };
+    let caller = match (certificate, identity::bearer(request.headers())) {
+        (Some(caller), _) => caller,
+        (None, Some(token)) => access
+            .authenticate(token)
+            .await
+            .map_err(review_failed)?
+            .ok_or_else(unauthorized)?,
+        (None, None) => return Err(unauthorized()),
+    };
+    if caller.is_api_server() {
+        return Ok(caller);
+    }
+    let path = request.uri().path();
+    let attributes = attributes::of(node, request.method(), path, request.headers());
+    for subresource in &attributes.subresources {
+        let review = access.authorize(&caller, &attributes, subresource);
+        if review.await.map_err(review_failed)? {
+            return Ok(caller);
+        }
+    }
+    Err(text(
+        StatusCode::FORBIDDEN,
+        &attributes.refusal(&caller.name),
+    ))
+}

@@ -1,0 +1,77 @@
+//! `/upgrade/NODE/CALL`: the calls of `caravel upgrade apply`, which a server passes on for an administrator (ADR 57).
+//!
+//! Permission for `nodes/proxy` is not enough, either here or through a server.
+
+use std::time::Duration;
+
+use caravel_upgrade::protocol::{CHUNK, Call, CallError, ON_BEHALF_OF};
+use http::{HeaderMap, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Limited};
+
+use crate::auth::identity::Caller;
+use crate::message::{Body, RequestBody, respond, text};
+use crate::state::State;
+
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) async fn serve(
+    state: &State,
+    caller: &Caller,
+    (node, name): (&str, &str),
+    request: Request<RequestBody>,
+) -> Response<Body> {
+    let Some(user) = administrator(caller, request.headers()) else {
+        let message = "only `caravel upgrade apply` may use this path";
+        return text(StatusCode::FORBIDDEN, message);
+    };
+    let served = async {
+        if node != state.node {
+            let message = format!("its address belongs to the node {}", state.node);
+            return Err(CallError::Refused(message));
+        }
+        let query = request.uri().query().unwrap_or_default();
+        let call = Call::parse(request.method(), name, query)?;
+        let body = Limited::new(request.into_body(), CHUNK).collect();
+        let body = tokio::time::timeout(BODY_TIMEOUT, body).await;
+        let body = body.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let body = body.map_err(|error| CallError::Invalid(format!("read the body: {error}")))?;
+        caravel_upgrade::installer::serve(&call, &body.to_bytes(), &user).await
+    };
+    match Box::pin(served).await {
+        Ok(status) => respond(StatusCode::OK, "application/json", status),
+        Err(error) => text(
+            StatusCode::from_u16(error.code()).unwrap_or(StatusCode::CONFLICT),
+            &error.to_string(),
+        ),
+    }
+}
+
+fn administrator(caller: &Caller, headers: &HeaderMap) -> Option<String> {
+    let user = headers.get(ON_BEHALF_OF)?;
+    let is_master = caller.groups.iter().any(|group| group == "system:masters");
+    is_master.then(|| String::from_utf8_lossy(user.as_bytes()).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_server_that_names_an_administrator_is_obeyed() {
+        for (group, user, expected) in [
+            ("system:masters", Some("ann"), Some("ann")),
+            ("system:masters", None, None),
+            ("monitoring", Some("ann"), None),
+        ] {
+            let caller = Caller {
+                groups: vec![group.to_owned()],
+                ..Caller::default()
+            };
+            let mut headers = HeaderMap::new();
+            if let Some(user) = user {
+                headers.insert(ON_BEHALF_OF, user.parse().unwrap());
+            }
+            assert_eq!(administrator(&caller, &headers).as_deref(), expected);
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Creates, resizes and deletes the directories of the built-in provisioner's volumes for a server. The response is the path.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use caravel_api::storage::is_node_path;
+use caravel_volumes::local_path::{self, DIRECTORY, Directory};
+use caravel_volumes::{Mounter, Operation, detached};
+use http::{HeaderValue, Method, Response, StatusCode};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::message::{Body, text};
+use crate::query::Query;
+use crate::state::State;
+
+/// How long a request waits for the data to be deleted. A larger volume is deleted in the background.
+const PURGE: Duration = Duration::from_secs(3);
+const DISK_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Debug, thiserror::Error)]
+enum LocationError {
+    #[error("the address of node {requested:?} leads to node {node:?}")]
+    OtherNode { requested: String, node: String },
+    #[error("{0} is not in this node's volume directory: remove it by hand")]
+    OtherDirectory(String),
+}
+
+/// The parent of a volume's directory.
+#[derive(Debug, PartialEq)]
+struct Root {
+    path: PathBuf,
+    is_default: bool,
+}
+
+pub(crate) async fn serve(
+    state: &State,
+    method: &Method,
+    name: &str,
+    query: &Query,
+) -> Response<Body> {
+    let root = match root(&state.node, &state.paths.volumes, name, query) {
+        Ok(root) => root,
+        Err(error) => return text(StatusCode::CONFLICT, &error.to_string()),
+    };
+    if !matches!(*method, Method::PUT | Method::PATCH | Method::DELETE) {
+        return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
+    }
+    let Ok(size) = query.text("size").map(str::parse).transpose() else {
+        return text(StatusCode::BAD_REQUEST, "size is not a number of bytes");
+    };
+    let parent = root.path.clone();
+    let path = parent.join(name);
+    let own = (method.clone(), name.to_owned(), state.paths.volumes.clone());
+    let mounter = state.mounter.clone();
+    let work = detached(Operation::Provision, &path, move || {
+        let (method, name, default) = own;
+        let is_moved = !root.is_default
+            && method != Method::PUT
+            && local_path::moved::belongs_to(&default, &root.path, &name)?;
+        let root = if is_moved {
+            Root {
+                path: default,
+                is_default: true,
+            }
+        } else {
+            root
+        };
+        apply(&method, &root, &name, size, &*mounter).map(|directory| (root.path, directory))
+    });
+    let done = timeout(DISK_TIMEOUT, work).await.ok().flatten();
+    match done.unwrap_or_else(|| Err(io::Error::other("the disk does not respond"))) {
+        Ok((parent, directory)) => {
+            if method == Method::DELETE {
+                let _ = timeout(PURGE, purge(parent, vec![name.to_owned()])).await;
+            }
+            // The server knows a moved volume by its former path.
+            let mut response = text(StatusCode::OK, &path.to_string_lossy());
+            let enforced = HeaderValue::from_static(if directory.is_limited {
+                "true"
+            } else {
+                "false"
+            });
+            response.headers_mut().insert("size-enforced", enforced);
+            response
+        }
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            text(StatusCode::BAD_REQUEST, &error.to_string())
+        }
+        Err(error) => {
+            let message = format!("volume directory in {}: {error}", parent.display());
+            tracing::warn!(%error, %method, name, "a request for a volume's directory failed");
+            text(StatusCode::INTERNAL_SERVER_ERROR, &message)
+        }
+    }
+}
+
+/// Deletes the volumes that an earlier daemon retired and did not finish deleting.
+pub(crate) async fn purge_retired(root: PathBuf) {
+    let names = caravel_host::blocking(|| local_path::retired(&root));
+    let _ = purge(root, names).await;
+}
+
+/// Deletes retired volumes, and resolves when it has. The daemon's exit does not wait for its thread: the next daemon continues.
+fn purge(root: PathBuf, names: Vec<String>) -> oneshot::Receiver<()> {
+    let (done, ended) = oneshot::channel();
+    let work = move || {
+        for name in names {
+            if let Err(error) = local_path::purge(&root, &name) {
+                tracing::warn!(%error, name, "a volume's data was not deleted; the next start tries again");
+            }
+        }
+        let _ = done.send(());
+    };
+    if let Err(error) = caravel_host::spawn_detached("purge", work) {
+        tracing::warn!(%error, "no thread to delete volumes; the next start tries again");
+    }
+    ended
+}
+
+fn apply(
+    method: &Method,
+    root: &Root,
+    name: &str,
+    size: Option<u64>,
+    mounter: &dyn Mounter,
+) -> io::Result<Directory> {
+    if method == Method::PUT {
+        if !root.is_default {
+            local_path::mark(&root.path)?;
+        }
+        return local_path::make(&root.path, name, size, mounter);
+    }
+    if !root.is_default && !local_path::is_marked(&root.path) {
+        return Err(io::Error::other(
+            "not one of this node's volume directories: mount its disk, or remove the volume by hand",
+        ));
+    }
+    if method == Method::PATCH {
+        return local_path::resize(
+            &root.path,
+            name,
+            size.ok_or(io::ErrorKind::InvalidInput)?,
+            mounter,
+        );
+    }
+    let path = local_path::retire(&root.path, name)?;
+    Ok(Directory {
+        path,
+        is_limited: false,
+    })
+}
+
+/// Refuses a request for another node, or for a path that no volume can have. Servers of release 0.2 name neither.
+fn root(node: &str, default: &Path, name: &str, query: &Query) -> Result<Root, LocationError> {
+    let given = |name| query.text(name).filter(|value| !value.is_empty());
+    if let Some(other) = given("node").filter(|other| *other != node) {
+        return Err(LocationError::OtherNode {
+            requested: other.to_owned(),
+            node: node.to_owned(),
+        });
+    }
+    let Some(path) = given("path").filter(|path| Path::new(path) != default.join(name)) else {
+        return Ok(Root {
+            path: default.to_owned(),
+            is_default: true,
+        });
+    };
+    match path.strip_suffix(&format!("/{DIRECTORY}/{name}")) {
+        Some(node_path) if is_node_path(node_path) => Ok(Root {
+            path: Path::new(node_path).join(DIRECTORY),
+            is_default: false,
+        }),
+        _ => Err(LocationError::OtherDirectory(path.to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_for_another_place_is_refused() {
+        for (query, accepted) in [
+            ("", true),
+            ("node=a&path=", true),
+            ("node=a&path=%2Fdata%2Fvolumes%2Fpvc-1", true),
+            ("node=b&path=%2Fdata%2Fvolumes%2Fpvc-1", false),
+            ("node=a&path=%2Felsewhere%2Fpvc-1", false),
+            ("node=a&path=%2Fssd%2Fvolumes%2Fpvc-1", true),
+            ("node=a&path=%2Fssd%2F..%2Fvolumes%2Fpvc-1", false),
+        ] {
+            let found = root(
+                "a",
+                Path::new("/data/volumes"),
+                "pvc-1",
+                &Query::parse(query),
+            );
+            assert_eq!(found.is_ok(), accepted, "{query}");
+        }
+    }
+
+    #[test]
+    fn only_the_provisioners_own_directories_are_deleted() {
+        let top = tempfile::tempdir().unwrap();
+        let root = Root {
+            path: top.path().join(DIRECTORY),
+            is_default: false,
+        };
+        std::fs::create_dir_all(root.path.join("pvc-1")).unwrap();
+        assert!(
+            apply(
+                &Method::DELETE,
+                &root,
+                "pvc-1",
+                None,
+                &caravel_volumes::KernelMounter
+            )
+            .is_err()
+        );
+        apply(
+            &Method::PUT,
+            &root,
+            "pvc-2",
+            None,
+            &caravel_volumes::KernelMounter,
+        )
+        .unwrap();
+        let deleted = apply(
+            &Method::DELETE,
+            &root,
+            "pvc-2",
+            None,
+            &caravel_volumes::KernelMounter,
+        )
+        .unwrap();
+        assert!(!deleted.path.exists() && root.path.join("pvc-1").exists());
+    }
+}

@@ -1,0 +1,138 @@
+//! Samples the CPU of the pods that the leader names, and reports a sharp rise before the next scrape (ADR 62).
+//!
+//! A sample is one read of the pod's cgroup. Containers are read only after a rise.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use caravel_api::ObjectMetaExt as _;
+use caravel_node_state::machine::MachineInfo;
+use caravel_node_state::pods::{PodView, Pods};
+use caravel_runtime::Runtime;
+use caravel_scrape::changes::{ContainerCpu, PodRise};
+use caravel_scrape::rise::{Detector, MEASURED_TICKS, TICK};
+use tokio::time::{Instant, sleep};
+
+use super::reports::Reports;
+
+/// The least rise that is reported, in cores.
+const MARGIN: f64 = 0.02;
+
+/// A pod's CPU counter in nanoseconds.
+#[derive(Clone, Copy)]
+struct Sample(Instant, u64);
+
+impl Sample {
+    fn cores_since(self, earlier: Self) -> f64 {
+        self.1.saturating_sub(earlier.1) as f64 / (self.0 - earlier.0).as_nanos().max(1) as f64
+    }
+}
+
+struct Watched {
+    cgroup: String,
+    last: Sample,
+    detector: Option<Detector>,
+    measurement: Option<Measurement>,
+}
+
+struct Measurement {
+    start: Sample,
+    /// Above this, the rise has lasted.
+    threshold: f64,
+    containers: BTreeMap<String, u64>,
+}
+
+/// Never returns.
+pub(super) async fn watch(
+    pods: &Pods,
+    runtime: &dyn Runtime,
+    machine: &dyn MachineInfo,
+    reports: &Reports,
+) {
+    let mut watched = BTreeMap::<String, Watched>::new();
+    let read = |cgroup: &str| Sample(Instant::now(), machine.cgroup_cpu_nanos(cgroup));
+    loop {
+        let wanted = reports.wanted(true).await;
+        let round = caravel_supervisor::busy();
+        let mut known = std::mem::take(&mut watched);
+        let mut rises = Vec::new();
+        let views = pods.list().into_iter();
+        for view in views.filter(|view| view.runs && wanted.contains(&view.uid)) {
+            if let Some(mut pod) = known.remove(&view.uid) {
+                let sample = read(&pod.cgroup);
+                rises.extend(pod.advance(runtime, &view, sample).await);
+                watched.insert(view.uid.clone(), pod);
+            } else if let Ok(stats) = runtime.pod_stats(&view.uid).await {
+                let pod = Watched {
+                    last: read(&stats.cgroup),
+                    cgroup: stats.cgroup,
+                    detector: None,
+                    measurement: None,
+                };
+                watched.insert(view.uid.clone(), pod);
+            }
+        }
+        if !rises.is_empty() {
+            reports.add(|changes| changes.pods.extend(rises));
+        }
+        drop(round);
+        sleep(TICK).await;
+    }
+}
+
+impl Watched {
+    async fn advance(
+        &mut self,
+        runtime: &dyn Runtime,
+        view: &Arc<PodView>,
+        sample: Sample,
+    ) -> Option<PodRise> {
+        let cores = sample.cores_since(std::mem::replace(&mut self.last, sample));
+        let detector = (self.detector).get_or_insert_with(|| Detector::starting_at(cores));
+        if let Some(threshold) = detector.observe(cores, MARGIN) {
+            self.measurement = Some(Measurement {
+                start: sample,
+                threshold,
+                containers: counters(runtime, view).await,
+            });
+        }
+        let is_over =
+            |measurement: &mut Measurement| sample.0 - measurement.start.0 >= TICK * MEASURED_TICKS;
+        let measured = self.measurement.take_if(is_over)?;
+        if sample.cores_since(measured.start) <= measured.threshold {
+            return None;
+        }
+        let containers = counters(runtime, view).await.into_iter();
+        let containers = containers.filter_map(|(name, after)| {
+            let before = *measured.containers.get(&name)?;
+            Some(ContainerCpu {
+                name,
+                before,
+                after,
+            })
+        });
+        Some(PodRise {
+            namespace: view.pod.metadata.namespace().to_owned(),
+            name: view.pod.metadata.name().to_owned(),
+            at: caravel_host::clock::machine_now().as_millisecond(),
+            window_ms: u32::try_from((sample.0 - measured.start.0).as_millis()).ok()?,
+            containers: containers.collect(),
+        })
+    }
+}
+
+async fn counters(runtime: &dyn Runtime, view: &PodView) -> BTreeMap<String, u64> {
+    let mut counters = BTreeMap::new();
+    for (name, container) in view
+        .containers
+        .iter()
+        .filter(|(_, container)| container.running)
+    {
+        if let Some(id) = &container.id
+            && let Ok(stats) = runtime.stats(id).await
+        {
+            counters.insert(name.clone(), stats.cpu_nanos);
+        }
+    }
+    counters
+}

@@ -1,0 +1,145 @@
+//! The request counters of the node's Ingress proxy, as series for custom metrics and as text for Prometheus.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use caravel_exporter::text::family;
+use caravel_ingress_rules::traffic::{LOAD_PERIOD, LOAD_SOCKET, Load, SOCKET, Traffic};
+use caravel_scrape::{INGRESS_PREFIX, Recorded, Series};
+use serde::de::DeserializeOwned;
+use tokio::io::AsyncReadExt as _;
+
+/// The proxy is sampled for each scrape, unless the last sample is this young; and after this long without a scrape.
+pub(super) const FRESH: Duration = Duration::from_secs(10);
+pub(super) const PERIOD: Duration = Duration::from_secs(17);
+/// The prefix of the key under which a namespace's samples are stored.
+pub(super) const KEY: &str = "ingress ";
+const TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_BYTES: u64 = 32 << 20;
+
+const RECEIVED: &str = "requests_received_total";
+const REQUESTS: &str = "requests_total";
+const SECONDS: &str = "request_seconds_total";
+const IN_FLIGHT: &str = "in_flight_seconds_total";
+const CODES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+
+pub(crate) struct Proxy(PathBuf);
+
+/// The label that names the Ingress or the route. A route of another namespace gets a label of its own.
+fn origin(counters: &Traffic) -> (&'static str, String) {
+    match &counters.route {
+        None => ("ingress", counters.ingress.clone()),
+        Some(route) => match (route.name.namespace == counters.namespace, route.is_grpc) {
+            (true, false) => ("httproute", route.name.name.clone()),
+            (true, true) => ("grpcroute", route.name.name.clone()),
+            (false, false) => ("remote_httproute", route.name.to_string()),
+            (false, true) => ("remote_grpcroute", route.name.to_string()),
+        },
+    }
+}
+
+/// The name without its prefix, the labels and the value. Every class has a series from the start, so that no increase is missed.
+fn series<'a>(
+    counters: &'a Traffic,
+    (label, origin): &'a (&str, String),
+) -> impl Iterator<Item = (&'static str, Vec<(&'a str, &'a str)>, f64)> {
+    let labels = move || vec![(*label, &**origin), ("service", &*counters.service)];
+    let with_code = move |code| [labels(), vec![("code", code)]].concat();
+    let requests = CODES.into_iter().zip(counters.requests);
+    (requests.map(move |(code, count)| (REQUESTS, with_code(code), count as f64))).chain([
+        (RECEIVED, labels(), counters.received as f64),
+        (SECONDS, labels(), counters.seconds),
+        (IN_FLIGHT, labels(), counters.in_flight_seconds),
+    ])
+}
+
+/// Groups the samples by namespace.
+pub(super) fn samples(traffic: Vec<Traffic>) -> Vec<(Recorded, HashMap<Series, f64>)> {
+    let mut by_namespace = BTreeMap::<String, HashMap<Series, f64>>::new();
+    for counters in traffic {
+        let named = |(name, labels, value)| {
+            Some((
+                Series::new(&format!("{INGRESS_PREFIX}{name}"), labels)?,
+                value,
+            ))
+        };
+        by_namespace
+            .entry(counters.namespace.clone())
+            .or_default()
+            .extend(series(&counters, &origin(&counters)).filter_map(named));
+    }
+    let of = |namespace| Recorded {
+        key: format!("{KEY}{namespace}"),
+        namespace,
+        ..Recorded::default()
+    };
+    by_namespace
+        .into_iter()
+        .map(|(namespace, samples)| (of(namespace), samples))
+        .collect()
+}
+
+impl Proxy {
+    pub fn new(run_dir: &Path) -> Self {
+        Self(run_dir.to_owned())
+    }
+
+    /// Empty while no proxy runs.
+    pub(super) async fn traffic(&self) -> Vec<Traffic> {
+        self.read(SOCKET, TIMEOUT).await.unwrap_or_default()
+    }
+
+    /// Waits for the proxy's next report. `None` while no proxy runs, or one of an earlier release.
+    pub(super) async fn load(&self) -> Option<Load> {
+        self.read(LOAD_SOCKET, LOAD_PERIOD + TIMEOUT).await
+    }
+
+    async fn read<T: DeserializeOwned>(&self, socket: &str, timeout: Duration) -> Option<T> {
+        let read = async {
+            let socket = caravel_privileges::SharedFile::open(&self.0.join(socket)).ok()?;
+            let (stream, mut json) = (
+                tokio::net::UnixStream::connect(socket.path()).await.ok()?,
+                Vec::new(),
+            );
+            stream.take(MAX_BYTES).read_to_end(&mut json).await.ok()?;
+            caravel_host::blocking_if_large(json.len(), || serde_json::from_slice(&json).ok())
+        };
+        tokio::time::timeout(timeout, read).await.ok().flatten()
+    }
+
+    /// The label values are names of objects, which need no escaping.
+    pub async fn metrics(&self) -> String {
+        let (traffic, mut text) = (self.traffic().await, String::new());
+        let kinds = [
+            (
+                REQUESTS,
+                "Requests that Ingresses and Gateways routed to a Service.",
+            ),
+            (RECEIVED, "The same requests, counted when they arrive."),
+            (SECONDS, "Time until the heads of their responses."),
+            (IN_FLIGHT, "Requests in flight, integrated over time."),
+        ];
+        for (wanted, help) in kinds.into_iter().filter(|_| !traffic.is_empty()) {
+            let name = format!("{INGRESS_PREFIX}{wanted}");
+            family(&mut text, &name, "counter", help);
+            for counters in &traffic {
+                for (_, labels, value) in
+                    series(counters, &origin(counters)).filter(|series| series.0 == wanted)
+                {
+                    let labels: String = labels
+                        .iter()
+                        .map(|(key, value)| format!(",{key}={value:?}"))
+                        .collect();
+                    let _ = writeln!(
+                        text,
+                        "{name}{{namespace={:?}{labels}}} {value}",
+                        counters.namespace
+                    );
+                }
+            }
+        }
+        text
+    }
+}

@@ -1,0 +1,97 @@
+//! Stores the samples of pods and of the Ingress proxy until the leader requests them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_ingress_rules::traffic::Traffic;
+use caravel_scrape::Windows;
+use caravel_scrape::wire::{Answer, Monitored, SeriesRequest};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{ingress, reports, traffic};
+
+/// Scraping stops this long after the leader's last request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) struct Recorder {
+    pub ingress: ingress::Proxy,
+    pub reports: reports::Reports,
+    pub(super) rises: traffic::Rises,
+    /// When the proxy was last sampled, and the namespaces that it had then.
+    proxied: Mutex<(Option<Instant>, BTreeSet<String>)>,
+    began: Instant,
+    pub(super) windows: Mutex<Windows>,
+    last_request: Mutex<Option<Instant>>,
+    /// The endpoints that monitors select, as the server last sent them.
+    pub(super) monitored: Mutex<Vec<Arc<Monitored>>>,
+}
+
+impl Recorder {
+    pub fn new(node: &str, run_dir: &std::path::Path) -> Self {
+        Self {
+            ingress: ingress::Proxy::new(run_dir),
+            reports: reports::Reports::default(),
+            rises: traffic::Rises::default(),
+            proxied: Mutex::default(),
+            began: Instant::now(),
+            windows: Mutex::new(Windows::new(node)),
+            last_request: Mutex::new(None),
+            monitored: Mutex::default(),
+        }
+    }
+
+    pub async fn series(&self, request: &SeriesRequest) -> Answer {
+        self.sample_proxy(ingress::FRESH).await;
+        *self.last_request.lock() = Some(Instant::now());
+        *self.monitored.lock() = request.monitored.iter().cloned().map(Arc::new).collect();
+        self.windows.lock().answer(request, self.now())
+    }
+
+    pub(super) async fn sample_proxy(&self, max_age: Duration) {
+        {
+            let last = &mut self.proxied.lock().0;
+            if last.is_some_and(|at| at.elapsed() < max_age) {
+                return;
+            }
+            *last = Some(Instant::now());
+        }
+        let mut traffic = self.ingress.traffic().await;
+        self.proxied.lock().1 = traffic
+            .iter()
+            .map(|counters| counters.namespace.clone())
+            .collect();
+        traffic.retain(|counters| !self.rises.is_recent(&counters.namespace));
+        self.record_traffic(traffic);
+    }
+
+    pub(super) fn record_traffic(&self, traffic: Vec<Traffic>) {
+        for (of, samples) in ingress::samples(traffic) {
+            if let Err(why) = self.windows.lock().record(of, self.now(), samples) {
+                tracing::warn!(why, "the metrics of a namespace's Ingresses are not kept");
+            }
+        }
+    }
+
+    /// Drops the samples of former targets, and of namespaces that the proxy no longer serves.
+    pub(super) fn prune(&self, is_target: impl Fn(&str) -> bool) {
+        let is_proxied = |namespace: &str| {
+            self.proxied.lock().1.contains(namespace) || self.rises.is_recent(namespace)
+        };
+        self.windows.lock().retain(
+            |key| is_target(key) || key.strip_prefix(ingress::KEY).is_some_and(is_proxied),
+            self.now(),
+        );
+    }
+
+    pub(super) fn is_wanted(&self) -> bool {
+        self.last_request
+            .lock()
+            .is_some_and(|at| at.elapsed() < IDLE_TIMEOUT)
+    }
+
+    pub(super) fn now(&self) -> u64 {
+        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+}

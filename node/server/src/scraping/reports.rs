@@ -1,0 +1,138 @@
+//! The changes of load that wait for the leader's long poll (ADR 62). Nothing is watched while no leader polls.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_scrape::changes::{Changes, LONGEST_POLL, MAX_ITEMS, Poll};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+/// Watching stops this long after the last poll began, which outlasts a change of leader.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(crate) struct Reports {
+    pending: watch::Sender<Pending>,
+    interest: watch::Sender<Interest>,
+}
+
+#[derive(Default)]
+struct Pending {
+    changes: Changes,
+    has_changes: bool,
+    /// The number of the newest poll. An older one may be that of a leader that has died.
+    poll: u64,
+}
+
+#[derive(Default)]
+struct Interest {
+    until: Option<Instant>,
+    pods: Arc<BTreeSet<String>>,
+}
+
+impl Reports {
+    pub async fn poll(&self, poll: Poll) -> Changes {
+        self.interest.send_replace(Interest {
+            until: Some(Instant::now() + IDLE_TIMEOUT),
+            pods: Arc::new(poll.pods.into_iter().take(MAX_ITEMS).collect()),
+        });
+        let mut own = 0;
+        self.pending.send_modify(|pending| {
+            pending.poll += 1;
+            pending.has_changes |= poll.is_first;
+            own = pending.poll;
+        });
+        let mut pending = self.pending.subscribe();
+        let news = async {
+            _ = pending
+                .wait_for(|pending| pending.has_changes || pending.poll != own)
+                .await
+        };
+        let wait = Duration::from_secs(poll.wait_seconds.into());
+        _ = timeout(wait.min(LONGEST_POLL), news).await;
+        let mut changes = Changes::default();
+        self.pending.send_if_modified(|pending| {
+            if pending.poll == own {
+                changes = std::mem::take(&mut pending.changes);
+                // A new leader gets these again.
+                pending.changes.in_use.clone_from(&changes.in_use);
+                pending.changes.busy.clone_from(&changes.busy);
+                pending.has_changes = false;
+            }
+            false
+        });
+        changes
+    }
+
+    /// Ends the leader's poll, unless nothing is left to report.
+    pub fn add(&self, change: impl FnOnce(&mut Changes)) {
+        self.pending.send_modify(|pending| {
+            // The leader also needs to learn that the last pod has become idle.
+            pending.has_changes |= !pending.changes.busy.is_empty();
+            change(&mut pending.changes);
+            pending.changes.truncate();
+            pending.has_changes |= pending.changes != Changes::default();
+        });
+    }
+
+    /// Waits until a leader polls, and with `needs_pods` until it names any. Returns the UIDs of those.
+    pub async fn wanted(&self, needs_pods: bool) -> Arc<BTreeSet<String>> {
+        let is_wanted = |interest: &Interest| {
+            interest.until > Some(Instant::now()) && !(needs_pods && interest.pods.is_empty())
+        };
+        let mut interest = self.interest.subscribe();
+        let wanted = interest.wait_for(is_wanted).await;
+        wanted
+            .map(|interest| interest.pods.clone())
+            .unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_scrape::changes::{Object, ServiceInUse};
+
+    fn poll(is_first: bool) -> Poll {
+        Poll {
+            is_first,
+            wait_seconds: u32::MAX,
+            ..Poll::default()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn news_go_to_the_newest_poll_at_once_and_a_new_leader_learns_what_is_in_use() {
+        let (reports, start) = (Reports::default(), Instant::now());
+        let news = async {
+            reports.add(|changes| changes.in_use.push(ServiceInUse::default()));
+            reports.add(|changes| changes.objects.push(Object::default()));
+        };
+        let (old, new, ()) =
+            tokio::join!(biased; reports.poll(poll(false)), reports.poll(poll(false)), news);
+        assert_eq!(old, Changes::default());
+        assert_eq!((new.in_use.len(), new.objects.len()), (1, 1));
+        let first = reports.poll(poll(true)).await;
+        assert_eq!((first.in_use.len(), first.objects.len()), (1, 0));
+        assert_eq!(start.elapsed(), Duration::ZERO);
+
+        reports.add(|changes| changes.in_use.clear());
+        assert_eq!(reports.poll(poll(false)).await, Changes::default());
+        assert_eq!(start.elapsed(), LONGEST_POLL);
+        assert!(timeout(IDLE_TIMEOUT, reports.wanted(true)).await.is_err());
+        assert!(timeout(IDLE_TIMEOUT, reports.wanted(false)).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn busy_pods_are_repeated_and_their_end_is_news() {
+        let (reports, start) = (Reports::default(), Instant::now());
+        reports.add(|changes| changes.busy.push("192.0.2.1".to_owned()));
+        for is_first in [false, true] {
+            assert_eq!(reports.poll(poll(is_first)).await.busy.len(), 1);
+        }
+        reports.add(|changes| changes.busy.clear());
+        assert_eq!(reports.poll(poll(false)).await, Changes::default());
+        assert_eq!(start.elapsed(), Duration::ZERO);
+    }
+}

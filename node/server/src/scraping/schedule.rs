@@ -1,0 +1,144 @@
+//! Decides when each target is scraped next, and when its failures are reported as an event. Pure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+const PERIOD: Duration = Duration::from_secs(15);
+/// One namespace's share of the node's eight concurrent scrapes, so that its slow pods do not starve the others.
+const MAX_PER_NAMESPACE: usize = 6;
+/// The part of that share for failing targets.
+const MAX_FAILING_PER_NAMESPACE: usize = 4;
+/// The consecutive failures after which a target counts as failing. A pod that has just started may fail once.
+const FAILURE_THRESHOLD: u32 = 2;
+/// The minimum time between two events for one target.
+const EVENT_INTERVAL: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Default)]
+pub(super) struct Schedule(BTreeMap<String, Entry>);
+
+#[derive(Debug)]
+struct Entry {
+    namespace: String,
+    next: Instant,
+    is_running: bool,
+    failures: u32,
+    reported: Option<Instant>,
+}
+
+impl Schedule {
+    /// Returns at most `limit` targets that are due, of `pods` with their namespaces. The namespace with the fewest running
+    /// scrapes goes first, then the target that is most overdue. They count as running until [`Self::done`].
+    pub fn due<'a>(
+        &mut self,
+        pods: impl Iterator<Item = (&'a String, &'a str)>,
+        limit: usize,
+        now: Instant,
+    ) -> Vec<String> {
+        let mut known = std::mem::take(&mut self.0);
+        for (pod, namespace) in pods {
+            let entry = known.remove(pod).unwrap_or_else(|| Entry {
+                namespace: namespace.to_owned(),
+                next: now,
+                is_running: false,
+                failures: 0,
+                reported: None,
+            });
+            self.0.insert(pod.clone(), entry);
+        }
+        std::iter::from_fn(|| self.start_next(now))
+            .take(limit)
+            .collect()
+    }
+
+    fn start_next(&mut self, now: Instant) -> Option<String> {
+        let mut running: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+        for entry in self.0.values().filter(|entry| entry.is_running) {
+            let (all, failing) = running.entry(&entry.namespace).or_default();
+            *all += 1;
+            *failing += usize::from(entry.failures >= FAILURE_THRESHOLD);
+        }
+        let due = self
+            .0
+            .iter()
+            .filter(|(_, entry)| !entry.is_running && entry.next <= now);
+        let allowed = due.filter_map(|(pod, entry)| {
+            let (all, failing) = running.get(&*entry.namespace).copied().unwrap_or_default();
+            let is_allowed = all < MAX_PER_NAMESPACE
+                && (entry.failures < FAILURE_THRESHOLD || failing < MAX_FAILING_PER_NAMESPACE);
+            is_allowed.then_some((all, entry.next, pod))
+        });
+        let pod = allowed.min()?.2.clone();
+        let entry = self.0.get_mut(&pod)?;
+        entry.is_running = true;
+        // Scrapes stay evenly spaced, however long this one has waited.
+        entry.next = (entry.next + PERIOD).max(now + PERIOD / 2);
+        Some(pod)
+    }
+
+    /// Records the result of a scrape, and returns whether to report its failure.
+    pub fn done(&mut self, pod: &str, succeeded: bool, now: Instant) -> bool {
+        let Some(entry) = self.0.get_mut(pod) else {
+            return false;
+        };
+        entry.is_running = false;
+        if succeeded {
+            entry.failures = 0;
+            return false;
+        }
+        entry.failures += 1;
+        if entry.failures < FAILURE_THRESHOLD {
+            return false;
+        }
+        let is_event_due = entry
+            .reported
+            .is_none_or(|reported| now - reported >= EVENT_INTERVAL);
+        if is_event_due {
+            entry.reported = Some(now);
+        }
+        is_event_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn in_one(pods: &[String]) -> impl Iterator<Item = (&String, &str)> {
+        pods.iter().map(|pod| (pod, "one"))
+    }
+
+    #[test]
+    fn slow_pods_of_one_namespace_leave_room() {
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        let slow: Vec<String> = (0..50).map(|at| at.to_string()).collect();
+        assert_eq!(schedule.due(in_one(&slow), 8, now).len(), MAX_PER_NAMESPACE);
+        let other = "other".to_owned();
+        assert_eq!(
+            schedule.due(in_one(&slow).chain([(&other, "two")]), 2, now),
+            ["other"]
+        );
+    }
+
+    #[test]
+    fn targets_keep_their_interval() {
+        let mut schedule = Schedule::default();
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let pods = ["a", "b", "c"].map(String::from);
+        assert_eq!(schedule.due(in_one(&pods), 2, at(0)), ["a", "b"]);
+        assert_eq!(schedule.due(in_one(&pods), 2, at(1)), ["c"]);
+        assert!(!schedule.done("a", true, at(1)) && !schedule.done("b", false, at(5)));
+        // `c` is still being scraped.
+        assert_eq!(schedule.due(in_one(&pods), 9, at(14)), [""; 0]);
+        assert_eq!(schedule.due(in_one(&pods), 9, at(15)), ["a", "b"]);
+        // The second consecutive failure is reported, and `b` keeps its interval.
+        assert!(!schedule.done("a", true, at(16)) && schedule.done("b", false, at(20)));
+        assert_eq!(schedule.due(in_one(&pods), 9, at(30)), ["a", "b"]);
+        assert!(!schedule.done("b", false, at(35)), "reported a moment ago");
+        // A target that is removed and added again is due at once.
+        schedule.due(in_one(&pods[..1]), 9, at(86));
+        assert_eq!(schedule.due(in_one(&pods), 9, at(87)), ["b", "c"]);
+    }
+}

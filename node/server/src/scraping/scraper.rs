@@ -1,0 +1,251 @@
+//! Scrapes the metrics endpoints of this node's pods every 15 seconds, and reports failures as events of the pod.
+//!
+//! Each scrape is limited in bytes, series and time, so a slow or broken pod does not affect the others.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_node_state::events::{Events, Kind};
+use caravel_node_state::pods::{PodView, Pods};
+use caravel_scrape::exposition::{self, BadPage, Format};
+use caravel_scrape::wire::Monitored;
+use caravel_scrape::{Recorded, Refusal, Target, relabel};
+use caravel_supervisor::BoxError;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use kube::runtime::reflector::Store;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::fetch::{FetchError, fetch};
+use super::ingress;
+use super::recorder::Recorder;
+use super::schedule::Schedule;
+
+const MAX_CONCURRENT: usize = 8;
+/// How often the schedule is checked for targets that are due.
+const TICK: Duration = Duration::from_secs(1);
+/// Parsing needs no such limit, because the size of a response bounds it.
+const RELABEL_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_SERIES_PER_TARGET: usize = 10_000;
+
+#[derive(Debug, thiserror::Error)]
+enum ScrapeError {
+    #[error(transparent)]
+    Annotation(#[from] Refusal),
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    #[error(transparent)]
+    Parse(#[from] BadPage),
+    #[error(transparent)]
+    Relabel(BoxError),
+    #[error(transparent)]
+    Record(BoxError),
+}
+
+#[derive(Clone)]
+pub(crate) struct Scraper {
+    pub node: String,
+    pub pods: Pods,
+    pub services: Store<Service>,
+    pub events: Events,
+    pub recorder: Arc<Recorder>,
+}
+
+/// A metrics endpoint to scrape.
+#[derive(Clone)]
+struct ScrapeJob {
+    view: Arc<PodView>,
+    target: Result<Target, Refusal>,
+    monitored: Option<Arc<Monitored>>,
+}
+
+struct Finished {
+    key: String,
+    job: ScrapeJob,
+    result: Result<(), ScrapeError>,
+}
+
+impl Scraper {
+    pub async fn run(self) {
+        let recorder = &self.recorder;
+        let mut schedule = Schedule::default();
+        let mut running = JoinSet::new();
+        loop {
+            tokio::select! {
+                Some(joined) = running.join_next() => {
+                    if let Ok(finished) = joined {
+                        self.report(&mut schedule, finished);
+                    }
+                }
+                () = tokio::time::sleep(TICK) => {}
+            }
+            let _round = caravel_supervisor::busy();
+            let targets = if recorder.is_wanted() {
+                recorder.sample_proxy(ingress::PERIOD).await;
+                targets(self.pods.list(), &recorder.monitored.lock())
+            } else {
+                BTreeMap::new()
+            };
+            recorder.prune(|key| targets.contains_key(key));
+            let namespaces = targets
+                .iter()
+                .map(|(key, job)| (key, job.view.pod.metadata.namespace()));
+            for key in schedule.due(namespaces, MAX_CONCURRENT - running.len(), Instant::now()) {
+                if let Some(job) = targets.get(&key).cloned() {
+                    let scraper = self.clone();
+                    running.spawn(async move {
+                        let result = scraper.scrape(&key, &job).await;
+                        Finished { key, job, result }
+                    });
+                }
+            }
+        }
+    }
+
+    fn report(&self, schedule: &mut Schedule, Finished { key, job, result }: Finished) {
+        let is_event_due = schedule.done(&key, result.is_ok(), Instant::now());
+        let Err(error) = result else { return };
+        let message = match (&job.target, &job.monitored) {
+            (Err(_), _) => error.to_string(),
+            (Ok(target), None) => format!("Get \"{}\": {error}", target.url()),
+            (Ok(target), Some(monitored)) => {
+                format!("{}: Get \"{}\": {error}", monitored.monitor, target.url())
+            }
+        };
+        let pod = &job.view.pod;
+        tracing::debug!(
+            pod = pod.metadata.name,
+            why = message,
+            "a pod's metrics cannot be read"
+        );
+        if is_event_due {
+            self.events
+                .pod(pod, Kind::Warning, "FailedScrape", &message);
+        }
+    }
+
+    async fn scrape(&self, key: &str, job: &ScrapeJob) -> Result<(), ScrapeError> {
+        let pod = &job.view.pod;
+        let target = job.target.clone()?;
+        let fetched = fetch(&target).await?;
+        let source = Recorded {
+            key: key.to_owned(),
+            namespace: pod.metadata.namespace().to_owned(),
+            pod: pod.metadata.name().to_owned(),
+            services: caravel_host::blocking(|| services(&self.services.state(), pod)),
+        };
+        let owner = [
+            source.namespace.clone(),
+            self.node.clone(),
+            source.pod.clone(),
+        ];
+        let monitored = job.monitored.clone();
+        let has_services = !source.services.is_empty();
+        let parse = move || {
+            let format = Format::of(fetched.content_type.as_deref());
+            let samples = exposition::parse(
+                format,
+                &fetched.body,
+                fetched.is_complete,
+                MAX_SERIES_PER_TARGET,
+            )?;
+            let began = std::time::Instant::now();
+            let relabeled = match monitored {
+                Some(monitored) => relabel::page(&monitored, &owner, samples, || {
+                    began.elapsed() > RELABEL_TIMEOUT
+                }),
+                None if has_services => relabel::export_service(samples),
+                None => Ok(samples),
+            };
+            relabeled.map_err(|error| ScrapeError::Relabel(error.into()))
+        };
+        let samples = caravel_host::spawn_blocking(parse).await?;
+        let now = self.recorder.now();
+        caravel_host::blocking(|| self.recorder.windows.lock().record(source, now, samples))
+            .map_err(|error| ScrapeError::Record(error.into()))
+    }
+}
+
+/// Lists the targets by pod and URL. A target that both annotations and a monitor select is scraped once, or sums would double.
+fn targets(pods: Vec<Arc<PodView>>, monitored: &[Arc<Monitored>]) -> BTreeMap<String, ScrapeJob> {
+    let mut targets = BTreeMap::new();
+    for view in pods {
+        let annotated = Target::of(&view.pod, view.ip);
+        let annotated = annotated.transpose().map(|target| (target, None));
+        let selected = monitored
+            .iter()
+            .filter(|endpoint| endpoint.pod_uid == view.uid)
+            .filter_map(|endpoint| {
+                Some((
+                    Ok(Target::monitored(endpoint, view.ip?)?),
+                    Some(endpoint.clone()),
+                ))
+            });
+        for (target, monitored) in annotated.into_iter().chain(selected) {
+            let url = target.as_ref().map(Target::url).unwrap_or_default();
+            let (key, view) = (format!("{} {url}", view.uid), view.clone());
+            targets.insert(
+                key,
+                ScrapeJob {
+                    view,
+                    target,
+                    monitored,
+                },
+            );
+        }
+    }
+    targets
+}
+
+/// The Services that select a pod.
+fn services(all: &[Arc<Service>], pod: &Pod) -> Vec<String> {
+    let labels = pod.metadata.labels.as_ref();
+    let selects = |service: &&Arc<Service>| {
+        let selector = service
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.selector.as_ref());
+        service.metadata.namespace == pod.metadata.namespace
+            && selector.is_some_and(|selector| {
+                !selector.is_empty()
+                    && selector.iter().all(|(key, value)| {
+                        labels.and_then(|labels| labels.get(key)) == Some(value)
+                    })
+            })
+    };
+    let names = all
+        .iter()
+        .filter(selects)
+        .filter_map(|service| service.metadata.name.clone());
+    let mut names: Vec<String> = names.collect();
+    names.sort();
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn services_of_a_pod() {
+        let read = |value| serde_json::from_value::<Service>(value).unwrap();
+        let service = |name: &str, namespace: &str, selector: serde_json::Value| {
+            let metadata = serde_json::json!({"name": name, "namespace": namespace});
+            Arc::new(read(
+                serde_json::json!({"metadata": metadata, "spec": {"selector": selector}}),
+            ))
+        };
+        let all = [
+            service("web", "shop", serde_json::json!({"app": "web"})),
+            service("all", "shop", serde_json::json!({"tier": "front"})),
+            service("none", "shop", serde_json::json!({})),
+            service("other", "shop", serde_json::json!({"app": "web", "x": "y"})),
+            service("web", "elsewhere", serde_json::json!({"app": "web"})),
+        ];
+        let pod = serde_json::json!({"metadata": {"namespace": "shop", "labels": {"app": "web", "tier": "front"}}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        assert_eq!(services(&all, &pod), ["all", "web"]);
+    }
+}

@@ -1,0 +1,121 @@
+//! Passes the Ingress proxy's reports on to the leader, and measures the traffic that has risen (ADR 62).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use caravel_api::ObjectName;
+use caravel_ingress_rules::traffic::Traffic;
+use caravel_scrape::changes::{MAX_ITEMS, Object, ServiceInUse};
+use caravel_scrape::rise::{MEASURED_TICKS, TICK};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use super::ingress::Proxy;
+use super::reports::Reports;
+
+/// The delays between two reports of the proxy, and between two attempts while none runs.
+const PAUSE: Duration = Duration::from_millis(5);
+const RETRY: Duration = Duration::from_secs(1);
+/// The time from a namespace's measurement to its next sample. This bounds its samples, and a shorter rate would be noise.
+const MIN_INTERVAL: Duration = Duration::from_secs(4);
+
+#[derive(Default)]
+pub(crate) struct Rises {
+    services: Mutex<BTreeSet<ObjectName>>,
+    arrived: Notify,
+    /// When the last measurement of each namespace began, while that matters.
+    measured: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Rises {
+    /// Whether a namespace was measured a moment ago.
+    pub fn is_recent(&self, namespace: &str) -> bool {
+        let measured = self.measured.lock();
+        let end = |began: &Instant| *began + TICK * MEASURED_TICKS + MIN_INTERVAL;
+        measured.get(namespace).map(end) > Some(Instant::now())
+    }
+
+    /// Never returns.
+    pub async fn follow(&self, proxy: &Proxy, reports: &Reports) {
+        loop {
+            reports.wanted(false).await;
+            let load = proxy.load().await;
+            let pause = if load.is_some() { PAUSE } else { RETRY };
+            let load = load.unwrap_or_default();
+            let in_use = load
+                .in_use
+                .into_iter()
+                .map(|(service, is_waiting)| ServiceInUse {
+                    namespace: service.namespace,
+                    name: service.name,
+                    is_waiting,
+                });
+            reports.add(|changes| {
+                changes.in_use = in_use.collect();
+                changes.busy = load.busy.iter().map(ToString::to_string).collect();
+            });
+            if !load.risen.is_empty() {
+                let mut services = self.services.lock();
+                let capacity = MAX_ITEMS.saturating_sub(services.len());
+                services.extend(load.risen.into_iter().take(capacity));
+                self.arrived.notify_one();
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Never returns. `record` adds a sample to the series of its namespaces.
+    pub async fn measure(&self, proxy: &Proxy, reports: &Reports, record: impl Fn(Vec<Traffic>)) {
+        loop {
+            if self.services.lock().is_empty() {
+                self.arrived.notified().await;
+            }
+            let is_due = |service: &ObjectName| !self.is_recent(&service.namespace);
+            let due = BTreeSet::from_iter(self.services.lock().extract_if(.., is_due));
+            if due.is_empty() {
+                sleep(TICK).await;
+                continue;
+            }
+            let namespaces =
+                BTreeSet::from_iter(due.iter().map(|service| service.namespace.clone()));
+            {
+                let mut measured = self.measured.lock();
+                measured.retain(|_, began| began.elapsed() < 2 * MIN_INTERVAL);
+                measured.extend(
+                    namespaces
+                        .iter()
+                        .map(|namespace| (namespace.clone(), Instant::now())),
+                );
+            }
+            let sample = || async {
+                let mut traffic = proxy.traffic().await;
+                traffic.retain(|counters| namespaces.contains(&counters.namespace));
+                traffic
+            };
+            record(sample().await);
+            sleep(TICK * MEASURED_TICKS).await;
+            let traffic = sample().await;
+            let has_risen = |counters: &&Traffic| {
+                due.contains(&ObjectName::new(&counters.namespace, &counters.service))
+            };
+            let objects = BTreeSet::from_iter(traffic.iter().filter(has_risen).flat_map(objects));
+            record(traffic);
+            reports.add(|changes| changes.objects.extend(objects));
+        }
+    }
+}
+
+/// The objects that an autoscaler can name to get this traffic.
+fn objects(traffic: &Traffic) -> [Object; 2] {
+    let route = match &traffic.route {
+        Some(route) if route.is_grpc => ("GRPCRoute", &route.name.name),
+        Some(route) => ("HTTPRoute", &route.name.name),
+        None => ("Ingress", &traffic.ingress),
+    };
+    [("Service", &traffic.service), route].map(|(kind, name)| Object {
+        namespace: traffic.namespace.clone(),
+        kind: kind.to_owned(),
+        name: name.clone(),
+    })
+}

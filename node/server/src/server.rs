@@ -1,0 +1,154 @@
+//! Assembles the server from its settings and sources, and offers its components.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use caravel_exporter::{MetricsError, Registry};
+use caravel_image_peers::ImagePeers;
+use caravel_logs::KeptLogs;
+use caravel_node_state::api::Api;
+use caravel_node_state::events::Events;
+use caravel_node_state::machine::MachineInfo;
+use caravel_node_state::metrics::METRICS;
+use caravel_node_state::pods::Pods;
+use caravel_runtime::Runtime;
+use caravel_supervisor::{Component, Statuses};
+use caravel_volumes::Mounter;
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, Full};
+use k8s_openapi::api::core::v1::Service;
+use kube::runtime::reflector::Store;
+
+use crate::auth::identity::Caller;
+use crate::connection::listener;
+use crate::connection::pool::Slot;
+use crate::connection::tls::Certificates;
+use crate::endpoints::health::HealthChecks;
+use crate::endpoints::introspection::Introspection;
+use crate::endpoints::log_search::LogSearch;
+use crate::endpoints::{running, volumes};
+use crate::message::Body;
+use crate::routes;
+use crate::scraping::load::LoadWatcher;
+use crate::scraping::recorder::Recorder;
+use crate::scraping::scraper::Scraper;
+use crate::state::{NodePaths, State};
+
+/// The part of the node's configuration that the server uses.
+pub struct Settings {
+    pub node: String,
+    pub paths: NodePaths,
+    pub introspection: Introspection,
+    /// When the node's certificates expire, in Unix seconds.
+    pub client_certificate_expiry: Option<i64>,
+    pub serving_certificate_expiry: Option<i64>,
+}
+
+/// The parts of the node that the server reads.
+pub struct Sources {
+    /// Reviews tokens and access.
+    pub api: Api,
+    pub pods: Pods,
+    pub runtime: Arc<dyn Runtime>,
+    pub machine: Arc<dyn MachineInfo>,
+    pub mounter: Arc<dyn Mounter>,
+    pub image_peers: Option<Arc<ImagePeers>>,
+    pub kept_logs: Arc<KeptLogs>,
+    pub statuses: Statuses,
+}
+
+/// The kubelet API of one node. It is cheap to clone.
+#[derive(Clone)]
+pub struct Server(Arc<State>);
+
+impl Server {
+    /// Opens no socket and starts no task.
+    ///
+    /// # Errors
+    /// A metric cannot be registered.
+    pub fn new(settings: Settings, sources: Sources) -> Result<Self, MetricsError> {
+        Ok(Self(Arc::new(State {
+            metrics: registry(&settings, &sources.pods, &sources.statuses)?,
+            recorder: Arc::new(Recorder::new(&settings.node, &settings.paths.run)),
+            node: settings.node,
+            paths: settings.paths,
+            introspection: settings.introspection,
+            pods: sources.pods,
+            runtime: sources.runtime,
+            machine: sources.machine,
+            mounter: sources.mounter,
+            access: Arc::new(sources.api),
+            health: HealthChecks::new(sources.statuses),
+            image_peers: sources.image_peers,
+            log_search: LogSearch::new(sources.kept_logs),
+            rates: Default::default(),
+            walks: Default::default(),
+            measuring_claims: Default::default(),
+        })))
+    }
+
+    /// Serves one request without a socket, as if `caller` had presented a client certificate. It is authorized like any other.
+    pub async fn handle(&self, caller: Caller, request: Request<Bytes>) -> Response<Body> {
+        let request = request.map(|body| Full::new(body).map_err(|never| match never {}).boxed());
+        routes::handle(&self.0, &Slot::unpooled(), Some(caller), request).await
+    }
+
+    /// Accepts connections. The daemon exits if it cannot listen, or if the certificates are invalid.
+    pub fn listener(&self, address: SocketAddr, certificates: Certificates) -> Component {
+        Component::essential(
+            "https",
+            listener::run(address, certificates, self.0.clone()),
+        )
+    }
+
+    /// Finishes deleting the local volumes that an earlier daemon retired.
+    pub fn volume_purge(&self) -> Component {
+        let root = self.0.paths.volumes.clone();
+        Component::restarting("volume-purge", root, volumes::purge_retired)
+            .finite()
+            .auxiliary()
+    }
+
+    /// Scrapes the metrics endpoints of the node's pods for the leader. An offline node does not run it.
+    pub fn scraper(&self, services: Store<Service>, events: Events) -> Component {
+        let scraper = Scraper {
+            node: self.0.node.clone(),
+            pods: self.0.pods.clone(),
+            services,
+            events,
+            recorder: self.0.recorder.clone(),
+        };
+        Component::restarting("pod-scraper", scraper, Scraper::run).auxiliary()
+    }
+
+    /// Reports rises of load to the leader between its scrapes. An offline node does not run it.
+    pub fn load_watcher(&self) -> Component {
+        let watcher = LoadWatcher {
+            pods: self.0.pods.clone(),
+            runtime: self.0.runtime.clone(),
+            machine: self.0.machine.clone(),
+            recorder: self.0.recorder.clone(),
+        };
+        Component::restarting("load-watcher", watcher, LoadWatcher::run).auxiliary()
+    }
+}
+
+fn registry(
+    settings: &Settings,
+    pods: &Pods,
+    statuses: &Statuses,
+) -> Result<Registry, MetricsError> {
+    let registry = Registry::new();
+    registry.register(running::Running(pods.clone()))?;
+    running::register_identity(&registry, &settings.node)?;
+    running::register_certificate(&registry, "client", settings.client_certificate_expiry)?;
+    running::register_certificate(&registry, "server", settings.serving_certificate_expiry)?;
+    METRICS.register(&registry)?;
+    caravel_image_peers::METRICS.register(&registry)?;
+    registry.register(statuses.clone())?;
+    Ok(registry)
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

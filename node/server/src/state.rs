@@ -1,0 +1,51 @@
+//! The state that the request handlers share.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use caravel_exporter::Registry;
+use caravel_image_peers::ImagePeers;
+use caravel_node_state::machine::MachineInfo;
+use caravel_node_state::pods::Pods;
+use caravel_runtime::Runtime;
+use caravel_volumes::Mounter;
+
+use crate::auth::access::Access;
+use crate::endpoints::health::HealthChecks;
+use crate::endpoints::introspection::Introspection;
+use crate::endpoints::log_search::LogSearch;
+use crate::scraping::recorder::Recorder;
+use crate::stats::rates::Rates;
+use crate::stats::walks::Walks;
+
+pub(crate) struct State {
+    pub node: String,
+    pub paths: NodePaths,
+    pub introspection: Introspection,
+    pub pods: Pods,
+    pub runtime: Arc<dyn Runtime>,
+    pub machine: Arc<dyn MachineInfo>,
+    pub mounter: Arc<dyn Mounter>,
+    pub access: Arc<dyn Access>,
+    pub health: HealthChecks,
+    pub metrics: Registry,
+    pub recorder: Arc<Recorder>,
+    pub image_peers: Option<Arc<ImagePeers>>,
+    pub log_search: LogSearch,
+    pub rates: Rates,
+    pub walks: Walks,
+    /// One request measures claims at a time, because a second would skip the volumes that the first is measuring.
+    pub measuring_claims: tokio::sync::Mutex<()>,
+}
+
+pub struct NodePaths {
+    /// Holds the pods' directories.
+    pub kubelet: PathBuf,
+    /// Holds the built-in provisioner's volumes.
+    pub volumes: PathBuf,
+    /// Holds images and writable layers.
+    pub data: PathBuf,
+    /// Holds the Ingress proxy's sockets.
+    pub run: PathBuf,
+    pub cgroup_parent: String,
+}

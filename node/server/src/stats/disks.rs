@@ -1,0 +1,165 @@
+//! Measures the pods' disk usage: writable layers, logs and volumes.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+
+use caravel_api::ObjectMetaExt;
+use caravel_api::storage::claim_of;
+use caravel_exporter::text::family;
+use caravel_host::spawn_blocking;
+use caravel_node_state::pods::PodView;
+use caravel_node_state::pods::VolumeUsage;
+use caravel_runtime::Written;
+use caravel_volumes::space::{self, Space};
+use tokio::time::Instant;
+
+use super::walks::MAX_WAIT;
+use crate::state::State;
+
+/// One of the node's own file systems.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FileSystem {
+    /// The source of its mount, such as `/dev/sda1`.
+    pub device: String,
+    pub space: Space,
+}
+
+impl FileSystem {
+    /// Blocks.
+    pub fn of(path: &Path) -> Option<Self> {
+        let path = path.canonicalize().ok()?;
+        let table = caravel_tree::mounts::table().ok()?;
+        let (_, line) = caravel_tree::mounts::mount_points(&table)
+            .filter(|(point, _)| path.starts_with(point))
+            .max_by_key(|(point, _)| point.components().count())?;
+        let line = String::from_utf8_lossy(line);
+        Some(Self {
+            device: line.split_once(" - ")?.1.split(' ').nth(1)?.to_owned(),
+            space: space::of(&path).ok()?,
+        })
+    }
+}
+
+pub(crate) fn whole(space: &Space) -> VolumeUsage {
+    [space.bytes, space.inodes]
+        .map(|amounts| Some([amounts.total, amounts.available, amounts.used]))
+}
+
+/// The usage of a tree, with the totals of its file system.
+pub(crate) fn part(space: &Space, used: Written) -> VolumeUsage {
+    [(space.bytes, used.bytes), (space.inodes, used.inodes)]
+        .map(|(amounts, used)| Some([amounts.total, amounts.available, used]))
+}
+
+pub(crate) async fn tree(state: &State, directory: &Path, deadline: Instant) -> Option<Written> {
+    let path = directory.to_owned();
+    let walk = async move {
+        Some(spawn_blocking(move || caravel_runtime::cgroup::stats::disk(&path)).await)
+    };
+    state
+        .walks
+        .size(&directory.to_string_lossy(), deadline, walk)
+        .await
+}
+
+pub(crate) async fn writable_layer(state: &State, id: &str, deadline: Instant) -> Option<Written> {
+    let (runtime, container) = (state.runtime.clone(), id.to_owned());
+    let walk = async move { runtime.written(&container).await.ok() };
+    state.walks.size(id, deadline, walk).await
+}
+
+/// The logs of all attempts of a container.
+pub(crate) async fn logs(
+    state: &State,
+    view: &PodView,
+    container: &str,
+    deadline: Instant,
+) -> Option<Written> {
+    tree(
+        state,
+        view.containers.get(container)?.log.as_ref()?.parent()?,
+        deadline,
+    )
+    .await
+}
+
+/// `kubelet_container_log_filesystem_used_bytes`
+pub(crate) async fn log_metrics(state: &State) -> String {
+    const NAME: &str = "kubelet_container_log_filesystem_used_bytes";
+    state.walks.prune();
+    let deadline = Instant::now() + MAX_WAIT;
+    let mut samples = String::new();
+    for view in state.pods.list() {
+        let namespace = view.pod.metadata.namespace();
+        let pod = view.pod.metadata.name();
+        for container in view.containers.keys() {
+            if let Some(Written { bytes, .. }) = logs(state, &view, container, deadline).await {
+                let uid = &view.uid;
+                let _ = writeln!(
+                    samples,
+                    "{NAME}{{container=\"{container}\",namespace=\"{namespace}\",pod=\"{pod}\",uid=\"{uid}\"}} {bytes}"
+                );
+            }
+        }
+    }
+    if samples.is_empty() {
+        return samples;
+    }
+    let mut header = String::new();
+    family(&mut header, NAME, "gauge", "Bytes of a container's logs.");
+    header + &samples
+}
+
+pub(crate) struct VolumeStats {
+    pub name: String,
+    pub claim: Option<String>,
+    /// It counts as the pod's ephemeral storage.
+    pub is_ephemeral: bool,
+    pub usage: VolumeUsage,
+}
+
+/// `claims` holds the measured claims, by path. A `hostPath` or inline NFS volume has no statistics, as upstream.
+pub(crate) async fn volumes(
+    state: &State,
+    view: &PodView,
+    claims: &BTreeMap<PathBuf, VolumeUsage>,
+    deadline: Instant,
+) -> Vec<VolumeStats> {
+    let mut all = Vec::new();
+    let declared = view
+        .pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.volumes.as_deref());
+    for volume in declared.unwrap_or_default() {
+        let Some(path) = view.volumes.get(&volume.name) else {
+            continue;
+        };
+        let is_own = volume.empty_dir.is_some()
+            || volume.config_map.is_some()
+            || volume.secret.is_some()
+            || volume.projected.is_some()
+            || volume.downward_api.is_some();
+        let usage = if is_own {
+            let used = tree(state, path, deadline).await;
+            used.and_then(|used| Some(part(&space::of(path).ok()?, used)))
+        } else {
+            claims
+                .get(path)
+                .copied()
+                .or_else(|| state.pods.volume_usage(path))
+        };
+        let on_disk = volume
+            .empty_dir
+            .as_ref()
+            .map(|source| source.medium.as_deref().is_none_or(str::is_empty));
+        all.extend(usage.map(|usage| VolumeStats {
+            name: volume.name.clone(),
+            claim: claim_of(&view.pod.metadata, volume).map(|claim| claim.to_string()),
+            is_ephemeral: on_disk.unwrap_or(volume.config_map.is_some()),
+            usage,
+        }));
+    }
+    all
+}

@@ -1,0 +1,217 @@
+//! Reads the resource usage of the whole machine, and of the cgroups above the pods.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use caravel_host::spawn_blocking;
+use caravel_runtime::cgroup::details::{self, Details, DeviceIo, Pressure};
+use caravel_runtime::cgroup::{Hierarchy, qos_group, stats};
+use caravel_runtime::{Qos, Stats};
+use jiff::Timestamp;
+
+use super::disks::FileSystem;
+use super::network_use::{self, Interfaces};
+use super::usage::{MachineStats, machine};
+use crate::state::State;
+
+const TICK_NANOS: u64 = 10_000_000;
+const SECTOR: u64 = 512;
+
+#[derive(Debug, Default)]
+pub(crate) struct GroupStats {
+    pub stats: Stats,
+    pub details: Details,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct NodeStats {
+    pub at: Timestamp,
+    /// The machine, as the cgroup `/`.
+    pub root: GroupStats,
+    /// The daemon with its shims, unless it runs in the root cgroup.
+    pub daemon: Option<GroupStats>,
+    /// All pods, then the classes Burstable and BestEffort.
+    pub classes: [GroupStats; 3],
+    pub network: Interfaces,
+    pub node_fs: Option<FileSystem>,
+    pub image_fs: Option<FileSystem>,
+    /// By `MAJOR:MINOR`: the name, and the counters of `/proc/diskstats`.
+    pub disks: BTreeMap<String, (String, Vec<u64>)>,
+}
+
+pub(crate) async fn read(state: &State) -> NodeStats {
+    let machine = machine(state);
+    let paths = &state.paths;
+    let (disk, data, parent) = (
+        paths.kubelet.clone(),
+        paths.data.clone(),
+        paths.cgroup_parent.clone(),
+    );
+    let node = spawn_blocking(move || {
+        let hierarchy = Hierarchy::detect();
+        let group = |path: &str| GroupStats {
+            stats: stats::read(&hierarchy, path),
+            details: details::read(&hierarchy, path),
+        };
+        let disks = disks(&text("/proc/diskstats"));
+        NodeStats {
+            at: machine.at,
+            root: root(&machine, &disks),
+            daemon: own_group(&text("/proc/self/cgroup")).map(group),
+            classes: [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort]
+                .map(|class| group(&qos_group(&parent, class))),
+            network: network_use::of_process("self"),
+            node_fs: FileSystem::of(&disk),
+            image_fs: FileSystem::of(&data),
+            disks,
+        }
+    })
+    .await;
+    for group in node.daemon.iter().chain(&node.classes) {
+        state.rates.rate(
+            &group.stats.cgroup,
+            group.stats.cpu_nanos,
+            std::time::Instant::now(),
+        );
+    }
+    node
+}
+
+pub(crate) fn text(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+/// The number after the word `key` at the start of a line.
+fn value(text: &str, key: &str) -> u64 {
+    let found = text.lines().find_map(|line| {
+        let mut words = line.split_whitespace();
+        words
+            .next()
+            .filter(|word| *word == key)
+            .and(words.next()?.parse().ok())
+    });
+    found.unwrap_or(0)
+}
+
+/// The threads of the machine, and their limit.
+fn tasks() -> (u64, Option<u64>) {
+    let limits = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
+    let limit = limits
+        .into_iter()
+        .flat_map(|path| text(path).trim().parse().ok())
+        .min();
+    let load = text("/proc/loadavg");
+    let count = load
+        .split(['/', ' '])
+        .nth(4)
+        .and_then(|count| count.parse().ok());
+    (count.unwrap_or(0), limit)
+}
+
+/// From `/proc`: in version 2, the root cgroup has no counters for memory.
+fn root(machine: &MachineStats, disks: &BTreeMap<String, (String, Vec<u64>)>) -> GroupStats {
+    let (memory, events, times) = (
+        text("/proc/meminfo"),
+        text("/proc/vmstat"),
+        text("/proc/stat"),
+    );
+    let bytes = |key| value(&memory, key) * 1024;
+    let ticks: Vec<u64> = times
+        .split_whitespace()
+        .skip(1)
+        .take(2)
+        .flat_map(str::parse)
+        .collect();
+    let user_nanos = ticks.iter().sum::<u64>() * TICK_NANOS;
+    let pressure = |name: &str| Pressure::parse(&text(&format!("/proc/pressure/{name}")));
+    let io = |counters: &[u64]| DeviceIo {
+        reads: counters[0],
+        read_bytes: counters[2] * SECTOR,
+        writes: counters[4],
+        written_bytes: counters[6] * SECTOR,
+    };
+    let (pids, pids_limit) = tasks();
+    GroupStats {
+        stats: Stats {
+            cgroup: "/".into(),
+            cpu_nanos: machine.cpu_nanos,
+            memory_usage: machine.memory_total.saturating_sub(bytes("MemFree:")),
+            memory_working_set: machine.working_set(),
+            memory_rss: bytes("AnonPages:"),
+            memory_cache: bytes("Cached:") + bytes("Buffers:"),
+            memory_swap: bytes("SwapTotal:").saturating_sub(bytes("SwapFree:")),
+            memory_limit: Some(machine.memory_total),
+            page_faults: value(&events, "pgfault"),
+            major_page_faults: value(&events, "pgmajfault"),
+            pids,
+            ..Stats::default()
+        },
+        details: Details {
+            user_nanos,
+            system_nanos: machine.cpu_nanos.saturating_sub(user_nanos),
+            memory_kernel: bytes("Slab:") + bytes("KernelStack:") + bytes("PageTables:"),
+            mapped_file: bytes("Mapped:"),
+            active_file: bytes("Active(file):"),
+            inactive_file: bytes("Inactive(file):"),
+            swap_limit: Some(bytes("SwapTotal:")),
+            oom_kills: value(&events, "oom_kill"),
+            pids_limit,
+            io: disks
+                .iter()
+                .map(|(number, (_, counters))| (number.clone(), io(counters)))
+                .collect(),
+            cpu_pressure: pressure("cpu"),
+            memory_pressure: pressure("memory"),
+            io_pressure: pressure("io"),
+            ..Details::default()
+        },
+    }
+}
+
+/// The devices that have been used, each with at least 11 counters.
+fn disks(diskstats: &str) -> BTreeMap<String, (String, Vec<u64>)> {
+    let disk = |line: &str| {
+        let mut words = line.split_whitespace();
+        let number = format!("{}:{}", words.next()?, words.next()?);
+        let name = format!("/dev/{}", words.next()?);
+        let counters: Vec<u64> = words.flat_map(str::parse).collect();
+        (counters.len() >= 11 && counters[0] + counters[4] > 0)
+            .then_some((number, (name, counters)))
+    };
+    diskstats.lines().filter_map(disk).collect()
+}
+
+/// The memory controller's path in version 1, or else the only one.
+fn own_group(cgroups: &str) -> Option<&str> {
+    let path_of = |controller: &str| {
+        cgroups.lines().find_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+            controllers
+                .split(',')
+                .any(|name| name == controller)
+                .then_some(path)
+        })
+    };
+    path_of("memory")
+        .or_else(|| path_of(""))
+        .filter(|path| *path != "/")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_daemons_cgroup_is_found_in_both_versions() {
+        for (cgroups, expected) in [
+            (
+                "0::/system.slice/caravel.service\n",
+                Some("/system.slice/caravel.service"),
+            ),
+            ("5:cpu:/\n4:memory:/daemon\n0::/other\n", Some("/daemon")),
+            ("0::/\n", None),
+        ] {
+            assert_eq!(own_group(cgroups), expected);
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Counts the open files and sockets of a container's processes.
+
+use std::fs;
+
+/// Counting stops here: a container can open millions.
+const MAX_DESCRIPTORS: usize = 20_000;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OpenFiles {
+    pub descriptors: u64,
+    pub sockets: u64,
+    /// The soft limit of the first process.
+    pub limit: Option<u64>,
+}
+
+/// Blocks.
+pub(crate) fn of(processes: &[i32]) -> OpenFiles {
+    let limits = processes
+        .first()
+        .and_then(|pid| fs::read_to_string(format!("/proc/{pid}/limits")).ok());
+    let limit = limits.and_then(|limits| {
+        let line = limits
+            .lines()
+            .find_map(|line| line.strip_prefix("Max open files"))?;
+        line.split_whitespace().next()?.parse().ok()
+    });
+    let mut found = OpenFiles {
+        limit,
+        ..OpenFiles::default()
+    };
+    let directories = processes
+        .iter()
+        .flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")));
+    for descriptor in directories.flatten().flatten().take(MAX_DESCRIPTORS) {
+        let target = fs::read_link(descriptor.path()).unwrap_or_default();
+        found.descriptors += 1;
+        found.sockets += u64::from(target.to_string_lossy().starts_with("socket:"));
+    }
+    found
+}

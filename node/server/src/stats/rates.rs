@@ -1,0 +1,82 @@
+//! Derives CPU usage rates from successive samples of cumulative counters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// A rate over a shorter interval would be noise, so the previous rate is repeated.
+const WINDOW: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub struct Rates(Mutex<BTreeMap<String, Sample>>);
+
+#[derive(Clone, Copy)]
+struct Sample {
+    at: Instant,
+    cpu_nanos: u64,
+    rate: Option<u64>,
+}
+
+impl Rates {
+    /// Forgets the other pods and containers.
+    pub fn retain(&self, known: &BTreeSet<&str>) {
+        let mut samples = self.0.lock();
+        samples.retain(|id, _| id.is_empty() || id.starts_with('/') || known.contains(id.as_str()));
+    }
+
+    /// The latest rate in nanocores, or `None` before the second sample. The machine's ID is empty, and a cgroup's is its path.
+    pub fn of(&self, id: &str) -> Option<u64> {
+        self.0.lock().get(id)?.rate
+    }
+
+    pub fn rate(&self, id: &str, cpu_nanos: u64, now: Instant) {
+        let mut samples = self.0.lock();
+        let last = samples.get(id).copied();
+        // A counter that decreased was reset.
+        let last = last.filter(|last| last.cpu_nanos <= cpu_nanos);
+        let rate = match last {
+            None => None,
+            Some(last) if now.duration_since(last.at) < WINDOW => return,
+            Some(last) => {
+                let elapsed = now.duration_since(last.at).as_nanos();
+                let used = u128::from(cpu_nanos - last.cpu_nanos);
+                u64::try_from(used * 1_000_000_000 / elapsed).ok()
+            }
+        };
+        let sample = Sample {
+            at: now,
+            cpu_nanos,
+            rate,
+        };
+        samples.insert(id.to_owned(), sample);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates() {
+        let rates = Rates::default();
+        let start = Instant::now();
+        for (seconds, cpu, rate) in [
+            (0, 1, None),
+            (1, 2, None),
+            (10, 3, Some(200_000_000)),
+            // Too soon after the last: noise.
+            (11, 9, Some(200_000_000)),
+            (20, 3, Some(0)),
+            // The counter was reset.
+            (30, 1, None),
+            (40, 2, Some(100_000_000)),
+        ] {
+            let at = start + Duration::from_secs(seconds);
+            rates.rate("a", cpu * 1_000_000_000, at);
+            assert_eq!(rates.of("a"), rate, "after {seconds} s");
+        }
+        rates.retain(&BTreeSet::new());
+        assert_eq!(rates.of("a"), None);
+    }
+}

@@ -1,0 +1,54 @@
+//! `/metrics/pods`: the pods' custom metrics, for the leader. The kubelet has no such endpoint.
+
+use caravel_scrape::wire::SeriesRequest;
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use prost::Message;
+
+use crate::message::{Body, RequestBody, respond, text};
+use crate::state::State;
+
+/// Two thousand metric names and a file of rules fit.
+const MAX_REQUEST: usize = 1024 * 1024;
+
+#[derive(Debug, thiserror::Error)]
+enum BodyError {
+    #[error(transparent)]
+    Read(caravel_supervisor::BoxError),
+    #[error(transparent)]
+    Decode(prost::DecodeError),
+}
+
+pub(crate) async fn serve(state: &State, request: Request<RequestBody>) -> Response<Body> {
+    encode(match decode::<SeriesRequest>(request).await {
+        Ok(request) => Ok(state.recorder.series(&request).await),
+        Err(error) => Err(error),
+    })
+}
+
+/// `/metrics/changes`, a long poll.
+pub(crate) async fn changes(state: &State, request: Request<RequestBody>) -> Response<Body> {
+    encode(match decode(request).await {
+        Ok(poll) => Ok(state.recorder.reports.poll(poll).await),
+        Err(error) => Err(error),
+    })
+}
+
+async fn decode<T: Message + Default>(request: Request<RequestBody>) -> Result<T, BodyError> {
+    let body = Limited::new(request.into_body(), MAX_REQUEST)
+        .collect()
+        .await;
+    let body = body.map_err(BodyError::Read)?;
+    T::decode(body.to_bytes()).map_err(BodyError::Decode)
+}
+
+fn encode(result: Result<impl Message, BodyError>) -> Response<Body> {
+    match result {
+        Ok(message) => respond(
+            StatusCode::OK,
+            "application/protobuf",
+            message.encode_to_vec(),
+        ),
+        Err(error) => text(StatusCode::BAD_REQUEST, &error.to_string()),
+    }
+}

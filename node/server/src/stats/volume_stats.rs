@@ -1,0 +1,99 @@
+//! `kubelet_volume_stats_*`: how full the file system of each claim in use is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_api::storage::claim_of;
+use caravel_exporter::text::family;
+use caravel_node_state::pods::{Pods, VolumeUsage};
+use caravel_volumes::{Operation, detached, space};
+use tokio::time::timeout;
+
+use crate::state::State;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// In the order of [`VolumeUsage`].
+const SERIES: [(&str, &str); 6] = [
+    ("capacity_bytes", "Size of the volume."),
+    ("available_bytes", "Bytes that can still be written."),
+    ("used_bytes", "Bytes in use."),
+    ("inodes", "Inodes of the volume."),
+    ("inodes_free", "Free inodes."),
+    ("inodes_used", "Inodes in use."),
+];
+
+pub(crate) async fn metrics(state: &State) -> String {
+    let measured = of_claims(state).await;
+    let seen = claims(&state.pods)
+        .into_iter()
+        .filter_map(|(labels, path)| Some((labels, *measured.get(&path)?)));
+    render(&Vec::from_iter(BTreeMap::from_iter(seen)))
+}
+
+/// By path, for every pod that uses a claim. A volume that does not respond in time is left out.
+pub(crate) async fn of_claims(state: &State) -> BTreeMap<PathBuf, VolumeUsage> {
+    let _guard = state.measuring_claims.lock().await;
+    let pods = &state.pods;
+    let paths = BTreeSet::from_iter(claims(pods).into_iter().map(|(_, path)| path));
+    let each = paths.into_iter().map(|path| async move {
+        let usage = match pods.volume_usage(&path) {
+            Some(reported) => reported,
+            None => measure(path.clone()).await?,
+        };
+        Some((path, usage))
+    });
+    futures::future::join_all(each)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// Paths by the labels of their claims. Several pods may use one.
+fn claims(pods: &Pods) -> Vec<(String, PathBuf)> {
+    let mut found = Vec::new();
+    for view in pods.list().into_iter().filter(|view| !view.cleaned) {
+        let namespace = view.pod.metadata.namespace();
+        for volume in view
+            .pod
+            .spec
+            .iter()
+            .flat_map(|spec| spec.volumes.iter().flatten())
+        {
+            if let Some(claim) = claim_of(&view.pod.metadata, volume)
+                && let Some(path) = view.volumes.get(&volume.name)
+            {
+                let labels = format!("namespace=\"{namespace}\",persistentvolumeclaim=\"{claim}\"");
+                found.push((labels, path.clone()));
+            }
+        }
+    }
+    found
+}
+
+/// `None` for a block device.
+async fn measure(path: PathBuf) -> Option<VolumeUsage> {
+    let measured = detached(Operation::Statistics, &path.clone(), move || {
+        space::of(&path)
+    });
+    let space = timeout(TIMEOUT, measured).await.ok()??.ok()?;
+    Some(super::disks::whole(&space))
+}
+
+fn render(seen: &[(String, VolumeUsage)]) -> String {
+    let mut out = String::new();
+    for (index, (name, help)) in SERIES.iter().enumerate().filter(|_| !seen.is_empty()) {
+        let name = format!("kubelet_volume_stats_{name}");
+        family(&mut out, &name, "gauge", help);
+        for (labels, usage) in seen {
+            if let Some(values) = usage[index / 3] {
+                let _ = writeln!(out, "{name}{{{labels}}} {}", values[index % 3]);
+            }
+        }
+    }
+    out
+}

@@ -1,0 +1,108 @@
+//! Caches the sizes of directory trees. A tenant decides how long a walk takes, so no request waits for one to the end.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_runtime::Written;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+/// How long one request waits for all of its walks.
+pub(crate) const MAX_WAIT: Duration = Duration::from_secs(2);
+/// A tree is walked at most this often, and for at most one part in `SHARE` of the time.
+const PERIOD: Duration = Duration::from_secs(10);
+const SHARE: u32 = 50;
+const TTL: Duration = Duration::from_secs(600);
+const MAX_CONCURRENT: usize = 4;
+
+pub struct Walks {
+    entries: Arc<Mutex<BTreeMap<String, Entry>>>,
+    permits: Arc<Semaphore>,
+}
+
+impl Default for Walks {
+    fn default() -> Self {
+        Self {
+            entries: Arc::default(),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT)),
+        }
+    }
+}
+
+struct Entry {
+    size: Option<Written>,
+    /// `None` during a walk.
+    due: Option<Instant>,
+    requested: Instant,
+}
+
+impl Walks {
+    /// Drops the sizes that nobody has requested in a while.
+    pub fn prune(&self) {
+        self.entries
+            .lock()
+            .retain(|_, entry| entry.due.is_none() || entry.requested.elapsed() < TTL);
+    }
+
+    /// The latest size of the tree `key`. Starts `walk` if one is due, and waits for it until `deadline`.
+    pub async fn size(
+        &self,
+        key: &str,
+        deadline: Instant,
+        walk: impl Future<Output = Option<Written>> + Send + 'static,
+    ) -> Option<Written> {
+        let now = Instant::now();
+        {
+            let mut entries = self.entries.lock();
+            let new = Entry {
+                size: None,
+                due: Some(now),
+                requested: now,
+            };
+            let entry = entries.entry(key.to_owned()).or_insert(new);
+            entry.requested = now;
+            if entry.due.take_if(|due| *due <= now).is_none() {
+                return entry.size;
+            }
+        }
+        let (entries, name) = (self.entries.clone(), key.to_owned());
+        let permits = self.permits.clone();
+        // The task outlives the request, and ends with the walk.
+        let walking = caravel_host::spawn(async move {
+            let _permit = permits.acquire().await;
+            let began = Instant::now();
+            let size = walk.await;
+            if let Some(entry) = entries.lock().get_mut(&name) {
+                entry.size = size;
+                entry.due = Some(began + PERIOD.max(began.elapsed() * SHARE));
+            }
+        });
+        let _ = tokio::time::timeout_at(deadline, walking).await;
+        self.entries.lock().get(key)?.size
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_walk_is_neither_awaited_nor_repeated_soon() {
+        let walks = Walks::default();
+        let size = async |bytes| {
+            let walk = async move {
+                tokio::time::sleep(MAX_WAIT * 5).await;
+                Some(Written { bytes, inodes: 0 })
+            };
+            let size = walks.size("tree", Instant::now() + MAX_WAIT, walk).await;
+            tokio::time::sleep(MAX_WAIT * 30).await;
+            size.map(|size| size.bytes)
+        };
+        assert_eq!(
+            [size(1).await, size(2).await, size(3).await],
+            [None, Some(1), Some(1)]
+        );
+    }
+}

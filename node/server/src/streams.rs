@@ -1,0 +1,6 @@
+//! The endpoints that upgrade their connection. Each session is a task that ends when either side closes.
+
+pub mod commands;
+pub(crate) mod connect;
+mod dial;
+pub mod forwarding;

@@ -1,0 +1,51 @@
+//! `CONNECT address:port`: a TCP connection to a pod of this node, for servers that have no route to pods.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use caravel_http::probe::go_message;
+use http::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+
+use crate::message::{Body, RequestBody, text};
+use crate::state::State;
+
+const DIAL: Duration = Duration::from_secs(5);
+
+pub(crate) async fn serve(state: &State, request: Request<RequestBody>) -> Response<Body> {
+    let address = request
+        .uri()
+        .authority()
+        .and_then(|to| to.as_str().parse::<SocketAddr>().ok());
+    let is_here = |address: &SocketAddr| {
+        state
+            .pods
+            .list()
+            .iter()
+            .any(|pod| [pod.ip, pod.second_ip].contains(&Some(address.ip())))
+    };
+    let Some(address) = address.filter(is_here) else {
+        return text(
+            StatusCode::NOT_FOUND,
+            "no pod of this node has that address",
+        );
+    };
+    let failed = |reason: &str| {
+        text(
+            StatusCode::BAD_GATEWAY,
+            &format!("dial tcp {address}: {reason}"),
+        )
+    };
+    let mut pod = match tokio::time::timeout(DIAL, caravel_host::net::connect(address)).await {
+        Ok(Ok(pod)) => pod,
+        Ok(Err(error)) => return failed(&go_message(&error)),
+        Err(_) => return failed("i/o timeout"),
+    };
+    let _ = pod.set_nodelay(true);
+    caravel_host::spawn(async move {
+        if let Ok(client) = hyper::upgrade::on(request).await {
+            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut pod).await;
+        }
+    });
+    text(StatusCode::OK, "")
+}

@@ -1,0 +1,23 @@
+//! The annotations that the node's components want on its Node object.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::watch;
+
+/// `None` removes an annotation.
+pub type Desired = BTreeMap<&'static str, Option<String>>;
+
+#[derive(Clone, Default)]
+pub struct Annotations(watch::Sender<Desired>);
+
+impl Annotations {
+    /// Subscribers are woken only if this is a change.
+    pub fn set(&self, key: &'static str, value: Option<String>) {
+        self.0
+            .send_if_modified(|all| all.insert(key, value.clone()) != Some(value));
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Desired> {
+        self.0.subscribe()
+    }
+}

@@ -1,0 +1,193 @@
+//! The node's API client, which fails over to another server when its own stops responding. Every request has a deadline.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::NamespaceResourceScope;
+use kube::Client;
+use kube::api::{Patch, PatchParams};
+use kube::runtime::watcher;
+use parking_lot::RwLock;
+
+pub use crate::connector::{Connector, Transport};
+use crate::metrics::{self, METRICS};
+
+const DEADLINE: Duration = Duration::from_secs(10);
+/// For a while after a request took longer, which it does if a webhook hangs and is then ignored.
+const LONG_DEADLINE: Duration = Duration::from_secs(65);
+const LONG_FOR: Duration = Duration::from_secs(300);
+/// The minimum time between two attempts to connect.
+const RECONNECT: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub struct Api(Arc<Inner>);
+
+struct Inner {
+    connector: Arc<dyn Connector>,
+    transport: Transport,
+    client: RwLock<Client>,
+    last_reconnect: tokio::sync::Mutex<Option<Instant>>,
+    last_slow: RwLock<Option<Instant>>,
+}
+
+impl Api {
+    /// Waits for a server as long as it takes.
+    pub async fn connect(connector: Arc<dyn Connector>, transport: Transport) -> Self {
+        loop {
+            match connector.connect(transport).await {
+                Ok(client) => {
+                    return Self(Arc::new(Inner {
+                        connector,
+                        transport,
+                        client: RwLock::new(client),
+                        last_reconnect: tokio::sync::Mutex::default(),
+                        last_slow: RwLock::default(),
+                    }));
+                }
+                Err(error) => tracing::warn!(%error, "no API server yet"),
+            }
+            tokio::time::sleep(RECONNECT).await;
+        }
+    }
+
+    pub fn client(&self) -> Client {
+        self.0.client.read().clone()
+    }
+
+    pub fn namespaced<K>(&self, namespace: &str) -> caravel_client::Api<K>
+    where
+        K: k8s_openapi::Resource<Scope = NamespaceResourceScope> + caravel_codec::Codec,
+    {
+        caravel_client::Api::namespaced(self.client(), namespace)
+    }
+
+    /// Runs one request under the deadline; moves to another server where this one cannot be reached.
+    pub async fn request<T>(
+        &self,
+        request: impl Future<Output = kube::Result<T>>,
+    ) -> kube::Result<T> {
+        let last_slow = *self.0.last_slow.read();
+        let deadline = match last_slow.is_some_and(|at| at.elapsed() < LONG_FOR) {
+            true => LONG_DEADLINE,
+            false => DEADLINE,
+        };
+        let started = Instant::now();
+        let result = self.within(deadline, request).await;
+        if started.elapsed() >= DEADLINE {
+            *self.0.last_slow.write() = Some(Instant::now());
+        }
+        result
+    }
+
+    /// As [`Self::request`], always with the short deadline: no webhook delays the Lease, and it detects a dead server.
+    pub async fn heartbeat<T>(
+        &self,
+        request: impl Future<Output = kube::Result<T>>,
+    ) -> kube::Result<T> {
+        self.within(DEADLINE, request).await
+    }
+
+    async fn within<T>(
+        &self,
+        deadline: Duration,
+        request: impl Future<Output = kube::Result<T>>,
+    ) -> kube::Result<T> {
+        let began = Instant::now();
+        let result = tokio::time::timeout(deadline, request).await;
+        let status = match &result {
+            Ok(Ok(_)) => "2xx".to_owned(),
+            Ok(Err(kube::Error::Api(status))) => status.code.to_string(),
+            _ => "<error>".to_owned(),
+        };
+        metrics::count(&METRICS.requests, &[&status]);
+        metrics::observe(&METRICS.request_duration, &[], began);
+        match result {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(error)) => {
+                if !matches!(error, kube::Error::Api(_)) {
+                    self.fail_over().await;
+                }
+                Err(error)
+            }
+            Err(_) => {
+                self.fail_over().await;
+                Err(kube::Error::Service(
+                    format!(
+                        "the API server did not answer within {} s",
+                        deadline.as_secs()
+                    )
+                    .into(),
+                ))
+            }
+        }
+    }
+
+    /// After a watcher's error: whether to poll it again, so that it resumes from its last version. Otherwise the caller starts a new
+    /// one, which lists everything. It resumes if the connection failed or the server is busy, and there is no other address to try.
+    pub async fn resumes(&self, error: &watcher::Error) -> bool {
+        if !self.0.connector.has_several_servers() && is_transient(error) {
+            return true;
+        }
+        // A request of its own finds out whether to fail over.
+        let probe = self.client();
+        let _ = self.request(probe.apiserver_version()).await;
+        false
+    }
+
+    async fn fail_over(&self) {
+        if self.0.connector.has_several_servers() {
+            self.reconnect().await;
+        }
+    }
+
+    /// Later requests use new connections. Watches that are open stay on theirs.
+    pub async fn reconnect(&self) {
+        let mut last_reconnect = self.0.last_reconnect.lock().await;
+        if last_reconnect.is_some_and(|at| at.elapsed() < RECONNECT) {
+            return;
+        }
+        if let Ok(client) = self.0.connector.connect(self.0.transport).await {
+            *self.0.client.write() = client;
+        }
+        *last_reconnect = Some(Instant::now());
+    }
+
+    pub async fn patch_status<K>(
+        &self,
+        namespace: &str,
+        name: &str,
+        patch: &serde_json::Value,
+    ) -> kube::Result<K>
+    where
+        K: k8s_openapi::Resource<Scope = NamespaceResourceScope> + caravel_codec::Codec,
+    {
+        let api = self.namespaced::<K>(namespace);
+        self.request(api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)))
+            .await
+    }
+}
+
+fn is_transient(error: &watcher::Error) -> bool {
+    use kube::Error::{HyperError, ReadEvents, Service};
+    use watcher::Error::{WatchFailed, WatchStartFailed};
+    match error {
+        WatchFailed(ReadEvents(_)) | WatchStartFailed(HyperError(_) | Service(_)) => true,
+        WatchStartFailed(error) => code(error) == Some(429),
+        _ => false,
+    }
+}
+
+pub fn code(error: &kube::Error) -> Option<u16> {
+    match error {
+        kube::Error::Api(status) => Some(status.code),
+        _ => None,
+    }
+}
+
+/// The text of an error for an Event. A Status is reduced to its message.
+pub fn message(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(status) => status.message.clone(),
+        other => other.to_string(),
+    }
+}

@@ -1,0 +1,83 @@
+//! The names of the objects that a watch has changed in its store since a consumer last looked.
+
+use std::collections::HashSet;
+
+use caravel_api::ObjectName;
+use kube::runtime::reflector::Lookup;
+use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
+
+/// Beyond this many names, comparing all objects costs little more.
+const MAX_NAMES: usize = 10_000;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub enum Changed {
+    /// At first, and after a list.
+    #[default]
+    All,
+    Only(HashSet<ObjectName>),
+}
+
+impl Changed {
+    pub fn is_empty(&self) -> bool {
+        matches!(self, Self::Only(names) if names.is_empty())
+    }
+}
+
+#[derive(Default)]
+pub struct Changes(Mutex<Changed>);
+
+impl Changes {
+    /// To be called after the store has the event, and `take` before the store is read: then no change is missed.
+    pub fn record<K: Lookup>(&self, event: &Event<K>) {
+        let mut changed = self.0.lock();
+        match (event, &mut *changed) {
+            (Event::Init | Event::InitApply(_), _) => {}
+            (Event::Apply(object) | Event::Delete(object), Changed::Only(names))
+                if names.len() < MAX_NAMES =>
+            {
+                let namespace = object.namespace().unwrap_or_default();
+                names.insert(ObjectName::new(
+                    namespace,
+                    object.name().unwrap_or_default(),
+                ));
+            }
+            _ => *changed = Changed::All,
+        }
+    }
+
+    /// Marks every object as changed, for a consumer that has restarted without its state.
+    pub fn reset(&self) {
+        *self.0.lock() = Changed::All;
+    }
+
+    pub fn take(&self) -> Changed {
+        std::mem::replace(&mut self.0.lock(), Changed::Only(HashSet::new()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k8s_openapi::api::core::v1::Node;
+
+    #[test]
+    fn an_event_names_its_object_and_a_list_changes_all() {
+        let changes = Changes::default();
+        let mut node = Node::default();
+        node.metadata.name = Some("a".into());
+        changes.record(&Event::Apply(node.clone()));
+        assert_eq!(changes.take(), Changed::All);
+        changes.record(&Event::InitApply(node.clone()));
+        assert!(changes.take().is_empty());
+        changes.record(&Event::Delete(node));
+        assert_eq!(
+            changes.take(),
+            Changed::Only([ObjectName::cluster("a")].into())
+        );
+        changes.record(&Event::<Node>::InitDone);
+        assert_eq!(changes.take(), Changed::All);
+        changes.reset();
+        assert_eq!(changes.take(), Changed::All);
+    }
+}

@@ -1,0 +1,298 @@
+//! Events about pods and the node, as `kubectl describe` shows them.
+//!
+//! Emitting never blocks: the queue is bounded, and drops what does not fit. A repeated event increases the count of the
+//! existing one (upstream: client-go/tools/record/events_cache.go).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::time;
+use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::{Patch, PatchParams, PostParams};
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::Instant;
+
+use crate::api::{Api, code};
+
+const QUEUE: usize = 1024;
+/// Events remembered for counting.
+const REMEMBERED: usize = 4096;
+/// The maximum length of a message, in bytes.
+const MESSAGE: usize = 1024;
+/// Events about one object: so many in a row, then one in each period.
+const BURST: u32 = 25;
+const PERIOD: Duration = Duration::from_secs(300);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Normal,
+    Warning,
+}
+
+/// An Event that waits to be recorded.
+#[derive(Clone, Debug)]
+pub struct QueuedEvent {
+    about: ObjectReference,
+    kind: Kind,
+    reason: String,
+    message: String,
+    /// When it happened. It may be sent much later.
+    at: jiff::Timestamp,
+}
+
+#[derive(Clone)]
+pub struct Events(mpsc::Sender<QueuedEvent>);
+
+impl Events {
+    pub fn new() -> (Self, mpsc::Receiver<QueuedEvent>) {
+        let (sender, receiver) = mpsc::channel(QUEUE);
+        (Self(sender), receiver)
+    }
+
+    pub fn pod(&self, pod: &Pod, kind: Kind, reason: &str, message: impl Into<String>) {
+        self.emit(reference(pod), kind, reason, message.into());
+    }
+
+    /// About one container of a pod.
+    pub fn container(
+        &self,
+        pod: &Pod,
+        container: &str,
+        kind: Kind,
+        reason: &str,
+        message: impl Into<String>,
+    ) {
+        let init = pod
+            .spec
+            .iter()
+            .flat_map(|spec| spec.init_containers.iter().flatten())
+            .any(|listed| listed.name == container);
+        let mut added = pod
+            .spec
+            .iter()
+            .flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+        let list = if init {
+            "initContainers"
+        } else if added.any(|listed| listed.name == container) {
+            "ephemeralContainers"
+        } else {
+            "containers"
+        };
+        let about = ObjectReference {
+            field_path: Some(format!("spec.{list}{{{container}}}")),
+            ..reference(pod)
+        };
+        self.emit(about, kind, reason, message.into());
+    }
+
+    /// A warning about any object.
+    pub fn warn(&self, about: ObjectReference, reason: &str, message: String) {
+        self.emit(about, Kind::Warning, reason, message);
+    }
+
+    /// A warning about this node, for callers that do not have its object.
+    pub fn warn_node(&self, name: &str, reason: &str, message: String) {
+        let mut node = Node::default();
+        node.metadata.name = Some(name.to_owned());
+        self.node(&node, Kind::Warning, reason, message);
+    }
+
+    pub fn node(&self, node: &Node, kind: Kind, reason: &str, message: impl Into<String>) {
+        let name = node.metadata.name.clone();
+        let about = ObjectReference {
+            kind: Some("Node".into()),
+            uid: name.clone(),
+            name,
+            ..ObjectReference::default()
+        };
+        self.emit(about, kind, reason, message.into());
+    }
+
+    fn emit(&self, about: ObjectReference, kind: Kind, reason: &str, mut message: String) {
+        if message.len() > MESSAGE {
+            let end = (0..=MESSAGE)
+                .rev()
+                .find(|at| message.is_char_boundary(*at))
+                .unwrap_or(0);
+            message.truncate(end);
+        }
+        if self
+            .0
+            .try_send(QueuedEvent {
+                about,
+                kind,
+                reason: reason.to_owned(),
+                message,
+                at: time::now(),
+            })
+            .is_err()
+        {
+            tracing::debug!(reason, "event dropped: too many at once");
+        }
+    }
+}
+
+fn reference(pod: &Pod) -> ObjectReference {
+    let meta = &pod.metadata;
+    ObjectReference {
+        api_version: Some("v1".into()),
+        kind: Some("Pod".into()),
+        name: meta.name.clone(),
+        namespace: meta.namespace.clone(),
+        uid: meta.uid.clone(),
+        resource_version: meta.resource_version.clone(),
+        field_path: None,
+    }
+}
+
+/// Writes the queued events to the API.
+#[derive(Clone)]
+pub struct EventWriter {
+    api: Api,
+    node: String,
+    queue: Arc<Mutex<mpsc::Receiver<QueuedEvent>>>,
+}
+
+impl EventWriter {
+    pub fn new(api: Api, node: String, queue: mpsc::Receiver<QueuedEvent>) -> Self {
+        let queue = Arc::new(Mutex::new(queue));
+        Self { api, node, queue }
+    }
+
+    pub async fn run(self) {
+        let mut queue = self.queue.lock().await;
+        let mut recorder = Recorder::default();
+        while let Some(event) = queue.recv().await {
+            let _round = caravel_supervisor::busy();
+            recorder.record(&self.api, &self.node, event).await;
+        }
+    }
+}
+
+#[derive(Default)]
+struct Recorder {
+    known: HashMap<(String, String, String, String), (String, i32)>,
+    /// By the uid of an object: when it has its whole burst again.
+    refilled: HashMap<String, Instant>,
+}
+
+impl Recorder {
+    fn allows(&mut self, uid: &str, now: Instant) -> bool {
+        if self.refilled.len() >= REMEMBERED {
+            self.refilled.clear();
+        }
+        let refilled = self.refilled.entry(uid.to_owned()).or_insert(now);
+        let next = now.max(*refilled) + PERIOD;
+        let allowed = next <= now + PERIOD * BURST;
+        if allowed {
+            *refilled = next;
+        }
+        allowed
+    }
+
+    async fn record(&mut self, api: &Api, host: &str, queued: QueuedEvent) {
+        let QueuedEvent {
+            about,
+            kind,
+            reason,
+            message,
+            at,
+        } = queued;
+        let namespace = about.namespace.clone().unwrap_or_else(|| "default".into());
+        let key = (
+            about.uid.clone().unwrap_or_default(),
+            about.field_path.clone().unwrap_or_default(),
+            reason.clone(),
+            message.clone(),
+        );
+        if !self.allows(&key.0, Instant::now()) {
+            // Counted all the same: the next one that is written has the true number.
+            self.known
+                .entry(key)
+                .and_modify(|(_, count)| *count = count.saturating_add(1));
+            return;
+        }
+        let events = api.namespaced::<Event>(&namespace);
+        let now = time::time(at);
+        if let Some((name, count)) = self.known.get(&key).cloned() {
+            let patch = serde_json::json!({"count": count + 1, "lastTimestamp": now});
+            let patched = api
+                .request(events.patch(&name, &PatchParams::default(), &Patch::Merge(&patch)))
+                .await;
+            match patched {
+                Ok(_) => drop(self.known.insert(key, (name, count + 1))),
+                // It has expired: the next one is a new one.
+                Err(error) if code(&error) == Some(404) => drop(self.known.remove(&key)),
+                Err(error) => tracing::debug!(%error, reason, "event not counted"),
+            }
+            return;
+        }
+        let name = format!(
+            "{}.{:x}",
+            about.name.clone().unwrap_or_default(),
+            time::now_micro().as_nanosecond()
+        );
+        let event = Event {
+            metadata: ObjectMeta {
+                name: Some(name.clone()),
+                namespace: Some(namespace),
+                ..ObjectMeta::default()
+            },
+            involved_object: about,
+            type_: Some(
+                if kind == Kind::Normal {
+                    "Normal"
+                } else {
+                    "Warning"
+                }
+                .into(),
+            ),
+            reason: Some(reason.clone()),
+            message: Some(message),
+            count: Some(1),
+            first_timestamp: Some(now.clone()),
+            last_timestamp: Some(now),
+            source: Some(EventSource {
+                component: Some("kubelet".into()),
+                host: Some(host.to_owned()),
+            }),
+            reporting_component: Some("kubelet".into()),
+            reporting_instance: Some(host.to_owned()),
+            ..Event::default()
+        };
+        match api
+            .request(events.create(&PostParams::default(), &event))
+            .await
+        {
+            Ok(_) => {
+                if self.known.len() >= REMEMBERED {
+                    self.known.clear();
+                }
+                self.known.insert(key, (name, 1));
+            }
+            // The namespace is terminating: nobody will read it.
+            Err(error) => tracing::debug!(%error, reason, "event not recorded"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_and_then_one_in_each_period() {
+        let (mut recorder, now) = (Recorder::default(), Instant::now());
+        let mut written = |uid, at| (0..100).filter(|_| recorder.allows(uid, at)).count();
+        assert_eq!(
+            [
+                written("a", now),
+                written("a", now + PERIOD),
+                written("b", now)
+            ],
+            [25, 1, 25]
+        );
+    }
+}

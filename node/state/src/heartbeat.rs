@@ -1,0 +1,53 @@
+//! How fit the node is to announce load balancer addresses, as far as its Lease shows. Pure.
+//!
+//! Nodes notice an outage of the API, and its end, some seconds apart. The gaps between the levels keep that from moving addresses.
+
+use std::time::{Duration, Instant};
+
+use caravel_network::announce::Fitness;
+
+/// Longer than the time between two renewals.
+const MARGIN: Duration = Duration::from_secs(25);
+
+/// Whether the last renewal succeeded, and since when that has been so. `None` until one has failed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Heartbeat(Option<(bool, Instant)>);
+
+impl Heartbeat {
+    pub fn record(&mut self, succeeded: bool, now: Instant) {
+        if self.0.is_none_or(|(last, _)| last) != succeeded {
+            self.0 = Some((succeeded, now));
+        }
+    }
+
+    pub fn fitness(self, now: Instant) -> Fitness {
+        match self.0 {
+            Some((_, since)) if now < since + MARGIN => Fitness::Fair,
+            Some((false, _)) => Fitness::Poor,
+            _ => Fitness::Good,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fitness_changes_only_after_a_while() {
+        use Fitness::{Fair, Good, Poor};
+        let (start, mut heartbeat) = (Instant::now(), Heartbeat::default());
+        let story = [
+            (0, true, Good),
+            (10, false, Fair),
+            (40, false, Poor),
+            (50, true, Fair),
+            (80, true, Good),
+        ];
+        for (second, succeeded, expected) in story {
+            let now = start + Duration::from_secs(second);
+            heartbeat.record(succeeded, now);
+            assert_eq!(heartbeat.fitness(now), expected, "at {second} s");
+        }
+    }
+}

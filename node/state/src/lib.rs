@@ -1,0 +1,15 @@
+//! The state that a node's components share, as small cloneable handles. A component takes only those that it uses.
+
+pub mod annotations;
+pub mod api;
+pub mod changes;
+pub mod connectivity;
+pub mod connector;
+pub mod events;
+pub mod health;
+pub mod heartbeat;
+pub mod machine;
+pub mod metrics;
+pub mod pods;
+pub mod record;
+pub mod reflector;

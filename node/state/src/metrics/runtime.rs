@@ -1,0 +1,167 @@
+//! Counts and times the calls of a container runtime, under the names of the matching CRI calls, and publishes their effects for CRI clients.
+//!
+//! Every call also leaves the async workers here: the runtime keeps its state in files, and reads cgroups.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use caravel_cri::events::{Feed, Transition};
+use caravel_host::offload;
+use caravel_runtime::trial::TrialError;
+use caravel_runtime::{
+    Container, ContainerExit, ContainerSpec, ContainerState, ExecOutput, ExecSpec, Resources,
+    Runtime, RuntimeError, Sandbox, SandboxSpec, Session, Started, Stats, User, Written,
+};
+use tokio::sync::broadcast;
+
+use super::{METRICS, count, observe};
+
+pub struct Measured(pub Arc<dyn Runtime>, pub Feed);
+
+async fn measure<T>(
+    operation: &str,
+    call: impl Future<Output = Result<T, RuntimeError>>,
+) -> Result<T, RuntimeError> {
+    let began = Instant::now();
+    let result = offload(call).await;
+    count(&METRICS.operations, &[operation]);
+    observe(&METRICS.operation_duration, &[operation], began);
+    let errors = METRICS.operation_errors.with_label_values(&[operation]);
+    errors.inc_by(u64::from(result.is_err()));
+    result
+}
+
+async fn cgroup<T>(operation: &str, call: impl Future<Output = T>) -> T {
+    let began = Instant::now();
+    let result = call.await;
+    observe(&METRICS.cgroup_duration, &[operation], began);
+    result
+}
+
+#[async_trait]
+impl Runtime for Measured {
+    async fn create_sandbox(&self, spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
+        let create = cgroup("create", self.0.create_sandbox(spec));
+        let sandbox = measure("run_podsandbox", create).await?;
+        let pod = &sandbox.spec.pod_uid;
+        (self.1).publish(|| Transition::SandboxCreated { pod: pod.clone() });
+        Ok(sandbox)
+    }
+
+    async fn remove_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError> {
+        let remove = cgroup("destroy", self.0.remove_sandbox(pod_uid));
+        measure("remove_podsandbox", remove).await?;
+        self.1.publish(|| Transition::SandboxRemoved {
+            pod: pod_uid.into(),
+        });
+        Ok(())
+    }
+
+    async fn update_sandbox(
+        &self,
+        pod_uid: &str,
+        resources: Resources,
+    ) -> Result<(), RuntimeError> {
+        measure(
+            "update_podsandbox_resources",
+            cgroup("update", self.0.update_sandbox(pod_uid, resources)),
+        )
+        .await
+    }
+
+    async fn sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError> {
+        measure("list_podsandbox", self.0.sandboxes()).await
+    }
+
+    async fn start(&self, spec: ContainerSpec) -> Result<Started, RuntimeError> {
+        let pod = spec.pod_uid.clone();
+        let id = spec.id.clone();
+        let started = measure("start_container", self.0.start(spec)).await?;
+        self.1.publish(|| Transition::Started {
+            pod: pod.clone(),
+            id: id.clone(),
+        });
+        Ok(started)
+    }
+
+    async fn state(&self, id: &str) -> Result<ContainerState, RuntimeError> {
+        measure("container_status", self.0.state(id)).await
+    }
+
+    async fn list(&self) -> Result<Vec<Container>, RuntimeError> {
+        measure("list_containers", self.0.list()).await
+    }
+
+    async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError> {
+        measure("stop_container", self.0.signal(id, signal)).await
+    }
+
+    async fn remove(&self, id: &str) -> Result<(), RuntimeError> {
+        measure("remove_container", self.0.remove(id)).await?;
+        self.1.publish(|| Transition::Removed { id: id.into() });
+        Ok(())
+    }
+
+    async fn update(&self, id: &str, resources: Resources) -> Result<(), RuntimeError> {
+        measure("update_container", self.0.update(id, resources)).await
+    }
+
+    async fn exec(&self, id: &str, spec: ExecSpec) -> Result<Session, RuntimeError> {
+        measure("exec", self.0.exec(id, spec)).await
+    }
+
+    async fn exec_sync(
+        &self,
+        id: &str,
+        args: Vec<String>,
+        timeout: Duration,
+        limit: usize,
+    ) -> Result<ExecOutput, RuntimeError> {
+        measure("exec_sync", self.0.exec_sync(id, args, timeout, limit)).await
+    }
+
+    async fn attach(&self, id: &str, stdin: bool) -> Result<Session, RuntimeError> {
+        measure("attach", self.0.attach(id, stdin)).await
+    }
+
+    async fn prune(&self) -> Result<(), RuntimeError> {
+        offload(self.0.prune()).await
+    }
+
+    async fn trial(&self, root_only: bool) -> Result<(), TrialError> {
+        offload(self.0.trial(root_only)).await
+    }
+
+    async fn user(&self, id: &str) -> Option<User> {
+        offload(self.0.user(id)).await
+    }
+
+    async fn sandbox_of(&self, pod_uid: &str) -> Result<Option<Sandbox>, RuntimeError> {
+        offload(self.0.sandbox_of(pod_uid)).await
+    }
+
+    async fn container(&self, id: &str) -> Result<Option<Container>, RuntimeError> {
+        offload(self.0.container(id)).await
+    }
+
+    async fn bundle(&self, id: &str) -> Option<Vec<u8>> {
+        offload(self.0.bundle(id)).await
+    }
+
+    async fn stats(&self, id: &str) -> Result<Stats, RuntimeError> {
+        offload(self.0.stats(id)).await
+    }
+
+    async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
+        offload(self.0.written(id)).await
+    }
+
+    async fn pod_stats(&self, pod_uid: &str) -> Result<Stats, RuntimeError> {
+        offload(self.0.pod_stats(pod_uid)).await
+    }
+
+    fn exits(&self) -> broadcast::Receiver<ContainerExit> {
+        self.0.exits()
+    }
+}

@@ -1,0 +1,174 @@
+//! The node's view of its pods, for the components that serve logs, exec and statistics.
+//!
+//! Written by the pods' actors, read by the server; a view is a value and never blocks its writer.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use caravel_api::ObjectMetaExt;
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::RwLock;
+
+/// The length of a static pod's UID.
+pub const STATIC_UID_DIGITS: usize = 32;
+
+/// Whether the UID is a static pod's. UIDs from the API have dashes.
+pub fn is_static(uid: &str) -> bool {
+    uid.len() == STATIC_UID_DIGITS && uid.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// One pod as its actor last saw it.
+#[derive(Clone, Debug, Default)]
+pub struct PodView {
+    /// The object with the status that the actor last computed.
+    pub pod: Arc<Pod>,
+    pub uid: String,
+    /// The pod's network namespace; absent on the host's network or before there is one.
+    pub netns: Option<PathBuf>,
+    pub ip: Option<std::net::IpAddr>,
+    /// In the other IP family.
+    pub second_ip: Option<std::net::IpAddr>,
+    /// By container name: init, app and ephemeral containers that were started at least once.
+    pub containers: BTreeMap<String, ContainerView>,
+    /// The paths of its volumes, by name.
+    pub volumes: BTreeMap<String, PathBuf>,
+    /// A container is running or starting.
+    pub runs: bool,
+    /// The API has the status that `pod` shows.
+    pub reported: bool,
+    /// Its containers, address and volumes are released.
+    pub cleaned: bool,
+}
+
+impl PodView {
+    /// The image of any of its containers: as resolved in the status, or else as the pod names it.
+    pub fn image(&self, container: &str) -> &str {
+        let lists = self.pod.status.iter().flat_map(|status| {
+            [
+                &status.container_statuses,
+                &status.init_container_statuses,
+                &status.ephemeral_container_statuses,
+            ]
+        });
+        let status = lists
+            .flatten()
+            .flatten()
+            .find(|status| status.name == container);
+        let asked = || {
+            let mut all = caravel_pod::spec::containers(self.pod.spec.as_ref()?);
+            all.find(|own| own.name == container)?.image.as_deref()
+        };
+        status
+            .map(|status| status.image.as_str())
+            .or_else(asked)
+            .unwrap_or_default()
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ContainerView {
+    /// The runtime's id of the newest attempt; absent once it was removed.
+    pub id: Option<String>,
+    pub running: bool,
+    /// CRI log of the newest attempt, and of the one before.
+    pub log: Option<PathBuf>,
+    pub previous_log: Option<PathBuf>,
+}
+
+/// Every pod of this node. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Pods {
+    views: Arc<RwLock<BTreeMap<String, Arc<PodView>>>>,
+    are_known: Arc<AtomicBool>,
+    probes: Arc<RwLock<BTreeMap<String, BTreeMap<ProbeResult, u64>>>>,
+    /// What CSI drivers report, by the volume's path.
+    usage: Arc<RwLock<BTreeMap<PathBuf, VolumeUsage>>>,
+}
+
+/// Of bytes and of inodes: the total, what is available and what is used.
+pub type VolumeUsage = [Option<[u64; 3]>; 2];
+
+/// Container, type of probe, and whether it succeeded.
+pub type ProbeResult = (String, &'static str, bool);
+
+impl Pods {
+    /// Whether the pods that ran before this daemon started are all here.
+    pub fn are_known(&self) -> bool {
+        self.are_known.load(Ordering::Acquire)
+    }
+
+    pub fn mark_known(&self) {
+        self.are_known.store(true, Ordering::Release);
+    }
+
+    /// `None` until the pods that ran before this daemon started are known.
+    pub fn all(&self) -> Option<Vec<Arc<PodView>>> {
+        self.are_known().then(|| self.list())
+    }
+
+    /// The pods with their current status. `None` until all are known and have one.
+    pub fn with_status(&self) -> Option<Vec<Arc<Pod>>> {
+        let views = self.all()?;
+        let pod = |view: &Arc<PodView>| view.pod.status.is_some().then(|| view.pod.clone());
+        views.iter().map(pod).collect()
+    }
+
+    pub fn report_volume(&self, path: &std::path::Path, usage: Option<VolumeUsage>) {
+        match usage {
+            Some(usage) => self.usage.write().insert(path.to_owned(), usage),
+            None => self.usage.write().remove(path),
+        };
+    }
+
+    pub fn volume_usage(&self, path: &std::path::Path) -> Option<VolumeUsage> {
+        self.usage.read().get(path).copied()
+    }
+
+    /// By namespace and name; of two with the same name the one that is not terminating.
+    pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<PodView>> {
+        let pods = self.views.read();
+        let mut found = pods.values().filter(|view| {
+            view.pod.metadata.namespace.as_deref() == Some(namespace)
+                && view.pod.metadata.name.as_deref() == Some(name)
+        });
+        let first = found.next()?.clone();
+        match found.find(|view| view.pod.metadata.deletion_timestamp.is_none()) {
+            Some(living) if first.pod.metadata.deletion_timestamp.is_some() => Some(living.clone()),
+            _ => Some(first),
+        }
+    }
+
+    pub fn list(&self) -> Vec<Arc<PodView>> {
+        self.views.read().values().cloned().collect()
+    }
+
+    pub fn by_uid(&self, uid: &str) -> Option<Arc<PodView>> {
+        self.views.read().get(uid).cloned()
+    }
+
+    pub fn put(&self, view: PodView) {
+        self.views.write().insert(view.uid.clone(), Arc::new(view));
+    }
+
+    pub fn remove(&self, uid: &str) {
+        self.views.write().remove(uid);
+        self.probes.write().remove(uid);
+    }
+
+    pub fn count_probe(&self, pod: &Pod, result: ProbeResult) {
+        let uid = pod.metadata.uid().to_owned();
+        *self
+            .probes
+            .write()
+            .entry(uid)
+            .or_default()
+            .entry(result)
+            .or_default() += 1;
+    }
+
+    pub fn probes(&self, uid: &str) -> BTreeMap<ProbeResult, u64> {
+        self.probes.read().get(uid).cloned().unwrap_or_default()
+    }
+}

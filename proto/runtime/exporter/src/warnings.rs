@@ -1,0 +1,155 @@
+//! This process's lasting warnings about its own set-up. Servers and nodes serve them at [`PATH`], and `caravel doctor` reports them.
+//!
+//! Use one for whatever stays wrong until an administrator acts. A log line scrolls away and an event expires; a [`Warning`] is
+//! listed exactly as long as its owner holds it.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use caravel_host::PerHost;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+pub const PATH: &str = "/debug/warnings";
+/// Entries in one report.
+pub const MAX_ENTRIES: usize = 100;
+const MAX_TEXT: usize = 1024;
+
+type Entries = Mutex<BTreeMap<u64, Entry>>;
+
+static ACTIVE: PerHost<Entries> = PerHost::new(Mutex::default);
+static CHECK: PerHost<OnceLock<Check>> = PerHost::new(OnceLock::new);
+
+/// Finds a fault that nothing in the process would notice by itself. It must limit its own time and concurrency.
+pub type Check = fn() -> Pin<Box<dyn Future<Output = Option<Warning>> + Send>>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Something that was asked for does not work.
+    Problem,
+    /// It works, but probably not as intended.
+    Notice,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    pub severity: Severity,
+    pub message: String,
+    pub remedy: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Report {
+    /// The same for the server and the node of one `caravel up`.
+    pub process: String,
+    pub items: Vec<Entry>,
+}
+
+/// Withdrawn when dropped.
+#[derive(Debug)]
+#[must_use = "a warning is withdrawn when it is dropped"]
+pub struct Warning {
+    id: u64,
+    entries: &'static Entries,
+}
+
+impl Warning {
+    pub fn problem(message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::raise(Severity::Problem, message.into(), remedy.into())
+    }
+
+    pub fn notice(message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::raise(Severity::Notice, message.into(), remedy.into())
+    }
+
+    /// Logs the warning and keeps it until the process exits, for a setting that is read only at start.
+    pub fn until_restart(self) {
+        if let Some(entry) = self.entries.lock().get(&self.id) {
+            tracing::warn!("{}: {}", entry.message, entry.remedy);
+        }
+        std::mem::forget(self);
+    }
+
+    fn raise(severity: Severity, mut message: String, mut remedy: String) -> Self {
+        static NEXT: PerHost<AtomicU64> = PerHost::new(AtomicU64::default);
+        for text in [&mut message, &mut remedy] {
+            text.truncate(text.floor_char_boundary(MAX_TEXT));
+        }
+        let id = NEXT.fetch_add(1, Ordering::Relaxed);
+        ACTIVE.lock().insert(
+            id,
+            Entry {
+                severity,
+                message,
+                remedy,
+            },
+        );
+        Self {
+            id,
+            entries: &ACTIVE,
+        }
+    }
+}
+
+impl Drop for Warning {
+    fn drop(&mut self) {
+        self.entries.lock().remove(&self.id);
+    }
+}
+
+/// Sets the check that runs for each report. Only the first call counts.
+pub fn check_on_request(check: Check) {
+    CHECK.get_or_init(|| check);
+}
+
+/// The warnings that are held now, oldest first and without duplicates.
+pub fn active() -> Vec<Entry> {
+    let mut items = Vec::new();
+    for entry in ACTIVE.lock().values() {
+        if items.len() < MAX_ENTRIES && !items.contains(entry) {
+            items.push(entry.clone());
+        }
+    }
+    items
+}
+
+/// The JSON of a [`Report`].
+pub async fn report() -> Vec<u8> {
+    static PROCESS: PerHost<String> =
+        PerHost::new(|| format!("{:x}", caravel_host::random::value::<u64>()));
+    let _found = match CHECK.get() {
+        Some(check) => check().await,
+        None => None,
+    };
+    let report = Report {
+        process: PROCESS.clone(),
+        items: active(),
+    };
+    serde_json::to_vec(&report).expect("strings and lists always serialize")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_is_listed_once_while_it_is_held() {
+        let listed = active;
+        let first = Warning::problem("é".repeat(MAX_TEXT), "fix it");
+        let second = Warning::problem("é".repeat(MAX_TEXT), "fix it");
+        assert_eq!(
+            listed()
+                .iter()
+                .map(|entry| entry.message.len())
+                .collect::<Vec<_>>(),
+            [MAX_TEXT]
+        );
+        drop(first);
+        assert_eq!(listed().len(), 1);
+        drop(second);
+        assert_eq!(listed(), []);
+    }
+}

@@ -1,0 +1,142 @@
+//! The wall clock.
+//!
+//! It may jump, and differ between machines, so consensus, leases and deadlines must not depend on it. A server overrules a wrong
+//! clock with [`expect`] (docs/adr/058).
+//!
+//! In a build with test hooks, `CARAVEL_TEST_CLOCK` may name a file with seconds to add. The machine's clock is never set.
+
+use std::sync::{PoisonError, RwLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use jiff::Timestamp;
+
+use crate::per_host::PerHost;
+
+/// Clocks that differ by no more than this agree. It is also the leeway for a token's start.
+pub const TOLERANCE: Duration = Duration::from_secs(60);
+
+static EXPECTED: PerHost<RwLock<Option<Reading>>> = PerHost::new(RwLock::default);
+
+/// A time of day, carried forward by the monotonic clock.
+#[derive(Clone, Copy, Debug)]
+pub struct Reading {
+    time: SystemTime,
+    at: Instant,
+}
+
+impl Reading {
+    pub fn new(time: SystemTime) -> Self {
+        let at = Instant::now();
+        Self { time, at }
+    }
+
+    /// What the clock would show now if nobody had set it.
+    pub fn now(&self) -> SystemTime {
+        self.time + self.at.elapsed()
+    }
+}
+
+/// The time of day.
+pub fn now() -> Timestamp {
+    Timestamp::try_from(system()).unwrap_or(Timestamp::MAX)
+}
+
+/// [`now`] as a `SystemTime`.
+pub fn system() -> SystemTime {
+    let expected = *EXPECTED.read().unwrap_or_else(PoisonError::into_inner);
+    checked(machine(), expected.map(|reading| reading.now()))
+}
+
+/// This machine's clock, even if it is known to be wrong.
+pub fn machine() -> SystemTime {
+    #[cfg(any(test, feature = "test-hooks"))]
+    if let Some(seconds) = test_offset() {
+        return moved(SystemTime::now(), seconds);
+    }
+    SystemTime::now()
+}
+
+/// [`machine`] as a `Timestamp`.
+pub fn machine_now() -> Timestamp {
+    Timestamp::try_from(machine()).unwrap_or(Timestamp::MAX)
+}
+
+/// The clock that the kernel stamps files with, for comparing with their times. Only in tests does it differ from [`machine`].
+pub fn kernel() -> SystemTime {
+    SystemTime::now()
+}
+
+/// Says that it is `time`. From now on, the machine's clock is used only while it agrees.
+pub fn expect(time: SystemTime) {
+    *EXPECTED.write().unwrap_or_else(PoisonError::into_inner) = Some(Reading::new(time));
+}
+
+pub fn distance(one: SystemTime, other: SystemTime) -> Duration {
+    let ahead = one.duration_since(other);
+    ahead.unwrap_or_else(|behind| behind.duration())
+}
+
+pub fn agree(one: SystemTime, other: SystemTime) -> bool {
+    distance(one, other) <= TOLERANCE
+}
+
+fn checked(machine: SystemTime, expected: Option<SystemTime>) -> SystemTime {
+    expected
+        .filter(|expected| !agree(*expected, machine))
+        .unwrap_or(machine)
+}
+
+#[cfg(any(test, feature = "test-hooks"))]
+fn moved(time: SystemTime, seconds: i64) -> SystemTime {
+    let by = Duration::from_secs(seconds.unsigned_abs());
+    let moved = if seconds < 0 {
+        time.checked_sub(by)
+    } else {
+        time.checked_add(by)
+    };
+    moved.unwrap_or(time)
+}
+
+#[cfg(any(test, feature = "test-hooks"))]
+fn test_offset() -> Option<i64> {
+    use std::ffi::OsString;
+    use std::sync::LazyLock;
+
+    static FILE: LazyLock<Option<OsString>> =
+        LazyLock::new(|| std::env::var_os("CARAVEL_TEST_CLOCK"));
+    let text = std::fs::read_to_string(FILE.as_ref()?).ok()?;
+    text.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_machine_is_overruled_only_if_it_disagrees() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        for (machine, expected, used) in [
+            (5, None, 5),
+            (1060, Some(1000), 1060),
+            (940, Some(1000), 940),
+            (1061, Some(1000), 1000),
+            (5, Some(1000), 1000),
+        ] {
+            assert_eq!(checked(at(machine), expected.map(at)), at(used));
+        }
+    }
+
+    #[test]
+    fn it_can_be_moved_either_way() {
+        let noon = SystemTime::UNIX_EPOCH + Duration::from_secs(43_200);
+        let seconds = |time: SystemTime| {
+            time.duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap()
+                .as_secs()
+        };
+        assert_eq!(seconds(moved(noon, 3600)), 46_800);
+        assert_eq!(seconds(moved(noon, -3600)), 39_600);
+        assert_eq!(moved(noon, 0), noon);
+        assert!(now() > "2024-01-01T00:00:00Z".parse().unwrap());
+    }
+}

@@ -1,0 +1,100 @@
+//! Replacing files, with links, leftovers and other writers in the way.
+
+use std::os::unix::fs::symlink;
+use std::time::UNIX_EPOCH;
+
+use super::*;
+
+fn existing() -> (tempfile::TempDir, PathBuf) {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("file");
+    fs::write(&path, "old").unwrap();
+    (directory, path)
+}
+
+fn read(path: &Path) -> String {
+    fs::read_to_string(path).unwrap()
+}
+
+fn temporaries(path: &Path) -> usize {
+    let entries = fs::read_dir(path.parent().unwrap()).unwrap();
+    let names = entries.map(|entry| entry.unwrap().file_name());
+    names.filter(|name| is_temporary(name)).count()
+}
+
+fn begin(path: &Path, text: &str) -> Replacement {
+    let mut replacement = Replacement::new(path, 0o600).unwrap();
+    replacement.write_all(text.as_bytes()).unwrap();
+    replacement
+}
+
+#[test]
+fn content_and_mode_are_replaced_under_any_name() {
+    let (_directory, path) = existing();
+    for path in [path.with_file_name("\u{1f600}".repeat(63)), path] {
+        replace(&path, "new", 0o600).unwrap();
+        assert_eq!(read(&path), "new");
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+        assert_eq!(temporaries(&path), 0);
+    }
+}
+
+#[test]
+fn a_dropped_or_failed_replacement_leaves_nothing() {
+    let (_directory, path) = existing();
+    drop(begin(&path, "new"));
+    let directory = path.with_file_name("directory");
+    fs::create_dir(&directory).unwrap();
+    assert!(replace(&directory, "new", 0o600).is_err());
+    assert_eq!((read(&path).as_str(), temporaries(&path)), ("old", 0));
+}
+
+#[test]
+fn links_are_not_followed() {
+    let (_directory, other) = existing();
+    let path = other.with_file_name("link");
+    symlink(&other, &path).unwrap();
+    symlink(&other, usual_temporary(&path)).unwrap();
+    replace_unflushed(&path, "new", 0o600).unwrap();
+    assert_eq!([read(&path), read(&other)], ["new", "old"]);
+}
+
+#[test]
+fn concurrent_writers_do_not_mix() {
+    let (_directory, path) = existing();
+    let writers = ["first", "2nd", "3"].map(|text| (text, begin(&path, text)));
+    assert_eq!((read(&path).as_str(), temporaries(&path)), ("old", 3));
+    for (text, writer) in writers {
+        writer.commit_unflushed().unwrap();
+        assert_eq!(read(&path), text);
+    }
+}
+
+#[test]
+fn abandoned_files_are_removed_and_cannot_be_committed() {
+    let (_directory, path) = existing();
+    let paused = [begin(&path, "a"), begin(&path, "b")];
+    let neighbour = path.with_extension("part");
+    let unrelated = File::create(&neighbour).unwrap();
+    for file in [paused[0].file(), paused[1].file(), &unrelated] {
+        file.set_modified(UNIX_EPOCH).unwrap();
+    }
+    replace_unflushed(&path, "new", 0o600).unwrap();
+    assert_eq!((temporaries(&path), neighbour.exists()), (0, true));
+
+    let unfinished = begin(&path, "newest");
+    for writer in paused {
+        assert!(writer.commit_unflushed().is_err());
+    }
+    assert_eq!(read(&path), "new");
+    unfinished.commit_unflushed().unwrap();
+}
+
+#[test]
+fn removal_includes_an_interrupted_replacement() {
+    let (_directory, path) = existing();
+    let _interrupted = begin(&path, "secret");
+    assert!(is_unfinished(&path));
+    remove(&path).unwrap();
+    assert_eq!((temporaries(&path), path.exists()), (0, false));
+}

@@ -1,0 +1,109 @@
+//! Random values from a cryptographic generator, which is fit for keys and tokens.
+//!
+//! The kernel seeds one for each thread, and again in the child of a `fork`. A simulated host uses its seed instead.
+#![allow(unsafe_code)]
+
+use std::cell::Cell;
+use std::sync::LazyLock;
+
+use rand::distr::uniform::{SampleRange, SampleUniform};
+use rand::distr::{Distribution, StandardUniform};
+use rand::rngs::OsRng;
+use rand::{CryptoRng, Rng as _, RngCore};
+use uuid::Uuid;
+
+thread_local! {
+    /// Whether this thread's generator is a copy of the parent process's.
+    static IS_INHERITED: Cell<bool> = const { Cell::new(false) };
+}
+
+static DETECTS_FORKS: LazyLock<bool> = LazyLock::new(|| {
+    extern "C" fn in_child() {
+        IS_INHERITED.set(true);
+    }
+    // SAFETY: the handler only sets a thread-local flag, which neither allocates nor locks.
+    unsafe { libc::pthread_atfork(None, None, Some(in_child)) == 0 }
+});
+
+/// A handle to the current host's generator.
+#[derive(Clone, Debug)]
+pub struct HostRng(());
+
+pub fn rng() -> HostRng {
+    HostRng(())
+}
+
+pub fn value<T>() -> T
+where
+    StandardUniform: Distribution<T>,
+{
+    with_generator(|generator| generator.random())
+}
+
+/// # Panics
+/// If the range is empty.
+pub fn range<T: SampleUniform, R: SampleRange<T>>(range: R) -> T {
+    with_generator(|generator| generator.random_range(range))
+}
+
+/// A UUID of version 4.
+pub fn uuid() -> Uuid {
+    uuid::Builder::from_random_bytes(value()).into_uuid()
+}
+
+fn with_generator<T>(draw: impl FnOnce(&mut dyn RngCore) -> T) -> T {
+    #[cfg(any(test, feature = "test-hooks"))]
+    if let Some(host) = crate::simulation::Host::current() {
+        return draw(&mut *host.rng());
+    }
+    let mut generator = rand::rng();
+    if IS_INHERITED.get() {
+        IS_INHERITED.set(generator.reseed().is_err());
+    }
+    if IS_INHERITED.get() || !*DETECTS_FORKS {
+        return draw(&mut rand::TryRngCore::unwrap_err(OsRng));
+    }
+    draw(&mut generator)
+}
+
+impl RngCore for HostRng {
+    fn next_u32(&mut self) -> u32 {
+        value()
+    }
+
+    fn next_u64(&mut self) -> u64 {
+        value()
+    }
+
+    fn fill_bytes(&mut self, bytes: &mut [u8]) {
+        with_generator(|generator| generator.fill_bytes(bytes));
+    }
+}
+
+impl CryptoRng for HostRng {}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+
+    use super::*;
+
+    #[test]
+    fn a_forked_child_does_not_repeat_its_parent() {
+        let (mut reader, mut writer) = std::io::pipe().unwrap();
+        assert_eq!(uuid().get_version_num(), 4);
+        // SAFETY: the child uses a generator that exists already, writes to a pipe and exits.
+        unsafe {
+            let child = libc::fork();
+            if child == 0 {
+                libc::_exit(writer.write_all(&value::<[u8; 32]>()).is_err().into());
+            }
+            assert!(child > 0);
+            libc::waitpid(child, std::ptr::null_mut(), 0);
+        }
+        drop(writer);
+        let mut of_child = [0; 32];
+        reader.read_exact(&mut of_child).unwrap();
+        assert_ne!(of_child, value::<[u8; 32]>());
+    }
+}

@@ -1,0 +1,115 @@
+//! The HTTP client of probes, hooks and scrapes: one request on a new connection to a pod.
+//!
+//! It has no connection pool, since a probe must test a new connection each time. Errors are the messages of events, in Go's words.
+
+use std::io;
+use std::pin::pin;
+
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+
+use crate::Stream;
+
+mod insecure_tls;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    #[error("dial tcp {address}: connect: {}", go_message(.source))]
+    Dial { address: String, source: io::Error },
+    #[error(transparent)]
+    Tls(io::Error),
+    #[error(transparent)]
+    Http(hyper::Error),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Http1,
+    Http2,
+}
+
+/// Connects to `host:port`. The caller sets the deadline.
+pub async fn dial(address: &str) -> Result<TcpStream, ClientError> {
+    caravel_host::net::connect(address)
+        .await
+        .map_err(|source| ClientError::Dial {
+            address: address.to_owned(),
+            source,
+        })
+}
+
+/// Sends `request`, over TLS if there is a `server_name`, and gives the response to `read`. No certificate is verified.
+pub async fn exchange<T, E: From<ClientError>, F: Future<Output = Result<T, E>>>(
+    stream: impl Stream + 'static,
+    server_name: Option<ServerName<'static>>,
+    protocol: Protocol,
+    request: Request<Full<Bytes>>,
+    read: impl FnOnce(Response<Incoming>) -> F,
+) -> Result<T, E> {
+    let stream = TokioIo::new(secure(stream, server_name, protocol).await?);
+    match protocol {
+        Protocol::Http1 => {
+            let (mut sender, connection) =
+                http1::handshake(stream).await.map_err(ClientError::Http)?;
+            drive(connection, sender.send_request(request), read).await
+        }
+        Protocol::Http2 => {
+            let handshake = http2::handshake(TokioExecutor::new(), stream);
+            let (mut sender, connection) = handshake.await.map_err(ClientError::Http)?;
+            drive(connection, sender.send_request(request), read).await
+        }
+    }
+}
+
+async fn secure(
+    stream: impl Stream + 'static,
+    server_name: Option<ServerName<'static>>,
+    protocol: Protocol,
+) -> Result<Box<dyn Stream>, ClientError> {
+    let Some(name) = server_name else {
+        return Ok(Box::new(stream));
+    };
+    let connector = match protocol {
+        Protocol::Http1 => insecure_tls::connector(),
+        Protocol::Http2 => insecure_tls::http2_connector(),
+    };
+    Ok(Box::new(
+        connector
+            .connect(name, stream)
+            .await
+            .map_err(ClientError::Tls)?,
+    ))
+}
+
+/// Polls the connection until the response is read, so that it closes with the caller's future.
+async fn drive<T, E: From<ClientError>, F: Future<Output = Result<T, E>>>(
+    connection: impl Future<Output = hyper::Result<()>>,
+    response: impl Future<Output = hyper::Result<Response<Incoming>>>,
+    read: impl FnOnce(Response<Incoming>) -> F,
+) -> Result<T, E> {
+    let mut reading = pin!(async { read(response.await.map_err(ClientError::Http)?).await });
+    tokio::select! {
+        biased;
+        result = &mut reading => result,
+        closed = connection => {
+            closed.map_err(ClientError::Http)?;
+            reading.await
+        }
+    }
+}
+
+/// The operating system's error, in Go's words.
+pub fn go_message(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::ConnectionRefused => "connection refused".into(),
+        io::ErrorKind::HostUnreachable => "no route to host".into(),
+        io::ErrorKind::NetworkUnreachable => "network is unreachable".into(),
+        _ => error.to_string(),
+    }
+}

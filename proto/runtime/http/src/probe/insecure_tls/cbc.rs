@@ -1,0 +1,182 @@
+//! The `TLS_ECDHE_*_WITH_AES_*_CBC_SHA` suites of TLS 1.2 (RFC 5246, 6.2.3.2), for HTTPS probes of servers that have no other.
+//!
+//! The padding check is not constant in time. These suites must never be offered where the server is authenticated.
+
+use std::marker::PhantomData;
+use std::sync::LazyLock;
+
+use aes::cipher::consts::U16;
+use aes::cipher::{BlockDecrypt, BlockEncrypt, BlockSizeUser, KeyInit};
+use aes::{Aes128, Aes256, Block};
+use ring::hmac;
+use rustls::crypto::CipherSuiteCommon;
+use rustls::crypto::cipher::{
+    AeadKey, InboundOpaqueMessage, InboundPlainMessage, KeyBlockShape, MessageDecrypter,
+    MessageEncrypter, OutboundOpaqueMessage, OutboundPlainMessage, PrefixedPayload,
+    Tls12AeadAlgorithm, UnsupportedOperationError, make_tls12_aad,
+};
+use rustls::crypto::ring::cipher_suite::{
+    TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256 as ECDSA, TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256 as RSA,
+};
+use rustls::{
+    CipherSuite, ConnectionTrafficSecrets, Error, SupportedCipherSuite, Tls12CipherSuite,
+};
+
+const BLOCK: usize = 16;
+const MAC: usize = 20;
+
+/// Key exchange, signatures and PRF are those of the GCM suite with the same kind of certificate.
+static SUITES: LazyLock<Vec<Tls12CipherSuite>> = LazyLock::new(|| {
+    let short: &dyn Tls12AeadAlgorithm = &Cbc::<Aes128>(PhantomData);
+    let long: &dyn Tls12AeadAlgorithm = &Cbc::<Aes256>(PhantomData);
+    let table = [
+        (
+            CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA,
+            ECDSA,
+            short,
+        ),
+        (CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA, RSA, short),
+        (
+            CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA,
+            ECDSA,
+            long,
+        ),
+        (CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA, RSA, long),
+    ];
+    let suites = table.into_iter().filter_map(|(suite, base, aead_alg)| {
+        let SupportedCipherSuite::Tls12(base) = base else {
+            return None;
+        };
+        let common = CipherSuiteCommon {
+            suite,
+            ..base.common
+        };
+        Some(Tls12CipherSuite {
+            common,
+            aead_alg,
+            ..*base
+        })
+    });
+    suites.collect()
+});
+
+pub(super) fn suites() -> impl Iterator<Item = SupportedCipherSuite> {
+    SUITES.iter().map(SupportedCipherSuite::Tls12)
+}
+
+trait Aes:
+    KeyInit + BlockEncrypt + BlockDecrypt + BlockSizeUser<BlockSize = U16> + Send + Sync + 'static
+{
+}
+impl Aes for Aes128 {}
+impl Aes for Aes256 {}
+
+struct Cbc<C>(PhantomData<C>);
+
+/// The keys of one direction.
+struct Keys<C> {
+    mac: hmac::Key,
+    cipher: C,
+}
+
+/// The key block holds both MAC keys, then both cipher keys: rustls hands out the first as the "key" and the second as the "IV".
+impl<C: Aes> Tls12AeadAlgorithm for Cbc<C> {
+    fn encrypter(&self, mac: AeadKey, key: &[u8], _: &[u8]) -> Box<dyn MessageEncrypter> {
+        Box::new(Keys::<C>::new(&mac, key))
+    }
+
+    fn decrypter(&self, mac: AeadKey, key: &[u8]) -> Box<dyn MessageDecrypter> {
+        Box::new(Keys::<C>::new(&mac, key))
+    }
+
+    fn key_block_shape(&self) -> KeyBlockShape {
+        KeyBlockShape {
+            enc_key_len: MAC,
+            fixed_iv_len: C::key_size(),
+            explicit_nonce_len: 0,
+        }
+    }
+
+    fn extract_keys(
+        &self,
+        _: AeadKey,
+        _: &[u8],
+        _: &[u8],
+    ) -> Result<ConnectionTrafficSecrets, UnsupportedOperationError> {
+        Err(UnsupportedOperationError)
+    }
+}
+
+impl<C: Aes> Keys<C> {
+    fn new(mac: &AeadKey, key: &[u8]) -> Self {
+        Keys {
+            mac: hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, mac.as_ref()),
+            cipher: C::new(key.into()),
+        }
+    }
+}
+
+fn xor(block: &mut [u8], with: &[u8]) {
+    block.iter_mut().zip(with).for_each(|(a, b)| *a ^= b);
+}
+
+impl<C: Aes> MessageEncrypter for Keys<C> {
+    fn encrypt(
+        &mut self,
+        message: OutboundPlainMessage<'_>,
+        sequence: u64,
+    ) -> Result<OutboundOpaqueMessage, Error> {
+        let content = message.payload.to_vec();
+        let header = make_tls12_aad(sequence, message.typ, message.version, content.len());
+        let tag = hmac::sign(&self.mac, &[&header[..], &content].concat());
+        let mut record = [
+            &caravel_host::random::value::<[u8; BLOCK]>()[..],
+            &content,
+            tag.as_ref(),
+        ]
+        .concat();
+        let padding = BLOCK - record.len() % BLOCK;
+        record.resize(record.len() + padding, (padding - 1) as u8);
+        for start in (BLOCK..record.len()).step_by(BLOCK) {
+            let (previous, block) = record[start - BLOCK..start + BLOCK].split_at_mut(BLOCK);
+            xor(block, previous);
+            self.cipher.encrypt_block(Block::from_mut_slice(block));
+        }
+        let payload = PrefixedPayload::from(&record[..]);
+        Ok(OutboundOpaqueMessage::new(
+            message.typ,
+            message.version,
+            payload,
+        ))
+    }
+
+    fn encrypted_payload_len(&self, length: usize) -> usize {
+        BLOCK + (length + MAC + 1).next_multiple_of(BLOCK)
+    }
+}
+
+impl<C: Aes> MessageDecrypter for Keys<C> {
+    fn decrypt<'a>(
+        &mut self,
+        mut message: InboundOpaqueMessage<'a>,
+        sequence: u64,
+    ) -> Result<InboundPlainMessage<'a>, Error> {
+        let record = &mut message.payload[..];
+        if record.len() < 3 * BLOCK || !record.len().is_multiple_of(BLOCK) {
+            return Err(Error::DecryptError);
+        }
+        for start in (BLOCK..record.len()).step_by(BLOCK).rev() {
+            let (previous, block) = record[start - BLOCK..start + BLOCK].split_at_mut(BLOCK);
+            self.cipher.decrypt_block(Block::from_mut_slice(block));
+            xor(block, previous);
+        }
+        let padding = usize::from(record[record.len() - 1]) + 1;
+        let end = record.len().checked_sub(padding + MAC);
+        let end = end.filter(|end| *end >= BLOCK).ok_or(Error::DecryptError)?;
+        let header = make_tls12_aad(sequence, message.typ, message.version, end - BLOCK);
+        let signed = [&header[..], &record[BLOCK..end]].concat();
+        hmac::verify(&self.mac, &signed, &record[end..end + MAC])
+            .map_err(|_| Error::DecryptError)?;
+        Ok(message.into_plain_message_range(BLOCK..end))
+    }
+}

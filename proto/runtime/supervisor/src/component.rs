@@ -1,0 +1,143 @@
+//! An entry of a daemon's list: its name, how it starts, and what its end means.
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use crate::failure::{BoxError, Outcome};
+use crate::monitor::Monitor;
+use crate::status::State;
+
+type Run = BoxFuture<'static, Result<(), BoxError>>;
+
+#[must_use = "a component does nothing until it is supervised"]
+pub struct Component {
+    pub(crate) monitor: Monitor,
+    pub(crate) lifecycle: Lifecycle,
+}
+
+pub(crate) struct Lifecycle {
+    pub start: Box<dyn FnMut() -> Run + Send>,
+    pub gates: Vec<watch::Receiver<bool>>,
+    pub is_graceful: bool,
+    pub is_finite: bool,
+}
+
+fn boxed(work: impl Future<Output: Outcome> + Send + 'static) -> Run {
+    work.map(Outcome::into_result).boxed()
+}
+
+impl Component {
+    fn new(name: &'static str, start: impl FnMut() -> Run + Send + 'static) -> Self {
+        Self {
+            monitor: Monitor::new(name),
+            lifecycle: Lifecycle {
+                start: Box::new(start),
+                gates: Vec::new(),
+                is_graceful: false,
+                is_finite: false,
+            },
+        }
+    }
+
+    /// After a panic, an error or a return, it starts again from its inputs, with back-off.
+    pub fn restarting<I, F>(
+        name: &'static str,
+        inputs: I,
+        run: impl Fn(I) -> F + Send + 'static,
+    ) -> Self
+    where
+        I: Clone + Send + 'static,
+        F: Future<Output: Outcome> + Send + 'static,
+    {
+        Self::new(name, move || boxed(run(inputs.clone())))
+    }
+
+    /// Its end stops the daemon with an error.
+    pub fn essential(
+        name: &'static str,
+        work: impl Future<Output: Outcome> + Send + 'static,
+    ) -> Self {
+        let mut work = Some(boxed(work));
+        let start = move || {
+            work.take()
+                .expect("an essential component starts only once")
+        };
+        let mut component = Self::new(name, start);
+        component.monitor.is_essential = true;
+        component
+    }
+
+    /// As [`Self::restarting`], but it runs only while `leadership` holds an epoch, and starts anew with each.
+    pub fn while_leader<E, I, F>(
+        name: &'static str,
+        leadership: watch::Receiver<Option<E>>,
+        inputs: I,
+        run: impl Fn(I, E) -> F + Clone + Send + 'static,
+    ) -> Self
+    where
+        E: Copy + Send + Sync + 'static,
+        I: Clone + Send + 'static,
+        F: Future<Output: Outcome> + Send + 'static,
+    {
+        let start = move |epoch| boxed(run(inputs.clone(), epoch));
+        Self::new(name, move || {
+            follow_leadership(leadership.clone(), start.clone()).boxed()
+        })
+    }
+
+    pub fn name(&self) -> &'static str {
+        self.monitor.name
+    }
+
+    /// It starts once `gate` is true.
+    pub fn after(mut self, gate: watch::Receiver<bool>) -> Self {
+        self.lifecycle.gates.push(gate);
+        self
+    }
+
+    /// It watches the stop token itself, and is given time to finish. Other components are dropped at shutdown.
+    pub fn graceful(mut self) -> Self {
+        self.lifecycle.is_graceful = true;
+        self
+    }
+
+    /// It has finished when it returns without an error.
+    pub fn finite(mut self) -> Self {
+        self.lifecycle.is_finite = true;
+        self
+    }
+
+    /// Its health does not affect the node's readiness.
+    pub fn auxiliary(mut self) -> Self {
+        self.monitor.is_auxiliary = true;
+        self
+    }
+
+    /// A single poll may take any time, as when it unpacks a large archive.
+    pub fn may_block(mut self) -> Self {
+        self.monitor.may_block = true;
+        self
+    }
+}
+
+async fn follow_leadership<E: Copy>(
+    mut leadership: watch::Receiver<Option<E>>,
+    start: impl Fn(E) -> Run,
+) -> Result<(), BoxError> {
+    loop {
+        let epoch = *leadership.borrow_and_update();
+        let (state, work) = match epoch {
+            Some(epoch) => (State::Running, start(epoch)),
+            None => (State::Waiting, std::future::pending().boxed()),
+        };
+        if let Some(monitor) = Monitor::current() {
+            monitor.set_state(state);
+        }
+        tokio::select! {
+            biased;
+            changed = leadership.changed() => changed?,
+            result = work => return result,
+        }
+    }
+}

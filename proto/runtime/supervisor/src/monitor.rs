@@ -1,0 +1,141 @@
+//! Records one component's failures and progress. Health is computed when it is read, so it depends on no other task.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::failure::Failure;
+use crate::status::{State, Status};
+
+/// The kubelet allows its pod lifecycle event generator as much.
+const ROUND_LIMIT: Duration = Duration::from_secs(180);
+/// A component that has run for this long is no longer failing.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+const CRASH_LOOP: u32 = 3;
+
+tokio::task_local! {
+    static CURRENT: Arc<Monitor>;
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Monitor {
+    pub name: &'static str,
+    pub is_essential: bool,
+    pub is_auxiliary: bool,
+    pub may_block: bool,
+    record: Mutex<Record>,
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub injected_panic: tokio::sync::Notify,
+}
+
+#[derive(Debug, Default)]
+struct Record {
+    state: State,
+    started: Option<Instant>,
+    restarts: u64,
+    failures_in_a_row: u32,
+    last_failure: Option<String>,
+    /// The deadline of each round in progress.
+    deadlines: Vec<Instant>,
+}
+
+impl Record {
+    fn recent_failures(&self) -> u32 {
+        let is_stable = self.started.is_some_and(|at| at.elapsed() >= STABLE_AFTER);
+        if is_stable { 0 } else { self.failures_in_a_row }
+    }
+}
+
+impl Monitor {
+    pub fn new(name: &'static str) -> Self {
+        Self {
+            name,
+            ..Self::default()
+        }
+    }
+
+    pub fn current() -> Option<Arc<Self>> {
+        CURRENT.try_with(Arc::clone).ok()
+    }
+
+    /// Runs `work` as this component's. Each poll is a round, which finds a deadlock or an endless loop.
+    pub async fn observe<T>(self: Arc<Self>, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(CURRENT.scope(self.clone(), work));
+        poll_fn(|context| {
+            let _poll = (!self.may_block).then(|| self.clone().begin_round(ROUND_LIMIT));
+            work.as_mut().poll(context)
+        })
+        .await
+    }
+
+    fn begin_round(self: Arc<Self>, limit: Duration) -> Busy {
+        let deadline = Instant::now() + limit;
+        self.record.lock().deadlines.push(deadline);
+        Busy(Some((self, deadline)))
+    }
+
+    pub fn set_state(&self, state: State) {
+        let mut record = self.record.lock();
+        record.state = state;
+        record.started.get_or_insert_with(Instant::now);
+    }
+
+    /// Returns the number of failures in a row, this one included.
+    pub fn record_failure(&self, failure: &Failure) -> u32 {
+        let mut record = self.record.lock();
+        record.failures_in_a_row = record.recent_failures().saturating_add(1);
+        record.started = None;
+        record.state = State::Restarting;
+        record.restarts += 1;
+        record.last_failure = Some(failure.summary());
+        record.failures_in_a_row
+    }
+
+    pub fn status(&self) -> Status {
+        let record = self.record.lock();
+        let now = Instant::now();
+        let is_stalled = record.deadlines.iter().any(|deadline| *deadline <= now);
+        Status {
+            name: self.name.to_owned(),
+            state: if is_stalled {
+                State::Stalled
+            } else {
+                record.state
+            },
+            essential: self.is_essential,
+            auxiliary: self.is_auxiliary,
+            restarts: record.restarts,
+            crash_looping: record.recent_failures() >= CRASH_LOOP,
+            last_failure: record.last_failure.clone(),
+        }
+    }
+}
+
+/// A round of a component's work. It may be moved to the task that does the work.
+#[must_use = "the round ends when this is dropped"]
+pub struct Busy(Option<(Arc<Monitor>, Instant)>);
+
+/// Begins a round of the calling component, which is stalled if the round lasts three minutes. Outside a component, it does nothing.
+pub fn busy() -> Busy {
+    busy_for(ROUND_LIMIT)
+}
+
+/// As [`busy`], with another limit.
+pub fn busy_for(limit: Duration) -> Busy {
+    Monitor::current().map_or(Busy(None), |monitor| monitor.begin_round(limit))
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        if let Some((monitor, own)) = &self.0 {
+            let deadlines = &mut monitor.record.lock().deadlines;
+            if let Some(index) = deadlines.iter().rposition(|deadline| deadline == own) {
+                deadlines.swap_remove(index);
+            }
+        }
+    }
+}

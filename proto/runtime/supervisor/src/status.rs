@@ -1,0 +1,53 @@
+//! A component's health, as health checks, metrics and `caravel doctor` read it.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    /// It waits for another component, or for this server to become the leader.
+    #[default]
+    Waiting,
+    Running,
+    /// A round of its work has exceeded its time limit.
+    Stalled,
+    /// It has failed, and waits for its back-off.
+    Restarting,
+    Finished,
+    /// A state of a later release.
+    #[serde(other)]
+    Unknown,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Status {
+    pub name: String,
+    pub state: State,
+    /// Its end is the daemon's.
+    pub essential: bool,
+    /// It does not affect the node's readiness.
+    pub auxiliary: bool,
+    pub restarts: u64,
+    /// It has failed three times in a row, and has not run for a minute since.
+    pub crash_looping: bool,
+    pub last_failure: Option<String>,
+}
+
+impl Status {
+    /// Why its health check fails.
+    pub fn problem(&self) -> Option<String> {
+        let cause = self.last_failure.as_deref().unwrap_or_default();
+        match self.state {
+            State::Stalled => Some("makes no progress".to_owned()),
+            _ if self.crash_looping => Some(format!("keeps failing: {cause}")),
+            State::Restarting => Some(format!("is restarting: {cause}")),
+            _ => None,
+        }
+    }
+
+    /// Whether it has a problem that one restart does not solve.
+    pub fn is_down(&self) -> bool {
+        self.state == State::Stalled || self.crash_looping
+    }
+}

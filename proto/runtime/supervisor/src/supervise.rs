@@ -1,0 +1,120 @@
+//! Runs each component as a task, restarts it or stops the daemon when it ends, and stops them all at shutdown.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_host::Backoff;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::component::{Component, Lifecycle};
+use crate::failure::Failure;
+use crate::monitor::Monitor;
+use crate::status::State;
+use crate::statuses::Statuses;
+
+/// How long graceful components may take to finish.
+const GRACE: Duration = Duration::from_secs(10);
+const RESTART: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+/// An essential component has ended.
+#[derive(Debug, thiserror::Error)]
+#[error("the component {name} stopped")]
+pub struct Stopped {
+    pub name: &'static str,
+    #[source]
+    pub failure: Failure,
+}
+
+/// Runs the components until `stop`.
+///
+/// # Errors
+/// An essential component has ended. The supervisor has then cancelled `stop` itself.
+pub async fn supervise(
+    components: Vec<Component>,
+    statuses: &Statuses,
+    stop: CancellationToken,
+) -> Result<(), Stopped> {
+    let mut tasks = JoinSet::new();
+    let mut registrations = Vec::new();
+    for Component { monitor, lifecycle } in components {
+        let monitor = Arc::new(monitor);
+        registrations.push(statuses.register(monitor.clone()));
+        tasks.spawn(run(monitor, lifecycle, stop.clone()));
+    }
+    let stopped = stop.run_until_cancelled(first_failure(&mut tasks)).await;
+    stop.cancel();
+    let all = async { while tasks.join_next().await.is_some() {} };
+    if timeout(GRACE, all).await.is_err() {
+        tracing::warn!("some components did not stop in time and were aborted");
+        // A task in blocking work goes on until that returns, and should not overlap a restart of the daemon within this process.
+        _ = timeout(GRACE, tasks.shutdown()).await;
+    }
+    stopped.map_or(Ok(()), Err)
+}
+
+async fn first_failure(tasks: &mut JoinSet<Option<Stopped>>) -> Stopped {
+    loop {
+        match tasks.join_next().await {
+            Some(Ok(Some(stopped))) => return stopped,
+            Some(Ok(None)) => {}
+            // A destructor has panicked.
+            Some(Err(error)) => {
+                return Stopped {
+                    name: "supervisor",
+                    failure: Failure::Error(error.into()),
+                };
+            }
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// Returns `None` at shutdown, and when the component has finished.
+async fn run(
+    monitor: Arc<Monitor>,
+    mut lifecycle: Lifecycle,
+    stop: CancellationToken,
+) -> Option<Stopped> {
+    let name = monitor.name;
+    for gate in &mut lifecycle.gates {
+        let opened = stop
+            .run_until_cancelled(gate.wait_for(|is_open| *is_open))
+            .await?;
+        if opened.is_err() {
+            let failure = Failure::NeverStarts;
+            return (!stop.is_cancelled()).then_some(Stopped { name, failure });
+        }
+    }
+    let mut backoff = RESTART;
+    loop {
+        monitor.set_state(State::Running);
+        let work = async { (lifecycle.start)().await };
+        #[cfg(any(test, feature = "test-hooks"))]
+        let work = crate::faults::with_faults(&monitor, work);
+        let failure = tokio::select! {
+            biased;
+            () = stop.cancelled(), if !lifecycle.is_graceful => return None,
+            failure = monitor.clone().observe(Failure::of(work)) => failure,
+        };
+        if stop.is_cancelled() || lifecycle.is_finite && matches!(failure, Failure::Returned) {
+            monitor.set_state(State::Finished);
+            return None;
+        }
+        if monitor.is_essential {
+            // The others may take their time to stop.
+            tracing::error!("the component {name} stopped: {}", failure.summary());
+            return Some(Stopped { name, failure });
+        }
+        if monitor.record_failure(&failure) == 1 {
+            backoff.reset();
+        }
+        let delay = backoff.next_delay();
+        tracing::error!(
+            "the component {name} restarts in {delay:?}: {}",
+            failure.summary()
+        );
+        stop.run_until_cancelled(sleep(delay)).await?;
+    }
+}

@@ -1,0 +1,54 @@
+//! Several loops of one component, which fails when any of them ends.
+
+use tokio::task::JoinSet;
+
+use crate::failure::{BoxError, Failure, Outcome};
+use crate::monitor::Monitor;
+
+/// Dropping it cancels its tasks.
+#[derive(Default)]
+pub struct Tasks(JoinSet<TaskEnded>);
+
+#[derive(Debug, thiserror::Error)]
+#[error("the task {name} ended")]
+pub struct TaskEnded {
+    pub name: &'static str,
+    #[source]
+    pub failure: Failure,
+}
+
+impl Outcome for TaskEnded {
+    fn into_result(self) -> Result<(), BoxError> {
+        Err(self.into())
+    }
+}
+
+impl Tasks {
+    /// The task's progress counts as that of the calling component.
+    pub fn spawn(
+        &mut self,
+        name: &'static str,
+        work: impl Future<Output: Outcome> + Send + 'static,
+    ) {
+        let (monitor, work) = (Monitor::current(), Failure::of(Box::pin(work)));
+        self.0.spawn(async move {
+            let failure = match monitor {
+                Some(monitor) => monitor.observe(work).await,
+                None => work.await,
+            };
+            TaskEnded { name, failure }
+        });
+    }
+
+    /// Never returns if there is no task.
+    pub async fn first_end(&mut self) -> TaskEnded {
+        match self.0.join_next().await {
+            Some(Ok(ended)) => ended,
+            Some(Err(error)) => TaskEnded {
+                name: "unknown",
+                failure: Failure::Error(error.into()),
+            },
+            None => std::future::pending().await,
+        }
+    }
+}

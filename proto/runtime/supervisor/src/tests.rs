@@ -1,0 +1,238 @@
+//! The supervisor on a paused clock.
+
+use std::future::pending;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::{Component, State, Statuses, Tasks, busy, supervise};
+
+async fn seconds(count: f64) {
+    tokio::time::sleep(Duration::from_secs_f64(count)).await;
+}
+
+async fn with(components: Vec<Component>, test: impl AsyncFnOnce(&Statuses)) {
+    let (statuses, stop) = (Statuses::default(), CancellationToken::new());
+    let (result, ()) = tokio::join!(supervise(components, &statuses, stop.clone()), async {
+        seconds(0.5).await;
+        test(&statuses).await;
+        stop.cancel();
+    });
+    result.unwrap();
+    assert_eq!(statuses.list(), []);
+}
+
+fn idle(name: &'static str) -> Component {
+    Component::restarting(name, (), |()| pending::<()>())
+}
+
+fn states(statuses: &Statuses) -> Vec<State> {
+    statuses.list().iter().map(|status| status.state).collect()
+}
+
+async fn panics() {
+    panic!("two\nlines {}", "é".repeat(1000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_kind_of_end_is_reported_with_its_cause() {
+    let nested = |()| async {
+        let mut tasks = Tasks::default();
+        tasks.spawn("idle", pending::<()>());
+        tasks.spawn("inner", panics());
+        tasks.first_end().await
+    };
+    let fails = |()| async { Err::<(), _>(io::Error::other("disk full")) };
+    for (component, expected) in [
+        (
+            Component::restarting("a", (), |()| async {}),
+            "it returned unexpectedly",
+        ),
+        (Component::restarting("a", (), fails).finite(), "disk full"),
+        (
+            Component::restarting("a", (), |()| panics()),
+            "panicked: two lines é",
+        ),
+        (
+            Component::restarting("a", (), nested),
+            "the task inner ended: panicked: two",
+        ),
+    ] {
+        with(vec![component], async |statuses| {
+            let problem = statuses.list()[0].problem().unwrap();
+            assert!(
+                problem.starts_with(&format!("is restarting: {expected}")),
+                "{problem}"
+            );
+            assert!(problem.len() < 600);
+        })
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarts_back_off() {
+    let (starts, began) = (Arc::new(Mutex::new(Vec::new())), Instant::now());
+    let component = Component::restarting("a", starts.clone(), move |starts| async move {
+        starts.lock().push(began.elapsed().as_secs());
+    });
+    with(vec![component], async |_| seconds(100.0).await).await;
+    assert_eq!(*starts.lock(), [0, 1, 3, 7, 15, 31, 61, 91]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_crash_loop_fails_readiness_and_a_stable_minute_ends_it() {
+    with(vec![idle("a"), idle("b").auxiliary()], async |statuses| {
+        let down = Some("component a keeps failing: panicked: injected by a test");
+        for (wait, expected) in [
+            (9.0, None),
+            (9.0, None),
+            (9.0, down),
+            (70.0, None),
+            (9.0, None),
+        ] {
+            assert!(statuses.inject_panic("a") && statuses.inject_panic("b"));
+            seconds(wait).await;
+            assert_eq!(statuses.unready().as_deref(), expected);
+        }
+        let registry = caravel_exporter::Registry::new();
+        registry.register(statuses.clone()).unwrap();
+        let text = String::from_utf8(registry.text().unwrap()).unwrap();
+        assert!(text.contains("caravel_component_restarts_total{component=\"b\"} 5"));
+        assert!(text.contains("caravel_component_healthy{component=\"a\"} 1"));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_round_is_a_stall_and_a_long_wait_is_not() {
+    let slow = Component::restarting("slow", (), |()| async {
+        let mut tasks = Tasks::default();
+        tasks.spawn("inner", async {
+            let round = busy();
+            seconds(200.0).await;
+            drop(round);
+            pending::<()>().await;
+        });
+        tasks.first_end().await
+    });
+    with(vec![idle("a"), slow], async |statuses| {
+        for (wait, expected) in [
+            (179.0, None),
+            (1.0, Some("component slow makes no progress")),
+            (20.0, None),
+        ] {
+            seconds(wait).await;
+            assert_eq!(statuses.unready().as_deref(), expected);
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_poll_that_does_not_return_is_a_stall() {
+    for (may_block, expected) in [(false, State::Stalled), (true, State::Running)] {
+        let (seen, mut state) = watch::channel(State::Unknown);
+        let blocks = Component::essential("a", async move {
+            // The clock moves in the first poll of `advance`.
+            futures::FutureExt::now_or_never(tokio::time::advance(Duration::from_secs(200)));
+            seen.send_replace(crate::monitor::Monitor::current().unwrap().status().state);
+            pending::<()>().await;
+        });
+        let blocks = if may_block {
+            blocks.may_block()
+        } else {
+            blocks
+        };
+        with(vec![blocks], async |_| state.changed().await.unwrap()).await;
+        assert_eq!(*state.borrow(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_essential_component_stops_the_others_gracefully() {
+    let (stop, flushed) = (CancellationToken::new(), CancellationToken::new());
+    let flush = Component::restarting(
+        "flush",
+        (stop.clone(), flushed.clone()),
+        |(stop, flushed)| async move {
+            stop.cancelled().await;
+            seconds(5.0).await;
+            flushed.cancel();
+        },
+    );
+    let components = vec![
+        flush.graceful(),
+        idle("hung").graceful(),
+        Component::essential("api", panics()),
+    ];
+    let stopped = supervise(components, &Statuses::default(), stop).await;
+    assert_eq!(stopped.unwrap_err().name, "api");
+    assert!(flushed.is_cancelled());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gate_delays_the_start() {
+    let (open, gate) = watch::channel(false);
+    let once = Component::essential("once", async {})
+        .finite()
+        .after(gate.clone());
+    with(vec![once, idle("a").after(gate)], async |statuses| {
+        assert_eq!(states(statuses), [State::Waiting; 2]);
+        open.send_replace(true);
+        seconds(1.0).await;
+        assert_eq!(states(statuses), [State::Finished, State::Running]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leaders_component_runs_once_for_each_epoch() {
+    let (elect, leadership) = watch::channel(None);
+    let runs = Arc::new(Mutex::new(Vec::new()));
+    let component = Component::while_leader(
+        "a",
+        leadership,
+        runs.clone(),
+        |runs, epoch: u8| async move {
+            let epoch = Arc::new(epoch);
+            runs.lock().push(Arc::downgrade(&epoch));
+            pending::<()>().await;
+        },
+    );
+    with(vec![component], async |statuses| {
+        for epoch in [None, Some(1), Some(2), None] {
+            elect.send_replace(epoch);
+            seconds(1.0).await;
+            let running: Vec<u8> = runs
+                .lock()
+                .iter()
+                .filter_map(|run| Some(*run.upgrade()?))
+                .collect();
+            assert_eq!(running, epoch.as_slice());
+            assert_eq!(
+                states(statuses),
+                [epoch.map_or(State::Waiting, |_| State::Running)]
+            );
+        }
+        assert_eq!(statuses.list()[0].restarts, 0);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gate_that_can_no_longer_open_stops_the_daemon() {
+    let (statuses, gate) = (Statuses::default(), watch::channel(false).1);
+    let supervising = supervise(
+        vec![idle("a").after(gate)],
+        &statuses,
+        CancellationToken::new(),
+    );
+    let stopped = tokio::time::timeout(Duration::from_secs(60), supervising).await;
+    assert_eq!(stopped.unwrap().unwrap_err().name, "a");
+}

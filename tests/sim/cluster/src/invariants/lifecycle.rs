@@ -1,0 +1,63 @@
+//! A pod's status is true of its processes, and its containers run in the promised order, and no more often than promised.
+
+use anyhow::ensure;
+use serde_json::Value;
+
+use crate::node::processes::Processes;
+use crate::objects::{Object, items, text};
+
+pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
+    if pod.kind() != "Pod" {
+        return Ok(());
+    }
+    let (name, spec) = (pod.name(), &pod["spec"]);
+    let main = &spec["containers"][0];
+    let runs = |container: &Value| {
+        Vec::from_iter(processes.runs(pod.uid(), text(&container["command"][0])))
+    };
+    let is_done = |container: &Value| runs(container).iter().any(|run| run.is_done);
+    let main_runs = runs(main);
+
+    ensure!(
+        !pod.is_finished() || processes.running_in(pod.uid()).next().is_none(),
+        "{name} has {} while a container runs",
+        pod.phase()
+    );
+    ensure!(
+        spec["restartPolicy"] != "Never" || main_runs.len() <= 1,
+        "{name} ran twice with restartPolicy Never"
+    );
+    ensure!(
+        main_runs.iter().rev().skip(1).all(|run| !run.is_done),
+        "{name} runs again after it has succeeded"
+    );
+    // As in Kubernetes, a deleted pod succeeds if its process exits with 0.
+    ensure!(
+        pod.phase() != "Succeeded"
+            || pod.is_terminating()
+            || pod.is("DisruptionTarget")
+            || is_done(main),
+        "{name} has succeeded without finishing its work"
+    );
+    let mut inits = items(&spec["initContainers"]).filter(|init| init["restartPolicy"].is_null());
+    ensure!(
+        main_runs.is_empty() || inits.all(is_done),
+        "{name} started before its init container was done"
+    );
+    let id = text(&pod["status"]["containerStatuses"][0]["containerID"]);
+    let reported = id
+        .split_once("://")
+        .and_then(|(_, id)| processes.running.get(id));
+    if let Some(process) = reported.filter(|_| pod.is_serving()) {
+        ensure!(
+            process.is_warm || main["lifecycle"]["postStart"].is_null(),
+            "{name} is ready without its postStart hook"
+        );
+        ensure!(
+            pod["status"]["podIP"] == *process.address,
+            "{name} has the address {}, and reports another",
+            process.address
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,147 @@
+//! The parts of a node that outlive its daemon: a fake kernel, and a temporary directory as its disk.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_agent::{NetworkBackend, Platform};
+use caravel_images::FakeImages;
+use caravel_network::{FakeNetwork, ipam};
+use caravel_node_state::api::Connector;
+use caravel_runtime::Runtime as _;
+use caravel_runtime::fake::{Fake, Programs};
+use caravel_volumes::FakeMounter;
+use futures::FutureExt as _;
+
+use super::hardware::Hardware;
+use crate::apps::BROKEN_IMAGE;
+
+const PULL: Duration = Duration::from_secs(2);
+
+pub struct Machine {
+    pub runtime: Arc<Fake>,
+    pub hardware: Arc<Hardware>,
+    /// Its Node has been deleted at some time.
+    pub was_removed: bool,
+    node: u64,
+    root: PathBuf,
+    images: Arc<FakeImages>,
+    network: FakeNetwork,
+    mounter: Arc<FakeMounter>,
+}
+
+impl Machine {
+    pub fn new(node: u64, root: PathBuf, programs: impl Programs + 'static) -> Self {
+        for directory in ["data", "kubelet", "run", "log/pods"] {
+            fs::create_dir_all(root.join(directory)).expect("the temporary directory is writable");
+        }
+        Self {
+            runtime: Arc::new(Fake::new(programs)),
+            hardware: Arc::new(Hardware::boot(node)),
+            was_removed: false,
+            node,
+            root,
+            images: Arc::new(FakeImages::new(PULL, |name| !name.contains(BROKEN_IMAGE))),
+            network: FakeNetwork::default(),
+            mounter: Arc::default(),
+        }
+    }
+
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    pub fn platform(&self, connector: Arc<dyn Connector>) -> Platform {
+        let network = self.network.clone();
+        Platform {
+            connector,
+            runtime: self.runtime.clone(),
+            images: self.images.clone(),
+            network: NetworkBackend::Fake(Arc::new(move |config| {
+                network.open(&config.state_dir, config.pod_cidr)
+            })),
+            mounter: self.mounter.clone(),
+            machine: self.hardware.clone(),
+            image_store: None,
+            shims: None,
+        }
+    }
+
+    /// Loses everything that is not on the disk.
+    pub fn reboot(&mut self) {
+        self.hardware = Arc::new(Hardware::boot(self.node));
+        self.runtime.reboot();
+        self.images.reboot();
+        self.network.reboot();
+        let run = self.root.join("run");
+        self.mounter
+            .reboot()
+            .and_then(|()| fs::remove_dir_all(&run))
+            .and_then(|()| fs::create_dir(&run))
+            .expect("the temporary directory is writable");
+    }
+
+    /// Everything that the node holds for pods.
+    pub fn pod_resources(&self) -> Vec<String> {
+        let containers = self
+            .runtime
+            .list()
+            .now_or_never()
+            .and_then(Result::ok)
+            .expect("the fake responds at once");
+        let sandboxes = self
+            .runtime
+            .sandboxes()
+            .now_or_never()
+            .and_then(Result::ok)
+            .expect("the fake responds at once");
+        let addresses = ipam::holders(&self.root.join("data/network"));
+        let mut held = [self.entries("kubelet/pods"), self.entries("log/pods")].concat();
+        held.extend(
+            containers
+                .iter()
+                .map(|container| format!("a container of {}", container.spec.pod_uid)),
+        );
+        held.extend(
+            sandboxes
+                .iter()
+                .map(|sandbox| format!("the sandbox of {}", sandbox.spec.pod_uid)),
+        );
+        held.extend(addresses.iter().map(|uid| format!("the address of {uid}")));
+        held.extend(
+            self.network
+                .links()
+                .keys()
+                .map(|uid| format!("the link of {uid}")),
+        );
+        held.extend(
+            self.mounter
+                .mounts()
+                .values()
+                .map(|source| format!("a mount of {source}")),
+        );
+        held
+    }
+
+    /// The directories of local volumes, including those that await deletion.
+    pub fn volumes(&self) -> Vec<String> {
+        [
+            self.entries("data/volumes"),
+            self.entries("data/volumes/.going"),
+        ]
+        .concat()
+    }
+
+    fn entries(&self, directory: &str) -> Vec<String> {
+        let entries = fs::read_dir(self.root.join(directory))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let names = entries.map(|entry| entry.file_name().display().to_string());
+        names
+            .filter(|name| !name.starts_with('.'))
+            .map(|name| format!("{directory}/{name}"))
+            .collect()
+    }
+}

@@ -1,0 +1,134 @@
+//! The programs in the containers of `apps.yaml`. They take random times, and go on while their node's daemon is dead or frozen.
+//!
+//! `setup` and `work` exit when they are done, and `flaky` fails instead every third time. Others run until they are stopped.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use caravel_runtime::fake::Programs;
+use caravel_runtime::runtime::ExitCode;
+use caravel_runtime::{ContainerSpec, RuntimeError, Stats};
+use tokio::time::sleep;
+
+use super::processes::Process;
+use crate::apps::AUTOSCALED;
+use crate::host::{HostId, system::now};
+use crate::objects::count;
+use crate::world::World;
+
+#[derive(Clone)]
+pub struct NodePrograms {
+    pub world: World,
+    pub node: u64,
+}
+
+fn up_to(seconds: u64) -> Duration {
+    Duration::from_millis(rand::random_range(20..seconds * 1000))
+}
+
+impl NodePrograms {
+    /// After `delay`, the process exits with the code that `decide` gives, if any.
+    pub fn exit_after(&self, id: &str, delay: Duration, decide: fn(&mut Process) -> Option<i32>) {
+        let (Self { world, node }, id) = (self.clone(), id.to_owned());
+        let exit = Box::new(move || {
+            let mut state = world.lock();
+            if let Some(code) = state.processes.running.get_mut(&id).and_then(decide) {
+                state.processes.exit(&id);
+                state.machines[&node].runtime.finish(&id, code);
+            }
+        });
+        self.world
+            .lock()
+            .network
+            .schedule(now() + delay, HostId::Node(node), exit);
+    }
+
+    fn with<T>(&self, id: &str, change: impl FnOnce(&mut Process) -> T) -> Option<T> {
+        self.world.lock().processes.running.get_mut(id).map(change)
+    }
+}
+
+fn finish_work(process: &mut Process) -> Option<i32> {
+    if process.is_hung || process.is_stopping {
+        return None;
+    }
+    process.is_done = process.program != "flaky" || rand::random_ratio(2, 3);
+    Some(i32::from(!process.is_done))
+}
+
+#[async_trait]
+impl Programs for NodePrograms {
+    async fn start(&self, spec: &ContainerSpec) -> Result<(), RuntimeError> {
+        sleep(up_to(1)).await;
+        let variable = |name| {
+            let found = spec.env.iter().find(|(key, _)| key == name);
+            found.expect("every container has it").1.clone()
+        };
+        let process = Process {
+            node: self.node,
+            pod_uid: spec.pod_uid.clone(),
+            pod: variable("POD"),
+            address: variable("ADDRESS"),
+            program: spec.args[0].clone(),
+            ready_at: now() + up_to(3),
+            cpu_counted_at: now(),
+            ..Process::default()
+        };
+        match &*process.program {
+            "setup" => self.exit_after(&spec.id, up_to(3), finish_work),
+            "work" | "flaky" => self.exit_after(&spec.id, up_to(12), finish_work),
+            _ => {}
+        }
+        self.world
+            .lock()
+            .processes
+            .running
+            .insert(spec.id.clone(), process);
+        Ok(())
+    }
+
+    fn signal(&self, id: &str, signal: i32) {
+        if signal == libc::SIGKILL {
+            return self.world.lock().processes.exit(id);
+        }
+        self.with(id, |process| process.is_stopping = true);
+        // Some outlast their grace period, and most exit with 0 whether or not they were done.
+        let slowest = if rand::random_ratio(1, 10) { 40 } else { 4 };
+        self.exit_after(id, up_to(slowest), |_| {
+            Some(rand::random_ratio(1, 3).into())
+        });
+    }
+
+    fn exec(&self, id: &str, args: &[String]) -> ExitCode {
+        let (programs, id, command) = (self.clone(), id.to_owned(), args[0].clone());
+        Box::pin(async move {
+            if command != "check" {
+                sleep(up_to(5)).await;
+            }
+            let code = programs.with(&id, |process| {
+                process.is_warm |= command == "warm";
+                i32::from(command == "check" && (process.is_hung || now() < process.ready_at))
+            });
+            Ok(code.unwrap_or(128 + libc::SIGKILL))
+        })
+    }
+
+    fn stats(&self, id: &str) -> Stats {
+        // Each unit of load is a little below the autoscaler's target, so that rounding adds no pod.
+        let cores = {
+            let state = self.world.lock();
+            0.095 * state.load as f64 / count(state.objects.serving(AUTOSCALED)).max(1) as f64
+        };
+        let cpu = self.with(id, |process| {
+            process.cpu += (now() - process.cpu_counted_at).mul_f64(cores.max(0.001));
+            process.cpu_counted_at = now();
+            process.cpu
+        });
+        Stats {
+            cpu_nanos: cpu.unwrap_or_default().as_nanos() as u64,
+            memory_usage: 1 << 24,
+            memory_working_set: 1 << 24,
+            ..Stats::default()
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! A node's `kube::Client` over the simulated network. As over TCP, a response arrives in order, and a cut link delays it.
+
+use std::io;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use caravel_apiserver::full_body;
+use caravel_auth::UserInfo;
+use caravel_client::ConnectError;
+use caravel_node_state::api::{Connector, Transport};
+use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
+use http::{Method, Request, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use serde_json::json;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tower::BoxError;
+
+use super::balancer::Connection;
+use crate::host::HostId;
+use crate::story::WriteFault;
+use crate::world::World;
+
+/// The name under which nodes' writes suffer faults.
+const WRITER: &str = "kubelet";
+
+type Body = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
+
+enum Part {
+    Head(http::response::Parts),
+    Data(Bytes),
+    End,
+}
+
+#[derive(Clone)]
+pub struct NodeTransport {
+    pub world: World,
+    pub host: HostId,
+    pub user: UserInfo,
+    pub connection: watch::Receiver<Option<Connection>>,
+}
+
+#[async_trait]
+impl Connector for NodeTransport {
+    async fn connect(&self, _: Transport) -> Result<kube::Client, ConnectError> {
+        let transport = self.clone();
+        let service = tower::service_fn(move |request| transport.clone().send(request).boxed());
+        Ok(kube::Client::new(service, "default"))
+    }
+
+    /// The agent knows only its load balancer.
+    fn has_several_servers(&self) -> bool {
+        false
+    }
+}
+
+impl NodeTransport {
+    async fn send(self, request: Request<kube::client::Body>) -> Result<Response<Body>, BoxError> {
+        let (mut head, body) = request.into_parts();
+        // No webhook sees a Lease.
+        let is_write = head.method != Method::GET && !head.uri.path().contains("/leases");
+        let suffers = |fault| is_write && self.world.lock().suffers(WRITER, fault);
+        head.extensions.insert(self.user.clone());
+        let request = Request::from_parts(head, body.collect_bytes().await?);
+        let connection = self.connection.borrow().clone();
+        let Some(connection) = connection.filter(|_| !suffers(WriteFault::RequestLost)) else {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            return Err(reset().into());
+        };
+        if suffers(WriteFault::Refused) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            return Ok(refusal()?);
+        }
+        let delay =
+            suffers(WriteFault::Slow).then(|| Duration::from_millis(rand::random_range(1..12_000)));
+        let (sender, parts) = mpsc::unbounded_channel();
+        let mut incoming = Incoming {
+            parts,
+            closed: connection.closed.clone(),
+        };
+        let server = HostId::Server(connection.server);
+        let serve = self
+            .clone()
+            .serve(connection, request, delay, sender)
+            .boxed();
+        let message = Box::new(move || drop(tokio::spawn(serve)));
+        self.world
+            .lock()
+            .network
+            .send_after(Duration::ZERO, self.host, server, message);
+        match incoming.next().await {
+            Some(Part::Head(head)) if !suffers(WriteFault::ResponseLost) => {
+                Ok(Response::from_parts(head, incoming.into_body()))
+            }
+            _ => Err(reset().into()),
+        }
+    }
+
+    /// Runs on the server, also if the node has given up meanwhile.
+    async fn serve(
+        self,
+        connection: Connection,
+        request: Request<Bytes>,
+        delay: Option<Duration>,
+        node: mpsc::UnboundedSender<Part>,
+    ) {
+        if !connection.is_known(&self.world.lock()) {
+            return;
+        }
+        if let Some(delay) = delay {
+            tokio::time::sleep(delay).await;
+        }
+        let mut arrival = Duration::ZERO;
+        let mut send = |part| {
+            let (node, server) = (node.clone(), HostId::Server(connection.server));
+            let message = Box::new(move || drop(node.send(part)));
+            arrival = self
+                .world
+                .lock()
+                .network
+                .send_after(arrival, server, self.host, message);
+        };
+        let response = connection.api.handle(request.map(full_body)).boxed();
+        let (head, mut body) = response.await.into_parts();
+        send(Part::Head(head));
+        while !node.is_closed() {
+            match body.frame().await {
+                Some(Ok(frame)) => send(Part::Data(frame.into_data().unwrap_or_default())),
+                Some(Err(_)) => return,
+                None => return send(Part::End),
+            }
+        }
+    }
+}
+
+struct Incoming {
+    parts: mpsc::UnboundedReceiver<Part>,
+    closed: CancellationToken,
+}
+
+impl Incoming {
+    async fn next(&mut self) -> Option<Part> {
+        self.closed.run_until_cancelled(self.parts.recv()).await?
+    }
+
+    fn into_body(self) -> Body {
+        let frames = futures::stream::try_unfold(self, |mut incoming| async move {
+            match incoming.next().await {
+                Some(Part::Data(data)) => Ok(Some((Frame::data(data), incoming))),
+                Some(Part::End) => Ok(None),
+                _ => Err(reset()),
+            }
+        });
+        StreamBody::new(frames.boxed())
+    }
+}
+
+fn reset() -> io::Error {
+    io::ErrorKind::ConnectionReset.into()
+}
+
+fn refusal() -> http::Result<Response<Body>> {
+    let status = json!({ "kind": "Status", "status": "Failure", "code": 403, "reason": "Forbidden", "message": "a webhook denied the request" });
+    let frames = futures::stream::iter([Ok(Frame::data(status.to_string().into()))]);
+    Response::builder()
+        .status(403)
+        .body(StreamBody::new(frames.boxed()))
+}

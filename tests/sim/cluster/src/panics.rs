@@ -1,0 +1,57 @@
+//! Makes a component panic, and checks that its supervisor notices.
+
+use std::time::Duration;
+
+use anyhow::anyhow;
+use caravel_supervisor::State;
+
+use crate::cluster::Cluster;
+use crate::host::{Host, HostId, system::now};
+use crate::invariants::{Violation, require};
+use crate::story::Invariant;
+
+/// Does nothing if the component is not running.
+pub fn inject(cluster: &mut Cluster, host: HostId, component: usize) -> Result<(), Violation> {
+    let statuses = cluster
+        .world
+        .lock()
+        .components
+        .get(&host)
+        .cloned()
+        .unwrap_or_default();
+    let is_paused = cluster
+        .world
+        .lock()
+        .paused_until
+        .get(&host)
+        .is_some_and(|until| now() < *until);
+    let chosen = statuses.list().into_iter().cycle().nth(component);
+    let Some(before) = chosen.filter(|status| status.state == State::Running && !is_paused) else {
+        return Ok(());
+    };
+    let name = &before.name;
+    let entered = cluster.hosts.get_mut(&host).map(Host::enter);
+    statuses.inject_panic(name);
+    drop(entered);
+    // Before a daemon exits, its other components have ten seconds to stop.
+    cluster.run_for(Duration::from_millis(if before.essential {
+        10_100
+    } else {
+        1
+    }))?;
+    let noticed = match statuses.get(name) {
+        Some(after) => after.problem().filter(|_| after.restarts > before.restarts),
+        None => Some("has ended its daemon".to_owned()),
+    };
+    let Some(noticed) = noticed else {
+        return require(
+            Invariant::Panic,
+            Err(anyhow!("the panic of {name} on {host:?} is not noticed")),
+        );
+    };
+    cluster
+        .observer
+        .trace
+        .line(now(), format_args!("{name} on {host:?} {noticed}"));
+    Ok(())
+}

@@ -1,0 +1,150 @@
+//! The steps that only saved stories have: writes of given objects, and expectations of what follows and when.
+//!
+//! An object is named `Kind/name`. Seconds count from the start of the story, as those of its steps do.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use http::Method;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::apps;
+use crate::client::{Client, Request};
+use crate::host::system::now;
+use crate::objects::{Object, Objects, items};
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged, deny_unknown_fields)]
+pub enum Write {
+    /// The manifest gets the same defaults as those of `apps.yaml`.
+    Create { create: Value },
+    /// A strategic merge patch. The name may end in a subresource.
+    Patch { patch: String, with: Value },
+    /// A deletion in the foreground.
+    Delete { delete: String },
+}
+
+impl Write {
+    /// # Panics
+    /// The API refuses the write.
+    pub async fn send(self, mut client: Client) {
+        let request = |method, target: &str, body| {
+            let (kind, name) = kind_and_name(target);
+            Request::new(method, kind, name, body)
+        };
+        let request = match &self {
+            Self::Create { create } => Request::create(&apps::complete(create.clone())),
+            Self::Patch { patch, with } => request(Method::PATCH, patch, with.clone()),
+            Self::Delete { delete } => request(
+                Method::DELETE,
+                delete,
+                json!({ "propagationPolicy": "Foreground" }),
+            ),
+        };
+        let status = client.send(request).await;
+        assert!(status.is_success(), "{self:?}: {status}");
+    }
+}
+
+/// Without `by` and `until`, it must hold at the time of its step.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Expectation {
+    /// A name that ends in `*` is a prefix.
+    expect: String,
+    /// Only objects that contain these fields are counted.
+    has: Option<Value>,
+    /// The exact number of objects. The default is one.
+    count: Option<usize>,
+    /// It must begin to hold by this second.
+    by: Option<u64>,
+    /// It must then hold after each write until this second.
+    until: Option<u64>,
+}
+
+impl Expectation {
+    fn named<'a>(&'a self, objects: &'a Objects) -> impl Iterator<Item = &'a Object> {
+        let (kind, name) = kind_and_name(&self.expect);
+        // A misspelt kind must not pass for an absence.
+        let kind = &apps::resource_type(kind).kind;
+        objects
+            .list(kind)
+            .filter(move |object| match name.strip_suffix('*') {
+                Some(prefix) => object.name().starts_with(prefix),
+                None => object.name() == name,
+            })
+    }
+
+    fn holds(&self, objects: &Objects) -> bool {
+        let matching = self.named(objects).filter(|object| {
+            self.has
+                .as_ref()
+                .is_none_or(|fields| contains(object, fields))
+        });
+        matching.count() == self.count.unwrap_or(1)
+    }
+}
+
+/// The expectations that are still being checked.
+#[derive(Default)]
+pub struct Expectations {
+    /// When the story began.
+    start: Duration,
+    open: Vec<Expectation>,
+}
+
+impl Expectations {
+    pub fn add(&mut self, expectation: Expectation, start: Duration) {
+        self.start = start;
+        self.open.push(expectation);
+    }
+
+    pub fn are_open(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    pub fn check(&mut self, objects: &Objects) -> anyhow::Result<()> {
+        let second = (now() - self.start).as_secs();
+        for mut expectation in std::mem::take(&mut self.open) {
+            let holds = expectation.holds(objects);
+            ensure!(
+                expectation.by.map_or(holds, |by| second <= by),
+                "{} is not met in second {second} of the story; the objects are {}",
+                json!(expectation),
+                Value::from_iter(
+                    expectation
+                        .named(objects)
+                        .map(|object| Value::clone(object))
+                )
+            );
+            if holds {
+                expectation.by = None;
+            }
+            if !holds || expectation.until.is_some_and(|until| second < until) {
+                self.open.push(expectation);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn kind_and_name(target: &str) -> (&str, &str) {
+    target
+        .split_once('/')
+        .expect("an object is named Kind/name")
+}
+
+/// A wanted item may be anywhere in its list, and `null` stands for an absent field.
+fn contains(actual: &Value, wanted: &Value) -> bool {
+    match wanted {
+        Value::Object(fields) => fields
+            .iter()
+            .all(|(key, field)| contains(&actual[key], field)),
+        Value::Array(list) if list.is_empty() => items(actual).next().is_none(),
+        Value::Array(list) => list
+            .iter()
+            .all(|wanted| items(actual).any(|item| contains(item, wanted))),
+        _ => actual == wanted,
+    }
+}
