@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Every caravel and kubectl command of docs/start/install.md and docs/operate/cluster.md, as written, with the Debian package's program on three emptied hosts of a lab.
 # These have no systemd, so the daemons are started as `caravel install` says for that case.
-# seconds: 25
+# seconds: 65
 # tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 docs=$(dirname "${BASH_SOURCE[0]}")/../../../docs

@@ -10,7 +10,7 @@ source "$(dirname "${BASH_SOURCE[0]}")/../support/network.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/capture.bash"
 # shellcheck source=tests/e2e/network/callers.bash
 source "$(dirname "${BASH_SOURCE[0]}")/callers.bash"
-own_lab --nat --ip-family dual
+own_lab --nat --ip-family dual --server-config 'horizontal-pod-autoscaler-sync-period: 2s'
 web_pods 1 2
 host_pods server-1 node-2
 read -r four six <<< "$(field pod/on-2 '{.status.podIPs[*].ip}')"

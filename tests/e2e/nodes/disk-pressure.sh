@@ -24,6 +24,9 @@ evicted() { # NAME: its exit code and message
   kubectl get pod "$1" --output 'jsonpath={..terminated.exitCode} {.status.message}'
 }
 pod modest 'echo small > /d/file'
+# With this pod, the second eviction exceeds the threshold of terminated pods.
+pod failed 'exit 1'
+kubectl wait '--for=jsonpath={.status.phase}=Failed' pod/failed --timeout=90s > /dev/null
 kubectl wait --for=condition=Ready pod/modest --timeout=90s > /dev/null
 pod bytes 'head -c 62000000 /dev/zero > /d/big'
 has "$(evicted bytes)" '137 The node was low on resource: ephemeral-storage.'
@@ -34,6 +37,5 @@ watch_shows 40 False node_condition node-1 DiskPressure status
 is "$(kubectl get pod modest --output 'jsonpath={.status.phase}')" Running
 ok "a hard threshold evicts at once, a soft one with a grace period, and only the pod that uses most"
 
-pod failed 'exit 1'
 kubectl wait --for=delete pod/bytes --timeout=60s > /dev/null
 ok "terminated pods above the threshold are deleted"

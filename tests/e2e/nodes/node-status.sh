@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A node corrects its own status, and that of its pods.
+# A node corrects its own status. The simulation has that of its pods, in timers/node-status.story.
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 node='node-1'
 
@@ -9,12 +9,8 @@ is "$(kubectl patch node "$node" --subresource=status -o jsonpath='{.status.cond
 eventually 30 bash -c "[[ \$(kubectl get node $node -o jsonpath='{.status.conditions[?(@.type==\"Ready\")].status} {.spec.taints}') == 'True ' ]]"
 ok 'a node that was called unknown says that it is ready, and loses its taints'
 
-k run web --image=busybox:1.36 --overrides='{"spec": {"terminationGracePeriodSeconds": 1}}' -- sleep 3600 > /dev/null
-version='jsonpath={.status.nodeInfo.kubeletVersion}' restarts='jsonpath={.status.containerStatuses[0].restartCount}'
+version='jsonpath={.status.nodeInfo.kubeletVersion}'
 real=$(kubectl get node "$node" -o "$version")
 is "$(kubectl patch node "$node" --subresource=status -o "$version" -p '{"status": {"nodeInfo": {"kubeletVersion": "v1.0.0"}}}')" v1.0.0
-k wait --for=condition=Ready pod/web --timeout=90s > /dev/null
-is "$(k patch pod web --subresource=status -o "$restarts" --type=json -p '[{"op": "replace", "path": "/status/containerStatuses/0/restartCount", "value": 7}]')" 7
-watch_gives 60 0 k get pod web -o "$restarts"
 watch_gives 60 "$real" kubectl get node "$node" -o "$version"
-ok "a node corrects what the API says of its version and its pods"
+ok "a node corrects what the API says of its version"

@@ -84,9 +84,11 @@ rm -f "$LAB"/hosts/*/lib/faults/*.panic
 ok 'each component that keeps failing fails its health check, and doctor names it'
 
 for host in "${hosts[@]}"; do
+  has_stopped=''
   for name in ${essential[$host]}; do
     panic "$host" "$name"
-    lab start "$host"
+    [[ -z $has_stopped ]] || lab start "$host"
+    has_stopped=1
     eventually 60 grep -qF "the component $name stopped: panicked" "$LAB/logs/$host.log"
     eventually 30 has_exited "$host"
   done

@@ -2,10 +2,6 @@
 {"seed":1,"servers":1}
 [0,{"create":{"kind":"Pod","metadata":{"name":"steady"},"spec":{"nodeName":"node-3"}}}]
 
-[0,{"expect":"Node/node-1","has":{"status":{"conditions":[{"type":"Ready","status":"Unknown"}]}},"by":1}]
-[0,{"patch":"Node/node-1/status","with":{"status":{"conditions":[{"type":"Ready","status":"Unknown","reason":"NodeStatusUnknown"}]}}}]
-[2,{"expect":"Node/node-1","has":{"spec":{"taints":[]},"status":{"conditions":[{"type":"Ready","status":"True"}]}},"by":12,"until":20}]
-
 [2,{"expect":"Node/node-2","has":{"status":{"nodeInfo":{"kubeletVersion":"v1.0.0"}}},"by":3}]
 [2,{"patch":"Node/node-2/status","with":{"status":{"nodeInfo":{"kubeletVersion":"v1.0.0"}}}}]
 [4,{"expect":"Node/node-2","has":{"status":{"nodeInfo":{"kubeletVersion":"v1.0.0"}}},"count":0,"by":15,"until":20}]
