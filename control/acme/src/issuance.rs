@@ -85,7 +85,10 @@ impl<'a> Issuance<'a> {
             None => records.ledger.begin(wanted, renewal.expires, self.started),
         }
         records.write(context).await?;
-        let result = match timeout(DEADLINE, Box::pin(self.fetch(records, renewal))).await {
+        let round = caravel_supervisor::busy_for(DEADLINE * 2);
+        let fetched = timeout(DEADLINE, Box::pin(self.fetch(records, renewal))).await;
+        drop(round);
+        let result = match fetched {
             Ok(Ok(pem)) => self.store(&pem).await,
             Ok(Err(failure)) => Err(failure),
             Err(_) => Err(self.session.timed_out()),

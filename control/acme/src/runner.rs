@@ -11,7 +11,7 @@ use caravel_controllers::engine::queue::Queue;
 use caravel_controllers::engine::recorder;
 use caravel_controllers::network::acme::{may_request, ranges};
 use caravel_store::{Epoch, Event, Snapshot, Store, Watch, WatchFilter, WatchItem};
-use caravel_supervisor::{TaskEnded, Tasks};
+use caravel_supervisor::{TaskEnded, Tasks, monitored};
 use futures::FutureExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
@@ -90,7 +90,7 @@ pub(crate) async fn control(context: Arc<Context>) {
             queue.wake(Instant::now());
             while let Some(key) = queue.take(WORKERS) {
                 let reported = std::mem::take(active.entry(key.namespace.clone()).or_default());
-                workers.spawn(guarded(context.clone(), key, reported));
+                workers.spawn(monitored(guarded(context.clone(), key, reported)));
             }
             let due = queue.next_due();
             let (item, is_secret) = tokio::select! {
@@ -127,6 +127,7 @@ pub(crate) async fn control(context: Arc<Context>) {
 
 /// Of annotated Ingresses and Gateways, and of Secrets.
 async fn watch(store: &Store, snapshot: &Snapshot) -> Option<[Watch; 3]> {
+    let _round = caravel_supervisor::busy();
     let is_annotated = |event: &Event| {
         may_request(&event.entry) || event.previous.as_deref().is_some_and(may_request)
     };

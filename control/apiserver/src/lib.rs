@@ -40,6 +40,7 @@ pub use endpoints::verbs::protobuf_to_json;
 pub use filters::audit::AuditLog;
 pub use filters::audit::policy::AuditPolicy;
 pub use proxy::kubelet::{KubeletError, target};
+pub use proxy::node_proxy::DIAL_ERROR;
 pub use server::ApiServer;
 pub use write::internal::Internal;
 pub use write::offline::OfflineServer;

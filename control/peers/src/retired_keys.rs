@@ -22,6 +22,7 @@ pub async fn follow(store: &Store, transport: &GrpcTransport) {
     let mut fetched = BTreeSet::new();
     loop {
         for member in others(store) {
+            let _round = caravel_supervisor::busy();
             if !fetched.contains(&member.id) && fetch(transport, &member, store.keys_dir()).await {
                 fetched.insert(member.id);
             }

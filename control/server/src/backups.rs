@@ -26,6 +26,8 @@ use tokio::sync::watch;
 const SUFFIX: &str = ".snapshot";
 /// After a scheduled backup has failed.
 const RETRY: Duration = Duration::from_secs(300);
+/// A save that takes longer has stalled. The directory may be on a slow network file system.
+const SAVE_LIMIT: Duration = Duration::from_secs(1800);
 
 /// A backup on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,6 +121,7 @@ async fn save(store: &Store, dir: &Path, keep: usize) -> Result<(BackupHead, Pat
     let (head, pieces) = store.backup(created, Some(store.identity().node)).await?;
     let (dir, name) = (dir.to_owned(), file_name(&head));
     let newest = head.clone();
+    let _round = caravel_supervisor::busy_for(SAVE_LIMIT);
     let saved = caravel_host::try_spawn_blocking(move || -> Result<PathBuf> {
         fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         remove_partial(&dir);
@@ -159,21 +162,43 @@ fn remove_partial(dir: &Path) {
     }
 }
 
+/// When and where a server saves its backups.
+#[derive(Clone)]
+pub(crate) struct Schedule {
+    server: String,
+    dir: PathBuf,
+    interval: Duration,
+    retention: usize,
+    bucket: Option<S3Config>,
+}
+
+impl Schedule {
+    pub fn new(config: &ServerConfig) -> Self {
+        Self {
+            server: config.name.clone(),
+            dir: config.snapshots(),
+            interval: config.snapshot_interval,
+            retention: config.snapshot_retention,
+            bucket: config.snapshot_s3.clone(),
+        }
+    }
+}
+
 /// Saves the scheduled backups, and uploads them if there is a bucket. Never returns.
-pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
-    if config.snapshot_interval.is_zero() {
-        if config.snapshot_s3.is_some() {
+pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
+    if schedule.interval.is_zero() {
+        if schedule.bucket.is_some() {
             let message =
                 "snapshot-interval is 0, so this server uploads no snapshots to s3-bucket";
             Warning::notice(message, "set an interval, or remove the S3 settings").until_restart();
         }
         return std::future::pending().await;
     }
-    let (store, dir) = (api.store().clone(), config.snapshots());
-    let every = config.snapshot_interval;
-    let keep = config.snapshot_retention.max(1);
+    let (store, dir) = (api.store().clone(), schedule.dir);
+    let every = schedule.interval;
+    let keep = schedule.retention.max(1);
     let (newest, saved) = watch::channel(None);
-    let Some(bucket) = config.snapshot_s3 else {
+    let Some(bucket) = schedule.bucket else {
         return keep_saving(store, dir, every, keep, newest).await;
     };
     let (earlier, cluster) = (dir.clone(), store.identity().cluster);
@@ -181,7 +206,7 @@ pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
     newest.send_replace(earlier.await.unwrap_or_default());
     let events = Recorder {
         api,
-        server: config.name,
+        server: schedule.server,
         kind: "Snapshot",
     };
     tokio::join!(

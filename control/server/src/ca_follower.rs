@@ -3,7 +3,6 @@
 //! The peer certificate is replaced last, after it is on disk: other servers take it as proof that this one has switched.
 
 use crate::authority::renewal::{self, PeerCertificate};
-use crate::config::ServerConfig;
 use crate::join::refusals::Refusals;
 use crate::{authority, bootstrap, enrollment, node_token};
 use anyhow::{Context as _, Result};
@@ -13,6 +12,7 @@ use caravel_auth::Authority;
 use caravel_auth::certificate::hash_of_first;
 use caravel_exporter::warnings::Warning;
 use caravel_peers::PeerTls;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ pub(crate) struct CaFollower {
     pub authority: Arc<Authority>,
     pub peer: PeerCertificate,
     pub refusals: Arc<Refusals>,
-    pub config: ServerConfig,
+    pub node_token: PathBuf,
 }
 
 impl CaFollower {
@@ -97,10 +97,11 @@ impl CaFollower {
             false if hash_of_first(&old.ca) == hash_of_first(&ca) => Some(PeerTls { ca, ..old }),
             false => Some(authority::peer(&self.authority, store.identity().node)?),
         };
-        let (config, hash, saved) = (self.config.clone(), self.authority.ca_hash(), tls.clone());
+        let (token, etc) = (self.node_token.clone(), self.peer.etc.clone());
+        let (hash, saved) = (self.authority.ca_hash(), tls.clone());
         let save = move || {
-            node_token::pin(&config, hash)?;
-            saved.map_or(Ok(()), |tls| enrollment::save_tls(&config.etc_dir, &tls))
+            node_token::pin(&token, hash)?;
+            saved.map_or(Ok(()), |tls| enrollment::save_tls(&etc, &tls))
         };
         caravel_host::try_spawn_blocking(save).await??;
         if let Some(tls) = tls {

@@ -117,19 +117,25 @@ pub(crate) fn with_io(
         etc: config.etc_dir.clone(),
     };
     let settings = drift::Follower::new(store.clone(), config.clone());
+    let manifests_dir = config
+        .manifests_dir
+        .clone()
+        .unwrap_or_else(|| config.data_dir.join("manifests"));
     let mut list = vec![
         Component::essential("membership", quorum::until_removed(quorum.transport())),
         Component::essential("peer-listener", quorum.until_listener_stops()),
         Component::essential("api", serve_api(api.clone(), listener, tls, stop.clone())).graceful(),
         Component::restarting("api-services", api.clone(), ApiServer::check_api_services),
         Component::restarting("oidc", api.clone(), ApiServer::refresh_oidc).finite(),
-        Component::restarting("backups", (api.clone(), config.clone()), |(api, config)| {
-            backups::follow(api, config)
-        }),
+        Component::restarting(
+            "backups",
+            (api.clone(), backups::Schedule::new(config)),
+            |(api, schedule)| backups::follow(api, schedule),
+        ),
         Component::restarting(
             "manifests",
-            (api.clone(), config.clone()),
-            |(api, config)| manifests::follow(api, config),
+            (api.clone(), config.name.clone(), manifests_dir),
+            |(api, server, dir)| manifests::follow(api, server, dir),
         ),
         Component::restarting(
             "kubeconfig",
@@ -148,7 +154,7 @@ pub(crate) fn with_io(
                 authority: authority.clone(),
                 peer,
                 refusals: server.refusals.clone(),
-                config: config.clone(),
+                node_token: config.node_token_path(),
             },
             CaFollower::run,
         ),

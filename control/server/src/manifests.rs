@@ -8,7 +8,6 @@ mod objects;
 mod parse;
 mod scan;
 
-use crate::config::ServerConfig;
 use crate::event::Recorder;
 use caravel_apiserver::ApiServer;
 use caravel_exporter::warnings::Warning;
@@ -59,13 +58,12 @@ struct Watcher {
 }
 
 /// Never returns.
-pub(crate) async fn follow(api: Arc<ApiServer>, config: ServerConfig) {
-    let default = config.data_dir.join("manifests");
+pub(crate) async fn follow(api: Arc<ApiServer>, server: String, dir: PathBuf) {
     let mut watcher = Watcher {
-        dir: config.manifests_dir.unwrap_or(default),
+        dir,
         events: Recorder {
             api,
-            server: config.name,
+            server,
             kind: "Manifest",
         },
         files: BTreeMap::new(),

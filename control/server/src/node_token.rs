@@ -55,7 +55,7 @@ pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<
         && is_good(tokens.stored(&token).as_ref(), &token, now)
     {
         // A restore may have brought another CA.
-        return pin(config, api.ca_hash());
+        return pin(&path, api.ca_hash());
     }
     tokens.forget(&path).await?;
     let (expires, why) = (now + join::TTL_HOURS * 3600, "made at a server's start");
@@ -65,10 +65,9 @@ pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<
 }
 
 /// Makes the token in the file name the CA with this hash, after a rotation.
-pub(crate) fn pin(config: &ServerConfig, ca_hash: String) -> Result<()> {
-    let path = config.node_token_path();
-    match read(&path)? {
-        Some(token) if token.ca_hash != ca_hash => write(&path, &JoinToken { ca_hash, ..token }),
+pub(crate) fn pin(path: &Path, ca_hash: String) -> Result<()> {
+    match read(path)? {
+        Some(token) if token.ca_hash != ca_hash => write(path, &JoinToken { ca_hash, ..token }),
         _ => Ok(()),
     }
 }

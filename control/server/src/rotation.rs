@@ -234,8 +234,12 @@ async fn turn(membership: &Membership) -> Result<Round> {
     let mut round = Round::default();
     match (step, known, epoch) {
         (KeyAction::Nothing, ..) => {}
-        (KeyAction::Use(id), ..) => store.use_key(id).await?,
+        (KeyAction::Use(id), ..) => {
+            let _round = caravel_supervisor::busy();
+            store.use_key(id).await?;
+        }
         (KeyAction::Retire(id), ..) => {
+            let _round = caravel_supervisor::busy();
             let store = store.clone();
             caravel_host::try_spawn_blocking(move || store.retire_key(id)).await??;
             tracing::info!(key = id, "no record needs this key any more: it is retired");
@@ -284,6 +288,7 @@ async fn turn(membership: &Membership) -> Result<Round> {
 }
 
 async fn hold(store: &Store, id: u32, key: [u8; 32]) -> Result<(), KeyError> {
+    let _round = caravel_supervisor::busy();
     let store = store.clone();
     let held = caravel_host::try_spawn_blocking(move || store.hold_key(id, key)).await;
     held.unwrap_or(Err(KeyError::Unknown(id)))

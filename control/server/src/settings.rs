@@ -13,6 +13,7 @@ mod table;
 mod tests;
 
 pub use crate::config::{LocalSettings, Values};
+pub use joining::difference_prefix;
 pub(crate) use record::Record;
 
 use crate::config::{ServerConfig, ServerConfigError};

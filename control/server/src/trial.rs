@@ -23,7 +23,7 @@ pub(crate) enum TrialError {
     #[error("{0} panicked on trial: {REMEDY}")]
     Panicked(&'static str),
     #[error("the component {0} failed on trial: {REMEDY}")]
-    Restarted(String),
+    Failed(String),
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -41,8 +41,11 @@ fn next(led: Option<Duration>, components: &Components, statuses: &[Status]) -> 
     {
         return Step::Fail(TrialError::Panicked(name));
     }
-    if let Some(status) = statuses.iter().find(|status| status.restarts > 0) {
-        return Step::Fail(TrialError::Restarted(status.name.clone()));
+    if let Some(status) = statuses
+        .iter()
+        .find(|status| status.panics > 0 || status.crash_looping)
+    {
+        return Step::Fail(TrialError::Failed(status.name.clone()));
     }
     let have_run = components.iter().all(|(_, progress)| progress.has_run());
     match led {
@@ -101,15 +104,21 @@ mod tests {
         assert_eq!(next(None, &components, &[]), Step::RequestLeadership);
         assert_eq!(next(Some(MIN_LEADERSHIP / 2), &components, &[]), Step::Wait);
         assert_eq!(next(Some(MIN_LEADERSHIP), &components, &[]), Step::Pass);
-        let restarted = Status {
-            name: "c".to_owned(),
-            restarts: 1,
-            ..Status::default()
-        };
-        assert_eq!(
-            next(Some(MIN_LEADERSHIP), &components, &[restarted]),
-            Step::Fail(TrialError::Restarted("c".to_owned()))
-        );
+        let failed = || Step::Fail(TrialError::Failed("c".to_owned()));
+        for (panics, crash_looping, expected) in [
+            (0, false, Step::Pass),
+            (1, false, failed()),
+            (0, true, failed()),
+        ] {
+            let status = Status {
+                name: "c".to_owned(),
+                restarts: 3,
+                panics,
+                crash_looping,
+                ..Status::default()
+            };
+            assert_eq!(next(Some(MIN_LEADERSHIP), &components, &[status]), expected);
+        }
         components[1].1.record_panic();
         assert_eq!(
             next(Some(MIN_LEADERSHIP), &components, &[]),

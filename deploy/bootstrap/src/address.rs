@@ -93,6 +93,7 @@ pub async fn moved(
 ) -> IpAddr {
     let monitor = Monitor::links().ok();
     loop {
+        let round = caravel_supervisor::busy();
         let gone = is_gone(current).await;
         let detected = async {
             match interface {
@@ -108,6 +109,7 @@ pub async fn moved(
             tracing::warn!(%current, %new, "the machine's address has changed");
             return new;
         }
+        drop(round);
         match &monitor {
             Some(monitor) => drop(tokio::time::timeout(PERIOD, monitor.changed()).await),
             None => tokio::time::sleep(PERIOD).await,
@@ -120,6 +122,7 @@ pub async fn moved(
 pub async fn second_moved(address: IpAddr, current: Option<IpAddr>) {
     loop {
         tokio::time::sleep(2 * SETTLE).await;
+        let _round = caravel_supervisor::busy();
         let is_lost = match current {
             Some(current) => lasting(current, true).await != Some(current),
             None => true,

@@ -25,7 +25,9 @@ pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -
     let mut backoff = Backoff::new(RETRY, PERIOD);
     let mut retry = backoff.next_delay();
     loop {
+        let round = caravel_supervisor::busy_for(PERIOD * 2);
         let labelled = tokio::time::timeout(PERIOD, label(kubeconfig, server, node)).await;
+        drop(round);
         match labelled.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(()) => retry = PERIOD,
             Err(error) if retry == PERIOD => {

@@ -11,7 +11,7 @@ mod k3s;
 mod tests;
 mod value;
 
-use caravel_server::settings::default_of;
+use caravel_server::settings::{default_of, difference_prefix};
 use clap::{Arg, Command};
 use serde_json::Value;
 use std::ffi::OsString;
@@ -71,7 +71,7 @@ impl Merged {
         let is_named = |key: &str| {
             // A key without a hyphen is also an ordinary word, so it counts only as the subject of a cluster-wide difference.
             let is_distinct = key.contains('-')
-                || (default_of(key).is_some() && message.contains(&format!("{key} is ")));
+                || (default_of(key).is_some() && message.contains(&difference_prefix(key)));
             words
                 .iter()
                 .any(|word| word.strip_prefix("--") == Some(key) || (*word == key && is_distinct))

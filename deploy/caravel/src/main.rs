@@ -108,32 +108,49 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(&anyhow::Error::from(error).context("start the runtime")),
     };
-    if matches!(cli.command, cli::Command::Server(_) | cli::Command::Up(_)) {
-        let started = caravel_host::spawn_thread("memory", daemons::memory::follow_limit);
-        if let Err(error) = started {
-            return fail(
-                &anyhow::Error::from(error)
-                    .context("start the thread that follows the memory limit"),
-            );
-        }
-    }
-    let result = runtime.block_on(async {
+    let is_server = matches!(cli.command, cli::Command::Server(_) | cli::Command::Up(_));
+    let work = Box::pin(async {
         let installer = daemons::upgrade::start(&cli.command)?;
         let state = caravel_agent::DaemonState::default();
         let command = Box::pin(run(cli.command, &cli.config, state.clone()));
         match installer {
             Some(installer) => {
+                let statuses = state.statuses.clone();
+                caravel_upgrade::readiness::watch_panics(move || statuses.panicked());
                 daemons::next_start::check_on_request();
                 daemons::upgrade::run(installer, start_report::during(&state, command)).await
             }
             None => command.await,
         }
     });
+    let result = if is_server {
+        runtime.block_on(with_thread("memory", daemons::memory::follow_limit, work))
+    } else {
+        runtime.block_on(work)
+    };
     // What still blocks (a read from a terminal) is not waited for.
     runtime.shutdown_background();
     match result {
         Ok(code) => code,
         Err(error) => fail(&error),
+    }
+}
+
+/// Runs `work` beside an endless `thread`, and fails if that ends.
+async fn with_thread<T>(
+    name: &str,
+    thread: fn(),
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let (alive, ended) = tokio::sync::oneshot::channel::<()>();
+    let started = caravel_host::spawn_thread(name, move || {
+        let _alive = alive;
+        thread();
+    });
+    started.with_context(|| format!("start the thread {name}"))?;
+    tokio::select! {
+        result = work => result,
+        _ = ended => anyhow::bail!("the thread {name} stopped"),
     }
 }
 
@@ -288,8 +305,20 @@ fn fail(error: &anyhow::Error) -> ExitCode {
     }
     let _ = writeln!(
         std::io::stderr(),
-        "caravel: {}",
+        "{}{}",
+        output::ERROR_PREFIX,
         caravel_diagnostics::plain::plain(said.trim_end())
     );
     ExitCode::FAILURE
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_end_of_a_thread_ends_the_daemon() {
+        let result = with_thread::<()>("a", || panic!(), std::future::pending()).await;
+        assert_eq!(result.unwrap_err().to_string(), "the thread a stopped");
+    }
 }

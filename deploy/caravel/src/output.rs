@@ -3,6 +3,9 @@
 
 use std::io::{ErrorKind, Write as _};
 
+/// Precedes the program's error. A daemon looks for it in the output of another release.
+pub const ERROR_PREFIX: &str = "caravel: ";
+
 macro_rules! print {
     ($($argument:tt)*) => {
         $crate::output::write(format_args!($($argument)*))
@@ -23,7 +26,7 @@ pub fn write(text: std::fmt::Arguments<'_>) {
     if let Err(error) = std::io::stdout().write_fmt(text)
         && error.kind() != ErrorKind::BrokenPipe
     {
-        eprintln!("caravel: write to standard output: {error}");
+        eprintln!("{ERROR_PREFIX}write to standard output: {error}");
         std::process::exit(1);
     }
 }

@@ -1,5 +1,6 @@
 //! Finds out how a server reaches a node, by a request to the node proxy.
 
+use caravel_apiserver::DIAL_ERROR;
 use caravel_tunnel::protocol::{ROUTE, VALIDITY};
 use http_body_util::{BodyExt as _, Limited};
 use std::time::Duration;
@@ -33,7 +34,7 @@ pub(crate) async fn of(client: &kube::Client, node: &str) -> Option<Route> {
         }
         let body = Limited::new(body, MAX_ERROR).collect().await.ok()?;
         let status: serde_json::Value = serde_json::from_slice(&body.to_bytes()).ok()?;
-        let (_, cause) = (status["message"].as_str()?).split_once("error dialing backend: ")?;
+        let (_, cause) = (status["message"].as_str()?).split_once(DIAL_ERROR)?;
         Some(Route::Failed(cause.to_owned()))
     };
     let exchange = tokio::time::timeout(WITHIN, Box::pin(exchange));

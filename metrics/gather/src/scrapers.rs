@@ -2,7 +2,7 @@
 
 use crate::connection::Connection;
 use crate::listener::{self, AfterRound, Listener, Transport};
-use crate::{Gatherer, LOOK, Node, Progress, READ_AT_ONCE, Reading, WITHIN, schedule};
+use crate::{Gatherer, LOOK, Node, READ_AT_ONCE, Reading, WITHIN, schedule};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -39,20 +39,15 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
-    /// The last task has ended, so no response can follow.
-    fn drop(&mut self) {
-        for node in std::mem::take(self.scraped.get_mut()) {
-            self.forget(&node);
-        }
-    }
-}
-
-struct EndOnDrop<'a>(&'a Progress);
+/// Belongs to the gatherer's future. An aborted task may be dropped after the next gatherer has begun.
+struct EndOnDrop<'a>(&'a Shared);
 
 impl Drop for EndOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.end();
+        self.0.gatherer.progress.end();
+        for node in self.0.scraped.lock().iter() {
+            self.0.forget(node);
+        }
     }
 }
 
@@ -71,11 +66,12 @@ pub(crate) async fn gather(
         pace: Mutex::new(()),
         scraped: Default::default(),
     });
+    // It is declared first, so that the tasks are aborted before it is dropped.
+    let _end = EndOnDrop(&shared);
     let mut tasks: BTreeMap<String, (Node, Task)> = BTreeMap::new();
     let mut current = nodes();
     let names = current.iter().map(|node| node.name.clone());
     shared.gatherer.progress.begin(names);
-    let _progress = EndOnDrop(&shared.gatherer.progress);
     loop {
         shared.nodes.store(current.len(), Ordering::Relaxed);
         let is_needed = (shared.gatherer.listener.as_ref()).is_some_and(|it| it.is_needed());

@@ -240,3 +240,20 @@ async fn metrics_wait_neither_for_a_deleted_node_nor_for_one_whose_scrape_panics
         running.abort();
     }
 }
+
+#[tokio::test]
+async fn nodes_are_forgotten_before_the_next_gatherer_can_start() {
+    let authority = Authority::create(DEFAULT_ISSUER).unwrap();
+    let (node, _) = node("a", Does::Nothing, &authority).await;
+    let told = Arc::new(Told::default());
+    let gatherer = Gatherer {
+        readings: vec![told.clone()],
+        dialer: caravel_gather::Dialer::new(client(&authority)),
+        progress: Arc::default(),
+        hurry: Arc::default(),
+        listener: None,
+    };
+    let running = gatherer.run(move || vec![node.clone()]);
+    timeout(Duration::ZERO, running).await.unwrap_err();
+    assert_eq!(told.0.lock()["a"].last(), Some(&"forgotten"));
+}

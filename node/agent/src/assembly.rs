@@ -25,6 +25,7 @@ use caravel_node_state::health::{self, Health, Part};
 use caravel_node_state::heartbeat::Heartbeat;
 use caravel_node_state::machine::Machine;
 use caravel_node_state::metrics::runtime::Measured;
+use caravel_node_state::phrases::INVALID_CERTIFICATE;
 use caravel_node_state::pods::Pods;
 use caravel_node_state::record::RecordError;
 use caravel_node_state::reflector::Reflector;
@@ -187,7 +188,7 @@ impl Shared {
         let address = config.node_ip;
         if !rotation::covers(&config.serving_cert, address) {
             let problem = format!(
-                "the serving certificate is not valid for {address}, and no server has issued a new one yet"
+                "the {INVALID_CERTIFICATE} for {address}, and no server has issued a new one yet"
             );
             health::report(&health, Part::Certificate, Some(problem));
         }

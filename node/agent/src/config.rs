@@ -1,7 +1,7 @@
 //! The node agent's configuration, which the program fills in from its flags and files.
 
 pub(crate) mod allocatable;
-mod cri_socket;
+pub(crate) mod cri_socket;
 pub(crate) mod daemon;
 pub(crate) mod drain;
 pub(crate) mod eviction;
@@ -141,11 +141,6 @@ impl NodeConfig {
 
     pub fn node_ips(&self) -> impl Iterator<Item = IpAddr> + use<> {
         std::iter::once(self.node_ip).chain(self.second_ip)
-    }
-
-    /// Holds a pod's volumes and files.
-    pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
-        self.kubelet_dir.join("pods").join(uid)
     }
 }
 

@@ -10,6 +10,7 @@ mod service;
 mod stats;
 mod streams;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use caravel_cri::events::Feed;
@@ -22,11 +23,15 @@ use caravel_runtime::Runtime;
 use caravel_supervisor::Component;
 use tokio::sync::watch;
 
-use crate::config::NodeConfig;
+use crate::config::cri_socket::CriSocket;
 use crate::pressure::image_collection::ImageCollector;
 
 pub(crate) struct CriServer {
-    pub config: Arc<NodeConfig>,
+    pub socket: CriSocket,
+    pub run_dir: PathBuf,
+    pub data_dir: PathBuf,
+    pub pod_logs: PathBuf,
+    pub cgroup_parent: String,
     pub runtime: Arc<dyn Runtime>,
     pub transitions: Feed,
     pub images: ImageStore,

@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+/// containerd's text, which `caravel doctor` recognizes in the Ready condition.
+pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
+
 /// Of the built-in network and of its plugin.
 pub const BUILTIN: &str = "caravel";
 /// Sorts before the files of other networks, so that installers choose it even where those are left over.
@@ -32,7 +35,7 @@ pub struct Network {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("cni plugin not initialized: no network config found in {0}")]
+    #[error("{NOT_INITIALIZED}: no network config found in {0}")]
     Absent(PathBuf),
     #[error("invalid CNI configuration {path}: {reason}")]
     Invalid { path: PathBuf, reason: String },

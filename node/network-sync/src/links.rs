@@ -21,6 +21,7 @@ use caravel_node_state::annotations::Annotations;
 use caravel_node_state::api::Api;
 use caravel_node_state::connectivity::Connectivity;
 use caravel_node_state::health::{self, Health, Part};
+use caravel_node_state::phrases::ADDRESS_GONE;
 use caravel_node_state::pods::Pods;
 use caravel_supervisor::busy;
 use k8s_openapi::api::core::v1::Node;
@@ -324,7 +325,6 @@ impl Reconciler<'_> {
         let mut peers = wanted.peers.iter().flat_map(|peer| &peer.site.addresses);
         let is_needed =
             had_address || peers.any(|peer| links.iter().any(|link| link.is_neighbour_of(*peer)));
-        (!is_local && is_needed)
-            .then(|| format!("node IP {address} is not on any network interface of the machine"))
+        (!is_local && is_needed).then(|| format!("node IP {address} {ADDRESS_GONE} of the machine"))
     }
 }

@@ -17,6 +17,7 @@ use caravel_network::firewall;
 use caravel_network::probe::{ProbeResults, Targets};
 use caravel_network::services::DnsPorts;
 use caravel_node_state::health::{self, Health, Part};
+use caravel_node_state::phrases::UNCHECKED;
 use caravel_supervisor::busy;
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::runtime::reflector::{ObjectRef, Store};
@@ -28,7 +29,6 @@ use crate::shared::bridge::KernelNetwork;
 use crate::shared::netlink::Subscription;
 use verdict::Fault;
 
-const UNCHECKED: &str = "cluster DNS and the API have not been reached from the pods' bridge yet";
 /// Finds changes of the legacy iptables, which send no notification.
 const PERIOD: Duration = Duration::from_secs(30);
 /// Each probe from the bridge leaves a few lines in the kernel's log.
@@ -42,9 +42,10 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_se
 pub fn require_probe(health: &watch::Sender<Health>, registered: &Node) {
     if !caravel_net::node::is_ready(registered) {
         health.send_modify(|health| {
-            health
-                .problems
-                .insert(Part::Reachability, UNCHECKED.to_owned());
+            health.problems.insert(
+                Part::Reachability,
+                format!("cluster DNS and the API {UNCHECKED}"),
+            );
         });
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! A thread that has entered a namespace is never given back to a pool: each call uses a throw-away
 //! thread with its own single-threaded runtime and netlink socket.
+//! The thread ends when its work returns, even if the caller has gone.
 
 use std::fs::File;
 use std::future::Future;

@@ -291,7 +291,7 @@ fn delegate(directory: &Path) {
         if ["cpu", "cpuset", "io", "memory", "pids", "hugetlb"].contains(&controller) {
             let file = directory.join("cgroup.subtree_control");
             if let Err(error) = fs::write(&file, format!("+{controller}")) {
-                tracing::warn!(controller, file = %file.display(), %error, "cannot enable a cgroup controller");
+                tracing::debug!(controller, file = %file.display(), %error, "cannot enable a cgroup controller");
             }
         }
     }

@@ -10,6 +10,8 @@ pub mod health;
 pub mod heartbeat;
 pub mod machine;
 pub mod metrics;
+pub mod phrases;
 pub mod pods;
 pub mod record;
 pub mod reflector;
+pub mod socket;

@@ -2,6 +2,7 @@
 //!
 //! The daemon's thread pool is small and shared by all pods, so such an operation gets its own thread and its caller a deadline. The
 //! operation continues after the deadline. It runs once per path: a retry gets its result, or fails at once while it is still running.
+//! A thread ends only when its operation returns.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -80,6 +80,7 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) {
             sleep(LOOK).await;
             continue;
         }
+        let round = caravel_supervisor::busy();
         let found = resources(server, &api).await;
         outages.checked(found.as_ref().err().map(|(reason, _)| *reason));
         if found.is_ok() && Instant::now() >= openapi_due {
@@ -96,6 +97,7 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) {
             });
             openapi_due = Instant::now() + OPENAPI;
         }
+        drop(round);
         let mut checked = (*api).clone();
         due = Instant::now() + if found.is_ok() { WELL } else { FAILING };
         match found {

@@ -47,6 +47,7 @@ async fn reload(api: &ApiServer, file: &mut ConfigFile) {
     let mut warning = None;
     loop {
         sleep(FILE_POLL).await;
+        let _round = caravel_supervisor::busy();
         let applied = match settings::read(&file.path).await {
             Err(_) if unreadable => continue,
             Err(error) => {
@@ -85,7 +86,9 @@ async fn follow(api: &ApiServer, provider: &Provider) {
     loop {
         let began = Instant::now();
         let discover = discovered.is_none_or(|at| at.elapsed() >= MAX_INTERVAL);
+        let round = caravel_supervisor::busy();
         let result = fetch(api, provider, discover).await;
+        drop(round);
         let (error, mut changed) = (result.as_ref().err().cloned(), false);
         provider.cache.send_modify(|cache| {
             changed = cache.error != error || cache.attempt.is_none();

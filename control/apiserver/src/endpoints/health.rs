@@ -86,7 +86,7 @@ pub(crate) fn is_ready(api: &ApiServer) -> bool {
 /// The name of each check of an endpoint, and its problem if it fails.
 ///
 /// Only `/healthz` checks the components: a failing controller must neither take a server out of a load balancer nor have it killed.
-fn results(api: &ApiServer, kind: &str, shows_reasons: bool) -> Vec<(String, Option<String>)> {
+fn results(api: &ApiServer, kind: &str) -> Vec<(String, Option<String>)> {
     let mut results: Vec<_> = CHECKS
         .iter()
         .chain(if kind == "readyz" { READY } else { &[] })
@@ -94,10 +94,7 @@ fn results(api: &ApiServer, kind: &str, shows_reasons: bool) -> Vec<(String, Opt
         .collect();
     if kind == "healthz" {
         for status in api.components.list() {
-            let problem = match status.problem() {
-                Some(_) if !shows_reasons => Some("reason withheld".to_owned()),
-                problem => problem,
-            };
+            let problem = status.problem();
             results.push((status.name, problem));
         }
     }
@@ -126,7 +123,7 @@ pub(crate) fn check(
     let only = parts.next();
     // Everybody may read the whole list, and a panic's message may quote any object.
     let shows_reasons = only.is_some() && !context.user.is_anonymous();
-    let checks = results(api, kind, shows_reasons).into_iter();
+    let checks = results(api, kind).into_iter();
     let excluded: Vec<&str> = context.query.all("exclude").collect();
     let (mut lines, mut failed, mut found) = (String::new(), false, false);
     for (name, problem) in checks.filter(|(name, _)| only.is_none_or(|only| only == *name)) {
@@ -149,6 +146,12 @@ pub(crate) fn check(
             Some(why) => {
                 failed = true;
                 tracing::warn!(check = name, why, "health check failed");
+                let is_fixed_text = CHECKS.iter().chain(READY).any(|(check, _)| *check == name);
+                let why = if shows_reasons || is_fixed_text {
+                    &why
+                } else {
+                    "reason withheld"
+                };
                 lines.push_str(&format!("[-]{name} failed: {why}\n"));
             }
         }
@@ -213,7 +216,7 @@ pub(crate) fn slis(api: &ApiServer) -> Response<Body> {
     let total = "kubernetes_healthchecks_total";
     caravel_exporter::text::family(&mut counts, total, "counter", "Results of health checks.");
     for kind in ["healthz", "livez", "readyz"] {
-        for (name, problem) in results(api, kind, false) {
+        for (name, problem) in results(api, kind) {
             let passes = u8::from(problem.is_none());
             page +=
                 &format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {passes}\n");

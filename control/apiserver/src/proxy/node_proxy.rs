@@ -38,10 +38,13 @@ pub(crate) fn node(api: &ApiServer, name: &str) -> Result<caravel_tunnel::Node, 
     kubelet::target(&found).map_err(unreachable)
 }
 
+/// Upstream's text before the cause, which `caravel doctor` looks for.
+pub const DIAL_ERROR: &str = "error dialing backend: ";
+
 pub(crate) fn unreachable(error: KubeletError) -> ApiError {
     match error {
         error @ KubeletError::NoAddress => ApiError::bad_request(error.to_string()),
-        error => ApiError::internal(format!("error dialing backend: {error}")),
+        error => ApiError::internal(format!("{DIAL_ERROR}{error}")),
     }
 }
 

@@ -58,7 +58,13 @@ struct Shared {
     events: mpsc::Sender<EventRecord>,
 }
 
-impl Drop for Shared {
+/// Belongs to the component's future. An aborted task may be dropped after the next epoch has begun.
+struct ClearOnDrop {
+    timelines: Arc<Timelines>,
+    signals: Arc<Signals>,
+}
+
+impl Drop for ClearOnDrop {
     fn drop(&mut self) {
         self.timelines.clear();
         self.signals.clear();
@@ -79,6 +85,10 @@ pub struct Autoscaler {
 impl Autoscaler {
     /// Runs for one leadership. It returns only if one of its loops has failed.
     pub async fn run(self, epoch: Epoch) -> TaskEnded {
+        let _clear = ClearOnDrop {
+            timelines: self.timelines.clone(),
+            signals: self.signals.clone(),
+        };
         let mut tasks = Tasks::default();
         let shared = Shared {
             events: recorder::start(&mut tasks, &self.store, self.executor.clone(), epoch),

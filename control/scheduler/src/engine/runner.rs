@@ -156,6 +156,7 @@ fn retry_quarantined(context: &StepExecutor, scheduler: &mut Scheduler) {
 
 /// Everything there is, and what changes after it. Nodes first: pods are placed on them.
 async fn begin(context: &StepExecutor, scheduler: &mut Scheduler) -> Result<Watches, WatchError> {
+    let _round = caravel_supervisor::busy();
     let snapshot = context.store.snapshot();
     let watch = async |range| context.store.watch(range, snapshot.revision()).await;
     let mut storage = Vec::new();

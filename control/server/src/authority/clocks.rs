@@ -53,7 +53,9 @@ impl Clocks {
 
     pub async fn follow(mut self) -> std::convert::Infallible {
         loop {
+            let round = caravel_supervisor::busy();
             self.compare(PERIOD).await;
+            drop(round);
             let compared = Instant::now();
             sleep(TICK).await;
             while compared.elapsed() < PERIOD && !is_overruled() && !self.seeks_cause() {

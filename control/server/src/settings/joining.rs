@@ -43,9 +43,16 @@ pub(crate) fn check(
     })
 }
 
+/// Begins the message about a setting that differs. A joining server receives only the text.
+#[must_use]
+pub fn difference_prefix(name: &str) -> String {
+    format!("{name} is ")
+}
+
 pub(super) fn difference(name: &str, own: &str, stored: &str) -> String {
     format!(
-        "{name} is {} in this server's configuration, but {} in the cluster",
+        "{}{} in this server's configuration, but {} in the cluster",
+        difference_prefix(name),
         shown(own),
         shown(stored)
     )

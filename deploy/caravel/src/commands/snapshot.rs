@@ -137,6 +137,7 @@ async fn save(
     let info = first.info.context("the server sent no snapshot header")?;
     let path = file.unwrap_or_else(|| backups::file_name(&head(&info)).into());
     let writing = || format!("write {}", path.display());
+    caravel_host::files::remove_abandoned(&path.with_file_name("."));
     let mut out = caravel_host::files::Replacement::new(&path, 0o600).with_context(writing)?;
     let (mut bytes, mut progress) = (0, Progress::begin());
     let mut piece = first.piece;

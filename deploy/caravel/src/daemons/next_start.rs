@@ -49,7 +49,7 @@ async fn check() -> anyhow::Result<()> {
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
-    match stderr.split_once("caravel: ") {
+    match stderr.split_once(crate::output::ERROR_PREFIX) {
         Some((_, reason)) => anyhow::bail!("{}", reason.trim()),
         None => anyhow::bail!("{} failed ({})", program.display(), output.status),
     }

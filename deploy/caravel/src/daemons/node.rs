@@ -171,7 +171,17 @@ pub async fn beside<T>(
     statuses: &Statuses,
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    let stop = CancellationToken::new();
+    beside_until(&CancellationToken::new(), components, statuses, work).await
+}
+
+/// As [`beside`], but the components also end at `stop`, so that they restart no process while `work` shuts down.
+async fn beside_until<T>(
+    stop: &CancellationToken,
+    components: Vec<Component>,
+    statuses: &Statuses,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let stop = stop.child_token();
     let work = async {
         let result = work.await;
         stop.cancel();
@@ -228,12 +238,12 @@ async fn run_as(
     let clients = async {
         until_open(way).await;
         if has_offline_cache {
-            Box::pin(offline::run(parts, pinned, shutdown)).await
+            Box::pin(offline::run(parts, pinned, shutdown.clone())).await
         } else {
-            Box::pin(parts.run(shutdown)).await
+            Box::pin(parts.run(shutdown.clone())).await
         }
     };
-    beside(components, &statuses, Box::pin(clients)).await
+    beside_until(&shutdown, components, &statuses, Box::pin(clients)).await
 }
 
 /// The clients of the API on a node: the agent, the DNS server and the Ingress proxy.
@@ -256,10 +266,11 @@ impl Parts {
             super::wireguard::component(&config),
         ];
         let statuses = config.daemon.statuses.clone();
-        beside(
+        beside_until(
+            &stop,
             residents,
             &statuses,
-            Box::pin(caravel_agent::run(config, stop)),
+            Box::pin(caravel_agent::run(config, stop.clone())),
         )
         .await
     }
@@ -397,4 +408,22 @@ fn config(
         lease_renew: Duration::from_secs(10),
         status_report: Duration::from_secs(300),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn components_end_at_the_stop_token_while_the_work_goes_on() {
+        let (stop, statuses) = (CancellationToken::new(), Statuses::default());
+        let (alive, mut ended) = tokio::sync::mpsc::channel::<()>(1);
+        let dns = Component::restarting("dns", alive, |_| std::future::pending::<()>());
+        let work = async {
+            stop.cancel();
+            Ok(tokio::time::timeout(Duration::from_secs(60), ended.recv()).await?)
+        };
+        let received = beside_until(&stop, vec![dns], &statuses, work).await;
+        assert_eq!(received.unwrap(), None);
+    }
 }

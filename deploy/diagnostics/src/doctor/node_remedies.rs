@@ -1,42 +1,45 @@
 //! The advice for a node's conditions, selected by what the node itself reports.
 
+use caravel_node_state::health::NO_POD_RANGE;
+use caravel_node_state::phrases;
+
 /// For a Ready condition whose status is not True.
 pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
     const BY_MESSAGE: &[(&str, &str)] = &[
         (
-            "node is shutting down",
+            phrases::SHUTTING_DOWN,
             "wait until the machine has rebooted, or start it",
         ),
         (
-            "is not on any network interface",
+            phrases::ADDRESS_GONE,
             "give the machine that address again. Or, on the node, correct or remove node-ip in /etc/caravel/config.yaml and run `systemctl restart caravel-node`: the node gets a certificate for its new address",
         ),
         (
-            "serving certificate is not valid",
+            phrases::INVALID_CERTIFICATE,
             "the node retries every 5 s; `journalctl -u caravel-node` there shows why the servers refuse. If another node has this address, change one of them",
         ),
         (
-            "no pod range yet",
+            NO_POD_RANGE,
             "if this lasts, every /24 of --cluster-cidr is in use: `kubectl delete node` those that no longer exist",
         ),
         (
-            "Service rules cannot be applied",
+            phrases::RULES_NOT_APPLIED,
             "run `caravel check` on the node: it needs the program nft and a kernel with nftables. The node retries by itself",
         ),
         (
-            "firewall keeps pods from reaching",
+            phrases::FIREWALL_BLOCKS,
             "run the commands in this message on the node, which notices that by itself; see \"Firewalls\" in the manual",
         ),
         (
-            "cni plugin not initialized",
+            caravel_cni::config::NOT_INITIALIZED,
             "install a network plugin, or read the logs of its pods; see \"CNI plugins\" in the manual",
         ),
         (
-            "keeps exiting",
+            phrases::KEEPS_EXITING,
             "remove the cause that the message names, on the node; after a change of /etc/caravel/config.yaml run `systemctl restart caravel-node` (caravel for `caravel up`)",
         ),
         (
-            "have not been reached from the pods' bridge yet",
+            phrases::UNCHECKED,
             "the node is starting. If this lasts, its log says why the Service rules are not applied or the DNS server does not start",
         ),
     ];

@@ -8,6 +8,7 @@ use caravel_supervisor::Component;
 use super::Assembly;
 use crate::cri::CriServer;
 use crate::machine::reload::ImageFiles;
+use crate::pod::paths::PodPaths;
 use crate::pressure::eviction::Eviction;
 use crate::pressure::image_collection::ImageCollector;
 
@@ -40,7 +41,9 @@ impl Assembly {
 
     pub fn image_collector(&self) -> ImageCollector {
         ImageCollector {
-            config: self.config.clone(),
+            node: self.config.name.clone(),
+            thresholds: self.config.image_thresholds,
+            paths: PodPaths::new(&self.config),
             runtime: self.platform.runtime.clone(),
             images: self.platform.images.clone(),
             machine: self.platform.machine.clone(),
@@ -52,7 +55,11 @@ impl Assembly {
 
     pub fn eviction(&self) -> Component {
         let inputs = Eviction {
-            config: self.config.clone(),
+            node: self.config.name.clone(),
+            policy: self.config.eviction.clone(),
+            reserved: self.config.reserved.clone(),
+            cgroup_parent: self.config.cgroup_parent.clone(),
+            paths: PodPaths::new(&self.config),
             runtime: self.platform.runtime.clone(),
             machine: self.platform.machine.clone(),
             pods: self.shared.pods.clone(),
@@ -67,7 +74,11 @@ impl Assembly {
 
     pub fn cri(&self) -> Option<Component> {
         let inputs = CriServer {
-            config: self.config.clone(),
+            socket: self.config.daemon.cri_socket.clone(),
+            run_dir: self.config.run_dir.clone(),
+            data_dir: self.config.data_dir.clone(),
+            pod_logs: self.config.pod_logs.clone(),
+            cgroup_parent: self.config.cgroup_parent.clone(),
             runtime: self.platform.runtime.clone(),
             transitions: self.transitions.clone(),
             images: self.platform.image_store.clone()?,

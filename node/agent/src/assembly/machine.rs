@@ -28,7 +28,9 @@ impl Assembly {
 
     pub fn pod_cgroup(&self) -> Option<Component> {
         let inputs = PodCgroup {
-            config: self.config.clone(),
+            kubelet_dir: self.config.kubelet_dir.clone(),
+            reserved: self.config.reserved.clone(),
+            eviction: self.config.eviction.clone(),
             machine: self.platform.machine.clone(),
             shims: self.platform.shims.clone()?,
             limited: self.gates.cgroup_limited.clone(),

@@ -53,8 +53,8 @@ struct Services {
 }
 
 pub(super) async fn serve(server: Arc<CriServer>) -> Result<(), ListenError> {
-    let path = server.config.run_dir.join(SOCKET);
-    let listener = caravel_host::blocking(|| server.config.daemon.cri_socket.listen(&path));
+    let path = server.run_dir.join(SOCKET);
+    let listener = caravel_host::blocking(|| server.socket.listen(&path));
     let listener = listener.map_err(|source| ListenError { path, source })?;
     let readers = Arc::new(Semaphore::new(MAX_READERS));
     let runtime = RuntimeServiceServer::new(Containers::new(server.clone(), readers.clone()));

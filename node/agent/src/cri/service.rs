@@ -33,21 +33,16 @@ pub(super) struct Containers {
 
 impl Containers {
     pub fn new(server: Arc<CriServer>, readers: Arc<Semaphore>) -> Self {
-        let CriServer {
-            config,
-            runtime,
-            pods,
-            ..
-        } = &*server;
+        let CriServer { runtime, pods, .. } = &*server;
         Self {
             inventory: Inventory {
                 runtime: runtime.clone(),
                 images: server.images.clone(),
                 pods: pods.clone(),
-                pod_logs: config.pod_logs.clone(),
+                pod_logs: server.pod_logs.clone(),
                 readers,
             },
-            meter: Meter::new(runtime.clone(), pods.clone(), config.data_dir.clone()),
+            meter: Meter::new(runtime.clone(), pods.clone(), server.data_dir.clone()),
             streams: Streams::new(runtime.clone()),
             server,
         }
@@ -133,11 +128,11 @@ impl RuntimeService for Containers {
                 message: problem.cloned().unwrap_or_default(),
             }
         });
-        let config = &self.server.config;
+        let server = &self.server;
         let config = serde_json::json!({
-            "rootDir": config.data_dir.to_string_lossy(),
-            "stateDir": config.run_dir.to_string_lossy(),
-            "cgroupParent": config.cgroup_parent,
+            "rootDir": server.data_dir.to_string_lossy(),
+            "stateDir": server.run_dir.to_string_lossy(),
+            "cgroupParent": server.cgroup_parent,
         });
         let info = (request.get_ref().verbose).then(|| ("config".to_owned(), config.to_string()));
         Ok(Response::new(cri::StatusResponse {

@@ -12,7 +12,7 @@ use caravel_api::time;
 use caravel_host::{Backoff, DedicatedThread};
 use caravel_node_state::api::{Api, Connector, Transport, code};
 use caravel_node_state::heartbeat::Heartbeat;
-use caravel_supervisor::Statuses;
+use caravel_supervisor::{Statuses, busy, monitored};
 use futures::FutureExt as _;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::Node;
@@ -41,7 +41,9 @@ impl Renewer {
     /// Fails if its thread cannot be started.
     pub async fn run(self) -> io::Result<Infallible> {
         let thread = DedicatedThread::start("lease")?;
-        Ok(thread.run(self.renew_periodically().boxed()).await)
+        Ok(thread
+            .run(monitored(self.renew_periodically().boxed()))
+            .await)
     }
 
     async fn renew_periodically(self) -> Infallible {
@@ -72,6 +74,8 @@ impl Renewer {
             tracing::warn!("lease not renewed: the component {name} is down");
             return None;
         }
+        // Each request has a deadline.
+        let _round = busy();
         let renewed = renew(api, &self.node).await;
         renewed
             .inspect_err(|error| tracing::warn!(%error, "lease not renewed"))

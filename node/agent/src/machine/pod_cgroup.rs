@@ -1,6 +1,7 @@
 //! Limits the cgroup of all pods to the node's allocatable resources, also when the machine is resized.
 
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,14 +11,17 @@ use caravel_node_state::machine::MachineInfo;
 use caravel_runtime::{Resources, Shims};
 
 use super::gate::OpenOnDrop;
-use crate::config::NodeConfig;
+use crate::config::allocatable::SystemReserved;
+use crate::config::eviction::EvictionPolicy;
 use crate::container::qos;
 
 const PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(crate) struct PodCgroup {
-    pub config: Arc<NodeConfig>,
+    pub kubelet_dir: PathBuf,
+    pub reserved: SystemReserved,
+    pub eviction: EvictionPolicy,
     pub machine: Arc<dyn MachineInfo>,
     pub shims: Arc<Shims>,
     /// Becomes true after the first attempt.
@@ -42,11 +46,9 @@ impl PodCgroup {
 
     /// A failure is only a warning: pods that already use more must not keep the node from starting.
     fn reconcile(&self, applied: &mut Option<Resources>) -> Option<Warning> {
-        let reserved = &self.config.reserved;
-        let machine = self.machine.read(&self.config.kubelet_dir);
-        let cpu_milli = reserved
-            .allocatable(&machine, &self.config.eviction)
-            .cpu_milli;
+        let reserved = &self.reserved;
+        let machine = self.machine.read(&self.kubelet_dir);
+        let cpu_milli = reserved.allocatable(&machine, &self.eviction).cpu_milli;
         let mut limits = qos::node(cpu_milli, reserved.memory_limit(&machine));
         limits.pids = reserved.pid_limit(&machine);
         if applied.as_ref() != Some(&limits)

@@ -9,6 +9,7 @@ use caravel_node_state::annotations::Annotations;
 use caravel_node_state::api::{Api, code, message};
 use caravel_node_state::health::Health;
 use caravel_node_state::machine::Machine;
+use caravel_node_state::phrases::NODE_LABEL;
 use k8s_openapi::api::core::v1::{Node, NodeSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
@@ -54,7 +55,7 @@ impl Registrar {
         let refused = refused_labels::find(labels, &self.config.labels, dry_run).await;
         for (key, refusal) in refused {
             labels.remove(&key);
-            let problem = format!("node-label {key} is not applied: {}", message(&refusal));
+            let problem = format!("{NODE_LABEL}{key} is not applied: {}", message(&refusal));
             let remedy = "remove it from the configuration. An administrator can set reserved labels with `kubectl label node`";
             Warning::problem(problem, remedy).until_restart();
         }

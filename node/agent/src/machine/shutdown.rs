@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use caravel_node_plugins::Csi;
 use caravel_node_state::health::{self, Health, Part};
+use caravel_node_state::phrases::SHUTTING_DOWN;
 use caravel_node_state::pods::{PodView, Pods, is_static};
 use caravel_pod::spec::priority;
 use k8s_openapi::api::core::v1::Pod;
@@ -50,7 +51,7 @@ impl GracefulShutdown {
     }
 
     async fn stop_pods(&self, budget: Duration) {
-        let problem = "node is shutting down".to_owned();
+        let problem = SHUTTING_DOWN.to_owned();
         health::report(&self.health, Part::Shutdown, Some(problem));
         let deadline = Instant::now() + budget;
         let mut stopped = BTreeSet::new();

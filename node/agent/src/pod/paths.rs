@@ -27,13 +27,24 @@ impl PodPaths {
         &self.data_dir
     }
 
+    pub fn kubelet_dir(&self) -> &Path {
+        &self.kubelet_dir
+    }
+
+    pub fn pod_logs(&self) -> &Path {
+        &self.pod_logs
+    }
+
     pub fn seccomp_root(&self) -> PathBuf {
         self.kubelet_dir.join("seccomp")
     }
 
     /// Returns the directory of the pod's volumes and files.
     pub fn directory(&self, pod: &Pod) -> PathBuf {
-        let uid = pod.metadata.uid.as_deref().unwrap_or("unknown");
+        self.directory_of(pod.metadata.uid.as_deref().unwrap_or("unknown"))
+    }
+
+    pub fn directory_of(&self, uid: &str) -> PathBuf {
         self.kubelet_dir.join("pods").join(uid)
     }
 

@@ -25,8 +25,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use super::image_collection::ImageCollector;
-use crate::config::NodeConfig;
-use crate::config::eviction::Signal;
+use crate::config::allocatable::SystemReserved;
+use crate::config::eviction::{EvictionPolicy, Signal};
 use crate::pod::paths::PodPaths;
 use crate::pod::steps::logs;
 use crate::pod::termination::{Cause, Demand, IMMEDIATE, Termination};
@@ -37,7 +37,11 @@ const PERIOD: Duration = Duration::from_secs(10);
 const CLEANUP: Duration = Duration::from_secs(30);
 
 pub(crate) struct Eviction {
-    pub config: Arc<NodeConfig>,
+    pub node: String,
+    pub policy: EvictionPolicy,
+    pub reserved: SystemReserved,
+    pub cgroup_parent: String,
+    pub paths: PodPaths,
     pub runtime: Arc<dyn Runtime>,
     pub machine: Arc<dyn MachineInfo>,
     pub pods: Pods,
@@ -93,7 +97,7 @@ impl Eviction {
         for resource in resources {
             let message = format!("Attempting to reclaim {resource}");
             self.events
-                .warn_node(&self.config.name, "EvictionThresholdMet", message);
+                .warn_node(&self.node, "EvictionThresholdMet", message);
         }
         if due.iter().any(|shortage| shortage.signal.is_disk()) {
             self.reclaim_disk(&due).await;
@@ -113,10 +117,10 @@ impl Eviction {
 
     fn observe(&self, state: &mut State) -> Vec<Shortage> {
         let _round = busy();
-        let (config, now) = (&self.config, Instant::now());
-        let levels = caravel_host::blocking(|| measure::node_levels(config, &*self.machine));
-        let due = state.history.observe(&config.eviction, &levels, now);
-        let pressures = state.history.pressures(config.eviction.transition, now);
+        let now = Instant::now();
+        let levels = caravel_host::blocking(|| measure::node_levels(self));
+        let due = state.history.observe(&self.policy, &levels, now);
+        let pressures = state.history.pressures(self.policy.transition, now);
         self.health.send_if_modified(|health| {
             std::mem::replace(&mut health.pressures, pressures) != pressures
         });
@@ -126,14 +130,14 @@ impl Eviction {
     /// Whether one of the shortages concerns the file system of `path`.
     fn is_short_of_space(&self, due: &[Shortage], path: &Path) -> bool {
         due.iter()
-            .any(|shortage| measure::is_measured_by(&self.config, shortage.signal, path))
+            .any(|shortage| measure::is_measured_by(&self.paths, shortage.signal, path))
     }
 
     /// Deletes the logs of evicted pods, the writable layers of exited containers, and unused images.
     async fn reclaim_disk(&self, due: &[Shortage]) {
         self.delete_logs(due, |reason| reason == Some("Evicted"))
             .await;
-        if self.is_short_of_space(due, &self.config.data_dir) {
+        if self.is_short_of_space(due, self.paths.data_dir()) {
             if let Err(error) = self.runtime.prune().await {
                 tracing::warn!(%error, "exited containers not collected");
             }
@@ -143,7 +147,7 @@ impl Eviction {
 
     /// Deletes half of the kept logs if that helps. False if it does not, or none are left.
     async fn release_kept_logs(&self, due: &[Shortage]) -> bool {
-        let directory = &self.config.data_dir;
+        let directory = self.paths.data_dir();
         let logs = self.kept_logs.clone();
         self.is_short_of_space(due, directory)
             && spawn_blocking(move || logs.archive.release_half()).await
@@ -151,10 +155,10 @@ impl Eviction {
 
     /// Deletes the logs of the terminated pods that `selects` accepts by their `status.reason`, if that helps.
     async fn delete_logs(&self, due: &[Shortage], selects: fn(Option<&str>) -> bool) {
-        if !self.is_short_of_space(due, &self.config.pod_logs) {
+        if !self.is_short_of_space(due, self.paths.pod_logs()) {
             return;
         }
-        let paths = PodPaths::new(&self.config);
+        let paths = self.paths.clone();
         let pods = self.pods.clone();
         spawn_blocking(move || {
             for view in pods.list() {
@@ -189,7 +193,7 @@ impl Eviction {
     async fn evict_one(&self, state: &mut State, shortage: Shortage) -> bool {
         let Shortage { signal, soft, .. } = shortage;
         let _round = (!signal.is_disk()).then(busy);
-        let grace = match self.config.eviction.max_pod_grace {
+        let grace = match self.policy.max_pod_grace {
             _ if !soft => IMMEDIATE,
             ..0 => i64::MAX,
             limit => limit.max(IMMEDIATE),

@@ -17,9 +17,10 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use super::image_policy::{Records, plan};
-use crate::config::{ImageThresholds, NodeConfig};
+use crate::config::ImageThresholds;
 use crate::container::label;
 use crate::pod::order;
+use crate::pod::paths::PodPaths;
 
 const PERIOD: Duration = Duration::from_secs(300);
 /// The delay between attempts to free layers while the store is busy.
@@ -27,7 +28,9 @@ const RETRY: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub(crate) struct ImageCollector {
-    pub config: Arc<NodeConfig>,
+    pub node: String,
+    pub thresholds: ImageThresholds,
+    pub paths: PodPaths,
     pub runtime: Arc<dyn Runtime>,
     pub images: Arc<dyn Images>,
     pub machine: Arc<dyn MachineInfo>,
@@ -140,7 +143,7 @@ impl ImageCollector {
     }
 
     async fn collect_periodically(&self) {
-        let node = &self.config.name;
+        let node = &self.node;
         // The first round waits for one period, because the node does not know its pods yet.
         let mut tick = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
         loop {
@@ -150,7 +153,7 @@ impl ImageCollector {
             if let Err(error) = spawn_blocking(move || store.collect_leftovers()).await {
                 tracing::warn!(%error, "leftovers of image pulls not collected");
             }
-            match self.collect(self.config.image_thresholds).await {
+            match self.collect(self.thresholds).await {
                 Ok(None) => {}
                 Ok(Some(shortfall)) => {
                     self.events
@@ -172,7 +175,7 @@ impl ImageCollector {
             .flat_map(|container| container.spec.lower.iter().cloned())
             .chain(self.pods.list().iter().flat_map(|view| {
                 caravel_host::blocking(|| {
-                    caravel_volumes::image::layers(&self.config.pod_dir(&view.uid))
+                    caravel_volumes::image::layers(&self.paths.directory_of(&view.uid))
                 })
             }))
             .collect();
@@ -204,7 +207,7 @@ impl ImageCollector {
                 || (image.layers.first()).is_some_and(|top| usage.layers.contains(top))
         };
         let seen = records.observe(&found, &used, &pinned, caravel_api::time::local());
-        let disk = caravel_host::blocking(|| self.machine.disk(&self.config.data_dir))
+        let disk = caravel_host::blocking(|| self.machine.disk(self.paths.data_dir()))
             .ok_or(CollectionError::DiskUnreadable)?;
         let Some(plan) = plan(disk, limits, seen, caravel_api::time::local()) else {
             return Ok(None);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use caravel_node_state::health::{self, Health, Part};
+use caravel_node_state::phrases::KEEPS_EXITING;
 use tokio::sync::watch;
 
 use crate::shared::warnings::{NodeEvents, Warnings};
@@ -20,7 +21,8 @@ impl ResidentCheck {
         let mut warnings = Warnings::default();
         loop {
             let mut current = failures.borrow_and_update().clone();
-            let describe = |(command, error)| format!("`caravel {command}` keeps exiting: {error}");
+            let describe =
+                |(command, error)| format!("`caravel {command}` {KEEPS_EXITING}: {error}");
             let ingress = current.remove_entry("ingress").map(describe);
             let remedy = |message| (message, "see the node's log".to_owned());
             warnings.set(

@@ -7,6 +7,7 @@ use std::time::Duration;
 use caravel_network::NetworkError;
 use caravel_network::firewall::Hook;
 use caravel_network::probe::ProbeResults;
+use caravel_node_state::phrases::FIREWALL_BLOCKS;
 
 #[derive(Debug)]
 pub(super) enum Fault {
@@ -48,7 +49,7 @@ impl Fault {
             ),
             Self::Blocked(reached) => {
                 format!(
-                    "the host's firewall keeps pods from reaching {}: {commands}",
+                    "the host's {FIREWALL_BLOCKS} {}: {commands}",
                     missing(*reached, "the API")
                 )
             }

@@ -3,16 +3,16 @@
 //! Upstream: pkg/proxy/healthcheck.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use caravel_host::shares::Pool;
 use caravel_network::services::HealthCheck;
+use caravel_node_state::socket::listen;
 use http::{Response, StatusCode, header};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::json;
-use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -64,22 +64,6 @@ impl HealthPorts {
             }
         }
     }
-}
-
-/// An unspecified IPv6 address also accepts IPv4.
-fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::STREAM.nonblocking(),
-        None,
-    )?;
-    if address.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-    socket.set_reuse_address(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(1024)?;
-    TcpListener::from_std(socket.into())
 }
 
 async fn accept(listener: TcpListener, check: watch::Receiver<HealthCheck>, pool: Pool<IpAddr>) {

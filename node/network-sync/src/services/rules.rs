@@ -14,6 +14,7 @@ use caravel_node_state::annotations::Annotations;
 use caravel_node_state::changes::{Changed, Changes};
 use caravel_node_state::events::Events;
 use caravel_node_state::health::{self, Health, Part};
+use caravel_node_state::phrases::RULES_NOT_APPLIED;
 use caravel_supervisor::busy_for;
 use futures::FutureExt;
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -180,7 +181,7 @@ impl ServiceRules {
         };
         let problem = result
             .err()
-            .map(|error| format!("Service rules cannot be applied: {error}"));
+            .map(|error| format!("{RULES_NOT_APPLIED}: {error}"));
         if let Some(problem) = &problem {
             tracing::warn!("{problem}");
         }

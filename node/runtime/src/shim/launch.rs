@@ -2,7 +2,7 @@
 //! OCI bundle and calls libcontainer. Runs in the single-threaded shim only.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -126,10 +126,9 @@ pub fn launch(
     }
     // Before start: it cannot have been reaped yet.
     let process = Process::of(pid).ok_or("the container's process ended before it was started")?;
-    let confined = Hierarchy::detect().confine_memory(group, spec.resources.memory_limit);
-    // An external runtime may enforce the memory limit elsewhere, and cgroup v1 then refuses the swap limit.
-    if matches!(created, Created::Here(..)) {
-        confined.map_err(|error| format!("failed to limit swap: {error}"))?;
+    if let Err(error) = Hierarchy::detect().confine_memory(group, spec.resources.memory_limit) {
+        // The shim's standard error is shim.log. A full disk must not fail the start either.
+        _ = writeln!(io::stderr(), "warning: failed to limit swap: {error}");
     }
     let hugepages = spec.resources.hugepages.clone();
     Hierarchy::detect()

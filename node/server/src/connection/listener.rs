@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_node_state::socket::listen;
 use http_body_util::BodyExt;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -40,25 +41,8 @@ pub(crate) async fn run(
     state: Arc<State>,
 ) -> Result<(), ListenError> {
     let acceptor = tls::acceptor(&certificates)?;
-    let listener = bind(address).map_err(|source| ListenError::Bind { address, source })?;
+    let listener = listen(address).map_err(|source| ListenError::Bind { address, source })?;
     match accept(listener, acceptor, state).await {}
-}
-
-/// `[::]` accepts IPv4 too, whatever the machine's default is.
-fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    use socket2::{Domain, Socket, Type};
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::STREAM.nonblocking(),
-        None,
-    )?;
-    if address.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-    socket.set_reuse_address(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(1024)?;
-    TcpListener::from_std(socket.into())
 }
 
 pub(super) async fn accept(

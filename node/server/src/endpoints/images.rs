@@ -1,4 +1,6 @@
 //! Serves images to other nodes. Only a node's own certificate is accepted, while its Node exists: no token, and no administrator.
+//!
+//! Each upload has a task, which ends with the content, when the peer disconnects or stops reading, or when its Node is deleted.
 
 use std::io::{self, Read};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! Creates, resizes and deletes the directories of the built-in provisioner's volumes for a server. The response is the path.
+//!
+//! Each purge has a thread, which ends when it has tried to delete each of its volumes once.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,6 @@
 //! Caches the sizes of directory trees. A tenant decides how long a walk takes, so no request waits for one to the end.
+//!
+//! Each walk has a task, which outlives the request and ends with the walk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,7 +71,6 @@ impl Walks {
         }
         let (entries, name) = (self.entries.clone(), key.to_owned());
         let permits = self.permits.clone();
-        // The task outlives the request, and ends with the walk.
         let walking = caravel_host::spawn(async move {
             let _permit = permits.acquire().await;
             let began = Instant::now();

@@ -1,4 +1,6 @@
 //! `/exec` and `/attach`: a process in a container, or a container's own, joined to a client's streams.
+//!
+//! A session's task ends when the process exits or the client disconnects. The task for terminal sizes ends with the session.
 
 use std::sync::Arc;
 

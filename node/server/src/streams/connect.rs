@@ -1,4 +1,6 @@
 //! `CONNECT address:port`: a TCP connection to a pod of this node, for servers that have no route to pods.
+//!
+//! Each connection has a task, which ends when both sides have closed it, or at the first error.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,6 @@
 //! Connects to a loopback port inside a pod's network namespace.
+//!
+//! Each attempt has a thread, which ends when it has connected, failed or timed out.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -1,4 +1,6 @@
 //! `/portForward`: a client's connections to ports of a pod, dialled inside its network namespace.
+//!
+//! Each session has a task, which ends with the client's connection.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -6,6 +6,7 @@ use std::error::Error;
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt as _;
+use tokio::task::JoinError;
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -39,6 +40,18 @@ impl Failure {
         let formatted = payload.downcast_ref::<String>().map(String::as_str);
         let message = formatted.or(payload.downcast_ref::<&str>().copied());
         Self::Panicked(message.unwrap_or("no message").to_owned())
+    }
+
+    /// Whether it is a panic, or is caused by that of a task.
+    pub(crate) fn is_panic(&self) -> bool {
+        let Self::Error(error) = self else {
+            return matches!(self, Self::Panicked(_));
+        };
+        let error: &(dyn Error + 'static) = &**error;
+        std::iter::successors(Some(error), |&error| error.source()).any(|cause| {
+            cause.downcast_ref().is_some_and(Self::is_panic)
+                || cause.downcast_ref().is_some_and(JoinError::is_panic)
+        })
     }
 
     /// The failure and its causes, as one short line.

@@ -15,7 +15,7 @@ mod tests;
 
 pub use component::Component;
 pub use failure::{BoxError, Failure, Outcome};
-pub use monitor::{Busy, busy, busy_for};
+pub use monitor::{Busy, busy, busy_for, monitored};
 pub use status::{State, Status};
 pub use statuses::Statuses;
 pub use supervise::{Stopped, supervise};

@@ -37,6 +37,7 @@ struct Record {
     state: State,
     started: Option<Instant>,
     restarts: u64,
+    panics: u64,
     failures_in_a_row: u32,
     last_failure: Option<String>,
     /// The deadline of each round in progress.
@@ -91,6 +92,7 @@ impl Monitor {
         record.started = None;
         record.state = State::Restarting;
         record.restarts += 1;
+        record.panics += u64::from(failure.is_panic());
         record.last_failure = Some(failure.summary());
         record.failures_in_a_row
     }
@@ -109,8 +111,20 @@ impl Monitor {
             essential: self.is_essential,
             auxiliary: self.is_auxiliary,
             restarts: record.restarts,
+            panics: record.panics,
             crash_looping: record.recent_failures() >= CRASH_LOOP,
             last_failure: record.last_failure.clone(),
+        }
+    }
+}
+
+/// Makes the polls and rounds of `work` count as the calling component's, in whichever task or thread it runs.
+pub fn monitored<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F> {
+    let (monitor, work) = (Monitor::current(), Box::pin(work));
+    async move {
+        match monitor {
+            Some(monitor) => monitor.observe(work).await,
+            None => work.await,
         }
     }
 }

@@ -29,6 +29,8 @@ pub struct Status {
     /// It does not affect the node's readiness.
     pub auxiliary: bool,
     pub restarts: u64,
+    /// How many of the restarts followed a panic.
+    pub panics: u64,
     /// It has failed three times in a row, and has not run for a minute since.
     pub crash_looping: bool,
     pub last_failure: Option<String>,

@@ -1,6 +1,6 @@
 //! The health of all components of a daemon.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
@@ -9,12 +9,16 @@ use crate::status::Status;
 
 /// Several supervisors may share one. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Statuses(Arc<Mutex<Vec<Arc<Monitor>>>>);
+pub struct Statuses {
+    monitors: Arc<Mutex<Vec<Arc<Monitor>>>>,
+    /// A component that has panicked and is no longer listed.
+    past_panic: Arc<OnceLock<String>>,
+}
 
 impl Statuses {
     /// The components that are supervised now, in the order of their lists.
     pub fn list(&self) -> Vec<Status> {
-        self.0
+        self.monitors
             .lock()
             .iter()
             .map(|monitor| monitor.status())
@@ -23,6 +27,14 @@ impl Statuses {
 
     pub fn get(&self, name: &str) -> Option<Status> {
         self.find(name).map(|monitor| monitor.status())
+    }
+
+    /// The name of a component that has ever panicked.
+    pub fn panicked(&self) -> Option<String> {
+        let listed = self.list().into_iter().find(|status| status.panics > 0);
+        listed
+            .map(|status| status.name)
+            .or_else(|| self.past_panic.get().cloned())
     }
 
     /// Why a node with these components is not Ready. A single restart is no reason.
@@ -35,7 +47,7 @@ impl Statuses {
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<Arc<Monitor>> {
-        self.0
+        self.monitors
             .lock()
             .iter()
             .find(|monitor| monitor.name == name)
@@ -43,7 +55,7 @@ impl Statuses {
     }
 
     pub(crate) fn register(&self, monitor: Arc<Monitor>) -> Registration<'_> {
-        self.0.lock().push(monitor.clone());
+        self.monitors.lock().push(monitor.clone());
         Registration(self, monitor)
     }
 }
@@ -54,8 +66,11 @@ pub(crate) struct Registration<'a>(&'a Statuses, Arc<Monitor>);
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
         let Self(statuses, own) = self;
+        if own.status().panics > 0 {
+            statuses.past_panic.get_or_init(|| own.name.to_owned());
+        }
         statuses
-            .0
+            .monitors
             .lock()
             .retain(|monitor| !Arc::ptr_eq(monitor, own));
     }

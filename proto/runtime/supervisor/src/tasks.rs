@@ -3,7 +3,7 @@
 use tokio::task::JoinSet;
 
 use crate::failure::{BoxError, Failure, Outcome};
-use crate::monitor::Monitor;
+use crate::monitor::monitored;
 
 /// Dropping it cancels its tasks.
 #[derive(Default)]
@@ -30,12 +30,9 @@ impl Tasks {
         name: &'static str,
         work: impl Future<Output: Outcome> + Send + 'static,
     ) {
-        let (monitor, work) = (Monitor::current(), Failure::of(Box::pin(work)));
+        let work = monitored(Failure::of(Box::pin(work)));
         self.0.spawn(async move {
-            let failure = match monitor {
-                Some(monitor) => monitor.observe(work).await,
-                None => work.await,
-            };
+            let failure = work.await;
             TaskEnded { name, failure }
         });
     }

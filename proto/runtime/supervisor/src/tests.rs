@@ -70,6 +70,10 @@ async fn every_kind_of_end_is_reported_with_its_cause() {
                 "{problem}"
             );
             assert!(problem.len() < 600);
+            assert_eq!(
+                statuses.list()[0].panics,
+                u64::from(expected.contains("panicked"))
+            );
         })
         .await;
     }
@@ -235,4 +239,36 @@ async fn a_gate_that_can_no_longer_open_stops_the_daemon() {
     );
     let stopped = tokio::time::timeout(Duration::from_secs(60), supervising).await;
     assert_eq!(stopped.unwrap().unwrap_err().name, "a");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_panic_of_a_worker_is_remembered_after_its_supervisor_has_stopped() {
+    let component = Component::restarting("a", (), |()| async {
+        let mut tasks = Tasks::default();
+        tasks.spawn("workers", caravel_host::spawn(panics()));
+        tasks.first_end().await
+    });
+    let mut stopped = Statuses::default();
+    assert_eq!(stopped.panicked(), None);
+    with(vec![component.auxiliary()], async |statuses| {
+        assert_eq!(statuses.panicked().as_deref(), Some("a"));
+        stopped = statuses.clone();
+    })
+    .await;
+    assert_eq!(stopped.panicked().as_deref(), Some("a"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_round_in_another_task_stalls_its_component() {
+    let component = Component::restarting("a", (), |()| {
+        caravel_host::spawn(crate::monitored(async {
+            let _round = busy();
+            pending::<()>().await;
+        }))
+    });
+    with(vec![component], async |statuses| {
+        seconds(180.0).await;
+        assert_eq!(states(statuses), [State::Stalled]);
+    })
+    .await;
 }

@@ -242,7 +242,11 @@ impl Installer {
             // The command of release 0.4.0 repeats the call, but would stop at a refusal.
             return Ok(());
         }
-        let confirmed = Trial::current().map_or(Ok(()), |trial| trial.confirm());
+        let Some(trial) = Trial::current() else {
+            return Ok(());
+        };
+        readiness::check_panics()?;
+        let confirmed = trial.confirm();
         confirmed.map_err(|errno| CallError::Io("signal the supervisor".to_owned(), errno.into()))
     }
 }

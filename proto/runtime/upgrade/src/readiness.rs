@@ -2,10 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use caravel_host::PerHost;
 
+use crate::protocol::CallError;
+
+type FindPanic = Box<dyn Fn() -> Option<String> + Send + Sync>;
+
+static FIND_PANIC: PerHost<OnceLock<FindPanic>> = PerHost::new(OnceLock::new);
 static HAS_LED: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 static RUNS_CONTAINERS: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 static REPORTED_READY: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
@@ -19,6 +24,20 @@ pub fn has_led() {
 /// Whether a daemon of this kind still has to call [`has_led`].
 pub(crate) fn must_lead(daemon: &str) -> bool {
     daemon != "node" && !HAS_LED.load(Ordering::Relaxed)
+}
+
+/// A trial is not confirmed if `find` returns the name of a component that has panicked.
+pub fn watch_panics(find: impl Fn() -> Option<String> + Send + Sync + 'static) {
+    FIND_PANIC.get_or_init(|| Box::new(find));
+}
+
+pub(crate) fn check_panics() -> Result<(), CallError> {
+    match FIND_PANIC.get().and_then(|find| find()) {
+        Some(name) => Err(CallError::Refused(format!(
+            "the component {name} panicked on trial: see the node's log. The old program returns when the timeout ends; if it has the same fault, upgrade by hand"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// The result of the last trial container.
@@ -47,4 +66,18 @@ pub(crate) fn is_node_ready() -> bool {
     starting.is_empty()
         && RUNS_CONTAINERS.load(Ordering::Relaxed)
         && REPORTED_READY.load(Ordering::Relaxed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_refuses_the_confirmation() {
+        static PANICKED: OnceLock<String> = OnceLock::new();
+        watch_panics(|| PANICKED.get().cloned());
+        assert!(check_panics().is_ok());
+        PANICKED.set("cri".to_owned()).unwrap();
+        assert!(matches!(check_panics(), Err(CallError::Refused(_))));
+    }
 }

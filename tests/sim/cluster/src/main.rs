@@ -32,6 +32,9 @@ use clap::Parser;
 use story::Story;
 use tracing_subscriber::EnvFilter;
 
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// As on a server's own threads in a debug build.
 const STACK: usize = 32 << 20;
 /// It is long, because `make test` gives the simulation only idle CPU.

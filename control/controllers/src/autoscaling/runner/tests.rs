@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use caravel_api::ObjectName;
+use caravel_api::{Meta, ObjectName, Selector};
 use caravel_store::{Snapshot, Store};
 use serde_json::json;
 
@@ -259,4 +259,34 @@ async fn autoscalers_of_two_targets_conflict_only_over_a_common_pod() {
         }
         scene.end().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_tasks_of_an_old_epoch_leave_the_next_one_its_signals() {
+    let (store, executor) = cluster(&[TARGET.to_owned()]).await;
+    let signals = Arc::<Signals>::default();
+    let old = Autoscaler {
+        store: store.clone(),
+        executor: Arc::new(FakeExecutor::new(store.clone())),
+        api: FakeApi::new(store.clone(), executor),
+        tuning: Tuning::default(),
+        timelines: Arc::default(),
+        signals: signals.clone(),
+    };
+    let epoch = store.leadership().borrow().unwrap();
+    assert!(old.run(epoch).now_or_never().is_none());
+
+    let cpu =
+        json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization"}}});
+    let spec = json!({"scaleTargetRef": {"kind": "Deployment", "name": "web"}, "maxReplicas": 1, "metrics": [cpu]});
+    let hpa = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+    let name = ObjectName::new("a", "web");
+    signals.watch(&name, &hpa, Some(&Selector::parse("app=web").unwrap()));
+    sleep(Duration::from_secs(1)).await;
+    let pod = Meta {
+        namespace: "a".into(),
+        labels: [("app".into(), "web".into())].into_iter().collect(),
+        ..Default::default()
+    };
+    assert_eq!(signals.autoscalers_of(&pod), [name]);
 }

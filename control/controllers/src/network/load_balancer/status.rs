@@ -149,7 +149,8 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
     if is_same && has_finalizer && is_as_written(service) {
         return Vec::new();
     }
-    let is_known = |why: &str| old.is_some_and(|it| it.message.ends_with(why));
+    let reported = old.and_then(|condition| condition.message.split_once(WARNING));
+    let is_known = |why: &str| reported.is_some_and(|(_, warning)| warning == why);
     let about = reference(service);
     let warning = (outcome.problem.as_ref().filter(|it| !is_known(&it.1)))
         .map(|(reason, why)| EventRecord::warning(about.clone(), IDENTITY, reason, why));

@@ -6,6 +6,7 @@ use crate::config_file;
 use crate::daemons::start_report::{self, Report, Status};
 use anyhow::Context as _;
 use caravel_diagnostics::plain::plain;
+use caravel_node_state::phrases::NODE_LABEL;
 use k8s_openapi::api::core::v1::Taint;
 use std::collections::BTreeSet;
 use std::fs;
@@ -74,7 +75,7 @@ impl Expected<'_> {
 
     fn check_applied(&self, status: &Status) -> Result<(), StartError> {
         for warning in &status.warnings {
-            if warning.message.starts_with("node-label ") && self.given.contains_key("node-label") {
+            if warning.message.starts_with(NODE_LABEL) && self.given.contains_key("node-label") {
                 return Err(StartError::NotApplied(format!(
                     "{}: {}",
                     warning.message, warning.remedy

@@ -113,7 +113,9 @@ impl Switch {
         let recording = Component::restarting(
             "offline-cache-recorder",
             (recorder, self.thread.clone(), stop.clone()),
-            |(recorder, thread, stop)| thread.run(recorder.run(stop)),
+            |(recorder, thread, stop)| {
+                thread.run(caravel_supervisor::monitored(recorder.run(stop)))
+            },
         );
         let recording = vec![recording.graceful().auxiliary()];
         let patience = if self.synced_marker.exists() {

@@ -14,18 +14,18 @@ use caravel_runtime::Written;
 use super::Eviction;
 use super::pressure::{Level, Levels};
 use super::rank::Candidate;
-use crate::config::NodeConfig;
 use crate::config::eviction::Signal;
 use crate::pod::paths::PodPaths;
 
 /// The machine's levels. With reserved memory, also that of the cgroup of all pods: upstream's `allocatableMemory.available`.
-pub(super) fn node_levels(config: &NodeConfig, machine: &dyn MachineInfo) -> Levels {
-    let mut levels = levels(machine, &config.kubelet_dir, &config.data_dir);
-    if config.reserved.has_memory() {
-        let capacity = config
+pub(super) fn node_levels(eviction: &Eviction) -> Levels {
+    let (machine, paths) = (&*eviction.machine, &eviction.paths);
+    let mut levels = levels(machine, paths.kubelet_dir(), paths.data_dir());
+    if eviction.reserved.has_memory() {
+        let capacity = eviction
             .reserved
-            .memory_limit(&machine.read(&config.kubelet_dir));
-        let used = machine.pods_working_set(&config.cgroup_parent);
+            .memory_limit(&machine.read(paths.kubelet_dir()));
+        let used = machine.pods_working_set(&eviction.cgroup_parent);
         let available = (capacity - signed(used)).max(0);
         levels.push((
             Signal::Memory,
@@ -68,10 +68,10 @@ fn levels(machine: &dyn MachineInfo, node_fs: &Path, image_fs: &Path) -> Levels 
 }
 
 /// Whether `path` is on the file system that the signal measures.
-pub(super) fn is_measured_by(config: &NodeConfig, signal: Signal, path: &Path) -> bool {
+pub(super) fn is_measured_by(paths: &PodPaths, signal: Signal, path: &Path) -> bool {
     let measured = match signal {
-        Signal::NodeFs | Signal::NodeFsInodes => &config.kubelet_dir,
-        Signal::ImageFs | Signal::ImageFsInodes => &config.data_dir,
+        Signal::NodeFs | Signal::NodeFsInodes => paths.kubelet_dir(),
+        Signal::ImageFs | Signal::ImageFsInodes => paths.data_dir(),
         Signal::Memory | Signal::Pids => return false,
     };
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
@@ -119,7 +119,7 @@ pub(super) async fn candidates(eviction: &Eviction, signal: Signal) -> Vec<Candi
 
 /// Volumes, logs and writable layers, as far as they are on the signal's file system.
 async fn on_disk(eviction: &Eviction, signal: Signal, view: &PodView) -> Written {
-    let paths = PodPaths::new(&eviction.config);
+    let paths = &eviction.paths;
     let mut parts = Vec::new();
     for directory in [
         paths
@@ -127,13 +127,13 @@ async fn on_disk(eviction: &Eviction, signal: Signal, view: &PodView) -> Written
             .join("volumes/kubernetes.io~empty-dir"),
         paths.log_directory(&view.pod),
     ] {
-        if is_measured_by(&eviction.config, signal, &directory) {
+        if is_measured_by(paths, signal, &directory) {
             parts.push(
                 spawn_blocking(move || caravel_runtime::cgroup::stats::disk(&directory)).await,
             );
         }
     }
-    if is_measured_by(&eviction.config, signal, &eviction.config.data_dir) {
+    if is_measured_by(paths, signal, paths.data_dir()) {
         for id in view.containers.values().flat_map(|container| &container.id) {
             parts.push(eviction.runtime.written(id).await.unwrap_or_default());
         }
