@@ -53,6 +53,16 @@
   metadata: {name: wiki}
   spec: &claim {accessModes: [ReadWriteOncePod], resources: {requests: {storage: 1Mi}}}
 
+- kind: Deployment
+  metadata: {name: mail}
+  spec:
+    replicas: 2
+    strategy: {type: Recreate}
+    template:
+      spec:
+        volumes: [{name: spool, ephemeral: {volumeClaimTemplate: {spec: *claim}}}, {name: tmp, emptyDir: {medium: Memory}}]
+        containers: [{startupProbe: *probe, volumeMounts: [{name: spool, mountPath: /spool}, {name: tmp, mountPath: /tmp}]}]
+
 - kind: StatefulSet
   metadata: {name: db}
   spec:
@@ -115,6 +125,15 @@
       spec:
         nodeSelector: {kubernetes.io/hostname: node-1}
         containers: [{ports: [{containerPort: 7000, hostPort: 7000}]}]
+
+- kind: CronJob
+  metadata: {name: report}
+  spec:
+    schedule: "* * * * *"
+    concurrencyPolicy: Replace
+    jobTemplate:
+      metadata: {labels: {app: report}}
+      spec: {ttlSecondsAfterFinished: 0, activeDeadlineSeconds: 40, template: {spec: {activeDeadlineSeconds: 10}}}
 
 - kind: CronJob
   metadata: {name: backup}

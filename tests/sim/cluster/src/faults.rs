@@ -60,8 +60,8 @@ impl Faults {
                     client.send(Request::delete(&object, "Background")).await;
                 });
             }
-            Fault::Kill { node, seconds } => {
-                for id in victims(cluster, Victim::Host(HostId::Node(node))) {
+            Fault::Kill { host, seconds } => {
+                for id in victims(cluster, host) {
                     cluster.kill(id);
                     self.reboots.insert(id, after(seconds));
                 }
@@ -78,6 +78,7 @@ impl Faults {
                 process.is_hung = process.program != "setup";
                 None
             }),
+            Fault::Starts { seconds } => cluster.world.lock().starts_fail_until = after(seconds),
             Fault::Pressure { node, seconds } => {
                 *cluster.world.lock().machines[&node]
                     .hardware
@@ -197,6 +198,7 @@ fn upset(world: &World, app: &str, fault: fn(&mut Process) -> Option<i32>) {
 fn victims(cluster: &Cluster, victim: Victim) -> Vec<HostId> {
     let mut hosts = match victim {
         Victim::Host(id) => vec![id],
+        Victim::BusyNode => Vec::from_iter(cluster.observer.busy_node.map(HostId::Node)),
         Victim::AllServers => cluster.servers().collect(),
         Victim::Leader => {
             let stores = &cluster.world.lock().stores;

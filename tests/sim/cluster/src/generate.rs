@@ -10,7 +10,7 @@ use crate::objects::Object;
 use crate::story::{Fault, NODES, Operation, Setup, Step, Story, Victim, WriteFault};
 
 const SECONDS: u64 = 360;
-const KINDS_OF_DISRUPTION: u8 = 14;
+const KINDS_OF_DISRUPTION: u8 = 15;
 
 struct Dice(StdRng);
 
@@ -35,7 +35,7 @@ pub fn story(seed: u64) -> Story {
         at += dice.pick(&[0, 0, 1, 2, 5, 10, 25, 45]);
         let workload = dice.pick(&workloads);
         let step = match disruptions.choose(&mut dice.0) {
-            Some(kind) if dice.0.random() => dice.disruption(*kind, servers),
+            Some(kind) if dice.0.random_ratio(1, 3) => dice.disruption(*kind, servers),
             _ if dice.0.random_ratio(1, 5) => Step::Fault(dice.process_fault(workload)),
             _ => Step::User(dice.operation(workload)),
         };
@@ -43,6 +43,19 @@ pub fn story(seed: u64) -> Story {
             steps.push((at + dice.pick(&[1, 5, 20]), create(&workload).1));
         }
         steps.push((at, step));
+        // At a random second, a fault would seldom fall between two steps of a controller or a node.
+        if let Some(kind) = disruptions
+            .choose(&mut dice.0)
+            .filter(|_| dice.0.random_ratio(1, 4))
+        {
+            steps.push((
+                at,
+                Step::Wait {
+                    writes: dice.0.random_range(1..25),
+                },
+            ));
+            steps.push((at, dice.disruption(*kind, servers)));
+        }
     }
     steps.sort_by_key(|(at, _)| *at);
     Story {
@@ -77,7 +90,7 @@ impl Dice {
                 app,
                 propagation: self.pick(&["Background", "Foreground", "Orphan"]).into(),
             },
-            ("CronJob", 1..=2) => Operation::Protect { app },
+            ("CronJob", 1..=2) if app == "backup" => Operation::Protect { app },
             ("Deployment", 1..=4) if app == AUTOSCALED => Operation::Load { pods: replicas },
             // A workload of one replica has an exclusive volume.
             ("Deployment" | "StatefulSet", 1..=4) if workload["spec"]["replicas"] != 1 => {
@@ -120,6 +133,7 @@ impl Dice {
             0 => Victim::AllServers,
             1..=3 => Victim::Leader,
             4 => Victim::Host(HostId::Server(self.0.random_range(1..=servers))),
+            5..=7 => Victim::BusyNode,
             _ => Victim::Host(HostId::Node(node)),
         };
         match kind {
@@ -141,13 +155,14 @@ impl Dice {
                 host,
                 ahead: self.pick(&[-25, -3, 0, 3, 25]),
             }),
-            8 => Step::Fault(Fault::Kill { node, seconds }),
+            8 => Step::Fault(Fault::Kill { host, seconds }),
             9 => Step::Fault(Fault::Panic {
                 host,
                 component: self.0.random_range(0..100),
             }),
             10 => Step::Fault(Fault::Shutdown { node, seconds }),
             11 => Step::Fault(Fault::Pressure { node, seconds }),
+            12 => Step::Fault(Fault::Starts { seconds }),
             _ => Step::Fault(Fault::Writes {
                 of: self
                     .pick(&["", "", "", "set", "scheduler", "job", "node", "kubelet"])

@@ -21,6 +21,7 @@ use crate::world::State;
 pub struct Observer {
     pub trace: Trace,
     pub revision: Revision,
+    pub busy_node: Option<u64>,
     pub expectations: Expectations,
     /// The time and the description of the last write that was not a heartbeat.
     pub last_write: (Duration, String),
@@ -36,6 +37,7 @@ impl Observer {
         Self {
             trace: Trace::new(print),
             revision: Revision(0),
+            busy_node: None,
             expectations: Expectations::default(),
             last_write: Default::default(),
             ranges: kinds::KINDS
@@ -55,6 +57,7 @@ impl Observer {
                 Object::decode(&event.entry),
                 event.kind == EventKind::Deleted,
             );
+            self.busy_node = node_of(&change.object).or(self.busy_node);
             if change.object.kind() != "Lease" {
                 let line = describe(&change).replace(&self.directory, "");
                 self.trace
@@ -101,6 +104,16 @@ impl Observer {
         self.revision = revision;
         events.into_values().collect()
     }
+}
+
+fn node_of(object: &Object) -> Option<u64> {
+    let selected = &object["metadata"]["annotations"]["volume.kubernetes.io/selected-node"];
+    selected
+        .as_str()
+        .unwrap_or(object.node())
+        .strip_prefix("node-")?
+        .parse()
+        .ok()
 }
 
 fn describe(change: &Change) -> String {

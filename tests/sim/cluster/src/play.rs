@@ -75,13 +75,15 @@ impl Run {
         for (at, step) in steps {
             self.run_until(start + Duration::from_secs(at))?;
             // Steps of one second fall into each other's chains of writes.
+            let latest = if rand::random() { 100 } else { 5 };
             self.cluster
-                .run_for(Duration::from_millis(rand::random_range(0..100)))?;
+                .run_for(Duration::from_millis(rand::random_range(0..latest)))?;
             self.cluster
                 .observer
                 .trace
                 .line(now(), format_args!("STEP {step:?}"));
             match step {
+                Step::Wait { writes } => self.wait_for_writes(writes)?,
                 Step::Fault(fault) => self.faults.begin(&mut self.cluster, fault)?,
                 Step::Write(write) => self.cluster.spawn_user(|client| write.send(client)),
                 Step::Expect(expectation) => {
@@ -108,6 +110,15 @@ impl Run {
     fn await_expectations(&mut self) -> Result<(), Violation> {
         while self.cluster.observer.expectations.are_open() {
             self.run_until(now() + Duration::from_secs(1))?;
+        }
+        Ok(())
+    }
+
+    fn wait_for_writes(&mut self, writes: u64) -> Result<(), Violation> {
+        let revision = self.cluster.observer.revision.0 + writes;
+        let deadline = now() + Duration::from_secs(10);
+        while self.cluster.observer.revision.0 < revision && now() < deadline {
+            self.run_until(now() + Duration::from_millis(2))?;
         }
         Ok(())
     }

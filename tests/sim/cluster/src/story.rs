@@ -55,6 +55,10 @@ pub enum Invariant {
 pub enum Step {
     User(Operation),
     Fault(Fault),
+    /// Delays the next step until just after this many more writes, but for ten seconds at most.
+    Wait {
+        writes: u64,
+    },
     Write(Write),
     Expect(Expectation),
 }
@@ -122,9 +126,9 @@ pub enum Fault {
         node: u64,
         seconds: u64,
     },
-    /// The node's daemon is killed, and starts again after this time. Its containers go on.
+    /// The daemon is killed, and starts again after this time. A node's containers go on.
     Kill {
-        node: u64,
+        host: Victim,
         seconds: u64,
     },
     /// One of the daemon's components panics. The number is its place in the list, counted around.
@@ -139,6 +143,10 @@ pub enum Fault {
     /// One of the application's processes fails its probes, and does no more work.
     Hang {
         app: String,
+    },
+    /// Half of all starts of containers fail or time out.
+    Starts {
+        seconds: u64,
     },
     /// The machine has almost no free memory.
     Pressure {
@@ -173,6 +181,8 @@ pub enum Fault {
 pub enum Victim {
     Leader,
     AllServers,
+    /// The node of the pod or the claim that was written last.
+    BusyNode,
     #[serde(untagged)]
     Host(HostId),
 }

@@ -44,6 +44,7 @@ pub struct State {
     pub components: BTreeMap<HostId, Statuses>,
     /// The hosts whose daemons have exited by themselves.
     pub exits: Vec<(HostId, Exit)>,
+    pub starts_fail_until: Duration,
     pub paused_until: BTreeMap<HostId, Duration>,
     /// The controller that last tried to delete each UID, or `user`.
     pub deleters: BTreeMap<String, String>,

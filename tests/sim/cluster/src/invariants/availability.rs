@@ -99,6 +99,7 @@ impl Disruption {
         let unavailable =
             |strategy: &str| number(&spec[strategy]["rollingUpdate"]["maxUnavailable"]);
         match object.kind() {
+            "Deployment" if spec["strategy"]["type"] == "Recreate" => 0,
             "Deployment" => number(&spec["replicas"]) - unavailable("strategy"),
             "StatefulSet" => number(&spec["replicas"]) - 1,
             "DaemonSet" => {

@@ -60,6 +60,18 @@ fn finish_work(process: &mut Process) -> Option<i32> {
 impl Programs for NodePrograms {
     async fn start(&self, spec: &ContainerSpec) -> Result<(), RuntimeError> {
         sleep(up_to(1)).await;
+        if now() < self.world.lock().starts_fail_until {
+            match rand::random_range(0..4) {
+                0 => return Err(RuntimeError::StartTimeout(Duration::from_secs(1))),
+                1 => {
+                    return Err(RuntimeError::Start {
+                        id: spec.id.clone(),
+                        message: "out of memory".into(),
+                    });
+                }
+                _ => {}
+            }
+        }
         let variable = |name| {
             let found = spec.env.iter().find(|(key, _)| key == name);
             found.expect("every container has it").1.clone()
