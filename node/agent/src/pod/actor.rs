@@ -398,10 +398,11 @@ impl Actor {
         {
             self.tokens -= 1;
             self.writing = true;
+            let revision = self.reported.newest_revision(&self.pod);
             self.reported.begin_write();
             let status = Box::new(new.clone());
             self.spawn(move |executors, pod| async move {
-                let result = unwind::catch(executors.status.write(&pod, &status)).await;
+                let result = unwind::catch(executors.status.write(&pod, &status, revision)).await;
                 // A failed write is not retried at once.
                 if matches!(&result, Err(error) if !is_not_found(error)) {
                     tokio::time::sleep(Duration::from_secs(1)).await;

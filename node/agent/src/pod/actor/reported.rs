@@ -40,6 +40,11 @@ impl Reported {
         self.watched = Some((pod, now));
     }
 
+    /// The watch may not have delivered the last write yet.
+    pub fn newest_revision(&self, watched: &Pod) -> u64 {
+        self.revision.max(revision(watched))
+    }
+
     pub fn begin_write(&mut self) {
         *self = Self::default();
     }

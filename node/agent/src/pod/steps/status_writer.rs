@@ -10,11 +10,14 @@ use caravel_node_state::pods::is_static;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{DeleteParams, Preconditions};
 
+use crate::objects::watch_manager::number;
 use crate::pod::patch::patch;
 
 /// The annotation of a mirror pod that holds the UID of its static pod.
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
 const DELETE_RETRY: Duration = Duration::from_secs(2);
+/// After this many conflicts a status is written without a precondition, so that a busy writer cannot starve the node.
+const MAX_CONFLICTS: usize = 4;
 
 #[derive(Clone)]
 pub(crate) struct StatusWriter {
@@ -31,7 +34,13 @@ impl StatusWriter {
         &self.connectivity
     }
 
-    pub async fn write(&self, pod: &Pod, status: &PodStatus) -> kube::Result<Box<Pod>> {
+    /// `revision` is the pod's newest known one.
+    pub async fn write(
+        &self,
+        pod: &Pod,
+        status: &PodStatus,
+        revision: u64,
+    ) -> kube::Result<Box<Pod>> {
         let mut body = patch(pod, status);
         let meta = &pod.metadata;
         if meta.uid.as_deref().is_some_and(is_static) {
@@ -41,10 +50,25 @@ impl StatusWriter {
             };
             body["metadata"]["uid"] = uid.into();
         }
-        self.api
-            .patch_status::<Pod>(meta.namespace(), meta.name(), &body)
-            .await
-            .map(Box::new)
+        let send = |revision: Option<u64>| {
+            let mut body = body.clone();
+            if let Some(revision) = revision.filter(|revision| *revision != 0) {
+                body["metadata"]["resourceVersion"] = revision.to_string().into();
+            }
+            async move {
+                self.api
+                    .patch_status::<Pod>(meta.namespace(), meta.name(), &body)
+                    .await
+                    .map(Box::new)
+            }
+        };
+        write_in_order(revision, send, || self.current_revision(pod)).await
+    }
+
+    async fn current_revision(&self, pod: &Pod) -> kube::Result<u64> {
+        let pods = self.api.namespaced::<Pod>(pod.metadata.namespace());
+        let current = self.api.request(pods.get(pod.metadata.name())).await?;
+        Ok(number(current.metadata.resource_version.as_deref()))
     }
 
     /// The UID of a static pod's mirror. Another pod may have the name.
@@ -64,6 +88,26 @@ impl StatusWriter {
     pub async fn delete(&self, pod: &Pod) {
         delete(&self.api, pod).await;
     }
+}
+
+/// A write that timed out, or whose daemon died, may still be applied. Its precondition keeps it from replacing a newer status.
+async fn write_in_order<T, W, R>(
+    mut revision: u64,
+    write: impl Fn(Option<u64>) -> W,
+    read_revision: impl Fn() -> R,
+) -> kube::Result<T>
+where
+    W: Future<Output = kube::Result<T>>,
+    R: Future<Output = kube::Result<u64>>,
+{
+    for _ in 0..MAX_CONFLICTS {
+        match write(Some(revision)).await {
+            Err(error) if code(&error) == Some(409) => {}
+            result => return result,
+        }
+        revision = read_revision().await?;
+    }
+    write(None).await
 }
 
 /// Deletes the pod unless another has taken its name. Retries until it succeeds.
@@ -87,5 +131,31 @@ pub(crate) async fn delete(api: &Api, pod: &Pod) {
             }
         }
         tokio::time::sleep(DELETE_RETRY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    #[tokio::test]
+    async fn a_write_has_a_precondition_unless_conflicts_go_on() {
+        // The revision that the node knows, the one that it reads, and the precondition of the accepted write.
+        for (known, read, expected) in [
+            (7, 0, Some(7)),
+            (5, 7, Some(7)),
+            (9, 7, Some(7)),
+            (5, 6, None),
+        ] {
+            let write = |revision: Option<u64>| async move {
+                match revision {
+                    None | Some(7) => Ok(revision),
+                    Some(_) => Err(kube::Error::Api(from_value(json!({"code": 409})).unwrap())),
+                }
+            };
+            let accepted = write_in_order(known, write, || async move { Ok(read) }).await;
+            assert_eq!(accepted.unwrap(), expected, "{known} {read}");
+        }
     }
 }
