@@ -5,7 +5,7 @@
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
 use super::observed::{Attempt, KillRequest, Observed, ProbeType};
-use super::order::{Role, image};
+use super::order::{Role, containers, image};
 use super::resize;
 
 /// `None` if the running attempt may go on. A new image or size restarts it under every restart policy.
@@ -68,8 +68,13 @@ pub(super) fn for_hook() -> KillRequest {
 
 /// Whether a container that is stopped for a reboot or a new sandbox would otherwise count as finished if it exits with 0.
 pub(super) fn interrupts_work(spec: &PodSpec, name: &str) -> bool {
-    let mut mains = spec.containers.iter();
-    mains.any(|main| main.name == name && policy(spec, main) == Some("OnFailure"))
+    let found = containers(spec).find(|(container, _)| container.name == name);
+    found.is_some_and(|(container, role)| match role {
+        Role::Main => policy(spec, container) == Some("OnFailure"),
+        // The sandbox survives if the daemon restarts and the machine does not.
+        Role::Init => policy(spec, container) != Some("Never"),
+        Role::Sidecar | Role::Ephemeral => false,
+    })
 }
 
 fn policy<'a>(spec: &'a PodSpec, container: &'a Container) -> Option<&'a str> {

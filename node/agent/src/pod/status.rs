@@ -97,13 +97,17 @@ pub(crate) fn status(
                 .flatten()
                 .any(|c| c.name == s.name && order::is_sidecar(c))
         }));
+    let was_initialized = previous
+        .into_iter()
+        .flat_map(|status| status.conditions.iter().flatten())
+        .any(|condition| condition.type_ == "Initialized" && condition.status == "True");
     let facts = Facts {
         phase,
         sandbox: seen.sandbox.is_ready() && !seen.cleaned,
-        incomplete: match caravel_pod::status::condition(pod, "Initialized") {
-            // A sidecar that has been stopped does not undo that.
-            Some(known) if known.status == "True" && phase.over() => Vec::new(),
-            _ => order::incomplete(pod, seen),
+        incomplete: match was_initialized {
+            // Neither a stopped sidecar nor init containers that run again undo that.
+            true => Vec::new(),
+            false => order::incomplete(pod, seen),
         },
         disruption: (seen.termination.as_ref())
             .filter(|it| it.cause.is_disruption())

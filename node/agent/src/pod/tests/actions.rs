@@ -208,6 +208,9 @@ fn the_reason_for_a_kill_decides_about_the_restart() {
         OnFailure           | i1=killed-0 c1=new            | start i1
         OnFailure suspended | c1=up                         | restart c1
         OnFailure suspended | c1=killed-0                   |
+        OnFailure suspended | i1=up c1=new                  | restart i1
+        Always suspended    | i1=up c1=new                  | restart i1
+        Never suspended     | i1=up c1=new                  | stop i1
         Never suspended     | c1=up                         | stop c1
         OnFailure deleted   | c1=outdated                   | stop c1
         OnFailure deleted   | c1=killed-0                   | finish

@@ -215,3 +215,14 @@ fn the_longest_grace_period_fits_a_clock() {
         "stop id0 2147483647s (Stopping container main)"
     );
 }
+
+#[test]
+fn a_pod_stays_initialized_while_its_init_containers_run_again() {
+    let before = with(ready(), "init", vec![ended(0, 0, 0, 0, 1)]);
+    let before = with(before, "main", vec![running(3)]);
+    let (mut pod, seen) = rebooted(with_init("Always"), &before, true);
+    pod.status = Some(status(&pod, &seen, None, at(10)));
+    let initialized = caravel_pod::status::condition(&pod, "Initialized").unwrap();
+    assert_eq!(initialized.status, "True");
+    assert_eq!(shown(&plan(&pod, &seen, at(10))), "start init 1/1");
+}
