@@ -80,7 +80,10 @@
 
 - kind: DaemonSet
   metadata: {name: logs}
-  spec: {minReadySeconds: 5, updateStrategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}}
+  spec:
+    minReadySeconds: 5
+    updateStrategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+    template: {spec: {initContainers: [{name: setup}]}}
 
 - kind: DaemonSet
   metadata: {name: exporter}

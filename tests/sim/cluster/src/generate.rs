@@ -54,7 +54,10 @@ pub fn story(seed: u64) -> Story {
                     writes: dice.0.random_range(1..25),
                 },
             ));
-            steps.push((at, dice.disruption(*kind, servers)));
+            let disruption = dice.disruption(*kind, servers);
+            let interruption = dice.interruption(&disruption);
+            steps.push((at, disruption));
+            steps.extend(interruption.into_iter().map(|step| (at, step)));
         }
     }
     steps.sort_by_key(|(at, _)| *at);
@@ -124,6 +127,23 @@ impl Dice {
         } else {
             Fault::Exit { app }
         }
+    }
+
+    /// Half of the time, kills a node's daemon while it handles the disruption.
+    fn interruption(&mut self, disruption: &Step) -> Vec<Step> {
+        let host = match disruption {
+            _ if self.0.random_ratio(1, 2) => return Vec::new(),
+            Step::Fault(Fault::Shutdown { node, .. } | Fault::Pressure { node, .. }) => {
+                Victim::Host(HostId::Node(*node))
+            }
+            Step::Fault(Fault::Writes { .. } | Fault::Starts { .. }) => Victim::BusyNode,
+            _ => return Vec::new(),
+        };
+        let (writes, seconds) = (self.0.random_range(1..7), self.pick(&[1, 4]));
+        vec![
+            Step::Wait { writes },
+            Step::Fault(Fault::Kill { host, seconds }),
+        ]
     }
 
     fn disruption(&mut self, kind: u8, servers: u64) -> Step {

@@ -56,6 +56,9 @@ impl Invariants {
             Invariant::Lifecycle,
             lifecycle::check(&state.processes, &change.object),
         )?;
+        if !state.forged.contains(change.object.name()) {
+            require(Invariant::Lifecycle, lifecycle::never_regresses(change))?;
+        }
         require(Invariant::JobCount, self.jobs.check(change))?;
         require(
             Invariant::Exclusive,

@@ -57,6 +57,11 @@ impl Observer {
                 Object::decode(&event.entry),
                 event.kind == EventKind::Deleted,
             );
+            state.volumes.extend(
+                change.object["spec"]["local"]["path"]
+                    .as_str()
+                    .map(Into::into),
+            );
             self.busy_node = node_of(&change.object).or(self.busy_node);
             if change.object.kind() != "Lease" {
                 let line = describe(&change).replace(&self.directory, "");

@@ -85,7 +85,7 @@ impl Run {
             match step {
                 Step::Wait { writes } => self.wait_for_writes(writes)?,
                 Step::Fault(fault) => self.faults.begin(&mut self.cluster, fault)?,
-                Step::Write(write) => self.cluster.spawn_user(|client| write.send(client)),
+                Step::Write(write) => self.cluster.spawn_user(|client| user::write(client, write)),
                 Step::Expect(expectation) => {
                     self.cluster.observer.expectations.add(expectation, start);
                     self.check_expectations()?;

@@ -5,12 +5,10 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use http::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::apps;
-use crate::client::{Client, Request};
 use crate::host::system::now;
 use crate::objects::{Object, Objects, items};
 
@@ -23,28 +21,6 @@ pub enum Write {
     Patch { patch: String, with: Value },
     /// A deletion in the foreground.
     Delete { delete: String },
-}
-
-impl Write {
-    /// # Panics
-    /// The API refuses the write.
-    pub async fn send(self, mut client: Client) {
-        let request = |method, target: &str, body| {
-            let (kind, name) = kind_and_name(target);
-            Request::new(method, kind, name, body)
-        };
-        let request = match &self {
-            Self::Create { create } => Request::create(&apps::complete(create.clone())),
-            Self::Patch { patch, with } => request(Method::PATCH, patch, with.clone()),
-            Self::Delete { delete } => request(
-                Method::DELETE,
-                delete,
-                json!({ "propagationPolicy": "Foreground" }),
-            ),
-        };
-        let status = client.send(request).await;
-        assert!(status.is_success(), "{self:?}: {status}");
-    }
 }
 
 /// Without `by` and `until`, it must hold at the time of its step.
@@ -129,7 +105,7 @@ impl Expectations {
     }
 }
 
-fn kind_and_name(target: &str) -> (&str, &str) {
+pub fn kind_and_name(target: &str) -> (&str, &str) {
     target
         .split_once('/')
         .expect("an object is named Kind/name")

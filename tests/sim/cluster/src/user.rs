@@ -11,6 +11,7 @@ use crate::apps::{self, BROKEN_IMAGE, TAINT};
 use crate::client::{Client, Request};
 use crate::node;
 use crate::objects::{NAMESPACE, Object, Objects, items};
+use crate::script::{Write, kind_and_name};
 use crate::story::Operation;
 use crate::world::State;
 
@@ -21,6 +22,28 @@ pub async fn send_all(client: &mut Client, requests: Vec<Request>) {
     for request in requests {
         client.send(request).await;
     }
+}
+
+/// # Panics
+/// The API refuses the write.
+pub async fn write(mut client: Client, write: Write) {
+    let request = |method, target: &str, body| {
+        let (kind, name) = kind_and_name(target);
+        let forged = name.strip_suffix("/status").map(str::to_owned);
+        client.world.lock().forged.extend(forged);
+        Request::new(method, kind, name, body)
+    };
+    let request = match &write {
+        Write::Create { create } => Request::create(&apps::complete(create.clone())),
+        Write::Patch { patch, with } => request(Method::PATCH, patch, with.clone()),
+        Write::Delete { delete } => request(
+            Method::DELETE,
+            delete,
+            json!({ "propagationPolicy": "Foreground" }),
+        ),
+    };
+    let status = client.send(request).await;
+    assert!(status.is_success(), "{write:?}: {status}");
 }
 
 pub async fn perform(mut client: Client, operation: Operation) {

@@ -1,6 +1,7 @@
 //! The state that lies outside every host: the network, the active faults, and the facts that the invariants check.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,10 @@ pub struct State {
     /// The HTTPS handlers of the running node daemons.
     pub node_apis: BTreeMap<u64, caravel_node_server::Server>,
     pub drains: BTreeMap<u64, caravel_agent::Drain>,
+    /// The directories that a PersistentVolume has ever named.
+    pub volumes: BTreeSet<PathBuf>,
+    /// The objects whose status a story has overwritten.
+    pub forged: BTreeSet<String>,
     pub processes: Processes,
     pub components: BTreeMap<HostId, Statuses>,
     /// The hosts whose daemons have exited by themselves.

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use serde_json::Value;
 
 use crate::node::processes::Processes;
-use crate::objects::{Object, items, text};
+use crate::objects::{Change, Object, items, number, text};
 
 pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
     if pod.kind() != "Pod" {
@@ -58,6 +58,33 @@ pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
             "{name} has the address {}, and reports another",
             process.address
         );
+    }
+    Ok(())
+}
+
+/// A pod's phase, its initialization and its restart counts never go back.
+pub fn never_regresses(change: &Change) -> anyhow::Result<()> {
+    let pod = &change.object;
+    let Some(before) = change.before.as_ref().filter(|_| pod.kind() == "Pod") else {
+        return Ok(());
+    };
+    let (name, from, to) = (pod.name(), before.phase(), pod.phase());
+    ensure!(
+        from == to || !(before.is_finished() || to == "Pending"),
+        "{name} goes from {from} to {to}"
+    );
+    ensure!(
+        pod.is("Initialized") || !before.is("Initialized"),
+        "{name} is no longer initialized"
+    );
+    for list in ["initContainerStatuses", "containerStatuses"] {
+        for (old, new) in items(&before["status"][list]).zip(items(&pod["status"][list])) {
+            let (old, new) = (number(&old["restartCount"]), number(&new["restartCount"]));
+            ensure!(
+                old <= new,
+                "a restart count of {name} falls from {old} to {new}"
+            );
+        }
     }
     Ok(())
 }

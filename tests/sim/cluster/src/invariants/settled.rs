@@ -152,7 +152,7 @@ pub fn emptied(state: &State) -> anyhow::Result<()> {
         .iter()
         .filter(|(_, machine)| !machine.was_removed)
     {
-        let left = machine.volumes();
+        let left = machine.volumes(&state.volumes);
         ensure!(left.is_empty(), "node-{node} still has {left:?}");
     }
     none(state, |object| {

@@ -1,5 +1,6 @@
 //! The parts of a node that outlive its daemon: a fake kernel, and a temporary directory as its disk.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -124,13 +125,12 @@ impl Machine {
         held
     }
 
-    /// The directories of local volumes, including those that await deletion.
-    pub fn volumes(&self) -> Vec<String> {
-        [
-            self.entries("data/volumes"),
-            self.entries("data/volumes/.going"),
-        ]
-        .concat()
+    /// The directories of local volumes, including those that await deletion. Only `named` ones count, since a failed provisioning
+    /// may leave an empty one (docs/status.md).
+    pub fn volumes(&self, named: &BTreeSet<PathBuf>) -> Vec<String> {
+        let mut volumes = self.entries("data/volumes");
+        volumes.retain(|volume| named.contains(&self.root.join(volume)));
+        [volumes, self.entries("data/volumes/.going")].concat()
     }
 
     fn entries(&self, directory: &str) -> Vec<String> {

@@ -75,7 +75,7 @@ impl NodeTransport {
             return Ok(refusal()?);
         }
         let delay =
-            suffers(WriteFault::Slow).then(|| Duration::from_millis(rand::random_range(1..12_000)));
+            suffers(WriteFault::Slow).then(|| Duration::from_millis(rand::random_range(1..20_000)));
         let (sender, parts) = mpsc::unbounded_channel();
         let mut incoming = Incoming {
             parts,
