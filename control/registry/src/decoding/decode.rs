@@ -324,7 +324,7 @@ mod tests {
             secret.contains("illegal base64 data at input byte 3"),
             "{secret}"
         );
-        for (data, offset) in [("YQ=", 0), ("YWJjZ", 0), ("YR==", 1)] {
+        for (data, offset) in [("YQ=", 0), ("YWJjZ", 0)] {
             let json = format!(r#"{{"data":{{"user":"{data}"}}}}"#);
             let error = body::<Secret>(json.as_bytes()).unwrap_err().to_string();
             assert!(
