@@ -103,6 +103,7 @@ pub(crate) fn open_memory(
 }
 
 /// Opens a store on a given disk, which has no second witness.
+#[cfg(any(test, feature = "test-hooks"))]
 pub(crate) fn open_disk(
     config: &StoreConfig,
     disk: Box<dyn Backend>,
