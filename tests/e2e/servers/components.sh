@@ -6,6 +6,8 @@ source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
 grep -qaF CARAVEL_TEST_FAULTS "$CARAVEL" || skip 'the program was built without test hooks'
 export CARAVEL_TEST_FAULTS=/var/lib/caravel/faults
+# Resolving the backtrace of an injected panic takes about 100 ms, which would be reported as a slow poll.
+export RUST_BACKTRACE=0
 own_lab --servers 1 --nodes 1
 hosts=(node-1 server-1)
 declare -A prefix=([server-1]='' [node-1]=/api/v1/nodes/node-1/proxy) running finished essential
