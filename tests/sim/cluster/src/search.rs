@@ -102,6 +102,8 @@ fn play(story: &Story) -> Outcome {
 fn play_in_child(story: &Story) -> anyhow::Result<Outcome> {
     let mut child = Command::new("/proc/self/exe")
         .arg("play")
+        // Huge pages that are never returned save a tenth of the time.
+        .env("_RJEM_MALLOC_CONF", "thp:always,dirty_decay_ms:-1")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
