@@ -113,13 +113,7 @@ impl Ipam {
 
     /// Gives the pod's address back. Unknown pods are no error.
     pub fn release(&mut self, uid: &str) -> Result<(), IpamError> {
-        let path = self.dir.join(uid);
-        match std::fs::remove_file(&path) {
-            Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
-                return Err(IpamError::Io { path, source });
-            }
-            _ => {}
-        }
+        remove_stored(&self.dir, uid)?;
         self.taken.remove(uid);
         Ok(())
     }
@@ -144,6 +138,17 @@ pub fn holders(dir: &Path) -> std::collections::BTreeSet<String> {
     };
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(holder).collect()
+}
+
+/// Deletes the pod's record in `dir`, if there is one.
+pub fn remove_stored(dir: &Path, uid: &str) -> Result<(), IpamError> {
+    let path = dir.join(uid);
+    match std::fs::remove_file(&path) {
+        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
+            Err(IpamError::Io { path, source })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The pod's address in the book in `dir`.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
-use caravel_network::{Attached, Attacher, NetworkError};
+use caravel_network::{Attached, Attacher, NetworkError, ipam};
 use caravel_network_sync::{CoverError, Network, NetworkMode, OpenedNetwork, Policies, Settings};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::Notify;
@@ -113,12 +113,13 @@ impl SandboxNetwork {
             Box::pin(caravel_host::offload(self.plugins.detach(pod))).await;
         }
         // Right after the daemon's start the network may not be open yet.
-        let has_address = caravel_host::blocking(|| self.settings.address_dir().join(uid).exists());
-        let network = if has_address {
-            self.wait_for_builtin().await
-        } else {
-            self.builtin.borrow().clone()
-        };
+        let records = self.settings.address_dir();
+        let has_address = caravel_host::blocking(|| records.join(uid).exists());
+        if has_address && self.wait_for_builtin().await.is_none() {
+            // It would otherwise find the address in use when it opens. The link goes with the sandbox.
+            caravel_host::blocking(|| ipam::remove_stored(&records, uid))?;
+        }
+        let network = self.builtin.borrow().clone();
         if let Some(network) = network {
             network.detach(uid).await?;
         }
