@@ -19,8 +19,15 @@ pub fn decide(daemon: &Daemon<'_>, plan: &mut Plan) -> PodChanges {
                 moves.create.push(place.node.clone());
             }
         } else if place.fitness.tolerated {
-            let running = clear(daemon, place, &mut moves, plan);
-            prune(daemon, place, running, &mut moves);
+            let Remaining {
+                running,
+                is_backing_off,
+            } = clear(daemon, place, &mut moves, plan);
+            // Upstream creates one during the back-off too, so its failed pods pile up and take hours to go.
+            if surges(daemon.set) && running.is_empty() && place.fitness.wanted && !is_backing_off {
+                moves.create.push(place.node.clone());
+            }
+            prune(daemon, running, &mut moves);
         } else {
             let doomed = place.pods.iter();
             let doomed = doomed.filter(|pod| pod.metadata.deletion_timestamp.is_none());
@@ -30,14 +37,20 @@ pub fn decide(daemon: &Daemon<'_>, plan: &mut Plan) -> PodChanges {
     moves
 }
 
-/// Removes pods that have ended; returns those that have not. What fails again and again is replaced less and less often.
+struct Remaining {
+    running: Vec<Arc<Pod>>,
+    /// Whether a failed pod waits for its replacement.
+    is_backing_off: bool,
+}
+
+/// Deletes a node's finished pods, the failed ones after a back-off.
 fn clear(
     daemon: &Daemon<'_>,
     place: &NodePods,
     moves: &mut PodChanges,
     plan: &mut Plan,
-) -> Vec<Arc<Pod>> {
-    let mut running = Vec::new();
+) -> Remaining {
+    let (mut running, mut is_backing_off) = (Vec::new(), false);
     for pod in &place.pods {
         if pod.metadata.deletion_timestamp.is_some() {
             continue;
@@ -56,6 +69,7 @@ fn clear(
                 if daemon.is_new(pod)
                     && !backoff::DAEMONS.try_replace(plan, &place.node, daemon.now)
                 {
+                    is_backing_off = true;
                     continue;
                 }
                 let message = format!("Found failed {which}, will try to kill it");
@@ -70,17 +84,17 @@ fn clear(
             _ => running.push(pod.clone()),
         }
     }
-    running
+    Remaining {
+        running,
+        is_backing_off,
+    }
 }
 
 /// Of several pods on a node the oldest stays. With a surge, a new one may stand beside it until it is available.
-fn prune(daemon: &Daemon<'_>, place: &NodePods, running: Vec<Arc<Pod>>, moves: &mut PodChanges) {
+fn prune(daemon: &Daemon<'_>, running: Vec<Arc<Pod>>, moves: &mut PodChanges) {
     if !surges(daemon.set) {
         moves.delete.extend(running.into_iter().skip(1));
         return;
-    }
-    if running.is_empty() && place.fitness.wanted {
-        moves.create.push(place.node.clone());
     }
     let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| daemon.is_new(pod));
     if let (Some(new), Some(old)) = (new.first(), old.first())
