@@ -73,7 +73,7 @@ bench_admission() {
   children+=($!)
   for _ in $(rounds); do measure_admission ours && measure_admission peer || return; done
   for through in none webhook policy; do
-    versus "create 1 KB ConfigMap, admission: $through, per s" "$through-1" per_s '' more -
-    versus '  64 clients' "$through-64" per_s '' more -
+    rate_rows "create 1 KB ConfigMap, admission: $through, per s" "$through-1" -
+    rate_rows '  64 clients' "$through-64" -
   done
 }

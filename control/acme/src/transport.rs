@@ -48,7 +48,7 @@ impl Transport for Network {
 fn explain(error: &SendError) -> String {
     let untrusted = rustls::Error::from(rustls::CertificateError::UnknownIssuer);
     let cause = caravel_http::describe(&**error);
-    if caravel_tls::cause(&**error) == Some(&untrusted) {
+    if caravel_tls::tls_cause(&**error) == Some(&untrusted) {
         format!("the CA's own certificate is not trusted; set acme-ca-file: {cause}")
     } else {
         format!("cannot reach the CA: {cause}")

@@ -26,6 +26,7 @@ mod policy_params;
 mod priority;
 mod quota;
 mod rbac_escalation;
+pub(crate) mod replacement;
 mod resize;
 mod runtime_class;
 mod service_account;
@@ -36,11 +37,12 @@ mod wireguard_keys;
 use crate::filters::views::View;
 use crate::request::context::Annotations;
 use crate::request::target::Target;
+use crate::resource_quota::ledger::Charge;
 use crate::server::ApiServer;
-use caravel_api::{ApiError, Encoded, Kind, ObjectMetaExt};
+use caravel_api::{ApiError, Kind, ObjectMetaExt};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
-use caravel_store::{Change, Expect, Snapshot};
+use caravel_store::{Change, Snapshot};
 use std::sync::Arc;
 
 /// What kind of write.
@@ -63,6 +65,10 @@ pub(crate) struct Admission<'a> {
     pub now: jiff::Timestamp,
     /// What the transaction must carry besides the object.
     pub changes: Vec<Change>,
+    /// What the commit adds to the usage of quotas.
+    pub charges: Vec<Charge>,
+    /// A plugin sets it when it gives a new pod something that may lack its defaults.
+    pub needs_defaults: bool,
     pub warnings: Vec<String>,
     /// The object as the latest attempt would store it, for validating webhooks and policies.
     pub candidate: Option<Box<dyn Object>>,
@@ -94,24 +100,8 @@ impl Admission<'_> {
     /// Replaces another object in the same transaction, provided that it is still as the snapshot has it.
     fn update_with<K: Kind + Object>(&mut self, other: &K) -> Result<(), ApiError> {
         let key = K::resource_type().key(&self.target.namespace, other.meta().name());
-        let entry = self.snapshot.entry(&key);
-        let expect = entry
-            .as_ref()
-            .map_or(Expect::Absent, |entry| Expect::At(entry.revision));
-        // Cached objects come without managedFields, and this write bypasses field management.
-        let mut value = other.to_value();
-        let stored = entry.as_ref().and_then(|entry| {
-            caravel_codec::splice::find(&entry.json, &["metadata", "managedFields"])
-        });
-        if let Some(stored) = stored {
-            value["metadata"]["managedFields"] =
-                serde_json::from_slice(stored).map_err(ApiError::internal)?;
-        }
-        self.changes.push(Change::Put {
-            key,
-            expect,
-            object: Encoded::new(value.to_string().into_bytes()).map_err(ApiError::internal)?,
-        });
+        self.changes
+            .push(replacement::replacement(&self.snapshot, key, other)?);
         Ok(())
     }
 

@@ -63,7 +63,9 @@ impl ApiServer {
             dynamic_metrics: dynamic::metrics::Metrics::new(&config.metrics)?,
             backends: Default::default(),
             connections: Default::default(),
+            node_feed: Arc::default(),
             wanted_secrets: Default::default(),
+            quota_batches: Default::default(),
             turns: Default::default(),
             authenticator: Authenticator::new(config.authority.clone())?,
             authentication: Authentication::new(
@@ -88,6 +90,7 @@ impl ApiServer {
             documents: Default::default(),
             wrong_clocks: Default::default(),
             pages: Pages::default(),
+            coalescer: crate::connection::coalescer::Coalescer::default(),
             inbox: Default::default(),
             decoding: Default::default(),
             outbox: Outbox::new(),
@@ -118,6 +121,15 @@ impl ApiServer {
     /// Ends responses that are not read, and expires cached state. Never returns.
     pub async fn run_housekeeping(self: Arc<Self>) {
         accept::sweep(self).await;
+    }
+
+    /// Encodes the node feed for its streams. Never returns.
+    pub fn run_node_feed(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.node_feed
+                .run(&self.store, &self.series.node_feed_bytes)
+                .await
+        })
     }
 
     /// Checks the availability of aggregated APIs. Never returns.

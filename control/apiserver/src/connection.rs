@@ -3,6 +3,7 @@
 pub(crate) mod accept;
 pub(crate) mod activity;
 pub(crate) mod body;
+pub(crate) mod coalescer;
 pub(crate) mod inbox;
 pub(crate) mod log_searches;
 pub(crate) mod outbox;

@@ -1,5 +1,6 @@
 //! Request and response encodings: JSON, YAML, protobuf, Table and older API versions.
 
+pub(crate) mod cached;
 pub(crate) mod frame;
 pub(crate) mod indent;
 pub(crate) mod list;

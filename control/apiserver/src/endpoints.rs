@@ -6,6 +6,7 @@ pub(crate) mod discovery;
 pub(crate) mod documents;
 pub(crate) mod grpc;
 pub(crate) mod health;
+pub(crate) mod node_feed;
 pub(crate) mod pages;
 mod pod_resources;
 pub(crate) mod policy_feed;

@@ -20,6 +20,7 @@ mod metrics;
 mod outbound;
 mod proxy;
 mod request;
+mod resource_quota;
 mod server;
 mod write;
 
@@ -42,6 +43,7 @@ pub use filters::audit::policy::AuditPolicy;
 pub use proxy::kubelet::{KubeletError, target};
 pub use proxy::node_proxy::DIAL_ERROR;
 pub use server::ApiServer;
+pub use write::input::Input;
 pub use write::internal::Internal;
 pub use write::offline::OfflineServer;
 pub use write::{DeleteOptions, Propagation, Written};

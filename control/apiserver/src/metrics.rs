@@ -4,6 +4,7 @@
 
 use caravel_exporter::prometheus::{GaugeVec, Histogram, HistogramVec, IntCounterVec};
 use caravel_exporter::{Families, MetricsError, NO_LABELS, Registry};
+use std::sync::OnceLock;
 
 const ADMISSION_BUCKETS: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5];
 const SIZE_BUCKETS: &[f64] = &[1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
@@ -17,8 +18,11 @@ pub(crate) struct Series {
     pub deprecated_apis: GaugeVec,
     pub certificate_expiration: Histogram,
     pub admission_plugins: HistogramVec,
+    /// The series of `admission_plugins` for accepted writes, by step, operation and plugin. A write would look up 29 of them.
+    pub accepting_plugins: [[OnceLock<Vec<OnceLock<Histogram>>>; 3]; 2],
     pub admission_steps: HistogramVec,
     pub api_service_outages: IntCounterVec,
+    pub node_feed_bytes: IntCounterVec,
     pub health_checks: IntCounterVec,
 }
 
@@ -71,6 +75,7 @@ impl Series {
                 &["name", "type", "operation", "rejected"],
                 ADMISSION_BUCKETS,
             ),
+            accepting_plugins: Default::default(),
             admission_steps: families.histogram(
                 "apiserver_admission_step_admission_duration_seconds",
                 "Duration of all built-in admission plugins of one type.",
@@ -81,6 +86,11 @@ impl Series {
                 "aggregator_unavailable_apiservice_total",
                 "Times that an available APIService became unavailable.",
                 &["name", "reason"],
+            ),
+            node_feed_bytes: families.counter(
+                "caravel_node_feed_bytes_total",
+                "Compressed bytes that were queued for the nodes' feeds.",
+                &["batch"],
             ),
             // `/metrics/slis` serves it, so it is not registered.
             health_checks: Families::default().counter(

@@ -20,6 +20,7 @@ use crate::outbound::pool::Pool;
 use crate::request::decoding::DecodingBudgets;
 use crate::request::keyed::Keyed;
 use crate::request::write_queue::WriteQueue;
+use crate::resource_quota::QuotaBatches;
 use caravel_auth::{Authenticator, Authority, Authorizer};
 use caravel_exporter::{Registry, RequestMetrics};
 use caravel_schema::Schema;
@@ -51,6 +52,7 @@ pub struct ApiServer {
     pub(crate) flow: Flow,
     pub(crate) wrong_clocks: crate::connection::wrong_clocks::WrongClocks,
     pub(crate) pages: Pages,
+    pub(crate) coalescer: crate::connection::coalescer::Coalescer,
     pub(crate) documents: Documents,
     pub(crate) inbox: Inbox,
     pub(crate) decoding: DecodingBudgets,
@@ -67,9 +69,11 @@ pub struct ApiServer {
     pub(crate) dynamic_metrics: metrics::Metrics,
     pub(crate) backends: Backends,
     pub(crate) connections: Pool,
-    /// Writers that meet at one quota or budget take turns here, by namespace.
+    pub(crate) quota_batches: QuotaBatches,
+    /// Writers that had a conflict, such as on a disruption budget, take turns here, by namespace.
     pub(crate) turns: Keyed<String, tokio::sync::Mutex<()>>,
     pub(crate) wanted_secrets: crate::endpoints::certificate_feed::WantedSecrets,
+    pub(crate) node_feed: Arc<crate::endpoints::node_feed::dispatcher::Dispatcher>,
     pub(crate) write_queue: WriteQueue,
     pub datastore_quota: DatastoreQuota,
     pub(crate) ending: CancellationToken,

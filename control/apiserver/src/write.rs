@@ -8,35 +8,34 @@
 pub(crate) mod autoscaled;
 mod create;
 mod delete;
+mod encode;
+pub(crate) mod input;
 pub(crate) mod internal;
 pub(crate) mod offline;
 mod retry;
 mod review;
 pub(crate) mod service_range;
+mod stored;
 mod transaction;
 mod update;
 mod zero_values;
 
-pub(crate) use update::{Current, Edited, Part};
+pub(crate) use stored::Current;
+pub(crate) use update::{Edited, Part};
 
-use crate::conversion;
 use crate::datastore_quota::Author;
 use crate::request::context::Annotations;
 use crate::request::holder::Holder;
 use crate::request::options::WriteOptions;
 pub(crate) use crate::request::target::Target;
 use crate::request::{freshness, write_queue};
+use crate::resource_quota::ledger::Charge;
 use crate::server::ApiServer;
 use bytes::Bytes;
-use caravel_api::{ApiError, Encoded, Key, ObjectMetaExt, Revision};
+use caravel_api::{ApiError, Key, ObjectMetaExt, Revision};
 use caravel_auth::UserInfo;
-use caravel_registry::Object;
-use caravel_schema::managed::{Writer as ManagedWriter, track_update};
 use caravel_store::{CommitError, Committed, Epoch, NoQuorum, Snapshot, Txn};
-use jiff::Timestamp;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
-use serde::Deserialize;
-use serde_json::Value;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 pub use delete::{DeleteOptions, Propagation};
 
@@ -86,7 +85,11 @@ pub(crate) enum Proposed {
 
 impl Writer<'_> {
     /// Proposes a transaction, or asks whether it would do for a dry run.
-    pub(crate) async fn propose(&self, txn: Txn) -> Result<Proposed, ApiError> {
+    pub(crate) async fn propose(
+        &self,
+        txn: Txn,
+        charges: Vec<Charge>,
+    ) -> Result<Proposed, ApiError> {
         let store = &self.api.store;
         let author = Author::of(self.user, self.epoch.is_some(), self.annotations.is_some());
         let quota = &self.api.datastore_quota;
@@ -118,10 +121,11 @@ impl Writer<'_> {
                 return Ok(Proposed::Conflict(conflict.key, conflict.revision));
             }
         };
-        let outcome = match self.epoch {
-            Some(epoch) => store.commit_under(epoch, txn).await,
-            None => store.commit(txn).await,
-        };
+        let outcome = self
+            .api
+            .quota_batches
+            .commit(store, self.epoch, txn, charges)
+            .await?;
         if let Ok(committed) = &outcome {
             reservation.keep_until(committed.revision);
         }
@@ -173,67 +177,6 @@ impl Writer<'_> {
         }
         freshness::at_least(store, found).await
     }
-
-    /// Notes the writer in managedFields. Returns the object as JSON.
-    fn track(
-        &self,
-        target: &Target,
-        object: &mut dyn Object,
-        old: Option<&dyn Object>,
-        now: Timestamp,
-    ) -> Result<Value, ApiError> {
-        let mut new = object.to_value();
-        let old = old.map(Object::to_value);
-        let writer = ManagedWriter {
-            manager: &self.options.manager,
-            api_version: &target.resource_type.api_version(),
-            subresource: target.subresource,
-            status_apart: target.resource_type.subresource("status").is_some(),
-            now,
-        };
-        track_update(
-            old.as_ref(),
-            &mut new,
-            caravel_registry::types(&target.resource_type),
-            &writer,
-        );
-        object.meta_mut().managed_fields = managed_fields(&new)?;
-        Ok(new)
-    }
-
-    /// Notes the writer in managedFields if there is a time `tracked_at`, and gives the bytes to store. A custom resource that
-    /// a webhook converts stays in its own version until the commit.
-    pub(crate) fn finish(
-        &self,
-        target: &Target,
-        object: &mut dyn Object,
-        old: Option<&dyn Object>,
-        tracked_at: Option<Timestamp>,
-    ) -> Result<Encoded, ApiError> {
-        let value = tracked_at
-            .map(|now| self.track(target, object, old, now))
-            .transpose()?;
-        let json = match value {
-            Some(value) if target.resource_type.is_storage_version() => {
-                serde_json::to_vec(&value).map_err(ApiError::internal)?
-            }
-            _ if conversion::applies(&target.resource_type) => object.to_vec(),
-            _ => target.resource().encode_stored(object),
-        };
-        let json = match target.resource_type.made {
-            None => caravel_protobuf::complete_for_storage(json),
-            Some(_) => json,
-        };
-        Encoded::new(json).map_err(ApiError::internal)
-    }
-}
-
-fn managed_fields(value: &Value) -> Result<Option<Vec<ManagedFieldsEntry>>, ApiError> {
-    value
-        .pointer("/metadata/managedFields")
-        .map(Vec::<ManagedFieldsEntry>::deserialize)
-        .transpose()
-        .map_err(ApiError::internal)
 }
 
 /// Puts an object where the request says. One that names another namespace is refused; one of the whole cluster has none,

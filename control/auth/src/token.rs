@@ -5,10 +5,12 @@
 
 mod es256;
 mod keys;
+mod verified;
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 pub use keys::{KEY_ID, KeyRotation, PublicKey, key_id_of};
 use serde::{Deserialize, Serialize};
+use verified::Verified;
 
 /// Upstream refuses shorter ones (`expirationSeconds` >= 10 minutes) and clips at 2^32 seconds.
 pub const MIN_TTL: u64 = 600;
@@ -132,6 +134,7 @@ pub struct Tokens {
     pub(crate) rotation: Option<KeyRotation>,
     encoding: EncodingKey,
     decoding: DecodingKey,
+    verified: Verified<Claims>,
 }
 
 impl std::fmt::Debug for Tokens {
@@ -162,6 +165,7 @@ impl Tokens {
             decoding: public.decoding()?,
             public,
             rotation: None,
+            verified: Verified::new(),
         })
     }
 
@@ -294,20 +298,21 @@ impl Tokens {
     ///
     /// Only this cluster has the key, so a signed issuer is one that a server has or once had.
     pub fn verify(&self, token: &str, now: u64) -> Result<Claims, TokenError> {
-        let mut rules = Validation::new(Algorithm::ES256);
-        rules.validate_exp = false;
-        rules.validate_aud = false;
-        rules.set_required_spec_claims(&["exp", "iss", "sub"]);
         let is_named = |key: &&PublicKey| key_id_of(token.as_bytes()).as_ref() == Some(&key.kid);
-        let previous = self
-            .previous()
-            .filter(is_named)
-            .map(PublicKey::decoding)
-            .transpose()?;
-        let key = previous.as_ref().unwrap_or(&self.decoding);
-        let claims = jsonwebtoken::decode::<Claims>(token, key, &rules)
-            .map_err(TokenError::Invalid)?
-            .claims;
+        let previous = self.previous().filter(is_named);
+        let key_id = &previous.unwrap_or(&self.public).kid;
+        let claims = self.verified.get(key_id, token, || {
+            let mut rules = Validation::new(Algorithm::ES256);
+            rules.validate_exp = false;
+            rules.validate_aud = false;
+            rules.set_required_spec_claims(&["exp", "iss", "sub"]);
+            let previous = previous.map(PublicKey::decoding).transpose()?;
+            let key = previous.as_ref().unwrap_or(&self.decoding);
+            let decoded = jsonwebtoken::decode::<Claims>(token, key, &rules);
+            decoded
+                .map(|token| token.claims)
+                .map_err(TokenError::Invalid)
+        })?;
         if now >= claims.exp {
             return Err(TokenError::Expired);
         }

@@ -153,7 +153,9 @@ mod tests {
             let snapshot = crate::testing::cluster(&[stored]).await.0.snapshot();
             let plan = crate::testing::decide(&super::CONTROLLER, &snapshot, "all", &settings);
             let labels = plan.actions.iter().filter_map(|action| match action {
-                crate::Action::Update { object, .. } => Some(object["metadata"]["labels"].clone()),
+                crate::Action::Update { object, .. } => {
+                    Some(object.to_value()["metadata"]["labels"].clone())
+                }
                 _ => None,
             });
             assert_eq!(Vec::from_iter(labels), expected);

@@ -94,6 +94,6 @@ fn with_status(
     (object["status"] != before).then(|| Action::UpdateStatus {
         resource_type: resource_type.into(),
         name: name.clone(),
-        object,
+        object: object.into(),
     })
 }

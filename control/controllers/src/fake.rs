@@ -243,9 +243,10 @@ impl Executor for FakeExecutor {
             Action::Create {
                 resource_type,
                 namespace,
-                mut object,
+                object,
                 ..
             } => {
+                let mut object = object.to_value();
                 let metadata = &mut object["metadata"];
                 let name = match (metadata["name"].as_str(), metadata["generateName"].as_str()) {
                     (Some(name), _) => name.to_owned(),
@@ -269,12 +270,18 @@ impl Executor for FakeExecutor {
                 resource_type,
                 name,
                 object,
-            } => self.replace(&resource_type, &name, object, false).await,
+            } => {
+                self.replace(&resource_type, &name, object.to_value(), false)
+                    .await
+            }
             Action::UpdateStatus {
                 resource_type,
                 name,
                 object,
-            } => self.replace(&resource_type, &name, object, true).await,
+            } => {
+                self.replace(&resource_type, &name, object.to_value(), true)
+                    .await
+            }
             Action::Approve { name, object } => {
                 let resource_type = caravel_api::kinds::by_kind(
                     "certificates.k8s.io",
@@ -328,7 +335,7 @@ impl Executor for FakeExecutor {
                 let create = Action::Create {
                     resource_type: resource_type.into(),
                     namespace: String::new(),
-                    object: volume,
+                    object: volume.into(),
                     note: None,
                 };
                 self.apply(epoch, identity, create).await

@@ -44,6 +44,7 @@ pub use engine::controller::{Controller, ReconcileContext};
 pub use engine::events::EventRecord;
 pub use engine::executor::{Applied, Executor};
 pub use engine::outcomes::{Attempt, Outcomes, Verb};
+pub use engine::payload::Payload;
 pub use engine::runner::run;
 pub use identity::account_token::Signer;
 pub use network::kubernetes::{ApiService, Server};

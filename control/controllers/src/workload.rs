@@ -7,6 +7,7 @@ mod case_tests;
 pub mod daemon_set;
 pub mod deployment;
 pub mod history;
+pub mod member;
 pub mod pods;
 pub mod progress;
 pub mod ranking;

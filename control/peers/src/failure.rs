@@ -26,7 +26,7 @@ impl CallFailure {
         if causes(status).any(|cause| cause.is::<NotConnected>()) {
             return Self::NotConnected;
         }
-        match caravel_tls::cause(status) {
+        match caravel_tls::tls_cause(status) {
             Some(rustls::Error::InvalidCertificate(
                 CertificateError::Expired | CertificateError::ExpiredContext { .. },
             )) => Self::PeerCertificateExpired,

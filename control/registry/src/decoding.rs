@@ -4,3 +4,5 @@ pub(crate) mod decode;
 pub(crate) mod fields;
 pub(crate) mod footprint;
 pub mod lenient;
+pub mod round_trip;
+mod single_pass;

@@ -9,6 +9,7 @@
 pub mod admissionregistration;
 pub mod aggregation;
 pub mod decoding;
+pub mod members;
 mod object;
 mod resource;
 mod strategy;

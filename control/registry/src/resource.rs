@@ -3,13 +3,21 @@
 //! Adds to a kind's [`Strategy`] what holds for all kinds: metadata rules, generation, decoding. Follows
 //! `k8s.io/apiserver/pkg/registry/rest/{create,update,delete}.go`.
 
+use std::any::Any;
 use std::marker::PhantomData;
+use std::sync::Arc;
 
+use caravel_api::quantity::Quantity;
 use caravel_api::{FieldErrors, ObjectMetaExt, ResourceType};
+use caravel_codec::source::Source;
+use caravel_codec::splice::without_managed_fields;
+use caravel_schema::Schema;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
 use crate::decoding::decode::{self, DecodeError};
+use crate::decoding::{footprint, round_trip};
 use crate::meta;
 use crate::object::Object;
 use crate::strategy::{Grace, Strategy};
@@ -18,14 +26,35 @@ use crate::strategy::{Grace, Strategy};
 /// this resource's kind (as its own `decode` makes them); anything else panics.
 #[allow(clippy::wrong_self_convention)]
 pub trait Resource: Send + Sync {
+    /// A copy of `object`, if it has this row's Rust type. The caller need not compile [`Object`] for that type again.
+    fn copy_of(&self, _object: &dyn std::any::Any) -> Option<Box<dyn Object>> {
+        None
+    }
     /// Are these the rules of that row?
     fn serves(&self, resource_type: &ResourceType) -> bool;
     /// From a request's JSON body in this row's version. Normalised, not defaulted.
     fn decode(&self, body: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
+    /// As [`decode`](Self::decode), in one pass. `None` for a body that is unusual, large or invalid, or that would cause a warning.
+    fn decode_single_pass(&self, _source: &mut dyn Source<'_>) -> Option<Box<dyn Object>> {
+        None
+    }
     /// As [`decode`](Self::decode), from a value (a patch's result).
     fn from_value(&self, value: Value) -> Result<Box<dyn Object>, DecodeError>;
     /// From stored JSON, which is in the storage version. Normalised.
     fn decode_stored(&self, json: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
+    /// What [`decode`](Self::decode) makes of `json`, which is the encoding of `object`. That may be of any type.
+    fn adopt(&self, _object: Box<dyn Object>, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
+        self.decode(json)
+    }
+    /// A stored object as the store caches it: without managedFields, and not normalised.
+    fn cached_or_decoded(
+        &self,
+        _cached: Option<Arc<dyn Any + Send + Sync>>,
+        json: &[u8],
+    ) -> Result<Arc<dyn Object>, DecodeError> {
+        Ok(self.decode_stored(&without_managed_fields(json))?.into())
+    }
+    fn normalise(&self, _object: &mut dyn Object) {}
     /// The JSON to store, in the storage version.
     fn encode_stored(&self, object: &dyn Object) -> Vec<u8>;
     fn apply_defaults(&self, object: &mut dyn Object);
@@ -87,13 +116,35 @@ fn of_mut<K: Strategy>(object: &mut dyn Object) -> &mut K {
         .expect("a resource is called with objects of its own kind")
 }
 
+fn decodes_to_itself(
+    object: &dyn Object,
+    amounts: &[&Amount],
+    json: &[u8],
+    resource_type: &ResourceType,
+) -> bool {
+    round_trip::is_exact(object)
+        && footprint::is_small(json)
+        && amounts
+            .iter()
+            .all(|amount| Quantity::parse(&amount.0).is_ok())
+        && !round_trip::has_empty_collection(json, Schema::get().of(&resource_type.definition))
+}
+
 impl<K: Strategy> Resource for Typed<K> {
+    fn copy_of(&self, object: &dyn std::any::Any) -> Option<Box<dyn Object>> {
+        Some(object.downcast_ref::<K>()?.clone_object())
+    }
+
     fn serves(&self, resource_type: &ResourceType) -> bool {
         K::resource_type() == resource_type
     }
 
     fn decode(&self, body: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
         Ok(Box::new(decode::body::<K>(body)?))
+    }
+
+    fn decode_single_pass(&self, source: &mut dyn Source<'_>) -> Option<Box<dyn Object>> {
+        Some(Box::new(decode::single_pass::<K>(source)?))
     }
 
     fn from_value(&self, value: Value) -> Result<Box<dyn Object>, DecodeError> {
@@ -104,6 +155,39 @@ impl<K: Strategy> Resource for Typed<K> {
         let mut object = K::from_stored(json).map_err(|cause| DecodeError::stored::<K>(&cause))?;
         object.normalise();
         Ok(Box::new(object))
+    }
+
+    fn adopt(
+        &self,
+        mut object: Box<dyn Object>,
+        json: &[u8],
+    ) -> Result<Box<dyn Object>, DecodeError> {
+        let amounts = object.typed().map(K::amounts);
+        if !amounts
+            .is_some_and(|amounts| decodes_to_itself(&*object, &amounts, json, K::resource_type()))
+        {
+            return self.decode(json);
+        }
+        self.normalise(&mut *object);
+        Ok(object)
+    }
+
+    fn cached_or_decoded(
+        &self,
+        cached: Option<Arc<dyn Any + Send + Sync>>,
+        json: &[u8],
+    ) -> Result<Arc<dyn Object>, DecodeError> {
+        if let Some(Ok(object)) = cached.map(Arc::downcast::<K>) {
+            return Ok(object);
+        }
+        match K::from_stored(&without_managed_fields(json)) {
+            Ok(object) => Ok(Arc::new(object)),
+            Err(cause) => Err(DecodeError::stored::<K>(&cause)),
+        }
+    }
+
+    fn normalise(&self, object: &mut dyn Object) {
+        of_mut::<K>(object).normalise();
     }
 
     fn encode_stored(&self, object: &dyn Object) -> Vec<u8> {
@@ -234,6 +318,9 @@ impl<K: Strategy> Resource for Typed<K> {
 
     fn same(&self, a: &dyn Object, b: &dyn Object) -> bool {
         let (a, b) = (of::<K>(a), of::<K>(b));
+        if a.metadata() == b.metadata() {
+            return a == b;
+        }
         let mut a = caravel_codec::clone(a);
         meta::copy_write_marks(a.metadata_mut(), b.metadata());
         a == *b

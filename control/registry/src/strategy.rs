@@ -163,7 +163,9 @@ macro_rules! spec_and_status {
     };
     (prepare_status) => {
         fn prepare_status(&mut self, old: &Self) {
-            self.spec.clone_from(&old.spec);
+            if self.spec != old.spec {
+                self.spec.clone_from(&old.spec);
+            }
         }
     };
     (desired_changed) => {

@@ -6,8 +6,10 @@ use std::sync::LazyLock;
 
 use caravel_api::ResourceType;
 use caravel_schema::{Schema, TypeRef};
+use k8s_openapi::api::core::v1::{PodSpec, Volume};
 use serde_json::Value;
 
+use crate::core::pod::volume;
 use crate::validation::error_list::At;
 
 /// Fields that are reported for one object.
@@ -129,6 +131,21 @@ pub fn unsupported(resource_type: &ResourceType, object: &Value) -> Vec<Unsuppor
     found.0
 }
 
+/// Whether [`unsupported`] would find nothing in this pod. A test compares it with each row of the table.
+pub fn is_supported(pod: &PodSpec) -> bool {
+    let is_supported_volume = |volume: &Volume| {
+        let mut projections = volume
+            .projected
+            .iter()
+            .flat_map(|projected| projected.sources.iter().flatten());
+        projections.all(|source| source.pod_certificate.is_none())
+            && volume::sources(volume).all(|source| RULES.iter().all(|rule| rule.field != source))
+    };
+    pod.eviction_responders.is_none()
+        && pod.scheduling_group.is_none()
+        && pod.volumes.iter().flatten().all(is_supported_volume)
+}
+
 struct UnsupportedFields(Vec<Unsupported>);
 
 impl UnsupportedFields {
@@ -206,6 +223,24 @@ mod tests {
             }),
             _ => None,
         }
+    }
+
+    #[test]
+    fn the_typed_check_knows_every_row() {
+        let passes = |spec: &Value| {
+            let pod = crate::resource(Pod::resource_type())
+                .from_value(json!({"spec": spec}))
+                .unwrap();
+            is_supported(pod.typed::<Pod>().unwrap().spec.as_ref().unwrap())
+        };
+        let ty = crate::types(Pod::resource_type()).child("spec").unwrap();
+        let mut specs = Vec::from_iter(RULES.iter().filter_map(|rule| using(rule, ty)));
+        assert_eq!(specs.len(), RULES.len() - 1);
+        specs.retain(passes);
+        assert!(specs.is_empty(), "{specs:?}");
+        assert!(passes(
+            &json!({"volumes": [{"projected": {"sources": [{"configMap": {}}]}}]})
+        ));
     }
 
     #[test]

@@ -9,4 +9,5 @@ pub mod groups;
 pub mod listed;
 pub mod peers;
 pub mod pod;
+pub mod pod_info;
 pub mod resources;

@@ -117,9 +117,8 @@ pub fn search<'a>(
     start: usize,
     opinion: Option<&ExtenderResult>,
 ) -> Result<FeasibleNodes<'a>, Refusal> {
-    let nodes: Vec<&NodeView> = cluster.nodes().collect();
     let mut refusal = Refusal {
-        nodes: nodes.len(),
+        nodes: cluster.nodes().len(),
         ..Refusal::default()
     };
     if let Some(why) = &pod.volumes.refusal
@@ -132,7 +131,8 @@ pub fn search<'a>(
         refusal.whole = Some(Cow::Owned(why.clone()));
         return Err(refusal);
     }
-    let mut candidates = nodes;
+    // The positions of the nodes that the pod names, if it does. Otherwise all are candidates.
+    let mut named: Option<Vec<usize>> = None;
     if let Some(only) = pod.nodes.only()
         && profile.filters_by("NodeAffinity")
     {
@@ -140,23 +140,33 @@ pub fn search<'a>(
             refusal.whole = Some(Cow::Borrowed("pod affinity terms conflict"));
             return Err(refusal);
         }
-        candidates.retain(|node| only.contains(node.name.as_str()));
-        refusal.left_out = refusal.nodes - candidates.len();
+        named = Some(
+            only.into_iter()
+                .filter_map(|name| cluster.position(name))
+                .collect(),
+        );
     }
-    let enough = enough(candidates.len(), profile.percentage);
+    let count = named.as_ref().map_or(refusal.nodes, Vec::len);
+    refusal.left_out = refusal.nodes - count;
+    let candidate =
+        |index: usize| cluster.node_at(named.as_ref().map_or(index, |named| named[index]));
+    let enough = enough(count, profile.percentage);
     let filters = Filters::new(profile, pod, cluster);
     let nominated = cluster
         .nomination(&pod.name)
-        .and_then(|name| candidates.iter().position(|node| node.name == name));
-    let (last, first) = candidates.split_at(nominated.unwrap_or(start) % candidates.len().max(1));
+        .and_then(|name| (0..count).find(|index| candidate(*index).name == name));
+    let first = nominated.unwrap_or(start) % count.max(1);
     let (mut nodes, mut refused) = (Vec::new(), Vec::new());
-    for node in pod.deadline.limit(first.iter().chain(last)) {
+    for node in pod
+        .deadline
+        .limit_nodes((first..count).chain(0..first).map(candidate))
+    {
         let unfit = filters
             .judge(node)
             .or_else(|| filters.judge(&cluster.with_promised(node, pod)?))
             .or_else(|| opinion?.judge(&node.name));
         match unfit {
-            None => nodes.push(*node),
+            None => nodes.push(node),
             Some(unfit) => refused.push((&node.name, unfit)),
         }
         if nodes.len() >= enough {
@@ -218,7 +228,7 @@ pub fn best<'a>(
         };
         let mut scores: Vec<i64> = pod
             .deadline
-            .limit(fitting)
+            .limit_nodes(fitting)
             .map(|node| score(node))
             .collect();
         (scoring.normalise)(&mut scores);

@@ -171,6 +171,10 @@ impl Tracker {
         self.finish(pod, "scheduled");
     }
 
+    pub fn shrink(&mut self) {
+        self.pods.shrink_to_fit();
+    }
+
     pub fn forget(&mut self, pod: &ObjectName) {
         self.pods.remove(pod);
     }

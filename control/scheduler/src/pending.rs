@@ -57,6 +57,7 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
             phase(pod)
         };
         let place = view
+            .info
             .node
             .map(|node| format!(" on node {node}"))
             .unwrap_or_default();
@@ -165,12 +166,12 @@ fn cluster(objects: &Snapshot) -> Result<Cluster, Undecodable> {
     for pod in objects.all::<Pod>(None) {
         let pod = pod?;
         let mut view = PodView::read(&pod);
-        view.pods
-            .resolve(|selector| peers::namespaces(selector, objects));
+        view.info
+            .resolve_namespaces(|selector| peers::namespaces(selector, objects));
         match pod::nominated_node(&pod) {
             Some(node) if pod::needs_node(&pod) => cluster.nominate(&view, node),
             _ if is_terminal(&pod) => {}
-            _ => cluster.set_pod(view),
+            _ => cluster.set_pod(view.info),
         }
     }
     Ok(cluster)

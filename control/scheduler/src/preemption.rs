@@ -11,6 +11,7 @@ use std::sync::Arc;
 use crate::cache::budgets::Budgets;
 use crate::cache::cluster::{Cluster, NodeView};
 use crate::cache::pod::PodView;
+use crate::cache::pod_info::PodInfo;
 use crate::config::profile::Profile;
 use crate::decide::{Filters, Refusal};
 use crate::explain::counted;
@@ -23,7 +24,7 @@ const TIMED_OUT: &str = "timed out looking for preemption victims";
 #[derive(Clone, Debug, PartialEq)]
 pub struct Victims {
     pub node: String,
-    pub pods: Vec<Arc<PodView>>,
+    pub pods: Vec<Arc<PodInfo>>,
     /// How many of them a budget does not allow.
     pub violations: usize,
 }
@@ -86,15 +87,21 @@ fn victims(
     filters: &Filters<'_>,
     budgets: &Budgets,
 ) -> Result<Victims, Vec<Cow<'static, str>>> {
+    if node
+        .priorities
+        .keys()
+        .next()
+        .is_none_or(|lowest| *lowest >= pod.priority)
+    {
+        return Err(vec![NO_VICTIMS.into()]);
+    }
     let mut lower: Vec<_> = node
         .pods
         .values()
         .filter(|other| other.priority < pod.priority)
         .cloned()
         .collect();
-    if lower.is_empty() {
-        return Err(vec![NO_VICTIMS.into()]);
-    }
+
     let mut trial = cluster
         .with_promised(node, pod)
         .unwrap_or_else(|| node.clone());

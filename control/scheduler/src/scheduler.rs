@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::cache::cluster::Cluster;
 use crate::cache::deadline::Deadline;
 use crate::cache::pod::{self, PodView};
+use crate::cache::pod_info::PodInfo;
 use crate::config::Config;
 use crate::decide::{ExtenderResult, best, search};
 use crate::devices::{self, Devices};
@@ -32,6 +33,8 @@ mod claiming;
 mod post_filter;
 mod pre_bind;
 
+/// The tables of pending pods are freed after a backlog of more.
+const SPARE_CAPACITY: usize = 512;
 const TIMED_OUT: &str = "the scheduling attempt exceeded its time limit";
 
 #[derive(Default)]
@@ -40,7 +43,7 @@ pub struct Scheduler {
     cluster: Cluster,
     queue: Queue,
     /// Pods that wait, as they were last seen.
-    waiting: HashMap<ObjectName, PodView>,
+    waiting: HashMap<ObjectName, Box<PodView>>,
     parked: Parked,
     /// Pods whose affinity terms select namespaces by label, as they were last seen.
     selecting_namespaces: HashMap<ObjectName, Arc<Entry>>,
@@ -49,7 +52,7 @@ pub struct Scheduler {
     reservations: Reservations,
     claiming: claiming::Claiming,
     /// Victims whose deletion is being written, by the uid of their preemptor.
-    evicting: HashMap<String, Vec<Arc<PodView>>>,
+    evicting: HashMap<String, Vec<Arc<PodInfo>>>,
     /// Extenders expect to be asked about one pod at a time. Pods that need none do not wait for them.
     consulting: bool,
     due: VecDeque<Step>,
@@ -106,6 +109,12 @@ impl Scheduler {
         }
         self.end_overdue_bindings(now);
         self.queue.flush(now);
+        if self.waiting.is_empty() && self.waiting.capacity() > SPARE_CAPACITY {
+            self.waiting.shrink_to_fit();
+            self.queue.shrink();
+            self.tracker.shrink();
+            self.parked = Parked::default();
+        }
     }
 
     /// The next step of the attempts so far.

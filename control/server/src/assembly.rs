@@ -11,6 +11,7 @@ use crate::{authority, bootstrap};
 use anyhow::Result;
 use caravel_apiserver::{AdmissionSettings, ApiServer, Config, Leader, LeaderLocation};
 use caravel_auth::{Authority, TokenSpec, node_restriction};
+use caravel_client::describe;
 use caravel_controllers::settings::LoadBalancer;
 use caravel_controllers::{ApiService, CONTROLLERS, Settings, Signer};
 use caravel_exporter::Registry;
@@ -136,7 +137,10 @@ pub(crate) async fn retry_temporary<F: Future<Output = Result<()>>>(
     loop {
         match step().await {
             Err(error) if bootstrap::is_temporary(&error) => {
-                tracing::warn!("some built-in objects are not created yet: {error:#}");
+                tracing::warn!(
+                    "some built-in objects are not created yet: {}",
+                    describe(&error)
+                );
             }
             result => return result,
         }

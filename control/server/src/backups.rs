@@ -11,6 +11,7 @@ use crate::event::Recorder;
 use crate::last_backup;
 use anyhow::{Context, Result, anyhow, ensure};
 use caravel_apiserver::ApiServer;
+use caravel_client::describe;
 use caravel_exporter::warnings::Warning;
 use caravel_store::Store;
 use caravel_store::backup::{self, Backup, BackupError, BackupHead};
@@ -227,7 +228,7 @@ async fn keep_saving(
     loop {
         let saved = save(&store, &dir, keep).await;
         let _warning = saved.as_ref().err().map(|error| {
-            let message = format!("the last scheduled snapshot was not saved: {error:#}");
+            let message = format!("the last scheduled snapshot was not saved: {}", describe(&error));
             let remedy = "check snapshot-dir and its free space, and that the servers have a quorum; the server retries by itself";
             tracing::error!("{message}: {remedy}");
             Warning::problem(message, remedy)
@@ -238,7 +239,10 @@ async fn keep_saving(
         };
         tracing::info!(path = %path.display(), "saved a snapshot");
         if let Err(error) = last_backup::note(&store, &head).await {
-            tracing::warn!("the snapshot was saved, but its time was not recorded: {error:#}");
+            tracing::warn!(
+                "the snapshot was saved, but its time was not recorded: {}",
+                describe(&error)
+            );
         }
         let _notice = unmanaged_notice(dir.clone(), &head.cluster).await;
         newest.send_replace(Some((head, path)));

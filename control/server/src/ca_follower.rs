@@ -10,6 +10,7 @@ use caravel_api::Revision;
 use caravel_apiserver::ApiServer;
 use caravel_auth::Authority;
 use caravel_auth::certificate::hash_of_first;
+use caravel_client::describe;
 use caravel_exporter::warnings::Warning;
 use caravel_peers::PeerTls;
 use std::path::PathBuf;
@@ -43,7 +44,7 @@ impl CaFollower {
             let renewed = self.peer.renew_if_due().await;
             drop(round);
             let _warning = followed.and(renewed).err().map(|error| {
-                let message = format!("the server's certificates cannot be updated: {error:#}");
+                let message = format!("the server's certificates cannot be updated: {}", describe(&error));
                 let remedy = "check that etc-dir is writable and that the cluster accepts writes; the server retries by itself";
                 tracing::warn!("{message}: {remedy}");
                 Warning::problem(message, remedy)

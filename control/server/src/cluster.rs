@@ -8,6 +8,7 @@ mod view;
 use crate::join::revocation;
 use crate::{authority, last_backup, rotation};
 use caravel_auth::join::JoinToken;
+use caravel_client::describe;
 use caravel_peers::membership::{Membership, MembershipError};
 use caravel_peers::roster;
 use caravel_rpc::cluster::v1::cluster_server::{Cluster, ClusterServer};
@@ -320,7 +321,10 @@ impl Cluster for ClusterService {
         // Once all of it was taken.
         let noted = async move {
             if let Err(error) = last_backup::note(&store, &head).await {
-                tracing::warn!("the snapshot was saved, but its time was not recorded: {error:#}");
+                tracing::warn!(
+                    "the snapshot was saved, but its time was not recorded: {}",
+                    describe(&error)
+                );
             }
             None
         };

@@ -89,6 +89,7 @@ pub(crate) fn in_memory(
             |quota| async move { quota.lock().await.run().await },
         ),
         Component::restarting("api-housekeeping", api.clone(), ApiServer::run_housekeeping),
+        Component::restarting("node-feed-publisher", api.clone(), ApiServer::run_node_feed),
     ])
 }
 

@@ -3,10 +3,10 @@
 
 use async_trait::async_trait;
 use caravel_api::{ApiError, Revision};
-use caravel_apiserver::{ApiServer, DeleteOptions, Internal, Propagation};
+use caravel_apiserver::{ApiServer, DeleteOptions, Input, Internal, Propagation};
 use caravel_auth::UserInfo;
 use caravel_controllers::autoscaling::{self, Api};
-use caravel_controllers::{Action, Applied, Deletion, Executor, Operation};
+use caravel_controllers::{Action, Applied, Deletion, Executor, Operation, Payload};
 use caravel_store::Epoch;
 use serde_json::Value;
 use std::sync::Arc;
@@ -52,6 +52,13 @@ fn escaped(name: &str) -> String {
     name.bytes().map(escape).collect()
 }
 
+fn input(object: Payload) -> Input {
+    match object {
+        Payload::Typed(object) => object.into(),
+        Payload::Json(object) => object.into(),
+    }
+}
+
 fn options(how: &Deletion) -> DeleteOptions {
     DeleteOptions {
         grace: how.grace_seconds,
@@ -84,19 +91,27 @@ impl Executor for ApiExecutor {
                 namespace,
                 object,
                 ..
-            } => verbs.create(resource_type, &namespace, object).await?,
+            } => {
+                verbs
+                    .create(resource_type, &namespace, input(object))
+                    .await?
+            }
             Action::Update {
                 resource_type,
                 name,
                 object,
-            } => verbs.update(resource_type, &name.namespace, object).await?,
+            } => {
+                verbs
+                    .update(resource_type, &name.namespace, input(object))
+                    .await?
+            }
             Action::UpdateStatus {
                 resource_type,
                 name,
                 object,
             } => {
                 verbs
-                    .update_status(resource_type, &name.namespace, object)
+                    .update_status(resource_type, &name.namespace, input(object))
                     .await?
             }
             Action::Delete {

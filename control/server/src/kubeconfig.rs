@@ -3,7 +3,7 @@
 use crate::config::ServerConfig;
 use anyhow::{Context, Result};
 use caravel_auth::{Authority, signing_time};
-use caravel_client::{Credential, Kubeconfig};
+use caravel_client::{Credential, Kubeconfig, describe};
 use caravel_exporter::warnings::Warning;
 use caravel_peers::roster;
 use caravel_store::Store;
@@ -89,7 +89,10 @@ pub(crate) async fn follow(
         });
         drop(warning.take());
         if let Err(error) = result {
-            let message = format!("the admin kubeconfig cannot be updated: {error:#}");
+            let message = format!(
+                "the admin kubeconfig cannot be updated: {}",
+                describe(&error)
+            );
             let remedy = "make the file and its directory writable";
             tracing::warn!("{message}: {remedy}");
             warning = Some(Warning::problem(message, remedy));

@@ -8,6 +8,7 @@
 
 use anyhow::{Context as _, Result};
 use caravel_api::{Encoded, Key, KeyRange, Revision};
+use caravel_client::describe;
 use caravel_peers::discovery::others;
 use caravel_peers::membership::Membership;
 use caravel_store::keys::{fingerprint, random};
@@ -51,7 +52,7 @@ pub(crate) enum BeginError {
         "key {0} is already being distributed; `caravel certificate keys` shows which servers lack it"
     )]
     UnderWay(u32),
-    #[error("{0:#}")]
+    #[error("{}", describe(.0))]
     Failed(anyhow::Error),
 }
 
@@ -212,7 +213,7 @@ pub(crate) async fn follow(membership: Membership) {
                 }
                 waits = round.silent;
             }
-            Err(error) => tracing::warn!("rotating the encryption key: {error:#}"),
+            Err(error) => tracing::warn!("rotating the encryption key: {}", describe(&error)),
         }
         tokio::time::sleep(LOOK).await;
     }

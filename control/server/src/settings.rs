@@ -19,6 +19,7 @@ pub(crate) use record::Record;
 use crate::config::{ServerConfig, ServerConfigError};
 use anyhow::Context as _;
 use cache::Cache;
+use caravel_client::describe;
 use caravel_rpc::cluster::v1::ClusterConfig;
 use caravel_store::{CommitError, NoQuorum, Snapshot, Store};
 use record::Report;
@@ -153,7 +154,10 @@ pub(crate) async fn reconcile(
     loop {
         match try_reconcile(store, config).await {
             Err(error) if is_temporary(&error) => {
-                tracing::warn!("the cluster-wide settings are not stored yet: {error:#}");
+                tracing::warn!(
+                    "the cluster-wide settings are not stored yet: {}",
+                    describe(&error)
+                );
                 tokio::time::sleep(RETRY).await;
             }
             result => return result,

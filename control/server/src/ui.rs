@@ -1,5 +1,6 @@
 //! Connects the web UI's reports to the parts that know them: the store, the scheduler, metrics and the program's `doctor`.
 
+mod problems;
 mod spawn;
 mod traffic;
 
@@ -9,6 +10,7 @@ use crate::{site_certificates, tls_secrets};
 use caravel_adapter::Adapter;
 use caravel_api::{ApiError, ObjectName};
 use caravel_apiserver::ui::{Report, Ui};
+use caravel_client::describe;
 use caravel_controllers::autoscaling::Timelines;
 use caravel_host::fair::FairSemaphore;
 use caravel_store::Store;
@@ -38,6 +40,7 @@ struct Reports {
     explaining: Arc<Mutex<()>>,
     /// Queries of rates delay those of the autoscalers, so only two run at a time. Namespaces take turns.
     querying: FairSemaphore<String>,
+    problems: problems::Problems,
 }
 
 pub(crate) fn new(config: &ServerConfig, store: Store, gathering: &Gathering) -> Ui {
@@ -50,6 +53,7 @@ pub(crate) fn new(config: &ServerConfig, store: Store, gathering: &Gathering) ->
         doctor: Cached::default(),
         explaining: Arc::default(),
         querying: FairSemaphore::new(2),
+        problems: problems::Problems::new(),
     });
     Ui {
         files: config.ui.files,
@@ -69,6 +73,13 @@ impl Reports {
             Report::Autoscaler(name) => self.autoscaler(&name),
             Report::Certificates(namespace) => self.certificates(namespace).await,
             Report::Traffic(namespace) => self.traffic(&namespace).await,
+            Report::Problems(namespace, may_list) => {
+                let rates =
+                    traffic::failing_services(&self.adapter, &self.querying, namespace.as_deref());
+                self.problems
+                    .report(&self.store, namespace.clone(), may_list, Box::pin(rates))
+                    .await
+            }
         }
     }
 
@@ -84,7 +95,7 @@ impl Reports {
             return Ok(value.clone());
         }
         let value = check(self.config.kubeconfig_path()).await;
-        let value = value.map_err(|error| ApiError::unavailable(format!("{error:#}")))?;
+        let value = value.map_err(|error| ApiError::unavailable(describe(&error)))?;
         Ok(cached.insert((Instant::now(), value)).1.clone())
     }
 

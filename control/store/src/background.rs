@@ -22,6 +22,7 @@ use crate::disk::io::simulated::{self, Latency};
 use crate::disk::io::{self as disk, IoHandle, Job, Writer};
 use crate::disk::open::{OpenError, Recovered, open, open_with_received};
 use crate::disk::repair::Received;
+use crate::entry::cache;
 use crate::raft::Roles;
 use crate::raft::detector::Detector;
 use crate::raft::log::Tail;
@@ -290,7 +291,7 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
     });
 }
 
-/// Lets old events go and keeps the log within its bytes.
+/// Shrinks the watch history and the caches, and keeps the log within its bytes.
 pub(crate) fn start_housekeeping(
     owned: &Owned,
     raft: Raft,
@@ -300,13 +301,19 @@ pub(crate) fn start_housekeeping(
 ) {
     let (hub, tail, log_bytes) = (served.hub.clone(), tail.clone(), limits.log_bytes);
     let encryptor = encryptor.clone();
+    let applied = served.applied.subscribe();
     owned.spawn("housekeeping", async move {
         let mut tick = interval(TRIM);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut rounds = 0_u64;
+        let mut applied_before = 0;
         loop {
             tick.tick().await;
             rounds += 1;
+            hub.shrink(Instant::now());
+            cache::sweep(rounds);
+            tail.lock().release(applied_before);
+            applied_before = applied.borrow().map_or(0, |applied| applied.index);
             if rounds.is_multiple_of(EXPIRE) {
                 hub.expire(Instant::now());
             }

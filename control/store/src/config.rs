@@ -165,9 +165,9 @@ pub struct Limits {
     pub log_entries: u64,
     /// Bytes of those.
     pub log_bytes: u64,
-    /// Bytes of the log's end kept in memory.
+    /// Bytes of the log's end kept in memory, at most.
     pub tail_bytes: usize,
-    /// sled's page cache.
+    /// sled's page cache. It serves only writes, since objects are read from memory.
     pub cache_bytes: u64,
     /// Entries between two (free) snapshots; what lets the log be purged.
     pub snapshot_every: u64,
@@ -230,7 +230,7 @@ impl Default for Limits {
             log_entries: 50_000,
             log_bytes: 64 << 20,
             tail_bytes: 16 << 20,
-            cache_bytes: 32 << 20,
+            cache_bytes: 8 << 20,
             snapshot_every: 5_000,
             behind: WriteBehind::default(),
             reclaim: Reclaim::default(),

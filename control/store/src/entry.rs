@@ -4,15 +4,16 @@
 //! decoded is an error, never "absent".
 
 use std::any::Any;
-use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use caravel_api::{Encoded, Key, Kind, Meta, Revision};
 use caravel_codec::splice::without_managed_fields;
-use caravel_host::{PerHost, memory};
+use caravel_host::PerHost;
 use parking_lot::Mutex;
+
+pub(crate) mod cache;
 
 /// Bytes of all objects in memory, present and past, and of the frames made of them; whoever keeps them.
 /// Each charge remembers its counter, since a simulation may drop it on another host.
@@ -51,14 +52,6 @@ impl Drop for Held {
     }
 }
 
-/// Typed objects kept for reuse, in estimated bytes.
-const DECODED_BYTES: usize = 64 << 20;
-/// A typed object takes about this many times its JSON (a pod nine to ten times, by a heap profile).
-const DECODED_FACTOR: usize = 10;
-/// A struct in a list holds all its fields inline, however short its JSON is: 4 KiB for a volume, and less for most.
-const DECODED_ITEM: usize = 2 << 10;
-/// The API refuses objects whose lists take more.
-const MAX_DECODED_ITEMS: usize = 32 << 20;
 /// A label, an owner or a finalizer in [`Meta`].
 const META_ITEM: usize = 128;
 
@@ -77,6 +70,7 @@ pub(crate) type CachedField = (u64, Option<u64>);
 
 /// One object at one revision.
 pub struct Entry {
+    summary: std::sync::OnceLock<Box<dyn Any + Send + Sync>>,
     pub key: Key,
     pub revision: Revision,
     pub meta: Arc<Meta>,
@@ -86,8 +80,8 @@ pub struct Entry {
     /// The selectable fields that were asked for, newest first.
     pub(crate) fields: Mutex<Box<[CachedField]>>,
     counter: &'static AtomicU64,
-    used: AtomicBool,
-    typed: Mutex<Option<Arc<dyn Any + Send + Sync>>>,
+    was_decoded: AtomicBool,
+    forms: Mutex<Vec<cache::Cached>>,
 }
 
 /// Identity: an entry is immutable, and states share those that did not change.
@@ -107,13 +101,6 @@ impl Drop for Entry {
 /// Short labels take ten times their JSON.
 pub(crate) fn meta_size(meta: &Meta) -> usize {
     (meta.labels.len() + meta.owners.len() + meta.finalizers.len()) * META_ITEM
-}
-
-/// Estimates the memory of the typed form of compact JSON.
-fn decoded_size(json: &[u8]) -> usize {
-    let items = memchr::memmem::find_iter(json, b"},{").count();
-    let of_lists = (items * DECODED_ITEM).min(MAX_DECODED_ITEMS);
-    of_lists.max(json.len() * DECODED_FACTOR) + 256
 }
 
 impl std::fmt::Debug for Entry {
@@ -146,10 +133,18 @@ impl Entry {
             json: Held::bytes(object.json),
             slot,
             fields: Default::default(),
+            summary: Default::default(),
             counter: &HELD,
-            used: AtomicBool::new(false),
-            typed: Mutex::new(None),
+            was_decoded: AtomicBool::new(false),
+            forms: Mutex::default(),
         }
+    }
+
+    /// A small value that is derived once and kept as long as the entry. Each kind has one such type: any other gives `None`.
+    pub fn summary<T: Any + Send + Sync>(&self, derive: impl FnOnce() -> T) -> Option<&T> {
+        self.summary
+            .get_or_init(|| Box::new(derive()))
+            .downcast_ref()
     }
 
     /// What to put back to change nothing: the same object, ready for another revision.
@@ -168,8 +163,7 @@ impl Entry {
     /// The object as its type, without `managedFields`: an update that omits them keeps the stored ones.
     /// Decoded once while the cache has room.
     pub fn decode<K: Kind>(self: &Arc<Self>) -> Result<Arc<K>, Undecodable> {
-        self.used.store(true, Ordering::Relaxed);
-        if let Some(typed) = self.typed.lock().clone()
+        if let Some(typed) = self.decoded()
             && let Ok(typed) = typed.downcast::<K>()
         {
             return Ok(typed);
@@ -184,62 +178,10 @@ impl Entry {
                 }
             })?,
         );
-        if self.typed.lock().replace(decoded.clone()).is_none() {
-            let cost = decoded_size(&self.json);
-            DECODED.lock().add(self, cost);
-        }
+        self.set_decoded(decoded.clone());
         Ok(decoded)
-    }
-}
-
-static DECODED: Mutex<Decoded> = Mutex::new(Decoded {
-    entries: VecDeque::new(),
-    bytes: 0,
-});
-
-/// Which entries hold a typed form, oldest first; those used since get a second chance.
-struct Decoded {
-    entries: VecDeque<(Weak<Entry>, usize)>,
-    bytes: usize,
-}
-
-impl Decoded {
-    fn add(&mut self, entry: &Arc<Entry>, cost: usize) {
-        let limit = DECODED_BYTES.min(memory::DECODED_OBJECTS.bytes());
-        self.entries.push_back((Arc::downgrade(entry), cost));
-        self.bytes += cost;
-        let mut chances = self.entries.len();
-        while self.bytes > limit
-            && let Some((weak, cost)) = self.entries.pop_front()
-        {
-            match weak.upgrade() {
-                Some(entry) if chances > 0 && entry.used.swap(false, Ordering::Relaxed) => {
-                    chances -= 1;
-                    self.entries.push_back((weak, cost));
-                }
-                Some(entry) => {
-                    *entry.typed.lock() = None;
-                    self.bytes -= cost;
-                }
-                None => self.bytes -= cost,
-            }
-        }
     }
 }
 
 /// The objects of one kind.
 pub(crate) type Objects = imbl::OrdMap<Key, Arc<Entry>>;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use k8s_openapi::api::core::v1::{Container, Volume};
-
-    #[test]
-    fn short_list_items_are_charged_by_their_decoded_size() {
-        let json = format!("[{}]", [r#"{"name":"v"}"#; 5000].join(","));
-        for item in [size_of::<Volume>(), size_of::<Container>()] {
-            assert!(decoded_size(json.as_bytes()) > 5000 * item / 3, "{item}");
-        }
-    }
-}

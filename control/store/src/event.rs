@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use caravel_api::Revision;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::entry::{Entry, Held, meta_size};
@@ -41,8 +42,8 @@ pub struct Event {
     pub previous: Option<Arc<Entry>>,
     /// When this replica saw it; only for letting old events go.
     pub(crate) seen: Instant,
-    frame: OnceLock<Bytes>,
-    protobuf_frame: OnceLock<Option<Bytes>>,
+    frame: Mutex<Option<Bytes>>,
+    protobuf_frame: Mutex<Option<Bytes>>,
     feed_line: OnceLock<Option<Bytes>>,
 }
 
@@ -59,8 +60,8 @@ impl Event {
             entry,
             previous,
             seen,
-            frame: OnceLock::new(),
-            protobuf_frame: OnceLock::new(),
+            frame: Mutex::default(),
+            protobuf_frame: Mutex::default(),
             feed_line: OnceLock::new(),
         }
     }
@@ -68,29 +69,43 @@ impl Event {
     /// `{"type":..,"object":..}` and a newline, at the storage version. The first caller's `object` gives the JSON as it is served.
     pub fn frame(&self, object: impl FnOnce() -> Bytes) -> Bytes {
         self.frame
-            .get_or_init(|| Held::bytes(frame(self.kind.as_str(), &object())))
+            .lock()
+            .get_or_insert_with(|| Held::bytes(frame(self.kind.as_str(), &object())))
             .clone()
     }
 
+    /// It does not wait for a watcher that is encoding the frame.
     pub fn has_frame(&self) -> bool {
-        self.frame.get().is_some()
+        self.frame.try_lock().is_some_and(|frame| frame.is_some())
     }
 
     /// The frame for protobuf watchers. The first of them encodes it.
     pub fn protobuf_frame(&self, encode: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
-        let frame = self
-            .protobuf_frame
-            .get_or_init(|| encode().map(Held::bytes));
+        let mut frame = self.protobuf_frame.lock();
+        if frame.is_none() {
+            *frame = encode().map(Held::bytes);
+        }
         frame.clone()
     }
 
     pub fn has_protobuf_frame(&self) -> bool {
-        self.protobuf_frame.get().is_some()
+        self.protobuf_frame
+            .try_lock()
+            .is_some_and(|frame| frame.is_some())
     }
 
     /// What the nodes' feed of this kind sends for the event, if anything. The first caller encodes it.
     pub fn feed_line(&self, encode: impl FnOnce() -> Option<Bytes>) -> Option<&Bytes> {
         self.feed_line.get_or_init(encode).as_ref()
+    }
+
+    /// Frees the frames. A watcher that comes later encodes them again.
+    pub(crate) fn release_frames(&self) {
+        for frame in [&self.frame, &self.protobuf_frame] {
+            if let Some(mut frame) = frame.try_lock() {
+                *frame = None;
+            }
+        }
     }
 
     /// Memory that keeping this event may cost.

@@ -30,12 +30,25 @@ pub struct Counted {
 
 impl Durations {
     pub fn add(&self, took: Duration) {
-        let seconds = took.as_secs_f64();
-        if let Some(at) = BOUNDS.iter().position(|bound| seconds <= *bound) {
-            self.buckets[at].fetch_add(1, Ordering::Relaxed);
+        self.add_all([took]);
+    }
+
+    /// Writes each shared counter once.
+    pub fn add_all(&self, all: impl IntoIterator<Item = Duration>) {
+        let mut counts = [0; BOUNDS.len() + 1];
+        let mut sum = Duration::ZERO;
+        for took in all {
+            let seconds = took.as_secs_f64();
+            counts[BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
+            sum = sum.saturating_add(took);
         }
-        self.count.fetch_add(1, Ordering::Relaxed);
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        for (bucket, count) in self.buckets.iter().zip(counts) {
+            if count > 0 {
+                bucket.fetch_add(count, Ordering::Relaxed);
+            }
+        }
+        self.count.fetch_add(counts.iter().sum(), Ordering::Relaxed);
+        let micros = u64::try_from(sum.as_micros()).unwrap_or(u64::MAX);
         self.micros.fetch_add(micros, Ordering::Relaxed);
     }
 

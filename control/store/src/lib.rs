@@ -37,6 +37,7 @@ pub use disk::encryption::EncryptionStatus;
 pub use disk::open::{OpenError, cluster_of, is_begun, is_open};
 pub use disk::record::{Identity, RecordError};
 pub use disk::repair::{Lost, Received};
+pub use entry::cache::{Decoded, Serialization};
 pub use entry::{Entry, Undecodable};
 pub use event::{Event, EventKind, frame};
 pub use keys::KeyError;

@@ -48,7 +48,7 @@ impl Snapshot {
     /// Every kind that is served in this state. Costs next to nothing while no definition changes.
     pub fn catalog(&self) -> Catalog {
         let (group, plural) = DEFINITIONS;
-        match self.state().kind(&format!("{ROOT}{group}/{plural}/")) {
+        match self.state().kind(&[ROOT, group, "/", plural, "/"].concat()) {
             Some(definitions) if !definitions.is_empty() => self.state().catalogs.of(definitions),
             _ => Catalog::built_in(),
         }

@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use caravel_api::{Encoded, Key, KeyRange, Revision, Uid};
+use caravel_api::{Encoded, Key, KeyRange, Meta, Revision, Uid};
 use imbl::{OrdMap, OrdSet};
 
 use crate::catalog::Catalogs;
@@ -18,10 +18,15 @@ use crate::query::view::Views;
 use crate::replication::level::Level;
 use crate::replication::splice::Splice;
 use crate::stubs::Stubs;
+use crate::txn::hints::SharedHints;
 use crate::txn::{Change, Committed, Conflict, Expect, Txn};
 use crate::usage::Usage;
 
 pub(crate) mod redo;
+mod reparse;
+mod sharing;
+#[cfg(test)]
+mod tests;
 
 /// Everything the cluster remembers, at one revision.
 #[derive(Clone, Default)]
@@ -183,9 +188,10 @@ impl State {
         txn: &Txn,
         changed: &mut Vec<Changed>,
     ) -> Result<Committed, NotDone> {
+        let hints = txn.hints.take();
         self.check(txn)?;
         let (revision_before, changed_before) = (self.revision.0, changed.len());
-        let mut spliced = self.spliced(txn)?.into_iter();
+        let mut spliced = self.spliced(txn, hints.spliced)?.into_iter();
         let mut revisions = Vec::with_capacity(txn.changes.len());
         for change in &txn.changes {
             let found = || {
@@ -217,6 +223,12 @@ impl State {
                 },
             });
         }
+        if let (Some(make), Some(Change::Put { .. } | Change::Splice { .. })) =
+            (hints.decoded, txn.changes.first())
+        {
+            let entry = &changed[changed_before].entry;
+            entry.set_decoded(make(entry.revision));
+        }
         debug_assert_eq!(
             self.revision.0 - revision_before,
             (changed.len() - changed_before) as u64,
@@ -239,7 +251,9 @@ impl State {
 
     fn put(&mut self, key: &Key, object: &Encoded, changed: &mut Vec<Changed>) -> Revision {
         self.revision.0 += 1;
-        let entry = Arc::new(Entry::new(key.clone(), self.revision, object));
+        let mut entry = Entry::new(key.clone(), self.revision, object);
+        self.share(&mut entry);
+        let entry = Arc::new(entry);
         let previous = self.insert(entry.clone());
         changed.push(Changed {
             entry,
@@ -249,30 +263,40 @@ impl State {
         self.revision
     }
 
+    fn share(&self, entry: &mut Entry) {
+        // Stubs are recognized by the identity of their metadata.
+        if let (None, Some(objects)) = (&self.stubs, self.kind(entry.key.kind_prefix())) {
+            sharing::share(entry, objects);
+        }
+    }
+
     /// The objects that the splices of `txn` make of those that are there, in order. All of its expectations hold.
-    fn spliced(&self, txn: &Txn) -> Result<Vec<Encoded>, NotDone> {
-        let splices = txn.changes.iter().filter_map(|change| match change {
-            Change::Splice { key, splice, .. } => Some((key, splice)),
-            Change::Put { .. } | Change::Delete { .. } | Change::Check { .. } => None,
-        });
-        let made = splices.map(|(key, splice)| {
-            self.get(key)
-                .and_then(|old| self.apply_splice(old, splice))
-                .ok_or_else(|| NotDone::Differs(key.clone()))
-        });
-        made.collect()
+    fn spliced(&self, txn: &Txn, known: Vec<(usize, Encoded)>) -> Result<Vec<Encoded>, NotDone> {
+        let mut known = known.into_iter().peekable();
+        let mut objects = Vec::new();
+        for (number, change) in txn.changes.iter().enumerate() {
+            if let Change::Splice { key, splice, .. } = change {
+                let object = match known.next_if(|(of, _)| *of == number) {
+                    Some((_, object)) => Some(object),
+                    None => self.get(key).and_then(|old| self.apply_splice(old, splice)),
+                };
+                objects.push(object.ok_or_else(|| NotDone::Differs(key.clone()))?);
+            }
+        }
+        Ok(objects)
     }
 
     fn apply_splice(&self, old: &Entry, splice: &Splice) -> Option<Encoded> {
         match &self.stubs {
             Some(stubs) if stubs.covers(&old.key) => Some(old.encoded()),
-            _ => Encoded::new(splice.onto(&old.json)?).ok(),
+            _ => reparse::updated(old, splice.onto(&old.json)?).ok(),
         }
     }
 
     /// The same as `txn`, with updates told as what they change, where that is much less.
     pub(crate) fn splice(&self, mut txn: Txn) -> Txn {
-        for change in &mut txn.changes {
+        let mut hints = txn.hints.take();
+        for (number, change) in txn.changes.iter_mut().enumerate() {
             let Change::Put {
                 key,
                 expect: Expect::At(at),
@@ -283,6 +307,7 @@ impl State {
             };
             let old = self.get(key).filter(|old| old.revision == *at);
             if let Some(splice) = old.and_then(|old| Splice::between(&old.json, &object.json)) {
+                hints.spliced.push((number, object.clone()));
                 *change = Change::Splice {
                     key: key.clone(),
                     at: *at,
@@ -290,6 +315,7 @@ impl State {
                 };
             }
         }
+        txn.hints = SharedHints::new(hints);
         txn
     }
 
@@ -312,7 +338,10 @@ impl State {
     }
 
     /// Puts an entry read back from disk or from another replica.
-    pub(crate) fn load(&mut self, entry: Arc<Entry>) {
+    pub(crate) fn load(&mut self, mut entry: Arc<Entry>) {
+        if let Some(entry) = Arc::get_mut(&mut entry) {
+            self.share(entry);
+        }
         self.insert(entry);
     }
 
@@ -359,12 +388,12 @@ impl State {
                 self.bytes -= previous.json.len() as u64;
                 self.meta_bytes -= meta_size(&previous.meta);
                 self.usage.replace(previous, &entry);
-                self.reindex(previous, &entry);
+                self.reindex(&entry.key, Some(&previous.meta), Some(&entry.meta));
             }
             None => {
                 self.count += 1;
                 self.usage.add(&entry);
-                self.index(&entry);
+                self.reindex(&entry.key, None, Some(&entry.meta));
             }
         }
         previous
@@ -376,49 +405,38 @@ impl State {
         self.usage.remove(&previous);
         self.bytes -= previous.json.len() as u64;
         self.meta_bytes -= meta_size(&previous.meta);
-        self.unindex(&previous);
+        self.reindex(key, Some(&previous.meta), None);
         Some(previous)
     }
 
-    /// Most writes change none of what is indexed; then nothing is touched.
-    fn reindex(&mut self, old: &Entry, new: &Entry) {
-        let same_owners = old.meta.owners.len() == new.meta.owners.len()
-            && old
-                .meta
-                .owners
-                .iter()
-                .zip(&new.meta.owners)
-                .all(|(old, new)| old.uid == new.uid);
-        if old.meta.uid != new.meta.uid || old.meta.node != new.meta.node || !same_owners {
-            self.unindex(old);
-            self.index(new);
+    /// Touches only the indexes whose value differs. Most writes change none.
+    fn reindex(&mut self, key: &Key, old: Option<&Meta>, new: Option<&Meta>) {
+        let uids = [old, new].map(|meta| Some(&meta?.uid).filter(|uid| !uid.is_empty()));
+        let owners = [old, new].map(|meta| meta.map(|meta| &meta.owners));
+        let nodes = [old, new].map(|meta| meta?.node.as_deref().filter(|node| !node.is_empty()));
+        if uids[0] != uids[1] {
+            if let Some(uid) = uids[0].filter(|uid| self.by_uid.get(*uid) == Some(key)) {
+                self.by_uid.remove(uid);
+            }
+            if let Some(uid) = uids[1] {
+                self.by_uid.insert(uid.clone(), key.clone());
+            }
         }
-    }
-
-    fn index(&mut self, entry: &Entry) {
-        let key = || entry.key.clone();
-        if !entry.meta.uid.is_empty() {
-            self.by_uid.insert(entry.meta.uid.clone(), key());
+        if owners[0] != owners[1] {
+            for owner in owners[0].into_iter().flatten() {
+                self.by_owner.remove(&(owner.uid.clone(), key.clone()));
+            }
+            for owner in owners[1].into_iter().flatten() {
+                self.by_owner.insert((owner.uid.clone(), key.clone()));
+            }
         }
-        for owner in &entry.meta.owners {
-            self.by_owner.insert((owner.uid.clone(), key()));
-        }
-        if let Some(node) = entry.meta.node.as_deref().filter(|node| !node.is_empty()) {
-            self.by_node.insert((Arc::from(node), key()));
-        }
-    }
-
-    fn unindex(&mut self, entry: &Entry) {
-        if self.by_uid.get(&entry.meta.uid) == Some(&entry.key) {
-            self.by_uid.remove(&entry.meta.uid);
-        }
-        for owner in &entry.meta.owners {
-            self.by_owner
-                .remove(&(owner.uid.clone(), entry.key.clone()));
-        }
-        if let Some(node) = entry.meta.node.as_deref() {
-            self.by_node
-                .remove(&(Arc::<str>::from(node), entry.key.clone()));
+        if nodes[0] != nodes[1] {
+            if let Some(node) = nodes[0] {
+                self.by_node.remove(&(Arc::<str>::from(node), key.clone()));
+            }
+            if let Some(node) = nodes[1] {
+                self.by_node.insert((Arc::from(node), key.clone()));
+            }
         }
     }
 }
@@ -426,6 +444,12 @@ impl State {
 /// The one kind that `range` lies in, if it does not span several.
 pub(crate) fn single_kind(range: &KeyRange) -> Option<&str> {
     let prefix = range.start.kind_prefix();
-    let whole = prefix.bytes().filter(|byte| *byte == b'/').count() == 4 && prefix.ends_with('/');
-    (whole && range.end <= KeyRange::prefix(prefix).end).then_some(prefix)
+    let whole = prefix.bytes().filter(|byte| *byte == b'/').count() == 4;
+    // The kind ends where its last slash becomes the next byte, `0`.
+    let stem = prefix.strip_suffix('/')?;
+    let is_within = range
+        .end
+        .strip_prefix(stem)
+        .map_or(range.end.as_str() < stem, |rest| rest <= "0");
+    (whole && is_within).then_some(prefix)
 }

@@ -410,6 +410,7 @@ impl Store {
             return Err(CommitError::Full(why));
         }
         let txn = self.told(txn);
+        let _hints = txn.hints.guard();
         let cost = txn.cost() + 64;
         let share = u32::try_from(cost).map_err(|_| CommitError::TooLarge)?;
         let _count = count

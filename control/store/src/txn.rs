@@ -6,7 +6,12 @@
 use caravel_api::{Encoded, Key, Revision};
 use serde::{Deserialize, Serialize};
 
+use crate::entry::cache::Decoded;
 use crate::replication::splice::Splice;
+
+pub(crate) mod hints;
+
+use hints::{Hints, SharedHints};
 
 /// The largest object kept, in bytes of JSON (as etcd's default request limit).
 pub const MAX_OBJECT: usize = 3 << 19;
@@ -17,6 +22,7 @@ pub const MAX_CHANGES: usize = 1024;
 #[derive(Clone, Debug, Default)]
 pub struct Txn {
     pub changes: Vec<Change>,
+    pub(crate) hints: SharedHints,
 }
 
 /// One step of a transaction.
@@ -93,6 +99,17 @@ impl Txn {
     #[must_use]
     pub fn with_all(mut self, changes: impl IntoIterator<Item = Change>) -> Self {
         self.changes.extend(changes);
+        self
+    }
+
+    /// Fills the typed cache of the first change's new entry before any watcher sees it, if this replica is the leader.
+    /// `make` runs while Raft applies the entry, so it should only set the resource version.
+    #[must_use]
+    pub fn with_decoded(mut self, make: impl FnOnce(Revision) -> Decoded + Send + 'static) -> Self {
+        self.hints = SharedHints::new(Hints {
+            decoded: Some(Box::new(make)),
+            ..Hints::default()
+        });
         self
     }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use caravel_api::{KeyRange, Revision};
-use caravel_host::memory;
+use caravel_host::{blocking_if_large, memory};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -22,6 +22,7 @@ use crate::sabotage::{self, Sabotage};
 mod cursor;
 mod dispatcher;
 mod filter;
+mod history;
 mod ring;
 mod router;
 
@@ -33,7 +34,9 @@ use ring::Ring;
 const DELAY_SHARDS: usize = 16;
 /// The total of all rings is enforced after this many bytes of events, since that visits every ring.
 const TRIM_EVERY: usize = 1 << 20;
-/// That spares events which their watchers may not have had the time to read.
+/// The total on a server of any size. It also bounds the changes that a list at an old revision undoes.
+const MAX_TOTAL: usize = 1 << 30;
+/// Within [`RingLimits::bytes`], the total spares events which their watchers may not have had the time to read.
 const MIN_AGE: Duration = Duration::from_secs(2);
 
 /// The changes after the given revision are no longer kept: list again.
@@ -63,6 +66,8 @@ pub enum WatchItem {
 pub struct RingLimits {
     /// Bytes of past events kept per kind.
     pub bytes: usize,
+    /// Younger events are kept beyond `bytes`, as far as the server's memory allows.
+    pub burst: Duration,
     /// Events older than this may go although there is room.
     pub age: Duration,
     /// An idle watch reports how far it is this often.
@@ -73,6 +78,8 @@ impl Default for RingLimits {
     fn default() -> Self {
         RingLimits {
             bytes: 16 << 20,
+            // As in kube-apiserver: longer than the interval of bookmarks, from which clients resume.
+            burst: Duration::from_secs(75),
             age: Duration::from_secs(900),
             progress: Duration::from_secs(60),
         }
@@ -152,7 +159,7 @@ impl Hub {
             }
             let ring = self.ring(event.entry.key.kind_prefix());
             self.untrimmed.fetch_add(event.cost(), Ordering::Relaxed);
-            ring.push(event, self.limits.bytes);
+            ring.push(event, &self.limits);
             if !touched.iter().any(|seen| Arc::ptr_eq(seen, &ring)) {
                 touched.push(ring);
             }
@@ -163,7 +170,7 @@ impl Hub {
             ring.wake();
         }
         if self.untrimmed.load(Ordering::Relaxed) >= TRIM_EVERY {
-            self.trim(memory::WATCH_HISTORY.bytes());
+            self.trim(MAX_TOTAL.min(memory::WATCH_HISTORY.bytes()));
         }
     }
 
@@ -173,11 +180,19 @@ impl Hub {
         let mut rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
         rings.sort_by_cached_key(|ring| ring.state.read().history.bytes);
         let mut left = total;
+        let now = Instant::now();
         for (done, ring) in rings.iter().enumerate() {
             let share = left / (rings.len() - done);
             let bytes = ring.state.read().history.bytes;
             if bytes > share {
-                ring.state.write().history.trim(share, MIN_AGE);
+                let history = &mut ring.state.write().history;
+                history.trim(
+                    share.max(self.limits.bytes),
+                    Duration::ZERO,
+                    now,
+                    usize::MAX,
+                );
+                history.trim(share, MIN_AGE, now, usize::MAX);
             }
             left -= bytes.min(share);
         }
@@ -207,11 +222,28 @@ impl Hub {
         let mut changes = Vec::new();
         let ring = self.ring(prefix);
         let all = KeyRange::prefix(prefix);
-        let state = ring.state.read();
-        state
-            .history
-            .read(&all, after, until, usize::MAX, &mut changes)?;
-        Ok(changes)
+        let mut position = after;
+        // In pieces, since commits wait for the ring's lock.
+        loop {
+            let history = &ring.state.read().history;
+            position = history.read(&all, position, until, ring::READ_AHEAD, &mut changes)?;
+            if position >= until {
+                return Ok(changes);
+            }
+        }
+    }
+
+    /// Evicts the events of past bursts, and frees the frames that were sent. Call it each second.
+    pub fn shrink(&self, now: Instant) {
+        let RingLimits { bytes, burst, .. } = self.limits;
+        let rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
+        let mut evicted = Vec::new();
+        for ring in rings {
+            let history = &mut ring.state.write().history;
+            evicted.append(&mut history.trim(bytes, burst, now, usize::MAX));
+            history.release_frames(now);
+        }
+        blocking_if_large(evicted.len() * size_of::<Event>(), || drop(evicted));
     }
 
     /// Evicts events that are older than the age limit.

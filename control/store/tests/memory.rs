@@ -1,16 +1,17 @@
-//! Measures the heap that reading a datastore needs. It is a program of its own, because it counts every thread's allocations.
+//! Measures the heap that a datastore needs. It is a program of its own, because it counts every thread's allocations.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use caravel_api::{Encoded, Key, KeyRange};
+use caravel_api::{Encoded, Key, KeyRange, Selector};
 use caravel_store::backup::Survivor;
-use caravel_store::{Store, StoreConfig, Txn};
+use caravel_store::{Snapshot, Store, StoreConfig, Txn};
 
 const STORED_MIB: usize = 64;
 
 static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
 static PEAK: AtomicUsize = AtomicUsize::new(0);
+static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 struct Counting;
 
@@ -33,6 +34,7 @@ unsafe impl GlobalAlloc for Counting {
 
 #[tokio::test]
 async fn reading_a_datastore_keeps_no_copy_of_its_objects() {
+    let _turn = ONE_AT_A_TIME.lock().await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
     config.limits.cache_bytes = 1 << 20;
@@ -59,4 +61,41 @@ async fn reading_a_datastore_keeps_no_copy_of_its_objects() {
     let peak_mib = (PEAK.load(Relaxed) - before) >> 20;
     assert_eq!(objects.len(), STORED_MIB);
     assert!(peak_mib < STORED_MIB * 3 / 4, "{peak_mib} MiB");
+}
+
+/// One of the ten replicas of a Deployment.
+fn pod(number: usize) -> (Key, Encoded) {
+    let app = number / 10;
+    let owner = format!("web{app}-6d4cf56db6");
+    let name = format!("{owner}-{number:05}");
+    let pod = serde_json::json!({
+        "metadata": {
+            "name": name, "namespace": "default", "uid": format!("{number:036}"),
+            "labels": {"app": format!("web{app}"), "pod-template-hash": "6d4cf56db6"},
+            "ownerReferences": [{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": owner, "uid": format!("f{app:035}")}],
+        },
+        "spec": {"nodeName": format!("node-{}", number % 100)},
+        "status": {"message": "x".repeat(3000)},
+    });
+    let key = Key::from(format!("/registry/core/pods/default/{name}"));
+    (key, Encoded::new(pod.to_string()).unwrap())
+}
+
+#[tokio::test]
+async fn a_pod_takes_little_more_than_its_json() {
+    const PODS: usize = 3000;
+    let _turn = ONE_AT_A_TIME.lock().await;
+    let snapshot = Snapshot::detached((0..PODS).map(pod));
+    let pods = KeyRange::prefix("/registry/core/pods/");
+    let selector = Selector::parse("app=web7").unwrap();
+    assert_eq!(snapshot.select(&pods, &selector).count(), 10);
+    let json: usize = snapshot.list(&pods).map(|pod| pod.json.len()).sum();
+
+    let with_pods = ALLOCATED.load(Relaxed);
+    drop(snapshot);
+    let overhead = (with_pods - ALLOCATED.load(Relaxed) - json) / PODS;
+    assert!(
+        overhead < 1300,
+        "{overhead} bytes for each pod's entry, metadata and indexes"
+    );
 }

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
-use caravel_client::{Api, Kubeconfig, connect};
+use caravel_client::{Api, Kubeconfig, connect, describe};
 use caravel_host::Backoff;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
@@ -31,7 +31,7 @@ pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -
         match labelled.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(()) => retry = PERIOD,
             Err(error) if retry == PERIOD => {
-                tracing::warn!("the label {LABEL} is not set: {error:#}")
+                tracing::warn!("the label {LABEL} is not set: {}", describe(&error))
             }
             Err(_) => {}
         }

@@ -16,7 +16,7 @@ use caravel_agent::rotation;
 use caravel_auth::certificate;
 use caravel_auth::join::JoinToken;
 use caravel_auth::validity::Validity;
-use caravel_client::{Config, Credential, JoinError, JoinTarget, connect};
+use caravel_client::{Config, Credential, JoinError, JoinTarget, connect, describe};
 use caravel_exporter::warnings::Warning;
 use caravel_host::Backoff;
 use caravel_rpc::cluster::v1::{SignNodeRequest, SignNodeResponse};
@@ -64,7 +64,10 @@ impl Renewal<'_> {
             {
                 Ok(new) => identity = new,
                 Err(error) => {
-                    tracing::warn!("the node's certificates are not renewed yet: {error:#}")
+                    tracing::warn!(
+                        "the node's certificates are not renewed yet: {}",
+                        describe(&error)
+                    )
                 }
             }
         }
@@ -102,7 +105,9 @@ impl Renewal<'_> {
             return None;
         }
         let stored = self.store(signed.pop()?);
-        stored.inspect_err(|error| tracing::warn!("{error:#}")).ok()
+        stored
+            .inspect_err(|error| tracing::warn!("{}", describe(&error)))
+            .ok()
     }
 
     /// Waits until the daemon must reload, and returns the identity for that. `balancer` is the port of the node's API load balancer.
@@ -153,7 +158,9 @@ impl Renewal<'_> {
             };
             match renewed {
                 Ok(new) => return new,
-                Err(error) => tracing::warn!("no certificates of the new CA yet: {error:#}"),
+                Err(error) => {
+                    tracing::warn!("no certificates of the new CA yet: {}", describe(&error))
+                }
             }
         }
     }

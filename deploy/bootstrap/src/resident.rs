@@ -13,7 +13,7 @@ pub use own_files::OwnFiles;
 
 use anyhow::Context as _;
 use caravel_agent::Residents;
-use caravel_client::{Config, Kubeconfig};
+use caravel_client::{Config, Kubeconfig, describe};
 use caravel_exporter::warnings::Warning;
 use caravel_lab::process::Process;
 use confinement::Confinement;
@@ -124,7 +124,7 @@ impl Resident {
         if self.reloads_ca
             && let Err(error) = self.write_kubeconfig()
         {
-            tracing::warn!("`caravel {}`: {error:#}", self.command);
+            tracing::warn!("`caravel {}`: {}", self.command, describe(&error));
         }
         loop {
             // Children of ours that ended are taken note of, or they would stay as zombies.
@@ -145,9 +145,9 @@ impl Resident {
                 failures.clear();
             }
             if is_needed && let Err(error) = self.step(&mut children, &mut asked, is_serving) {
-                tracing::error!("`caravel {}`: {error:#}", self.command);
+                tracing::error!("`caravel {}`: {}", self.command, describe(&error));
                 if Process::load(&self.file(NEWEST)).is_none() {
-                    failures.failed(format!("{error:#}"));
+                    failures.failed(describe(&error));
                 }
             }
             if let Err(error) = self.exchange_files() {

@@ -3,7 +3,7 @@
 //! Offers are repeated, since a path can break or heal at any time, and at once when a tunnel closes.
 
 use anyhow::Context as _;
-use caravel_client::{Config, connect};
+use caravel_client::{Config, connect, describe};
 use caravel_host::Backoff;
 use caravel_tunnel::node::{self, Outcome, Tunnel};
 use caravel_tunnel::protocol::{MAX_TUNNELS, Offer};
@@ -104,11 +104,13 @@ impl<'a> Tunnels<'a> {
                     }
                 }
                 // The first failures are usually those of a server that restarts.
-                Err(error) if retry == LAST_RETRY && reported != format!("{error:#}") => {
-                    reported = format!("{error:#}");
+                Err(error) if retry == LAST_RETRY && reported != describe(&error) => {
+                    reported = describe(&error);
                     tracing::warn!(server, "cannot offer a tunnel: {reported}");
                 }
-                Err(error) => tracing::debug!(server, "cannot offer a tunnel: {error:#}"),
+                Err(error) => {
+                    tracing::debug!(server, "cannot offer a tunnel: {}", describe(&error))
+                }
             }
             sleep(retry).await;
         }

@@ -120,7 +120,7 @@ pub enum Command {
     Certificate(CertificateCommand),
     /// Open the web UI in a browser, signed in with a kubeconfig.
     Ui(UiArgs),
-    /// Diagnose the cluster and suggest fixes. Exits non-zero if it finds a problem.
+    /// Diagnose the cluster and its workloads, and suggest fixes. Exits non-zero if it finds a problem.
     Doctor(DoctorArgs),
     /// Explain, for each node, why a Pending pod cannot be scheduled there and what would help.
     ExplainPending(ExplainPendingArgs),
@@ -253,10 +253,10 @@ pub struct ServerArgs {
     /// IP address at which other machines reach this server. Default: that of the interface with the default route.
     #[arg(long, env = "CARAVEL_ADVERTISE_ADDRESS")]
     pub advertise_address: Option<IpAddr>,
-    /// Let all nodes get image layers from each other before they ask a registry.
+    /// Let all nodes get image layers from each other before they pull from a registry.
     #[arg(long, env = "CARAVEL_EMBEDDED_REGISTRY")]
     pub embedded_registry: bool,
-    /// Unused IP address on the servers' network that one server with quorum holds, for kubeconfigs and joining.
+    /// Virtual IP of the API: an unused address on the servers' network, held by one server with quorum, for kubeconfigs and joining.
     #[arg(long, env = "CARAVEL_API_ADDRESS", value_name = "IP")]
     pub api_address: Option<IpAddr>,
     /// Encrypt pod traffic between nodes, which also connects nodes behind NAT.
@@ -378,7 +378,7 @@ pub struct ServerArgs {
         default_value_t = 12_500
     )]
     pub terminated_pod_gc_threshold: usize,
-    /// Memory that stored objects may take, such as 2Gi. The smallest quota of all voters applies. Default: a quarter of this server's memory.
+    /// Memory quota of stored objects, such as 2Gi. The smallest quota of all voters applies. Default: a quarter of this server's memory.
     #[arg(long, env = "CARAVEL_DATASTORE_QUOTA", value_name = "SIZE", value_parser = datastore::quota)]
     pub datastore_quota: Option<u64>,
     /// Built-in components to turn off.

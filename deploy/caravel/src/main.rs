@@ -10,16 +10,15 @@ mod cli;
 mod commands;
 mod config_file;
 mod daemons;
-mod describe;
 mod log_filter;
 mod nss;
 mod reference;
 mod workers;
 
 use anyhow::Context as _;
+use caravel_client::describe;
 use clap::{CommandFactory as _, Parser as _};
 use daemons::start_report::{self, Report};
-use describe::describe;
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::Path;
@@ -52,7 +51,7 @@ fn main() -> ExitCode {
     {
         start_report::send(&match commands::install::settings::of_flags(role, &args) {
             Ok(overrides) => Report::Started(overrides),
-            Err(error) => Report::Failed(format!("{error:#}")),
+            Err(error) => Report::Failed(describe(&error)),
         });
     }
     let env = |name: &str| std::env::var_os(name).is_some();

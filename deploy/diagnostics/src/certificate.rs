@@ -3,7 +3,7 @@
 use crate::member;
 use crate::node_route::{self, Route};
 use anyhow::Context as _;
-use caravel_client::{Api, Kubeconfig, connect};
+use caravel_client::{Api, Kubeconfig, connect, describe};
 use caravel_rpc::cluster::v1::MembersRequest;
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
 use futures::StreamExt as _;
@@ -159,7 +159,7 @@ pub async fn at(ip: IpAddr, port: u16, ca: &str) -> Result<Span, String> {
     let shown = timeout(SHOW, show((ip, port), ServerName::from(ip), ca)).await;
     match shown {
         Ok(Ok(span)) => Ok(span),
-        Ok(Err(error)) => Err(format!("{error:#}")),
+        Ok(Err(error)) => Err(describe(&error)),
         Err(_) => Err(format!("no response within {} s", SHOW.as_secs())),
     }
 }

@@ -5,6 +5,7 @@
 mod controllers;
 mod link;
 
+use caravel_client::describe;
 use caravel_runtime::cgroup::Hierarchy;
 use caravel_runtime::trial::{MINIMUM_KERNEL, Trial};
 use nix::sched::{CloneFlags, unshare};
@@ -62,11 +63,7 @@ pub async fn container(data: anyhow::Result<PathBuf>) -> Option<Finding> {
     let (data, program) = match data.and_then(|data| Ok((data, caravel_lab::daemon::program()?))) {
         Ok(paths) => paths,
         Err(error) => {
-            return outcome(
-                false,
-                format!("{error:#}"),
-                "correct the configuration file",
-            );
+            return outcome(false, describe(&error), "correct the configuration file");
         }
     };
     let trial = Trial {

@@ -15,6 +15,7 @@ mod findings;
 mod ingress_classes;
 mod network;
 mod node_remedies;
+mod objects;
 mod orphaned_volumes;
 pub mod quorum;
 mod redact;
@@ -36,6 +37,7 @@ pub struct Diagnosis {
     facts: facts::Facts,
     components: Components,
     findings: Vec<Finding>,
+    checked: Vec<String>,
 }
 
 impl Diagnosis {
@@ -44,14 +46,19 @@ impl Diagnosis {
         let mut facts = facts::gather(kubeconfig).await;
         facts.lacking = facts::lacking();
         let (mut findings, components) = examine(kubeconfig, &facts).await;
-        if let Some(image) = probe_image.filter(|_| facts.nodes.is_ok()) {
-            findings.extend(Box::pin(network::findings(kubeconfig, image)).await);
+        let mut checked = checked(&facts);
+        if facts.nodes.is_ok() {
+            checked.extend(Box::pin(objects::check(kubeconfig, &mut findings)).await);
+            if let Some(image) = probe_image {
+                findings.extend(Box::pin(network::findings(kubeconfig, image)).await);
+            }
             findings.sort_by_key(|finding| finding.severity);
         }
         Diagnosis {
             facts,
             components,
             findings,
+            checked,
         }
     }
 
@@ -61,11 +68,13 @@ impl Diagnosis {
     }
 
     pub fn table(&self) -> String {
-        table(&self.facts, &self.components, &self.findings)
+        table(&self.facts, &self.components, &self.findings, &self.checked)
     }
 
     pub fn document(&self) -> serde_json::Value {
-        document(&self.facts, &self.components, &self.findings)
+        let mut document = document(&self.facts, &self.components, &self.findings);
+        document["checked"] = json!(self.checked);
+        document
     }
 
     /// Writes a support bundle.
@@ -74,7 +83,7 @@ impl Diagnosis {
     }
 }
 
-/// What `caravel doctor -o json` prints, without the checks of this machine's kernel.
+/// What `caravel doctor -o json` prints, without the checks of this machine's kernel, and of objects, which depend on the viewer's rights.
 pub async fn report(kubeconfig: &Kubeconfig) -> serde_json::Value {
     let facts = facts::gather(kubeconfig).await;
     let (findings, components) = examine(kubeconfig, &facts).await;
@@ -105,11 +114,37 @@ async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> (Vec<Finding>
     (findings, components)
 }
 
-fn table(facts: &facts::Facts, components: &Components, findings: &[Finding]) -> String {
+/// The subjects of [`examine`], as far as the cluster responded.
+fn checked(facts: &facts::Facts) -> Vec<String> {
+    let mut checked = Vec::new();
+    if facts.members.is_ok() {
+        checked.push("the servers' quorum, disks, clocks, versions, certificates and snapshots");
+    }
+    if facts.nodes.is_ok() {
+        checked.push(
+            "the nodes' conditions, clocks, versions, certificates, addresses and local volumes",
+        );
+    }
+    if facts.members.is_ok() && facts.nodes.is_ok() {
+        checked.push("each reachable daemon's components, configuration and next start");
+        checked.push(
+            "webhooks, aggregated APIs, add-ons, unsupported fields and the certificates of sites",
+        );
+    }
+    checked.into_iter().map(str::to_owned).collect()
+}
+
+fn table(
+    facts: &facts::Facts,
+    components: &Components,
+    findings: &[Finding],
+    checked: &[String],
+) -> String {
     let mut text = String::new();
     for finding in findings {
         let word = match finding.severity {
             Severity::Problem => "PROBLEM",
+            Severity::Warning => "warning",
             Severity::Notice => "notice",
         };
         let (code, message) = (finding.code, plain(&finding.message));
@@ -118,10 +153,15 @@ fn table(facts: &facts::Facts, components: &Components, findings: &[Finding]) ->
             text.push_str(&format!("{:<31} -> {}\n", "", plain(&finding.remedy)));
         }
     }
-    let problems = findings
-        .iter()
-        .filter(|finding| finding.severity == Severity::Problem)
-        .count();
+    for subject in checked {
+        text.push_str(&format!("checked  {subject}\n"));
+    }
+    let count = |severity| {
+        findings
+            .iter()
+            .filter(|finding| finding.severity == severity)
+            .count()
+    };
     let mut seen = format!(
         "{} server(s) and {} node(s) checked",
         facts.servers.len(),
@@ -133,10 +173,16 @@ fn table(facts: &facts::Facts, components: &Components, findings: &[Finding]) ->
             components.count()
         );
     }
-    text.push_str(&match problems {
-        0 => format!("nothing is wrong: {seen}\n"),
-        one => format!("{one} problem(s): {seen}\n"),
-    });
+    text.push_str(
+        &match (count(Severity::Problem), count(Severity::Warning)) {
+            (0, 0) => format!("nothing is wrong: {seen}\n"),
+            (0, warnings) => format!("{warnings} warning(s): {seen}\n"),
+            (problems, 0) => format!("{problems} problem(s): {seen}\n"),
+            (problems, warnings) => {
+                format!("{problems} problem(s) and {warnings} warning(s): {seen}\n")
+            }
+        },
+    );
     text
 }
 

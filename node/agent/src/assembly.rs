@@ -21,6 +21,7 @@ use caravel_node_state::annotations::Annotations;
 use caravel_node_state::api::Api;
 use caravel_node_state::connectivity::Connectivity;
 use caravel_node_state::events::{EventWriter, Events};
+use caravel_node_state::feed::NodeFeed;
 use caravel_node_state::health::{self, Health, Part};
 use caravel_node_state::heartbeat::Heartbeat;
 use caravel_node_state::machine::Machine;
@@ -29,8 +30,7 @@ use caravel_node_state::phrases::INVALID_CERTIFICATE;
 use caravel_node_state::pods::Pods;
 use caravel_node_state::record::RecordError;
 use caravel_node_state::reflector::Reflector;
-use k8s_openapi::api::core::v1::{Node, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::api::storage::v1::StorageClass;
 use parking_lot::Mutex;
@@ -67,9 +67,9 @@ pub(crate) struct Gates {
 }
 
 pub(crate) struct Watches {
-    pub services: Reflector<Service>,
-    pub slices: Reflector<EndpointSlice>,
-    pub nodes: Reflector<Node>,
+    pub feed: NodeFeed,
+    /// Unlike the Nodes of the feed, it has all fields.
+    pub own_node: Reflector<Node>,
     pub service_cidrs: Reflector<ServiceCIDR>,
     pub storage_classes: Reflector<StorageClass>,
 }
@@ -125,14 +125,13 @@ impl Assembly {
         let (events, event_queue) = Events::new();
         let shared = Shared::new(&config, api.clone(), events);
         let watches = Watches {
-            services: Reflector::new(api.clone()),
-            slices: Reflector::new(api.clone()),
-            nodes: Reflector::new(api.clone()),
+            feed: NodeFeed::new(api.clone(), config.is_offline()),
+            own_node: Reflector::named(api.clone(), &config.name),
             service_cidrs: Reflector::new(api.clone()),
             storage_classes: Reflector::new(api.clone()),
         };
         let image_peers = platform.image_store.as_ref().map(|store| {
-            let nodes = watches.nodes.store();
+            let nodes = watches.feed.nodes.store();
             ImagePeers::new(
                 &config.name,
                 &config.client,
@@ -220,9 +219,9 @@ impl Shared {
             pods: self.pods.clone(),
             runtime: platform.runtime.clone(),
             attachments: Arc::new(Attachments::open(config.cni.plugins.clone(), directory)),
-            services: watches.services.clone(),
-            slices: watches.slices.clone(),
-            nodes: watches.nodes.clone(),
+            services: watches.feed.services.clone(),
+            slices: watches.feed.slices.clone(),
+            nodes: watches.feed.nodes.clone(),
             service_cidrs: watches.service_cidrs.clone(),
         })
     }

@@ -11,6 +11,7 @@ use crate::https;
 pub(crate) const ON_SOCKETS: &[&str] = &[
     "cri",
     "device-plugins",
+    "feed-relay",
     "https",
     "plugin-watcher",
     "pod-resources",
@@ -52,9 +53,9 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
     list.add(node.registration());
 
     list.wait_for(&gates.registered);
-    list.add(watches.services.component("service-watch"));
-    list.add(watches.slices.component("endpoint-slice-watch"));
-    list.add(watches.nodes.component("node-watch"));
+    list.add(watches.feed.component());
+    list.add(watches.feed.relay_component(&node.config.run_dir));
+    list.add(watches.own_node.component("node-watch"));
     list.add(watches.service_cidrs.component("service-cidr-watch"));
     list.add(network.policy_feed());
     list.add(network.policy_rules(node.stop.clone()));
@@ -92,7 +93,7 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
         list.add(network.announcements(node.stop.clone()));
         list.add(node.pod_scraper());
         list.add(server.load_watcher());
-        list.add(plugins.csi.node_info_component(watches.nodes.store()));
+        list.add(plugins.csi.node_info_component(watches.own_node.store()));
         list.add(plugins.dra.slice_cleanup_component());
     }
     list.components

@@ -46,7 +46,7 @@ pub struct DnsConfig {
     pub domain: String,
     /// For all other names.
     pub nameservers: Nameservers,
-    pub client: kube::Client,
+    pub source: caravel_endpoints::Source,
     /// Another process still serves, so this one listens only once it knows the cluster.
     pub has_predecessor: bool,
 }
@@ -82,13 +82,7 @@ pub async fn run(
     let background = async {
         tokio::join!(
             source::follow_nameservers(&config.nameservers, &own, &resolver, status),
-            source::follow_cluster(
-                config.client.clone(),
-                &config.domain,
-                &resolver,
-                &listed,
-                status
-            ),
+            source::follow_cluster(&config.source, &config.domain, &resolver, &listed, status),
             resolver.forwarder.check_health(),
         )
     };

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
 use caravel_client::Api;
-use caravel_endpoints::ServiceIndex;
+use caravel_endpoints::{Kind, ServiceIndex, Source, Update};
 use caravel_host::blocking;
 use caravel_net::node;
 use futures::StreamExt;
@@ -59,26 +59,16 @@ pub(crate) async fn until_listed(listed: &watch::Sender<Listed>) {
 
 /// Never returns.
 pub(crate) async fn follow_cluster(
-    client: kube::Client,
+    source: &Source,
     domain: &str,
     resolver: &Resolver,
     listed: &watch::Sender<Listed>,
     status: &watch::Sender<Status>,
 ) {
-    let zone = follow_zone(client.clone(), domain, resolver, listed);
-    let nodes = Api::<Node>::all(client.clone()).watcher(watcher::Config::default());
-    let addresses = |node: &Node| node::addresses(node, "InternalIP");
-    let nodes = follow(nodes, addresses, |all| {
-        let mut hosts = Hosts::default();
-        for (name, addresses) in all {
-            addresses.iter().for_each(|ip| hosts.add(name, *ip));
-        }
-        resolver.view.write().nodes = Arc::new(hosts);
-        listed.send_modify(|listed| listed.nodes = true);
-    });
+    let zone = follow_zone(source, domain, resolver, listed);
     let (namespace, name) = CONFIG_MAP;
     let only = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let maps = Api::<ConfigMap>::namespaced(client, namespace).watcher(only);
+    let maps = Api::<ConfigMap>::namespaced(source.client.clone(), namespace).watcher(only);
     let parse = |map: &ConfigMap| Settings::parse(&map.data.clone().unwrap_or_default());
     let settings = follow(maps, parse, |all| {
         let settings = all.get(name).cloned().unwrap_or_default();
@@ -90,67 +80,106 @@ pub(crate) async fn follow_cluster(
         resolver.flush();
         listed.send_modify(|listed| listed.settings = true);
     });
-    tokio::join!(zone, nodes, settings);
+    tokio::join!(zone, settings);
 }
 
-/// Keeps only what `reduce` takes of each object, by name, and publishes all of it whenever that changes.
-async fn follow<K: kube::Resource + Send + 'static, T: PartialEq>(
-    events: BoxStream<'static, watcher::Result<Event<K>>>,
-    reduce: impl Fn(&K) -> T,
-    publish: impl Fn(&BTreeMap<String, T>),
-) {
-    let name = |object: &K| object.meta().name().to_owned();
-    let mut events = events.default_backoff().boxed();
-    let mut current = BTreeMap::new();
-    let mut listing = BTreeMap::new();
-    let mut is_failing = false;
-    while let Some(event) = events.next().await {
-        let is_changed = match event {
-            Ok(Event::Init) => {
-                listing.clear();
+/// Keeps only what `reduce` takes of each object, by name.
+struct Reduced<K, T> {
+    reduce: fn(&K) -> T,
+    current: BTreeMap<String, T>,
+    listing: BTreeMap<String, T>,
+}
+
+impl<K: kube::Resource, T: PartialEq> Reduced<K, T> {
+    fn new(reduce: fn(&K) -> T) -> Self {
+        Self {
+            reduce,
+            current: BTreeMap::new(),
+            listing: BTreeMap::new(),
+        }
+    }
+
+    /// Returns whether `current` has changed, or was listed.
+    fn apply(&mut self, event: Event<K>) -> bool {
+        let name = |object: &K| object.meta().name().to_owned();
+        match event {
+            Event::Init => {
+                self.listing.clear();
                 false
             }
-            Ok(Event::InitApply(object)) => {
-                listing.insert(name(&object), reduce(&object));
+            Event::InitApply(object) => {
+                self.listing.insert(name(&object), (self.reduce)(&object));
                 false
             }
-            Ok(Event::InitDone) => {
-                current = std::mem::take(&mut listing);
-                is_failing = false;
+            Event::InitDone => {
+                self.current = std::mem::take(&mut self.listing);
                 true
             }
-            Ok(Event::Apply(object)) => {
-                let old = current.insert(name(&object), reduce(&object));
-                old.as_ref() != current.get(&name(&object))
+            Event::Apply(object) => {
+                let old = self.current.insert(name(&object), (self.reduce)(&object));
+                old.as_ref() != self.current.get(&name(&object))
             }
-            Ok(Event::Delete(object)) => current.remove(&name(&object)).is_some(),
-            Err(error) => {
-                if !std::mem::replace(&mut is_failing, true) {
-                    tracing::warn!(%error, "watch interrupted");
-                }
-                false
-            }
-        };
-        if is_changed {
-            blocking(|| publish(&current));
+            Event::Delete(object) => self.current.remove(&name(&object)).is_some(),
         }
     }
 }
 
-/// Builds the zone once both kinds are listed, and from then on replaces the records of the Services that change.
+/// Publishes all reduced objects whenever one changes.
+async fn follow<K: kube::Resource + Send + 'static, T: PartialEq>(
+    events: BoxStream<'static, watcher::Result<Event<K>>>,
+    reduce: fn(&K) -> T,
+    publish: impl Fn(&BTreeMap<String, T>),
+) {
+    let mut events = events.default_backoff().boxed();
+    let mut objects = Reduced::new(reduce);
+    let mut is_failing = false;
+    while let Some(event) = events.next().await {
+        match event.map(|event| objects.apply(event)) {
+            Ok(true) => {
+                is_failing = false;
+                blocking(|| publish(&objects.current));
+            }
+            Err(error) if !is_failing => {
+                is_failing = true;
+                tracing::warn!(%error, "watch interrupted");
+            }
+            Ok(false) | Err(_) => {}
+        }
+    }
+}
+
+fn node_hosts(nodes: &BTreeMap<String, Vec<IpAddr>>) -> Hosts {
+    let mut hosts = Hosts::default();
+    for (name, addresses) in nodes {
+        addresses.iter().for_each(|ip| hosts.add(name, *ip));
+    }
+    hosts
+}
+
+/// Builds the zone once Services and slices are listed, and from then on replaces the records of the Services that change.
 async fn follow_zone(
-    client: kube::Client,
+    source: &Source,
     domain: &str,
     resolver: &Resolver,
     listed: &watch::Sender<Listed>,
 ) {
-    let mut updates = caravel_endpoints::watch(&client);
+    let mut updates = source.updates(&Kind::ALL);
     let mut index = ServiceIndex::default();
-    while let Some(update) = updates.next().await {
-        index.apply(update);
-        let mut more = std::pin::pin!(updates.by_ref().take_until(sleep(GATHER)));
-        while let Some(update) = more.next().await {
-            index.apply(update);
+    let mut nodes = Reduced::new(|node: &Node| node::addresses(node, "InternalIP"));
+    while let Some(first) = updates.next().await {
+        let mut nodes_changed = false;
+        let more = updates.by_ref().take_until(sleep(GATHER));
+        let mut gathered = std::pin::pin!(futures::stream::iter([first]).chain(more));
+        while let Some(update) = gathered.next().await {
+            match update {
+                Update::Node(event) => nodes_changed |= nodes.apply(*event),
+                update => index.apply(update),
+            }
+        }
+        if nodes_changed {
+            let hosts = blocking(|| node_hosts(&nodes.current));
+            resolver.view.write().nodes = Arc::new(hosts);
+            listed.send_modify(|listed| listed.nodes = true);
         }
         if !index.is_listed() {
             continue;

@@ -4,36 +4,17 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use caravel_api::ObjectName;
-use caravel_client::Api;
 use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
-use futures::{Stream, StreamExt as _};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
-use kube::runtime::watcher::{Config, Event};
+use kube::runtime::watcher::Event;
 
-use crate::cache::{Cache, Change, events, name_of};
+use crate::cache::{Cache, Change, name_of};
 use crate::trim::{PortBudget, Trim};
-
-/// A page is held in memory, and each object on it may have a megabyte.
-const PAGE_SIZE: u32 = 100;
+use crate::update::Update;
 
 /// By node name: each internal IP that WireGuard does not carry to that node, with the bridge address to dial in its place.
 pub type BridgeAddresses = BTreeMap<String, BTreeMap<IpAddr, IpAddr>>;
-
-pub enum Update {
-    Service(Box<Event<Service>>),
-    Slice(Box<Event<EndpointSlice>>),
-}
-
-/// Never ends.
-pub fn watch(client: &kube::Client) -> impl Stream<Item = Update> + Send + Unpin + use<> {
-    let services = events(Api::all(client.clone()).watcher(Config::default().page_size(PAGE_SIZE)));
-    let slices = events(Api::all(client.clone()).watcher(Config::default().page_size(PAGE_SIZE)));
-    futures::stream::select(
-        services.map(|event| Update::Service(Box::new(event))),
-        slices.map(|event| Update::Slice(Box::new(event))),
-    )
-}
 
 #[derive(Default)]
 pub struct ServiceIndex {
@@ -88,6 +69,7 @@ impl ServiceIndex {
 
     pub fn apply(&mut self, update: Update) {
         match update {
+            Update::Node(_) => {}
             Update::Service(event) => {
                 let changes = apply_trimmed(&mut self.services, &mut self.service_ports, *event);
                 self.changed

@@ -94,12 +94,15 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         certificates.clone(),
         server.shared.passwords.clone(),
     );
-    let egress =
-        (server.shared.egress.clone()).follow(config.client.clone(), config.network.clone());
+    let services = caravel_endpoints::Source {
+        socket: config.feed_socket.clone(),
+        client: config.client.clone(),
+    };
+    let egress = (server.shared.egress.clone()).follow(services.clone(), config.network.clone());
     let changes = Arc::<changes::Changes>::default();
     let ingresses = changes.clone().follow(config.client.clone());
     let source = source::follow(
-        config.client.clone(),
+        services,
         changes,
         current,
         certificates,

@@ -49,6 +49,8 @@ pub struct Config {
     /// For events about this node.
     pub node: String,
     pub client: kube::Client,
+    /// The node daemon's socket for Services and EndpointSlices.
+    pub feed_socket: std::path::PathBuf,
     /// `0.0.0.0`, or `::` for both families.
     pub listen: IpAddr,
     /// Threads that serve connections.

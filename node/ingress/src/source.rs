@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_client::Api;
-use caravel_endpoints::{Cache, ServiceIndex, events};
+use caravel_endpoints::{Cache, Kind, ServiceIndex, Source, events};
 use caravel_host::blocking;
 use caravel_ingress_rules::settings::Settings;
 use caravel_ingress_rules::{gateways, is_built_in};
@@ -53,14 +53,14 @@ impl Ingresses {
 
 /// Never returns.
 pub(crate) async fn follow(
-    client: kube::Client,
+    source: Source,
     changes: Arc<Changes>,
     current: Current,
     certificates: Loaded,
     mut bridges: BridgeFile,
 ) {
-    let mut class_events = events(Api::all(client.clone()).watcher(Config::default()));
-    let mut service_updates = caravel_endpoints::watch(&client);
+    let mut class_events = events(Api::all(source.client.clone()).watcher(Config::default()));
+    let mut service_updates = source.updates(&[Kind::EndpointSlice, Kind::Service]);
     let mut certificates = certificates.subscribe();
     let mut classes = Cache::<IngressClass>::default();
     let mut ingresses = Ingresses::default();
@@ -69,7 +69,7 @@ pub(crate) async fn follow(
     let (mut due, mut earliest) = (None, Instant::now());
     loop {
         if classes.iter().any(gateways::are_in_use) {
-            configs.start(&client);
+            configs.start(&source.client);
         }
         let is_listed = classes.is_listed()
             && changes.is_listed()

@@ -1,5 +1,6 @@
 //! Linux facilities of the host: processes, descriptors, mounts and sockets.
 
+pub(crate) mod allocator;
 pub(crate) mod fds;
 pub(crate) mod inherited;
 pub(crate) mod inside;

@@ -128,10 +128,16 @@ impl Api {
         if !self.0.connector.has_several_servers() && is_transient(error) {
             return true;
         }
-        // A request of its own finds out whether to fail over.
-        let probe = self.client();
-        let _ = self.request(probe.apiserver_version()).await;
+        self.check_server().await;
         false
+    }
+
+    /// After a stream has failed: finds out with a request of its own whether to fail over.
+    pub async fn check_server(&self) {
+        if self.0.connector.has_several_servers() {
+            let probe = self.client();
+            let _ = self.request(probe.apiserver_version()).await;
+        }
     }
 
     async fn fail_over(&self) {

@@ -6,6 +6,7 @@ pub mod changes;
 pub mod connectivity;
 pub mod connector;
 pub mod events;
+pub mod feed;
 pub mod health;
 pub mod heartbeat;
 pub mod machine;

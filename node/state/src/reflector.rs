@@ -1,4 +1,4 @@
-//! Lists and watches all objects of a kind into a store, as client-go's reflector does.
+//! Lists and watches the objects of a kind into a store, as client-go's reflector does.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -57,6 +57,7 @@ impl Relists {
 #[derive(Clone)]
 pub struct Reflector<K: Lookup<DynamicType = ()> + Clone + 'static> {
     api: Api,
+    config: watcher::Config,
     writer: Arc<Mutex<Writer<K>>>,
     changes: Arc<Changes>,
     subscribers: Arc<Mutex<Vec<Arc<Notify>>>>,
@@ -71,10 +72,19 @@ where
     pub fn new(api: Api) -> Self {
         Self {
             api,
+            config: watcher::Config::default(),
             writer: Arc::default(),
             changes: Arc::default(),
             subscribers: Arc::default(),
             synced: watch::Sender::default(),
+        }
+    }
+
+    /// Watches only the object of this name.
+    pub fn named(api: Api, name: &str) -> Self {
+        Self {
+            config: watcher::Config::default().fields(&format!("metadata.name={name}")),
+            ..Self::new(api)
         }
     }
 
@@ -112,7 +122,7 @@ where
     /// Returns when the watch cannot be resumed.
     async fn list_and_watch(&self) {
         let mut events =
-            caravel_client::Api::<K>::all(self.api.client()).watcher(watcher::Config::default());
+            caravel_client::Api::<K>::all(self.api.client()).watcher(self.config.clone());
         loop {
             let error = match events.next().await {
                 Some(Ok(event)) => {
@@ -130,7 +140,7 @@ where
         }
     }
 
-    fn apply(&self, event: &Event<K>) {
+    pub(crate) fn apply(&self, event: &Event<K>) {
         let write = || {
             self.writer.lock().apply_watcher_event(event);
             self.changes.record(event);

@@ -1,14 +1,18 @@
-//! A load generator for any Kubernetes API server, with one HTTP/1.1 connection for each client (docs/benchmarks.md).
+//! A load generator for any Kubernetes API server (docs/benchmarks.md).
 //!
-//! Everything is measured at the client. A failed request ends the run, so that no figure hides one.
+//! Rates and latencies are measured at the client. A failed request ends the run, so that no figure hides one.
 
 mod clients;
 mod config_maps;
 mod connection;
+mod fan_out;
 mod namespace;
+mod nodes;
 mod objects;
 mod pods;
+mod requests;
 mod scheduling;
+mod status;
 mod watch;
 
 use std::time::Duration;
@@ -16,6 +20,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 
+use crate::cpu::ControlPlane;
 use crate::endpoint::Endpoint;
 use clients::Load;
 use namespace::Namespace;
@@ -26,6 +31,8 @@ const DEADLINE: Duration = Duration::from_secs(300);
 pub struct Args {
     #[command(flatten)]
     endpoint: Endpoint,
+    #[command(flatten)]
+    control_plane: ControlPlane,
     /// It is created if it does not exist
     #[arg(long, default_value = "bench")]
     namespace: String,
@@ -39,15 +46,17 @@ enum Workload {
     Create(Load),
     /// Get one ConfigMap repeatedly
     Get(Load),
-    /// Create ConfigMaps from one client, and time their events at each watcher
+    /// Create ConfigMaps, and time their events at each watcher
     Watch {
         #[arg(long)]
         watchers: usize,
-        #[arg(long)]
-        count: usize,
+        #[command(flatten)]
+        load: Load,
     },
     /// Create pods that no scheduler binds
     SeedPods(Load),
+    /// Patch the status of bound pods as a kubelet does, twice for each
+    Status(Load),
     /// List the namespace's pods repeatedly, without pagination
     List {
         #[arg(long)]
@@ -79,13 +88,12 @@ pub async fn run(args: Args) -> Result<()> {
 }
 
 async fn measure(args: Args) -> Result<Value> {
-    let namespace = Namespace::ensure(args.endpoint, &args.namespace).await?;
+    let namespace = Namespace::ensure(args.endpoint, args.control_plane, &args.namespace).await?;
     match args.workload {
         Workload::Create(load) => config_maps::create(&namespace, load).await,
         Workload::Get(load) => config_maps::get(&namespace, load).await,
-        Workload::Watch { watchers, count } => {
-            config_maps::watch(&namespace, watchers, count).await
-        }
+        Workload::Watch { watchers, load } => fan_out::run(&namespace, watchers, load).await,
+        Workload::Status(load) => status::run(&namespace, load).await,
         Workload::SeedPods(load) => pods::seed(&namespace, load).await,
         Workload::List { count, protobuf } => pods::list(&namespace, count, protobuf).await,
         Workload::Schedule { nodes, load } => scheduling::run(&namespace, nodes, load).await,

@@ -12,7 +12,7 @@ fn percentile(sorted: &[Duration], share: f64) -> f64 {
         .map_or(f64::NAN, |value| milliseconds(*value))
 }
 
-fn milliseconds(value: Duration) -> f64 {
+pub fn milliseconds(value: Duration) -> f64 {
     (value.as_secs_f64() * 1e6).round() / 1e3
 }
 

@@ -5,6 +5,7 @@
 mod api;
 mod binds;
 mod containers;
+mod cpu;
 mod disk;
 mod endpoint;
 mod failover;
@@ -14,7 +15,6 @@ mod gather;
 mod kv;
 mod kv_server;
 mod load;
-mod protobuf;
 mod quorum;
 mod scale;
 mod simulated;
@@ -42,13 +42,11 @@ enum Command {
     FakeNodes(fake_nodes::Args),
     /// Gather their metrics, and say what it costs and how old they are
     Gather(gather::Args),
-    /// Load any Kubernetes API server over HTTP/1.1
+    /// Load any Kubernetes API server
     Api(api::Args),
-    /// Create and watch ConfigMaps as Go clients do: protobuf over HTTP/2
-    Protobuf(endpoint::Endpoint),
     /// Create pods for simulated nodes, and count how many are bound a second
     Binds(binds::Args),
-    /// Fill a cluster of simulated nodes, fail a zone, and let all nodes list again
+    /// Fill a cluster of simulated nodes, fail a zone, and restart the server
     Scale(scale::Args),
     /// Serve an admission webhook that allows everything
     Webhook(webhook::Args),
@@ -65,9 +63,8 @@ async fn main() -> anyhow::Result<()> {
         Command::FakeNodes(args) => fake_nodes::run(args).await,
         Command::Gather(args) => gather::run(args).await,
         Command::Api(args) => api::run(args).await,
-        Command::Protobuf(args) => protobuf::run(args).await,
         Command::Binds(args) => binds::run(args).await,
-        Command::Scale(args) => scale::run(args).await,
+        Command::Scale(args) => Box::pin(scale::run(args)).await,
         Command::Webhook(args) => webhook::run(args).await,
     }
 }

@@ -1,13 +1,13 @@
 //! A large cluster of simulated nodes, each with its own certificate, connections and watches (docs/benchmarks.md).
 //!
-//! It prints a line for each phase: nodes join, workloads fill the cluster, steady state, a zone fails, all nodes list again.
+//! It prints a line for each phase: nodes join, workloads fill the cluster, steady state, a zone fails, the server restarts.
 
 mod client;
-mod event;
-mod informer;
+mod failures;
 mod node;
 mod pods;
 mod stats;
+mod watches;
 mod workloads;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,17 +15,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use caravel_client::{Credential, Kubeconfig};
 use caravel_host::DedicatedThread;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use client::{Client, Target};
-use node::{Cluster, ZONES};
+use failures::{marker, until, until_current};
+use node::Cluster;
 use stats::{Phases, STATS};
 use workloads::Workloads;
 
@@ -34,14 +35,15 @@ const CLIENTS: usize = 8;
 const NODES_PER_NAMESPACE: usize = 100;
 /// Applications are created as long as fewer pods than this are waiting to run.
 const PENDING: usize = 2_000;
-const POLL: Duration = Duration::from_millis(100);
+/// The time for all nodes to become current after a failure.
+const RECOVERY: Duration = Duration::from_secs(240);
 
 #[derive(clap::Args)]
 pub struct Args {
     /// The server's, with `node-token` beside it. The server listens on 127.0.0.1:6443
     #[arg(long)]
     kubeconfig: PathBuf,
-    /// Its memory and CPU time are reported
+    /// Its memory and CPU time are reported, and the last phase kills it
     #[arg(long)]
     server_pid: u32,
     #[arg(long)]
@@ -50,9 +52,15 @@ pub struct Args {
     pods: usize,
     #[arg(long)]
     services: usize,
-    /// The length of the steady state. The zone failure gets twice as long, and listing at most that
+    /// The length of the steady state
     #[arg(long)]
     window_seconds: u64,
+    /// Skip the steady state, and open the feeds only once the cluster is full
+    #[arg(long)]
+    failures_only: bool,
+    /// Starts the server again, with the same data
+    #[arg(last = true, required = true)]
+    server_command: Vec<String>,
 }
 
 pub async fn run(args: Args) -> Result<()> {
@@ -69,8 +77,7 @@ pub async fn run(args: Args) -> Result<()> {
         server,
         token: token.trim().parse()?,
         nodes: args.nodes,
-        version: watch::Sender::default(),
-        relist: watch::Sender::default(),
+        feeds_open: watch::Sender::new(!args.failures_only),
         leases: DedicatedThread::start("leases")?,
     });
     let workloads = Arc::new(Workloads {
@@ -78,36 +85,46 @@ pub async fn run(args: Args) -> Result<()> {
         applications: args.services,
         replicas: args.pods / args.services,
     });
-    let window = Duration::from_secs(args.window_seconds);
     let mut phases = Phases::new(args.server_pid)?;
 
     workloads.create_namespaces(&admin).await?;
-    let nodes = stream::iter(0..args.nodes).map(|index| node::start(cluster.clone(), index));
+    let nodes =
+        stream::iter(0..args.nodes).map(|index| Box::pin(node::start(cluster.clone(), index)));
     let mut nodes: Vec<_> = nodes.buffered(4 * CLIENTS).try_collect().await?;
     phases.end("join", json!({}))?;
 
     fill(&admin, &workloads).await?;
     phases.end("fill", json!({}))?;
 
-    let list = admin.get("/api/v1/namespaces?limit=1").await?;
-    let version = list["metadata"]["resourceVersion"].as_str();
-    cluster.version.send_replace(version.map(str::to_owned));
+    if args.failures_only {
+        cluster.feeds_open.send_replace(true);
+        until_current(&nodes, marker(&admin).await?).await;
+        phases.end("snapshots", json!({}))?;
+    }
     let mut churn = JoinSet::new();
     churn.spawn(grow(admin.clone(), workloads));
-    sleep(window).await;
-    phases.end("steady", json!({}))?;
-
-    nodes.iter_mut().step_by(ZONES).for_each(JoinSet::abort_all);
-    sleep(2 * window).await;
-    phases.end("zone", json!({"not_ready": not_ready(&admin).await.ok()}))?;
-
-    cluster.relist.send_replace(());
-    let begun = Instant::now();
-    sleep(Duration::from_secs(1)).await;
-    while STATS.listing.get() > 0 && begun.elapsed() < 2 * window {
-        sleep(POLL).await;
+    if !args.failures_only {
+        sleep(Duration::from_secs(args.window_seconds)).await;
+        phases.end("steady", json!({}))?;
     }
-    phases.end("relist", json!({"not_ready": not_ready(&admin).await.ok()}))
+
+    let mut figures = json!({});
+    let zone = Box::pin(failures::fail_zone(&admin, &mut nodes, &mut figures));
+    let zone = timeout(RECOVERY, zone).await;
+    figures["not_ready"] = json!(not_ready(&admin).await.ok());
+    phases.end("zone", figures)?;
+
+    let killed = Instant::now();
+    let mut server = failures::restart(args.server_pid, &args.server_command).await?;
+    let mut phases = Phases::new(server.id().context("the server has exited")?)?;
+    let mut figures = json!({});
+    let restart = failures::recover(&admin, &nodes, killed, &mut figures);
+    let restart = timeout(RECOVERY, restart).await;
+    figures["not_ready"] = json!(not_ready(&admin).await.ok());
+    phases.end("restart", figures)?;
+    server.kill().await?;
+    zone.context("not every node is current after the zone failed")??;
+    restart.context("not every node is current after the restart")?
 }
 
 fn admin(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {
@@ -124,11 +141,7 @@ fn admin(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {
 
 /// Returns when every pod runs.
 async fn fill(admin: &Client, workloads: &Workloads) -> Result<()> {
-    let until_running = async |pods: usize| {
-        while STATS.running.get() < pods {
-            sleep(POLL).await;
-        }
-    };
+    let until_running = |pods: usize| until(move || STATS.running.get() >= pods);
     let creations = stream::iter(0..workloads.applications).map(async |index| {
         until_running((index * workloads.replicas).saturating_sub(PENDING)).await;
         if index % 1_000 == 999 {

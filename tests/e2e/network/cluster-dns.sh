@@ -45,6 +45,12 @@ shows 192.0.2.20 resolve nas.home "$endpoint"
 shows coredns_dns_requests_total from_pod on-1 "$endpoint" 9153 /metrics
 ok "kube-dns has endpoints that answer and are scraped"
 
+# Watches would hide a broken feed.
+slice_watches() { api /metrics | awk '/^apiserver_longrunning_requests.*"endpointslices".*"cluster"/ { n += $NF } END { if (NR) print n + 0 }'; }
+eventually 20 gives 0 slice_watches
+shows 'caravel_node_feed_bytes_total{batch="change"}' api /metrics
+ok "agents and DNS servers read the node feed"
+
 echo 'dns-port: 53' >> "$LAB/hosts/node-1/etc/config.yaml"
 lab stop node-1
 lab start node-1

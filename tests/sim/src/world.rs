@@ -565,6 +565,7 @@ pub fn config(id: u64) -> StoreConfig {
         },
         rings: RingLimits {
             bytes: 48 << 10,
+            burst: Duration::ZERO,
             age: Duration::from_secs(30),
             progress: Duration::from_secs(2),
         },

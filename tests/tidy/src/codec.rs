@@ -1,7 +1,6 @@
 //! One codec: the program holds one JSON decoder for each Kubernetes type, and one set of encoders.
 //!
 //! Source text does not show which types a call to serde is compiled for, so this reads the symbols of an unoptimized build.
-//! There a direct `serde_json::from_slice` reuses the codec's instance and goes unnoticed; every other input makes a copy.
 
 use std::collections::BTreeMap;
 

@@ -284,3 +284,30 @@ fn the_agents_modules_import_only_downward() {
         "against the layers in node/agent/src/lib.rs: {violations:#?}"
     );
 }
+
+/// anyhow's alternate format repeats each cause that an error's own message includes.
+#[test]
+fn errors_say_their_cause_once() {
+    let mut offenders = Vec::new();
+    for member in [
+        "control/server",
+        "deploy/bootstrap",
+        "deploy/caravel",
+        "deploy/diagnostics",
+    ] {
+        for (file, text) in product_texts(member) {
+            if text
+                .split("\nmod tests {")
+                .next()
+                .unwrap()
+                .contains("{error:#}")
+            {
+                offenders.push(format!("{member}/src/{file}.rs"));
+            }
+        }
+    }
+    assert!(
+        offenders.is_empty(),
+        "use caravel_client::describe in {offenders:#?}"
+    );
+}

@@ -3,6 +3,7 @@
 import type { ComponentChildren } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { asApiError } from "../api/client";
+import { clusterName } from "../api/session";
 import { Dialog } from "../widgets/Dialog";
 import { Problem } from "../widgets/Problem";
 
@@ -52,6 +53,9 @@ function Question({ verb, title, danger, action, children, onClose }: Props & { 
   return (
     <Dialog title={title} onClose={onClose}>
       <form onSubmit={submit}>
+        <p class="muted">
+          In the cluster <strong>{clusterName.value}</strong>
+        </p>
         {children}
         <Problem error={error} />
         <footer>

@@ -1,6 +1,6 @@
-// Creates the objects of a text in their order, as `kubectl create` does: one that is refused does not stop the others.
+// Creates or applies the objects of a text in their order, as kubectl does: one that is refused does not stop the others.
 
-import { asApiError, request, sleep } from "../api/client";
+import { asApiError, send, sleep } from "../api/client";
 import { discover } from "../api/discovery";
 import { byKind, type Catalog, groupOf, type KubeObject, pathOf } from "../api/resources";
 import type { Manifest } from "../yaml/documents";
@@ -10,17 +10,22 @@ const CRD_ATTEMPTS = 30;
 
 export interface Outcome {
   manifest: Manifest;
-  state: "Created" | "Valid" | "Not checked" | "Refused";
+  state: "Created" | "Updated" | "Valid" | "Not checked" | "Refused";
   /** The server's version of it, if there is one. */
   object: KubeObject;
+  existed?: boolean;
   messages: string[];
 }
+
+export const isStored = ({ state }: Outcome): boolean => state === "Created" || state === "Updated";
 
 interface Settings {
   catalog: Catalog;
   /** For objects that name none. */
   namespace: string;
   isDryRun: boolean;
+  /** Uses server-side apply, and takes over the fields that others have set. */
+  mayUpdate: boolean;
   signal: AbortSignal;
 }
 
@@ -34,7 +39,7 @@ const defines = ({ kind, spec }: KubeObject, custom: KubeObject) => {
 export async function create(manifest: Manifest, earlier: Outcome[], settings: Settings): Promise<Outcome> {
   const { object, body } = manifest;
   const { apiVersion = "", kind = "" } = object;
-  const { isDryRun, signal } = settings;
+  const { isDryRun, mayUpdate, signal } = settings;
   const messages: string[] = [];
   const outcome = (state: Outcome["state"], message: string) => ({ manifest, state, object, messages: [message] });
   const accepted = earlier.filter((it) => it.state !== "Refused");
@@ -50,23 +55,32 @@ export async function create(manifest: Manifest, earlier: Outcome[], settings: S
     const namespace = resource.namespaced ? String(object.metadata?.namespace || settings.namespace) : "";
     if (
       accepted.some(
-        (it) => it.state === "Valid" && it.object.kind === "Namespace" && it.object.metadata?.name === namespace,
+        (it) =>
+          it.state === "Valid" &&
+          !it.existed &&
+          it.object.kind === "Namespace" &&
+          it.object.metadata?.name === namespace,
       )
     )
       return outcome("Not checked", "Its namespace does not exist yet.");
+    const versioned = { ...resource, group: groupOf(apiVersion), version: apiVersion.split("/").pop() ?? "" };
+    // An object with only a generateName can only be created.
+    const name = mayUpdate ? String(object.metadata?.name ?? "") : "";
     // It is not aborted, since a retry must know whether the object exists.
-    const created = await request<KubeObject>(
-      pathOf({ ...resource, group: groupOf(apiVersion), version: apiVersion.split("/").pop() ?? "" }, namespace),
-      {
-        method: "POST",
-        contentType: "application/yaml",
-        body,
-        query: { dryRun: isDryRun ? "All" : undefined, fieldValidation: "Strict" },
-        onWarning: (it) => messages.push(it),
-      },
-    );
-    return { manifest, state: isDryRun ? "Valid" : "Created", object: created, messages };
+    const response = await send(pathOf(versioned, namespace, name), {
+      method: name ? "PATCH" : "POST",
+      contentType: name ? "application/apply-patch+yaml" : "application/yaml",
+      body,
+      query: { dryRun: isDryRun ? "All" : undefined, fieldValidation: "Strict", force: name && "true" },
+      onWarning: (it) => messages.push(it),
+    });
+    const existed = !!name && response.status !== 201;
+    if (isDryRun && existed) messages.push("It exists, and would be updated.");
+    const state = isDryRun ? "Valid" : existed ? "Updated" : "Created";
+    return { manifest, state, object: (await response.json()) as KubeObject, existed, messages };
   } catch (thrown) {
-    return outcome("Refused", asApiError(thrown).message);
+    const { message } = asApiError(thrown);
+    const hint = message.endsWith("already exists") ? '. To change it, select "Update existing objects".' : "";
+    return outcome("Refused", message + hint);
   }
 }

@@ -19,6 +19,8 @@ export type Session = { state: "starting" } | { state: "out"; why?: string } | {
 export const session = new Store<Session>({ state: "starting" });
 /** Why the cluster cannot be reached; null if it can. */
 export const outage = new Store<string | null>(null);
+/** The server's address, or through `caravel ui` the kubeconfig's cluster. */
+export const clusterName = new Store(location.host);
 
 export async function startSession(): Promise<void> {
   renewal.attempt = refreshToken;
@@ -56,6 +58,10 @@ async function identify(): Promise<void> {
       "/apis/authentication.k8s.io/v1/selfsubjectreviews",
       { method: "POST", body: { apiVersion: "authentication.k8s.io/v1", kind: "SelfSubjectReview" } },
     );
+    if (location.protocol === "http:") {
+      const cluster = await request<{ name: string }>("/ui/cluster").catch(() => undefined);
+      if (cluster) clusterName.set(cluster.name);
+    }
     if (credentials.value !== used) return;
     outage.set(null);
     session.set({ state: "in", user: review.status.userInfo.username });

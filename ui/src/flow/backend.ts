@@ -45,13 +45,6 @@ const selectorOf = memoized(({ spec }: Service) =>
 export const portOf = (service: Service | undefined, port: Backend["port"]): ServicePort | undefined =>
   service && portsOf(service).get(port);
 
-/** The slice with the one endpoint that decides whether a Service has a problem. */
-export const abridged = memoized((slice: EndpointSlice): EndpointSlice => {
-  const all = slice.endpoints ?? [];
-  const ready = all.find((it) => it.conditions?.ready !== false);
-  return { ...slice, endpoints: ready ? [ready] : all.slice(0, 1) };
-});
-
 /** `slices` are the Service's. */
 export function resolve(backend: Backend, service: Service | undefined, slices: EndpointSlice[]): Resolved {
   const name = `Service ${backend.service}`;

@@ -1,131 +1,125 @@
-// What is broken: a row for each workload, claim, route, certificate or node, with its cause and a link to the fix.
+// What is broken: a row for each finding, with its cause and a link to the fix.
 
-import type { Event, Pod } from "kubernetes-types/core/v1";
 import { useState } from "preact/hooks";
 import { useAccess } from "../api/access";
-import { request } from "../api/client";
-import { usePolled } from "../api/poll";
-import { type Catalog, EVENTS, pathOf, PODS } from "../api/resources";
-import { clipped, count } from "../format";
+import { ApiError, request } from "../api/client";
+import { type Polled, usePolled } from "../api/poll";
+import { type Catalog, pathOf, PODS } from "../api/resources";
+import { clipped, count, printable } from "../format";
+import { DoctorRow } from "../panels/Doctor";
 import { objectLink } from "../route";
 import { Badge } from "../widgets/Badge";
 import { Problem } from "../widgets/Problem";
 import { Section } from "../widgets/Section";
-import { causeOf } from "./cause";
-import { type Finding, type Fix, keyOf, type Reference } from "./finding";
-import type { Observed } from "./observe";
+import {
+  type DoctorFinding,
+  type Finding,
+  type Fix,
+  furtherProblems,
+  type Reference,
+  type Report,
+  verdictOf,
+} from "./finding";
 
 const FIRST = 15;
-const MOST = 100;
-const MAX_CAUSE = 400;
+const MOST = 500;
+const FIXES: Partial<Record<Fix["action"], { label: string; tab?: string }>> = {
+  edit: { label: "Edit the YAML", tab: "yaml" },
+  logs: { label: "Read the logs", tab: "logs" },
+  explain: { label: "See why" },
+  follow: { label: "Follow the request" },
+};
 
 const linkTo = (to: Reference, tab?: string) => objectLink(to.resource, { metadata: to }, tab);
 
-export function Findings({
-  observed,
-  catalog,
-  namespace,
-}: {
-  observed: Observed;
+async function diagnose(namespace: string, signal: AbortSignal): Promise<Report> {
+  // A server of an earlier release ignores `report`, and the selector keeps it from sending pods instead.
+  const query = { report: "problems", fieldSelector: "spec.nodeName=caravel.io/none" };
+  const report = await request<Report | { items: unknown }>(pathOf(PODS, namespace), { query, signal });
+  if ("findings" in report) return report;
+  throw new ApiError(404, "Problems are listed once all servers are upgraded.");
+}
+
+interface Props {
   catalog: Catalog;
   namespace: string;
-}) {
-  const { findings, loading, error, unchecked } = observed;
+  /** Unset if the page does not show doctor's findings. */
+  doctor?: Polled<{ findings: DoctorFinding[] }>;
+}
+
+export function Findings({ catalog, namespace, doctor }: Props) {
+  const { data: report, error: failure } = usePolled(namespace, 5, (signal) => diagnose(namespace, signal));
   const [limit, setLimit] = useState(FIRST);
-  const hidden = findings.length - limit;
+  const { findings = [], omitted = 0, forbidden = [], incomplete = [] } = report ?? {};
+  const rows = [
+    ...furtherProblems(doctor?.data?.findings ?? [], findings).map((it) => <DoctorRow key={it.message} finding={it} />),
+    ...findings.map((it) => <Row key={linkTo(it.about)} finding={it} catalog={catalog} showsNamespace={!namespace} />),
+  ];
+  const total = rows.length + omitted;
+  const shown = rows.slice(0, limit);
+  const more = Math.min(rows.length, MOST) - shown.length;
+  const error = failure ?? doctor?.error;
+  const isLoading = !error && (!report || (doctor && !doctor.data));
+  const verdict = report && total === 0 && !isLoading && !error && verdictOf(report);
   return (
-    <Section
-      title="Needs attention"
-      note={loading ? "Checking…" : findings.length > 0 && count(findings.length, "problem")}
-    >
+    <Section title="Needs attention" note={isLoading ? "Checking…" : total > 0 && count(total, "problem")}>
       <Problem error={error} />
-      {findings.length === 0 && !loading && !error && (
+      {verdict && (
         <p>
-          <Badge text="All clear" tone="good" /> No problem was found{" "}
-          {namespace ? "in this namespace" : "in any namespace"}.
+          <Badge text={verdict} tone={verdict === "All clear" ? "good" : "warn"} /> No problem was found in{" "}
+          {count(report.objects, "object")} of {count(report.kinds, "kind")}.
+          {report.inProgress > 0 && ` Still starting or stopping: ${count(report.inProgress, "workload")}.`}
         </p>
       )}
-      <ul class="attention">
-        {findings.slice(0, limit).map((it) => (
-          <Row
-            key={`${keyOf(it.about)}/${it.pod ? "" : it.reason}`}
-            finding={it}
-            catalog={catalog}
-            showsNamespace={!namespace}
-          />
-        ))}
-      </ul>
-      {hidden > 0 && (
+      <ul class="attention">{shown}</ul>
+      {total > shown.length && (
         <p class="muted">
-          {limit < MOST ? (
-            <button onClick={() => setLimit(MOST)}>Show {Math.min(hidden, MOST - limit)} more</button>
+          {more > 0 ? (
+            <button onClick={() => setLimit(MOST)}>Show {more} more</button>
           ) : (
-            `${hidden.toLocaleString("en")} more are not shown.${namespace ? "" : " Choose a namespace to see fewer."}`
+            `${(total - shown.length).toLocaleString("en")} more are not shown.${namespace ? "" : " Choose a namespace to see them."}`
           )}
         </p>
       )}
-      {unchecked.length > 0 && <p class="muted">Not checked, since you may not list them: {unchecked.join(", ")}.</p>}
+      {incomplete.length > 0 && <p class="muted">Not everything was checked: {printable(incomplete.join("; "))}.</p>}
+      {forbidden.length > 0 && <p class="muted">Not checked, since you may not list them: {forbidden.join(", ")}.</p>}
     </Section>
   );
 }
 
-async function explain({ about, pod }: Finding, signal: AbortSignal) {
-  if (!pod) return undefined;
-  const object = await request<Pod>(pathOf(PODS, about.namespace, pod.name), { signal });
-  const query = { fieldSelector: `involvedObject.uid=${object.metadata?.uid},type=Warning` };
-  const events = await request<{ items: Event[] }>(pathOf(EVENTS, about.namespace), { query, signal }).catch(
-    () => undefined,
-  );
-  return causeOf(object, events?.items ?? [], about);
-}
-
 function Row({ finding, catalog, showsNamespace }: { finding: Finding; catalog: Catalog; showsNamespace: boolean }) {
-  const { about, pod } = finding;
-  const { data, error } = usePolled(JSON.stringify(pod ?? null), 30, (signal) => explain(finding, signal));
-  // A crashing pod's status changes all the time, and the row should not blink.
-  const [last, setLast] = useState(data);
-  if (data && data !== last) setLast(data);
-  const detail = pod && (data ?? last);
-  const cause = [finding.cause, detail?.cause].filter(Boolean).join(" ");
-  const fix =
-    detail?.fix ??
-    finding.fix ??
-    (pod && { label: "Open the pod", to: { ...about, resource: "pods", name: pod.name } });
-  const name = clipped(about.name, 253);
+  const { severity, about, reason, extent, cause, fix } = finding;
   return (
     <li>
-      <Badge text={clipped(finding.reason, 28)} tone={finding.tone} />
+      <Badge text={clipped(reason, 28)} tone={severity === "problem" ? "bad" : "warn"} />
       <div>
         <p>
-          <span class="muted">{clipped(about.kind, 63)}</span>{" "}
-          {about.resource ? <a href={linkTo(about)}>{name}</a> : name}
+          <span class="muted">{about.kind}</span> <a href={linkTo(about)}>{clipped(about.name, 253)}</a>
           <span class="muted">
             {showsNamespace && about.namespace && ` in ${about.namespace}`}
-            {finding.extent && ` · ${finding.extent}`}
+            {extent && ` · ${extent}`}
           </span>
         </p>
-        <p class="sentence">
-          {clipped(cause, MAX_CAUSE) || <span class="muted">{error ? "The pod cannot be read." : "…"}</span>}
-        </p>
+        <p class="sentence">{printable(cause)}</p>
       </div>
-      {fix && <FixLink fix={fix} catalog={catalog} />}
+      <FixLink fix={fix} catalog={catalog} />
     </li>
   );
 }
 
 /** Without the right to edit or to read logs, it only opens the object. */
-function FixLink({ fix: { label, to, tab }, catalog }: { fix: Fix; catalog: Catalog }) {
+function FixLink({ fix: { action, to }, catalog }: { fix: Fix; catalog: Catalog }) {
   const may = useAccess(to.namespace);
   const resource = catalog.get(to.resource);
   if (!resource || !may("get", resource.group, resource.plural, to.name)) return null;
-  const edits = tab === "yaml" || resource.id === "secrets";
   const isAllowed =
-    tab === "logs"
+    action === "logs"
       ? may("get", "", "pods/log", to.name)
-      : !edits || may("update", resource.group, resource.plural, to.name);
+      : action !== "edit" || may("update", resource.group, resource.plural, to.name);
+  const link = isAllowed ? FIXES[action] : undefined;
   return (
-    <a class="fix" href={linkTo(to, isAllowed ? tab : "")}>
-      {isAllowed ? label : `Open the ${resource.kind}`}
+    <a class="fix" href={linkTo(to, link?.tab)}>
+      {link?.label ?? `Open the ${resource.kind}`}
     </a>
   );
 }

@@ -1,6 +1,4 @@
-// Something that is broken, as the overview lists it. Pure.
-
-import type { KubeObject } from "../api/resources";
+// The servers' diagnosis (control/health), and the findings that `caravel doctor` adds to it. Pure.
 
 export interface Reference {
   /** As kubectl names it. */
@@ -10,43 +8,57 @@ export interface Reference {
   name: string;
 }
 
+export interface Fix {
+  action: "describe" | "edit" | "logs" | "explain" | "follow";
+  to: Reference;
+}
+
 export interface Finding {
-  tone: "bad" | "warn";
-  /** Without a resource, it has no page. */
+  severity: "problem" | "warning";
   about: Reference;
   reason: string;
-  /** How much is affected: `0 of 3 available`. */
-  extent?: string;
+  /** How much is affected: `0 of 3 ready`. */
+  extent: string;
   cause: string;
-  fix?: Fix;
-  /** A pod that shows the cause. It is fetched only if the row is shown. */
-  pod?: { name: string; status: string };
+  fix: Fix;
 }
 
-export interface Fix {
-  label: string;
-  to: Reference;
-  tab?: string;
+export interface Report {
+  findings: Finding[];
+  omitted: number;
+  objects: number;
+  kinds: number;
+  inProgress: number;
+  forbidden: string[];
+  incomplete: string[];
 }
 
-/** What starts takes a moment, and is not broken meanwhile. */
-export const GRACE_MS = 60_000;
+export interface DoctorFinding {
+  severity: "problem" | "warning" | "notice";
+  code: string;
+  subject: string;
+  message: string;
+  remedy: string;
+}
 
-export const keyOf = ({ kind, namespace = "", name }: Reference): string => `${namespace}/${kind}/${name}`;
+/** The kinds that doctor's codes are about, where the report can have the same finding. */
+const KINDS: Record<string, string> = {
+  "node-not-ready": "Node",
+  "node-pressure": "Node",
+  "api-unavailable": "APIService",
+  "site-certificate": "Secret",
+};
 
-export const referenceTo = (resource: string, kind: string, { metadata }: KubeObject): Reference => ({
-  resource,
-  kind,
-  namespace: metadata?.namespace,
-  name: metadata?.name ?? "",
-});
+/** Doctor's problems, without those that `findings` has. */
+export function furtherProblems(doctor: DoctorFinding[], findings: Finding[]): DoctorFinding[] {
+  const listed = new Set(
+    findings.map(({ about }) => `${about.kind} ${[about.namespace, about.name].filter(Boolean).join("/")}`),
+  );
+  return doctor.filter((it) => it.severity !== "notice" && !listed.has(`${KINDS[it.code]} ${it.subject}`));
+}
 
-export const since = (time: string | undefined, now: number): number => now - Date.parse(time ?? "");
-
-/** Failures before warnings, and nodes first, since they explain the rest. Otherwise by name, so that rows stay in place. */
-export function ranked(findings: Finding[]): Finding[] {
-  const rank = (it: Finding) =>
-    `${Number(it.tone === "warn")}${Number(!!it.about.namespace)}${it.about.namespace} ${it.about.name} ${it.about.kind}`;
-  const keyed = findings.map((finding) => ({ finding, key: rank(finding) }));
-  return keyed.sort((a, b) => (a.key < b.key ? -1 : Number(a.key > b.key))).map((it) => it.finding);
+/** For a report without findings. */
+export function verdictOf({ incomplete, inProgress }: Pick<Report, "incomplete" | "inProgress">): string {
+  if (incomplete.length > 0) return "Incomplete";
+  return inProgress > 0 ? "In progress" : "All clear";
 }

@@ -1,7 +1,7 @@
-// Creates objects from YAML: typed, pasted, from files or from an example.
+// Creates or applies objects from YAML: typed, pasted, from files or from an example.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { create, type Outcome } from "../actions/create";
+import { create, isStored, type Outcome } from "../actions/create";
 import { useAccess } from "../api/access";
 import { credentials } from "../api/credentials";
 import type { Catalog } from "../api/resources";
@@ -21,7 +21,7 @@ import { type Draft, isUnsaved, newDraft, withText } from "../yaml/draft";
 import { exampleOf, EXAMPLES } from "../yaml/examples";
 import { PlainText } from "../yaml/PlainText";
 
-const TONES = { Created: "good", Valid: "good", "Not checked": "warn", Refused: "bad" } as const;
+const TONES = { Created: "good", Updated: "good", Valid: "good", "Not checked": "warn", Refused: "bad" } as const;
 
 /** It outlasts a visit to another page. */
 const draft = new Store(newDraft("default"));
@@ -30,9 +30,11 @@ const discard = () => draft.set(newDraft("default"));
 addEventListener("beforeunload", (event) => isUnsaved(draft.value) && event.preventDefault());
 session.subscribe(() => session.value.state === "out" && !credentials.value && discard());
 
-function rowOf({ state, object: { apiVersion, kind, metadata }, messages }: Outcome): Value[] {
+function rowOf(outcome: Outcome): Value[] {
+  const { state, messages } = outcome;
+  const { apiVersion, kind, metadata } = outcome.object;
   const [name, namespace] = [cellText(metadata?.name ?? metadata?.generateName), cellText(metadata?.namespace)];
-  const object = state === "Created" ? linkTo({ apiVersion, kind, name, namespace }) : `${kind}/${name}`;
+  const object = isStored(outcome) ? linkTo({ apiVersion, kind, name, namespace }) : `${kind}/${name}`;
   return [object, namespace, { badge: state, tone: TONES[state] }, messages];
 }
 
@@ -41,6 +43,7 @@ export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
   const { text, namespace, sent, outcomes } = useStore(draft);
   const [suspects, setSuspects] = useState<string[]>([]);
   const [isBinary, setBinary] = useState(false);
+  const [mayUpdate, setMayUpdate] = useState(false);
   const task = useTask();
   const may = useAccess(namespace);
   const files = useRef<HTMLInputElement>(null);
@@ -84,17 +87,18 @@ export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
       const isSame = ({ manifest: { body }, object: { metadata } }: Outcome) =>
         body.trim() === manifest.body.trim() &&
         (!metadata?.namespace || metadata.namespace === (manifest.object.metadata?.namespace || namespace));
-      const known = done.find(isSame);
-      const outcome = known ?? (await create(manifest, results, { catalog, namespace, isDryRun, signal }));
+      const isApplied = mayUpdate && manifest.object.metadata?.name;
+      const known = isApplied ? undefined : done.find(isSame);
+      const outcome = known ?? (await create(manifest, results, { catalog, namespace, isDryRun, mayUpdate, signal }));
       // The draft was discarded meanwhile.
       if (draft.value.sent !== text) return;
-      if (!known && outcome.state === "Created") update({ created: [...draft.value.created, outcome] });
-      if (signal.aborted && outcome.state !== "Created") return;
+      if (!known && isStored(outcome)) update({ created: [...draft.value.created, outcome] });
+      if (signal.aborted && !isStored(outcome)) return;
       results.push(outcome);
       update({ outcomes: [...results] });
       if (signal.aborted) return;
     }
-    if (results.every((it) => it.state === "Created")) update({ settled: text, created: [] });
+    if (results.every(isStored)) update({ settled: text, created: [] });
   };
   const examples = Object.keys(EXAMPLES)
     .flatMap((id) => catalog.get(id) ?? [])
@@ -152,11 +156,15 @@ export function CreatePage({ at, catalog }: { at: Route; catalog: Catalog }) {
       )}
       <div class="toolbar">
         <button class="primary" aria-disabled={task.busy} onClick={() => task.run(() => submit(false))}>
-          Create
+          {mayUpdate ? "Apply" : "Create"}
         </button>
         <button aria-disabled={task.busy} onClick={() => task.run(() => submit(true))}>
           Dry run
         </button>
+        <label>
+          <input type="checkbox" checked={mayUpdate} onChange={(event) => setMayUpdate(event.currentTarget.checked)} />{" "}
+          Update existing objects
+        </label>
         <span class="muted">Separate objects with ---. Those without a namespace go into {cellText(namespace)}.</span>
       </div>
     </div>

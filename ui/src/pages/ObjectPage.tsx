@@ -84,7 +84,7 @@ export function ObjectPage({ at, resource }: { at: Route; resource: Resource }) 
           )}
           {tab === "YAML" && <Editor resource={resource} object={object} />}
           {tab === "Logs" && <Logs source={pods ?? { path: pathOf(resource, namespace), name: at.name }} />}
-          {tab === "Terminal" && <Terminal pod={object as Pod} />}
+          {hasTerminal && <Terminal pod={object as Pod} isShown={tab === "Terminal"} />}
         </Fragment>
       )}
     </div>

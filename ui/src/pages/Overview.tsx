@@ -4,8 +4,9 @@ import { review } from "../api/access";
 import { useRequestIf } from "../api/readable";
 import type { Catalog } from "../api/resources";
 import { count, printable } from "../format";
+import type { DoctorFinding } from "../overview/finding";
 import { Findings } from "../overview/Findings";
-import { useFindings } from "../overview/observe";
+import { useObserved } from "../overview/observe";
 import { useScope } from "../overview/scope";
 import { PENDING, Tiles } from "../overview/Tiles";
 import { Doctor } from "../panels/Doctor";
@@ -51,10 +52,12 @@ interface Props {
 }
 
 function State({ catalog, namespace, hasPods, listsPending }: Props) {
-  const observed = useFindings(catalog, namespace);
+  const observed = useObserved(catalog, namespace);
   const mayGet = (path: string) => !namespace && review("", { verb: "get", path });
   const quorum = useRequestIf<Quorum>(mayGet("/caravel/servers"), "/caravel/servers", 5);
-  const { pending, nodes, findings } = observed;
+  const mayDiagnose = mayGet("/caravel/doctor");
+  const doctor = useRequestIf<{ findings: DoctorFinding[] }>(mayDiagnose, "/caravel/doctor", 30);
+  const { pending, nodes } = observed;
   return (
     <>
       {listsPending ? (
@@ -69,10 +72,12 @@ function State({ catalog, namespace, hasPods, listsPending }: Props) {
           <Table resource="pods" live={pending} namespaces={!namespace} />
         </Section>
       ) : (
-        (hasPods || findings.length > 0) && <Findings observed={observed} catalog={catalog} namespace={namespace} />
+        hasPods && (
+          <Findings doctor={mayDiagnose === false ? undefined : doctor} catalog={catalog} namespace={namespace} />
+        )
       )}
       <Tiles observed={observed} quorum={quorum.data} namespace={namespace} />
-      {mayGet("/caravel/doctor") && <Doctor />}
+      <Doctor findings={doctor.data?.findings.filter((it) => !hasPods || it.severity === "notice") ?? []} />
       {mayGet("/caravel/servers") && <Servers quorum={quorum} />}
       {!namespace && nodes.rows.length > 0 && <Nodes nodes={nodes} />}
     </>

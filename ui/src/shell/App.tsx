@@ -5,7 +5,7 @@ import { useAccess } from "../api/access";
 import { usePolled } from "../api/poll";
 import { discover } from "../api/discovery";
 import type { Catalog } from "../api/resources";
-import { outage, session } from "../api/session";
+import { clusterName, outage, session } from "../api/session";
 import { FLOW, FlowPage } from "../flow/Flow";
 import { SearchPage } from "../logs/SearchPage";
 import { CreatePage } from "../pages/CreatePage";
@@ -55,7 +55,7 @@ function Frame({ user }: { user: string }) {
   }, [at, catalog]);
   useEffect(() => setMenuOpen(false), [at]);
   useEffect(() => {
-    document.title = `${at.name || at.resource || "Overview"} · Caravel`;
+    document.title = `${at.name || at.resource || "Overview"} · ${clusterName.value} · Caravel`;
     main.current?.focus();
     main.current?.scrollTo(0, 0);
   }, [at.name, at.resource]);

@@ -1,7 +1,8 @@
-// The top bar: search, theme, and who is signed in.
+// The top bar: search, theme, the cluster, and who is signed in.
 
 import { credentials } from "../api/credentials";
 import { signOut } from "../api/oidc";
+import { clusterName } from "../api/session";
 import { useStore } from "../store";
 import { theme, THEMES } from "../theme";
 
@@ -36,6 +37,9 @@ export function Header({ user, createLink, isMenuOpen, onMenu, onSearch }: Props
         </a>
       )}
       <div class="account">
+        <strong class="cluster" title="Cluster">
+          {clusterName.value}
+        </strong>
         <select aria-label="Theme" value={chosen} onChange={(event) => theme.set(event.currentTarget.value)}>
           {THEMES.map((it) => (
             <option key={it} value={it}>

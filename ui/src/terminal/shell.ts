@@ -9,6 +9,7 @@ import { routeStyles } from "./styles";
 const [STDIN, STDOUT, STATUS, RESIZE] = [0, 1, 3, 4];
 /** Bytes. A browser cannot slow a WebSocket down. */
 const MAX_PENDING = 2 << 20;
+const NO_SHELL = /executable.* not found/;
 const COMMAND = ["sh", "-c", "export TERM=xterm-256color; command -v bash > /dev/null && exec bash; exec sh"];
 
 /** Resolves with why the shell ended. Its screen stays until `signal` aborts. */
@@ -33,7 +34,7 @@ export async function runShell(
   terminal.loadAddon(fit);
   terminal.attachCustomKeyEventHandler((event) => !(event.key === "Tab" && event.shiftKey));
   terminal.open(element);
-  const observer = new ResizeObserver(() => fit.fit());
+  const observer = new ResizeObserver(() => element.offsetParent && fit.fit());
   observer.observe(element);
   signal.addEventListener("abort", () => {
     observer.disconnect();
@@ -71,7 +72,10 @@ export async function runShell(
     if (channel === STATUS && bytes.length > 0)
       why = (JSON.parse(new TextDecoder().decode(bytes)) as { message?: string }).message ?? "The shell exited.";
   };
-  if ((await untilClosed(exec, signal, false)).opened) return why;
+  if ((await untilClosed(exec, signal, false)).opened)
+    return NO_SHELL.test(why)
+      ? "This container's image has no shell. Use a debug container."
+      : why.replace(/^Internal error occurred: /, "");
   // A browser does not say why a WebSocket was refused; the same request without the upgrade does.
   return send(path, { query, signal }).then(
     () => why,

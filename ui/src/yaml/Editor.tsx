@@ -13,7 +13,7 @@ import { Problem } from "../widgets/Problem";
 import { useTask } from "../widgets/task";
 import { Changes } from "./Changes";
 import { CodeEditor } from "./CodeEditor";
-import { type Manifest, parseManifests, rewrite } from "./documents";
+import { type Manifest, parseManifests, rebase, rewrite } from "./documents";
 import { difference, editablePart, hasUnsafeInteger, toYaml, withResourceVersion } from "./manifest";
 import { PlainText } from "./PlainText";
 
@@ -34,10 +34,20 @@ addEventListener("beforeunload", (event) => {
 });
 session.subscribe(() => session.value.state === "out" && !credentials.value && drafts.clear());
 
-/** The draft of a Secret or ConfigMap, with the values that it left hidden. */
-function withValues({ text, original }: Draft): Manifest {
+function parseOne(text: string): Manifest {
   const [manifest, ...more] = parseManifests(text);
   if (!manifest || more.length > 0) throw new Error("The text must be one object.");
+  return manifest;
+}
+
+function checkIntegers(object: KubeObject): void {
+  if (hasUnsafeInteger(object))
+    throw new Error("This object has an integer that a browser would round. Use kubectl edit.");
+}
+
+/** The draft of a Secret or ConfigMap, with the values that it left hidden. */
+function withValues({ text, original }: Draft): Manifest {
+  const manifest = parseOne(text);
   return { object: restore(manifest.object, original), body: rewrite(manifest, (it) => restore(it, original)) };
 }
 
@@ -68,12 +78,14 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
     if (plain.length > 0 && !isAccepted) return;
     const path = pathTo(resource, original);
     const before = await request<KubeObject>(path);
-    if (editable(before) !== editable(original)) {
-      throw new Error("Someone else changed this object meanwhile. Copy your changes, cancel, and edit it again.");
-    }
+    if (before.metadata?.uid !== uid) throw new Error("This object was deleted and created again meanwhile.");
+    checkIntegers(before);
     const text = restored?.body ?? edited.text;
-    // A change of the status alone is not a conflict.
-    const body = withResourceVersion(text, original.metadata?.resourceVersion, before.metadata?.resourceVersion);
+    // Sending the text as typed keeps the line numbers in the server's errors right.
+    const body =
+      editable(before) === editable(original)
+        ? withResourceVersion(text, original.metadata?.resourceVersion, before.metadata?.resourceVersion)
+        : rebase(parseOne(text), original, before);
     const query = { dryRun: isDryRun ? "All" : undefined, fieldValidation: "Strict" };
     const warnings: string[] = [];
     const after = await request<KubeObject>(path, {
@@ -91,8 +103,7 @@ export function Editor({ resource, object }: { resource: Resource; object: KubeO
     </button>
   );
   const edit = () => {
-    if (hasUnsafeInteger(object))
-      throw new Error("This object has an integer that a browser would round. Use kubectl edit.");
+    checkIntegers(object);
     const start = toYaml(visible(object));
     setSuspects([]);
     setResumed(false);

@@ -3,6 +3,7 @@
 import { load, YAMLException } from "js-yaml";
 import type { KubeObject } from "../api/resources";
 import { toYaml } from "./manifest";
+import { merge } from "./merge";
 import { documentsOf, isBlank } from "./outline";
 import { textSchema } from "./scalars";
 
@@ -43,6 +44,16 @@ const dumpMarked = (object: KubeObject) => toYaml(object).replaceAll(MARK, "");
 /** The body of a changed manifest. The scalars that `change` keeps mean what they did. */
 export const rewrite = ({ body }: Manifest, change: (object: KubeObject) => KubeObject): string =>
   dumpMarked(change(loadMarked(body)));
+
+/** The body of an edit of `original`, with the changes that led from there to `current`. */
+export const rebase = (edit: Manifest, original: KubeObject, current: KubeObject): string =>
+  rewrite(edit, (ours) => {
+    // These always change, so an edit that leaves them out is no conflict.
+    const base = loadMarked(toYaml(original));
+    const { resourceVersion, generation } = base.metadata ?? {};
+    const whole = { status: base.status, ...ours, metadata: { ...ours.metadata, resourceVersion, generation } };
+    return merge(base, whole, loadMarked(toYaml(current))) as KubeObject;
+  });
 
 export function parseManifests(text: string): Manifest[] {
   if (text.length > MAX_BYTES) throw new Error("The text is larger than 3 MiB. Use kubectl.");

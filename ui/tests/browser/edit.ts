@@ -168,10 +168,12 @@ export const writing: Steps = {
     await press(page, "Preview changes");
     await sees(region(page, "Changes"), /^\+ +revisionHistoryLimit: 7/);
     assert.equal(get("deployment/stuck", ".spec.revisionHistoryLimit"), "10");
+    kubectl("-n market scale deployment stuck --replicas 3");
     await page.getByRole("link", { name: "Summary" }).click();
     await page.getByRole("link", { name: "YAML" }).click();
     await press(page, "Apply");
     await until("it is stored", () => get("deployment/stuck", ".spec.revisionHistoryLimit") === "7");
+    assert.equal(get("deployment/stuck", ".spec.replicas"), "3");
   },
   "several objects are created from a file, after a dry run": async (page) => {
     const result = (name: RegExp) => region(page, "Results").getByRole("row", { name }).waitFor();
@@ -202,6 +204,15 @@ export const writing: Steps = {
     await result(/old-2 market Created/);
     await result(/old-1 market Created/);
     assert.equal(kubectl("-n stall get configmap prices -o name"), "configmap/prices");
+  },
+  "a changed manifest is applied": async (page) => {
+    await paste(page, "{apiVersion: v1, kind: ConfigMap, metadata: {name: old-1}, data: {a: b}}");
+    await press(page, "Create");
+    await sees(region(page, "Results"), "already exists. To change it");
+    await page.getByLabel("Update existing objects").check();
+    await press(page, "Apply");
+    await sees(region(page, "Results"), "Updated");
+    assert.deepEqual(data("configmap/old-1"), { a: "b" });
   },
   "several rows are deleted at once": async (page) => {
     await open(page, "#/configmaps?ns=market");

@@ -96,6 +96,8 @@ async function fitsAPhone(page: Page) {
 await browse([admin.origin, colleague.origin], {
   "the overview starts with what is broken, and why": async (page) => {
     await page.goto(admin.href);
+    const more = page.getByRole("button", { name: /^Show \d+ more/ });
+    await page.addLocatorHandler(more, () => more.click());
     await sees(row(page, "Deployment crash in shop"), `exited with code 3: ${MARKUP}`);
     await sees(row(page, "Deployment crash in shop"), "0 of 2 ready, 2 pods affected");
     await sees(row(page, "Pod no-image"), "absent:1");

@@ -84,9 +84,27 @@ await browse([new URL(env("LINK")).origin, env("SERVER")], {
   "a terminal runs a shell": async (page) => {
     await open(page, "#/pods/default/page/terminal");
     await sees(page.locator(".xterm-rows"), /[#$]/);
-    await page.keyboard.type('printf "\\033[38;2;9;200;9m%s\\033[0m\\n" $((6 * 7))-$(stty size | wc -w); exit 3\n');
+    await page.keyboard.type("six=6\n");
+    for (const name of ["Logs", "YAML", "Terminal"]) {
+      await page.getByRole("navigation", { name: "Views" }).getByRole("link", { name }).click();
+      await page.locator(".tabs [aria-current]", { hasText: name }).waitFor();
+    }
+    await page.locator(".xterm textarea:focus").waitFor({ state: "attached" });
+    await page.keyboard.type('printf "\\033[38;2;9;200;9m%s\\033[0m\\n" $((six * 7))-$(stty size | wc -w); exit 3\n');
     await sees(page.locator(".xterm-rows"), "42-2");
     await sees(page, /exit code.* 3/);
+  },
+  "an image without a shell gets a debug container, in a cluster that is named": async (page) => {
+    kubectl("exec page -- rm /bin/sh");
+    await press(page, "Reconnect");
+    await sees(page, "has no shell");
+    const { host } = new URL(env("SERVER"));
+    await sees(page.getByTitle("Cluster"), host);
+    assert.ok((await page.title()).includes(host));
+    await confirm(page, "Debug", () => sees(page.getByRole("dialog"), host));
+    await sees(page.locator(".xterm-rows"), /[#$]/);
+    await page.keyboard.type("ps\n");
+    await sees(page.locator(".xterm-rows"), "httpd");
   },
   "an autoscaler has graphs and reasons": async (page) => {
     await open(page, "#/deployments.apps/default/busy");

@@ -25,6 +25,7 @@ pub(super) fn defaults(
         return Ok(());
     };
     let items = items(write)?;
+    write.needs_defaults |= !items.is_empty();
     // This also bounds `enforce`, which runs later.
     growth::check(write, pod, "LimitRange", &items)?;
     let (spec, mut told) = (pod.spec.get_or_insert_default(), Vec::new());

@@ -8,7 +8,11 @@ use super::{
 };
 use Plugin::{Now, Waits};
 use caravel_api::ApiError;
+use caravel_registry::Object;
 use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::{Node, Service, ServiceAccount};
+use k8s_openapi::api::networking::v1::Ingress;
+use std::sync::OnceLock;
 use std::time::Instant;
 
 type Rule = fn(&mut Admission<'_>, &mut New<'_>, Old<'_>) -> Result<(), ApiError>;
@@ -78,6 +82,15 @@ const RESERVE: &[Rule] = &[
     disruption_budget::spend,
 ];
 
+/// Whether a rule of `RESERVE` may change this object, so that another attempt must start from a copy.
+pub(crate) fn reserve_may_change(object: &dyn Object) -> bool {
+    let object = object.as_any();
+    object.is::<Service>()
+        || object.is::<ServiceAccount>()
+        || object.is::<Ingress>()
+        || object.is::<Node>()
+}
+
 /// Changes, then judges.
 pub(crate) async fn admit(
     write: &mut Admission<'_>,
@@ -114,17 +127,22 @@ async fn run(
     let started = Instant::now();
     let mut previous = started;
     let mut result = Ok(());
-    for (name, plugin) in plugins {
+    let cached = series.accepting_plugins[usize::from(step == "validate")]
+        [write.operation as usize]
+        .get_or_init(|| vec![OnceLock::new(); plugins.len()]);
+    for ((name, plugin), cached) in plugins.iter().zip(cached) {
         result = match plugin {
             Now(rule) => rule(write, object, old),
             Waits(rule) => rule(write, object, old).await,
         };
         let now = Instant::now();
         let labels = [*name, step, operation, rejected(&result)];
-        series
-            .admission_plugins
-            .with_label_values(&labels)
-            .observe((now - previous).as_secs_f64());
+        let histogram = || series.admission_plugins.with_label_values(&labels);
+        let seconds = (now - previous).as_secs_f64();
+        match result {
+            Ok(()) => cached.get_or_init(histogram).observe(seconds),
+            Err(_) => histogram().observe(seconds),
+        }
         previous = now;
         if let Err(error) = &result {
             tracing::debug!(plugin = name, %error, "admission refused");

@@ -69,6 +69,10 @@ pub(super) fn supported(
     else {
         return Ok(());
     };
+    let pod = object.typed::<Pod>().and_then(|pod| pod.spec.as_ref());
+    if pod.is_some_and(support::is_supported) {
+        return Ok(());
+    }
     // Nobody reads the warnings of a controller that copies a template.
     let account = write
         .user

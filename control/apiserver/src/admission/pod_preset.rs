@@ -33,6 +33,7 @@ pub(super) fn apply(
     });
     let specs: Vec<_> = presets.iter().map(|preset| &preset.spec).collect();
     growth::check(write, pod, "PodPreset", &specs)?;
+    write.needs_defaults = true;
     let mut changed = pod.clone();
     for preset in presets {
         let name = preset.metadata.name();

@@ -70,7 +70,11 @@ pub(super) fn enforce(
                 .collect::<Vec<_>>(),
         )
     };
-    if !labels.keys().any(|key| key.starts_with(PREFIX))
+    let restricts = |(key, level): (&String, &String)| {
+        matches!(key.strip_prefix(PREFIX), Some("enforce" | "audit" | "warn"))
+            && level != "privileged"
+    };
+    if !labels.iter().any(restricts)
         || pointer.is_empty()
             && target.subresource.is_empty()
             && old.and_then(images) == images(object)

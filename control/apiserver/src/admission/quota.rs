@@ -1,9 +1,10 @@
 //! Charges a write to its namespace's quotas. Upstream: apiserver/pkg/admission/plugin/resourcequota.
 //!
 //! A quota's `status.used` rises in the object's own transaction, so concurrent writers cannot pass a limit together.
-//! The quota controller lowers it.
+//! `resource_quota` commits the charges, and the quota controller lowers the usage.
 
 use super::{Admission, New, Old};
+use crate::resource_quota::ledger::Charge;
 use caravel_api::{ApiError, Kind, ObjectMetaExt, ObjectName, time};
 use caravel_pod::resources::{self, ResourceList, limited, requested};
 use caravel_pod::spec::containers;
@@ -61,13 +62,8 @@ pub(super) fn charge(
         if more.is_empty() {
             continue;
         }
-        let mut quota = (*quota).clone();
-        let status = quota.status.get_or_insert_default();
-        let mut used = resources::read(status.used.as_ref());
-        fits(name, &more, &used, &hard).map_err(|why| write.forbidden(why))?;
-        resources::add(&mut used, &more);
-        status.used = Some(resources::written(&used));
-        write.update_with(&quota)?;
+        let charge = Charge::new(quota, hard, more).map_err(|why| write.forbidden(why))?;
+        write.charges.push(charge);
     }
     Ok(())
 }
@@ -92,41 +88,6 @@ fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
             .flatten()
     };
     extended_usage::of_claim(claim, class, pod.as_deref(), time::now())
-}
-
-fn fits(
-    quota: &str,
-    more: &ResourceList,
-    used: &ResourceList,
-    hard: &ResourceList,
-) -> Result<(), String> {
-    let names = more.keys().map(String::as_str);
-    let unknown: Vec<&str> = names
-        .clone()
-        .filter(|name| !used.contains_key(*name))
-        .collect();
-    if !unknown.is_empty() {
-        return Err(format!(
-            "status unknown for quota: {quota}, resources: {}",
-            unknown.join(",")
-        ));
-    }
-    let exceeded: Vec<&str> = names
-        .filter(|name| used[*name].add(&more[*name]) > hard[*name])
-        .collect();
-    if exceeded.is_empty() {
-        return Ok(());
-    }
-    let [more, used, hard] = [more, used, hard].map(|list| {
-        exceeded
-            .iter()
-            .map(|name| format!("{name}={}", list[*name]))
-            .collect::<Vec<_>>()
-            .join(",")
-    });
-    Err(format!(
-        "exceeded quota: {quota}, requested: {more}, used: {used}, limited: {hard}"
-    ))
 }
 
 /// `limits.cpu for: a,b; limits.memory for: a`

@@ -16,6 +16,7 @@ pub(super) fn apply(
     else {
         return Ok(());
     };
+    write.needs_defaults |= spec.runtime_class_name.is_some();
     // Only a RuntimeClass gives overhead: a pod's own would get around the maximum of a LimitRange.
     let states_overhead = spec.overhead.as_ref().is_some_and(|it| !it.is_empty());
     let without_overhead = || match states_overhead {

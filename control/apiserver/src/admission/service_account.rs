@@ -126,7 +126,9 @@ pub(super) fn admit(
         .decode::<ServiceAccount>()
         .map_err(ApiError::internal)?;
     if mounts_token(&account, spec) {
-        mount(spec, legacy_token::volume(write, &account));
+        let legacy = legacy_token::volume(write, &account);
+        write.needs_defaults |= legacy.is_some();
+        mount(spec, legacy);
     }
     if spec.image_pull_secrets.as_ref().is_none_or(Vec::is_empty) {
         spec.image_pull_secrets = account

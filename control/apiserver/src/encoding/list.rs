@@ -7,7 +7,7 @@ mod pieces;
 #[cfg(test)]
 mod tests;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use caravel_api::{ApiError, ResourceTypeRef, table};
 use http::{Response, StatusCode};
 use http_body_util::BodyExt;
@@ -161,14 +161,12 @@ impl List {
     fn joined(self, head: &str) -> Listing {
         let mut parts = Vec::with_capacity(self.items.len() * 2 + 2);
         parts.push(Bytes::from(format!(r#"{head},"items":["#)));
-        for (index, Item { json, .. }) in self.items.into_iter().enumerate() {
+        for (index, Item { mut json, .. }) in self.items.into_iter().enumerate() {
             let comma = usize::from(index == 0);
             match &self.shape {
                 ItemShape::WithoutType(prefix) if json.starts_with(prefix.as_bytes()) => {
-                    parts.extend([
-                        Bytes::from_static(&b",{"[comma..]),
-                        json.slice(prefix.len()..),
-                    ]);
+                    json.advance(prefix.len());
+                    parts.extend([Bytes::from_static(&b",{"[comma..]), json]);
                 }
                 ItemShape::WithoutType(_) => {
                     parts.push(Bytes::from_static(&b","[comma..]));

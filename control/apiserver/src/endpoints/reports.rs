@@ -4,16 +4,21 @@
 use crate::aggregation::computed::forward;
 use crate::connection::body::Body;
 use crate::encoding::respond;
-use crate::endpoints::ui::Report;
+use crate::endpoints::ui::{MayList, Report};
 use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, ObjectName, ResourceType};
 use caravel_auth::Attributes;
 use http::{Response, StatusCode, Uri};
+use std::sync::Arc;
 
 /// The report that a `get` or `list` asks for. Other values of the parameter are ignored, like any unknown parameter.
-pub(crate) fn requested(context: &RequestContext, resource_type: &ResourceType) -> Option<Report> {
+pub(crate) fn requested(
+    api: &Arc<ApiServer>,
+    context: &RequestContext,
+    resource_type: &ResourceType,
+) -> Option<Report> {
     let info = &context.info;
     let object = || ObjectName::new(&*info.namespace, &*info.name);
     let namespace = || (!info.namespace.is_empty()).then(|| info.namespace.clone());
@@ -33,8 +38,32 @@ pub(crate) fn requested(context: &RequestContext, resource_type: &ResourceType) 
         }
         ("certificates", "list", "", "secrets") => Some(Report::Certificates(namespace())),
         ("traffic", "list", "", "services") => namespace().map(Report::Traffic),
+        ("problems", "list", "", "pods") => Some(Report::Problems(
+            namespace(),
+            may_list(api.clone(), context),
+        )),
         _ => None,
     }
+}
+
+/// The request's selectors are left out: a right that depends on them, such as a node's, does not cover a report.
+fn may_list(api: Arc<ApiServer>, context: &RequestContext) -> MayList {
+    let user = context.user.clone();
+    let namespace = context.info.namespace.clone();
+    Arc::new(move |kind| {
+        let namespace = if kind.is_namespaced() {
+            namespace.as_str()
+        } else {
+            ""
+        };
+        api.allows(&Attributes::resource(
+            &user,
+            "list",
+            &kind.group,
+            &kind.plural,
+            namespace,
+        ))
+    })
 }
 
 pub(crate) async fn of_resource(
@@ -49,8 +78,10 @@ pub(crate) async fn of_resource(
             let attributes = Attributes::resource(&context.user, "list", "", resource, "");
             authorization::allowed(&attributes, &authorization::decide(api, &attributes))?;
         }
-    } else if matches!(report, Report::Autoscaler(_) | Report::Traffic(_))
-        && let Some(response) = forward::to_leader(api, context, uri).await?
+    } else if matches!(
+        report,
+        Report::Autoscaler(_) | Report::Traffic(_) | Report::Problems(..)
+    ) && let Some(response) = forward::to_leader(api, context, uri).await?
     {
         return Ok(response);
     }

@@ -1,7 +1,7 @@
 //! Routes a request to a non-resource endpoint, an aggregated API, or a verb of a resource.
 //!
 //! Routing uses only the request attributes that were authorized. It never parses the path again or
-//! reads the body.
+//! reads the body. Every handler but that of a get is boxed, since each request allocates and moves the future of the largest.
 
 use crate::admission::dynamic::connect;
 use crate::admission::dynamic::webhook::health as webhooks;
@@ -22,7 +22,7 @@ use crate::endpoints::tunnel;
 use crate::endpoints::ui::Report;
 use crate::endpoints::upgrade;
 use crate::endpoints::verbs;
-use crate::endpoints::{certificate_feed, policy_feed};
+use crate::endpoints::{certificate_feed, node_feed, policy_feed};
 use crate::filters::{authorization, metrics};
 use crate::proxy::log_search;
 use crate::proxy::node_proxy;
@@ -62,6 +62,10 @@ pub(crate) async fn route(
     if let Some(path) = (context.info.path).strip_prefix(caravel_upgrade::protocol::PATH) {
         return Box::pin(upgrade::serve(api, context, path, request)).await;
     }
+    if context.is_node_feed() {
+        let abort = request.extensions().get().cloned();
+        return futures::FutureExt::boxed(node_feed::serve(api, context, abort)).await;
+    }
     if context.info.path == caravel_tunnel::protocol::PATH {
         return futures::FutureExt::boxed(tunnel::serve(api, context, request)).await;
     }
@@ -70,12 +74,20 @@ pub(crate) async fn route(
             resource(api, context, resource_type, *part, request).await
         }
         Route::Elsewhere => match api.computed.find(&context.info.group) {
-            Some(group) => computed::dispatch::answer(api, group, context, request.uri()).await,
-            None => defined(api, context, request).await,
+            Some(group) => {
+                Box::pin(computed::dispatch::answer(
+                    api,
+                    group,
+                    context,
+                    request.uri(),
+                ))
+                .await
+            }
+            None => Box::pin(defined(api, context, request)).await,
         },
         Route::Nowhere => Err(ApiError::no_such_resource()),
         Route::Page if matches!(context.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
-            page(api, context, request.extensions().get().cloned()).await
+            Box::pin(page(api, context, request.extensions().get().cloned())).await
         }
         Route::Page | Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
     }
@@ -171,7 +183,9 @@ async fn resource(
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let mut answer = match part {
-        _ if !resource_type.is_stored() => asked(api, context, resource_type, request).await,
+        _ if !resource_type.is_stored() => {
+            Box::pin(asked(api, context, resource_type, request)).await
+        }
         None if resource_type.kind == "APIService" && resource_type.made.is_none() => {
             Box::pin(api_service(api, context, resource_type, request)).await
         }
@@ -238,12 +252,12 @@ async fn asked(
     match (context.info.verb.as_str(), resource_type.plural.as_str()) {
         ("create", "bindings") => {
             let pods = subresource::pods().into();
-            subresource::binding(
+            Box::pin(subresource::binding(
                 api,
                 context,
                 target(context, &pods, ""),
                 request.into_body(),
-            )
+            ))
             .await
         }
         ("get" | "list", "componentstatuses") => components::answer(api, context, resource_type),
@@ -266,26 +280,34 @@ async fn whole(
     }
     let target = target(context, resource_type, "");
     if info.verb == "watch" {
-        let events = verbs::watch::watch(api, context, resource_type).await?;
+        let events = Box::pin(verbs::watch::watch(api, context, resource_type)).await?;
         return websocket::offer(&api.outbox, events, request, websocket::Content::Watch);
     }
     let (head, body) = request.into_parts();
     match info.verb.as_str() {
-        "get" => match reports::requested(context, resource_type) {
+        "get" => match reports::requested(api, context, resource_type) {
             Some(report) => Box::pin(reports::of_resource(api, context, &head.uri, report)).await,
             None => verbs::read::get(api, context, &target).await,
         },
-        "list" => match reports::requested(context, resource_type) {
+        "list" => match reports::requested(api, context, resource_type) {
             Some(report) => Box::pin(reports::of_resource(api, context, &head.uri, report)).await,
-            None => verbs::list::list(api, context, resource_type).await,
+            None => Box::pin(verbs::list::list(api, context, resource_type)).await,
         },
-        "create" if info.name.is_empty() => verbs::change::create(api, context, target, body).await,
+        "create" if info.name.is_empty() => {
+            Box::pin(verbs::change::create(api, context, target, body)).await
+        }
         "update" | "patch" if info.name.is_empty() => Err(ApiError::method_not_allowed_here()),
-        "update" => verbs::change::replace(api, context, &target, body).await,
-        "patch" => verbs::patch::patch(api, context, &target, body).await,
-        "delete" => verbs::change::delete(api, context, &target, body).await,
+        "update" => Box::pin(verbs::change::replace(api, context, &target, body)).await,
+        "patch" => Box::pin(verbs::patch::patch(api, context, &target, body)).await,
+        "delete" => Box::pin(verbs::change::delete(api, context, &target, body)).await,
         "deletecollection" => {
-            verbs::change::delete_collection(api, context, resource_type, body).await
+            Box::pin(verbs::change::delete_collection(
+                api,
+                context,
+                resource_type,
+                body,
+            ))
+            .await
         }
         _ => Err(ApiError::method_not_allowed_here()),
     }
@@ -309,44 +331,95 @@ async fn part_of(
             futures::FutureExt::boxed(log_search::search(api, context)).await
         }
         ("log", _) => {
-            let log = node_proxy::log(api, context, &target).await?;
+            let log = Box::pin(node_proxy::log(api, context, &target)).await?;
             websocket::offer(&api.outbox, log, request, websocket::Content::Log)
         }
         ("exec" | "attach" | "portforward", _) => {
             // A WebSocket begins with a GET, and what it begins is no reading.
             authorization::also(api, context, "create")?;
-            let admitted = connect::admit(api, context, &target).await?;
-            node_proxy::stream(
+            let admitted = Box::pin(connect::admit(api, context, &target)).await?;
+            Box::pin(node_proxy::stream(
                 api,
                 admitted.as_ref().unwrap_or(&context.query),
                 &target,
                 request,
-            )
+            ))
             .await
         }
         ("proxy", _) => {
-            connect::admit(api, context, &target).await?;
+            Box::pin(connect::admit(api, context, &target)).await?;
             match resource_type.plural.as_str() {
-                "nodes" => node_proxy::proxy(api, context, &target, request).await,
-                _ => pod_proxy::proxy(api, context, &target, request).await,
+                "nodes" => Box::pin(node_proxy::proxy(api, context, &target, request)).await,
+                _ => Box::pin(pod_proxy::proxy(api, context, &target, request)).await,
             }
         }
         ("status" | "approval" | "ephemeralcontainers" | "resize", "get") => {
             verbs::read::get(api, context, &target).await
         }
         ("status" | "approval" | "ephemeralcontainers" | "resize", "update") => {
-            verbs::change::replace(api, context, &target, request.into_body()).await
+            Box::pin(verbs::change::replace(
+                api,
+                context,
+                &target,
+                request.into_body(),
+            ))
+            .await
         }
         ("status" | "approval" | "ephemeralcontainers" | "resize", "patch") => {
-            verbs::patch::patch(api, context, &target, request.into_body()).await
+            Box::pin(verbs::patch::patch(
+                api,
+                context,
+                &target,
+                request.into_body(),
+            ))
+            .await
         }
-        ("finalize", _) => subresource::finalize(api, context, &target, request.into_body()).await,
-        ("binding", _) => subresource::binding(api, context, target, request.into_body()).await,
-        ("eviction", _) => subresource::evict(api, context, &target, request.into_body()).await,
+        ("finalize", _) => {
+            Box::pin(subresource::finalize(
+                api,
+                context,
+                &target,
+                request.into_body(),
+            ))
+            .await
+        }
+        ("binding", _) => {
+            Box::pin(subresource::binding(
+                api,
+                context,
+                target,
+                request.into_body(),
+            ))
+            .await
+        }
+        ("eviction", _) => {
+            Box::pin(subresource::evict(
+                api,
+                context,
+                &target,
+                request.into_body(),
+            ))
+            .await
+        }
         ("scale", verb) => {
-            subresource::scale(api, context, &target, verb, request.into_body()).await
+            Box::pin(subresource::scale(
+                api,
+                context,
+                &target,
+                verb,
+                request.into_body(),
+            ))
+            .await
         }
-        ("token", _) => subresource::token(api, context, &target, request.into_body()).await,
+        ("token", _) => {
+            Box::pin(subresource::token(
+                api,
+                context,
+                &target,
+                request.into_body(),
+            ))
+            .await
+        }
         _ => Err(ApiError::not_implemented(format!(
             "the subresource {}/{} is not offered yet",
             resource_type.plural, sub.name

@@ -192,7 +192,7 @@ pub(crate) async fn bind(
     }
     writer
         .update(target, Part::Raw, |current: &Current<'_>| {
-            let mut object = current.old.clone_object();
+            let mut object = current.copy();
             let pod = object
                 .typed_mut::<Pod>()
                 .ok_or_else(|| ApiError::internal("a binding of what is no pod"))?;
@@ -283,7 +283,7 @@ pub(crate) async fn finalize_to(
 ) -> Result<Written, ApiError> {
     writer
         .update(target, Part::Raw, |current: &Current<'_>| {
-            let mut object = current.old.clone_object();
+            let mut object = current.copy();
             object
                 .meta_mut()
                 .resource_version

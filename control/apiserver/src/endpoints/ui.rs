@@ -4,7 +4,7 @@ use crate::connection::body::{Body, empty, full};
 use crate::request::context::RequestContext;
 use crate::request::negotiate;
 use bytes::Bytes;
-use caravel_api::{ApiError, ObjectName};
+use caravel_api::{ApiError, ObjectName, ResourceType};
 use futures::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use std::io::Read as _;
@@ -26,7 +26,7 @@ pub struct File {
 }
 
 /// Something that other parts of the server compute for the UI.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub enum Report {
     Servers,
     Doctor,
@@ -37,7 +37,12 @@ pub enum Report {
     Certificates(Option<String>),
     /// Of the Services of a namespace.
     Traffic(String),
+    /// Of the objects of a namespace, or of all.
+    Problems(Option<String>, MayList),
 }
+
+/// Whether the user may list a kind in the request's scope.
+pub type MayList = Arc<dyn Fn(&ResourceType) -> bool + Send + Sync>;
 
 pub type Reports =
     Arc<dyn Fn(Report) -> BoxFuture<'static, Result<serde_json::Value, ApiError>> + Send + Sync>;

@@ -2,6 +2,7 @@
 
 pub(crate) mod change;
 pub(crate) mod list;
+mod object;
 pub(crate) mod patch;
 pub(crate) mod read;
 pub(crate) mod watch;
@@ -18,6 +19,8 @@ use crate::server::ApiServer;
 use crate::write::{Target, Writer, Written};
 use bytes::Bytes;
 use caravel_api::{ApiError, ResourceType};
+use caravel_codec::JsonSource;
+use caravel_codec::source::Source;
 use caravel_registry::Object;
 use caravel_schema::TypeRef;
 use http::{Response, StatusCode};
@@ -135,6 +138,28 @@ pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
 
 /// Decodes an object of a version, and finds fields nobody knows: the second value is what to warn about.
 pub(crate) fn decode(
+    resource_type: &ResourceType,
+    json: &[u8],
+    validation: Validation,
+) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
+    match decode_single_pass(resource_type, &mut JsonSource::new(json)) {
+        Some(object) => Ok((object, Vec::new())),
+        None => decode_general(resource_type, json, validation),
+    }
+}
+
+fn decode_single_pass(
+    version: &ResourceType,
+    source: &mut dyn Source<'_>,
+) -> Option<Box<dyn Object>> {
+    if version.conversion.is_some() {
+        return None;
+    }
+    caravel_registry::resource(version).decode_single_pass(source)
+}
+
+/// For every other body. It takes several passes, and gives all errors and warnings.
+fn decode_general(
     resource_type: &ResourceType,
     json: &[u8],
     validation: Validation,

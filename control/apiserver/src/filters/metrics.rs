@@ -2,6 +2,7 @@
 
 use crate::connection::body::{Body, BoxError};
 use crate::request::context::RequestContext;
+use crate::request::info::Route;
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::ApiError;
@@ -77,10 +78,15 @@ fn observation<'a>(
     took: Duration,
 ) -> Observation<'a> {
     let info = &context.info;
-    let catalog = api.store.snapshot().catalog();
-    let resource_type = catalog
-        .by_resource(&info.group, &info.version, &info.resource)
-        .filter(|_| info.is_resource);
+    let catalog;
+    let resource_type = match &info.place {
+        Route::Kind(resource_type, _) => Some(resource_type),
+        _ if info.is_resource => {
+            catalog = api.store.snapshot().catalog();
+            catalog.by_resource(&info.group, &info.version, &info.resource)
+        }
+        _ => None,
+    };
     let known = resource_type.is_some();
     let verb = match (info.verb.as_str(), info.is_resource) {
         ("create", true) => "POST",

@@ -26,7 +26,7 @@ use crate::request::offload;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::impersonation::{self, ImpersonationError};
-use caravel_auth::{AuthnError, Method, UserInfo, authn};
+use caravel_auth::{Attributes, AuthnError, Method, UserInfo, authn};
 use caravel_store::Epoch;
 use futures::FutureExt;
 use http::{Request, Response, header};
@@ -42,7 +42,7 @@ const MAX_URI: usize = 64 * 1024;
 /// Answers one request, whatever happens.
 pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Response<Body> {
     if grpc::is_grpc(&request) {
-        return grpc::call(api, request).await;
+        return Box::pin(grpc::call(api, request)).await;
     }
     if let Some(file) = api.ui.file(&request) {
         return file;
@@ -340,10 +340,27 @@ fn authorize(
     context: &RequestContext,
     trail: &mut AuditContext,
 ) -> Result<(), ApiError> {
-    let attributes = context.info.attributes(&context.user);
-    let decision = decide(api, &attributes);
-    trail.decided(decision.is_allowed(), decision.reason());
-    allowed(&attributes, &decision)
+    let mut check = |attributes: Attributes<'_>| {
+        let decision = decide(api, &attributes);
+        trail.decided(decision.is_allowed(), decision.reason());
+        allowed(&attributes, &decision)
+    };
+    if !context.is_node_feed() {
+        return check(context.info.attributes(&context.user));
+    }
+    // The feed needs the permissions of the requests that it replaces.
+    for (group, resource) in caravel_feed::Kind::ALL.map(caravel_feed::Kind::resource) {
+        for verb in ["list", "watch"] {
+            check(Attributes::resource(
+                &context.user,
+                verb,
+                group,
+                resource,
+                "",
+            ))?;
+        }
+    }
+    Ok(())
 }
 
 fn negotiate_form(context: &mut RequestContext) -> Result<(), ApiError> {
@@ -384,4 +401,18 @@ fn negotiate_form(context: &mut RequestContext) -> Result<(), ApiError> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_future_of_a_request_is_small() {
+        fn size_of_future<A, B, F>(_: impl Fn(A, B) -> F) -> usize {
+            size_of::<F>()
+        }
+        let size = size_of_future(handle);
+        assert!(size <= 8 << 10, "{size} bytes: box the new handler");
+    }
 }

@@ -121,6 +121,11 @@ impl RequestContext {
             )
             || self.info.subresource == "log"
             || self.info.path == caravel_tunnel::protocol::PATH
+            || self.is_node_feed()
+    }
+
+    pub(crate) fn is_node_feed(&self) -> bool {
+        self.info.path == caravel_feed::PATH
     }
 
     /// Whether the body is a server-side apply.

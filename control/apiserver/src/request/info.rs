@@ -83,20 +83,20 @@ impl RequestInfo {
         let whole = path.trim_start_matches('/');
         let path = whole.trim_end_matches('/');
         let raw: Vec<&str> = path.splitn(SEGMENTS, '/').collect();
-        let parts: Vec<String> = raw.iter().map(|part| unescape(part, false)).collect();
+        let parts: Vec<_> = raw.iter().map(|part| unescape(part, false)).collect();
         let mut info = Self {
-            path: format!("/{}", unescape(path, false)),
+            path: ["/", &unescape(path, false)].concat(),
             verb: method.as_str().to_ascii_lowercase(),
             ..Self::default()
         };
         let mut rest = match parts.as_slice() {
             [api, version, rest @ ..] if api == "api" && !rest.is_empty() => {
-                info.version.clone_from(version);
+                info.version.push_str(version);
                 rest
             }
             [apis, group, version, rest @ ..] if apis == "apis" && !rest.is_empty() => {
-                info.group.clone_from(group);
-                info.version.clone_from(version);
+                info.group.push_str(group);
+                info.version.push_str(version);
                 rest
             }
             _ => return info,
@@ -108,13 +108,13 @@ impl RequestInfo {
         }
         let mut below = false;
         if rest.len() > 1 && rest[0] == "namespaces" {
-            info.namespace.clone_from(&rest[1]);
-            below = rest.len() > 2 && !matches!(rest[2].as_str(), "status" | "finalize");
+            info.namespace.push_str(&rest[1]);
+            below = rest.len() > 2 && !matches!(&*rest[2], "status" | "finalize");
             if below {
                 rest = &rest[2..];
             }
         }
-        let text = |at: usize| rest.get(at).cloned().unwrap_or_default();
+        let text = |at: usize| rest.get(at).cloned().unwrap_or_default().into_owned();
         (info.resource, info.name, info.subresource) = (text(0), text(1), text(2));
         let before = parts.len() - rest.len();
         let used = parts.len().min(before + 3);

@@ -11,7 +11,6 @@ use std::time::Duration;
 use caravel_host::fair::{FairPermit, FairSemaphore};
 use caravel_host::shares::{Permit, Pool};
 use caravel_host::{Backoff, PerHost, blocking};
-use serde_json::Value;
 
 use crate::request::holder::Holder;
 
@@ -175,22 +174,6 @@ impl Meter {
             reserve(self.0).await;
         }
     }
-}
-
-/// About the length of a value's JSON.
-pub(crate) fn cost_of(value: &Value) -> usize {
-    let content = match value {
-        Value::String(text) => text.len(),
-        Value::Array(items) => items.iter().map(cost_of).sum(),
-        Value::Object(members) => {
-            let each = members
-                .iter()
-                .map(|(name, member)| name.len() + cost_of(member));
-            each.sum()
-        }
-        _ => 0,
-    };
-    content + 4
 }
 
 #[cfg(test)]

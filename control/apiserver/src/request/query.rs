@@ -3,6 +3,8 @@
 //! Repeated keys are kept in order (`command=` of exec). A key that is absent and a key that is empty
 //! differ only where upstream makes a difference. It must never fail: a broken escape is kept as it is.
 
+use std::borrow::Cow;
+
 /// Decoded query parameters in the order they were sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Query(Vec<(String, String)>);
@@ -19,7 +21,10 @@ impl Query {
             pairs
                 .map(|pair| {
                     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-                    (unescape(key, true), unescape(value, true))
+                    (
+                        unescape(key, true).into_owned(),
+                        unescape(value, true).into_owned(),
+                    )
                 })
                 .collect(),
         )
@@ -69,9 +74,9 @@ impl Query {
 
 /// Percent-decoding; `plus` turns `+` into a space (query strings do, paths do not).
 #[must_use]
-pub fn unescape(text: &str, plus: bool) -> String {
+pub fn unescape(text: &str, plus: bool) -> Cow<'_, str> {
     if !(text.contains('%') || plus && text.contains('+')) {
-        return text.to_owned();
+        return text.into();
     }
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
@@ -98,6 +103,7 @@ pub fn unescape(text: &str, plus: bool) -> String {
     }
     String::from_utf8(out)
         .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
+        .into()
 }
 
 /// A text as one value of a query, or one step of a path.

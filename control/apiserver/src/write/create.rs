@@ -1,34 +1,40 @@
 //! Creating an object. Upstream: registry/rest/create.go, registry/generic/registry/store.go.
 
+use super::encode::restore_managed_fields;
 use super::transaction::{Commit, Steps};
 use super::{ATTEMPTS, Target, Writer, Written, place};
 use crate::admission::dynamic::Review;
-use crate::admission::{Operation, lists};
+use crate::admission::{Admission, Operation, lists};
 use crate::conversion;
-use caravel_api::{ApiError, ObjectMetaExt, generate, time};
+use caravel_api::{ApiError, Encoded, ObjectMetaExt, generate, time};
 use caravel_registry::Object;
 use caravel_store::{Change, Expect, Snapshot};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+/// Gives the object for an attempt. It is called again only for a retry.
+type ObjectSource<'a> = dyn FnMut() -> Result<Box<dyn Object>, ApiError> + Send + 'a;
+
 impl Writer<'_> {
-    /// Creates `object`. `tracked` is false when ownership was noted already (server-side apply).
+    /// Creates an object. `tracked` is false when ownership was noted already (server-side apply).
     pub(crate) async fn create(
         &self,
-        target: Target,
-        mut object: Box<dyn Object>,
+        target: &Target,
+        source: &mut ObjectSource<'_>,
         tracked: bool,
     ) -> Result<Written, ApiError> {
+        let mut object = source()?;
         let mut snapshot = self.api.store.snapshot();
-        let review = self.review(&target, Operation::Create, &Default::default)?;
+        let review = self.review(target, Operation::Create, &Default::default)?;
         if let Err(error) = unversioned(object.meta()) {
             // As in Kubernetes, a denial by a webhook or a policy comes before this error.
             if let Some(review) = review {
                 let mut dry = self.clone();
                 dry.options.dry_run = true;
-                stamp(object.meta_mut(), &target)?;
+                stamp(object.meta_mut(), target)?;
                 let tried = Box::pin(dry.create_on(
                     &snapshot,
-                    target,
+                    target.clone(),
                     object,
                     tracked,
                     Some(&review),
@@ -42,7 +48,11 @@ impl Writer<'_> {
             }
             return Err(error);
         }
-        stamp(object.meta_mut(), &target)?;
+        stamp(object.meta_mut(), target)?;
+        let stamped = (
+            object.meta().uid.clone(),
+            object.meta().creation_timestamp.clone(),
+        );
         let generated = object.meta().name.as_deref().is_none_or(str::is_empty);
         let (mut attempt, mut looked, mut last_name) = (0, false, None);
         loop {
@@ -51,7 +61,7 @@ impl Writer<'_> {
                 .create_on(
                     &snapshot,
                     target.clone(),
-                    object.clone_object(),
+                    object,
                     tracked,
                     review.as_deref(),
                     &mut last_name,
@@ -61,17 +71,20 @@ impl Writer<'_> {
                 Ok(written) => return Ok(written),
                 Err(refusal) => refusal,
             };
-            if refusal.is_already_exists() {
-                if generated && attempt < ATTEMPTS {
-                    last_name = None;
-                    continue;
-                }
+            if !refusal.is_already_exists() {
+                let fresh = self
+                    .second_look(&mut looked, &Err(refusal.clone()), snapshot.revision())
+                    .await?;
+                snapshot = fresh.ok_or(refusal)?;
+            } else if generated && attempt < ATTEMPTS {
+                last_name = None;
+            } else {
                 return Err(refusal);
             }
-            let fresh = self
-                .second_look(&mut looked, &Err(refusal.clone()), snapshot.revision())
-                .await?;
-            snapshot = fresh.ok_or(refusal)?;
+            object = source()?;
+            let meta = object.meta_mut();
+            stamp(meta, target)?;
+            (meta.uid, meta.creation_timestamp) = stamped.clone();
         }
     }
 
@@ -108,31 +121,38 @@ impl Writer<'_> {
         resource.prepare_create(&mut *object);
         let mut admission = self.admission(snapshot, &target, Operation::Create);
         lists::admit(&mut admission, Some(&mut *object), None).await?;
-        let mut stored = None;
         let steps = Steps {
             review,
             old: None,
             converts: conversion::applies(&target.resource_type),
         };
+        let may_differ = review.is_some() || steps.converts || lists::reserve_may_change(&*object);
+        let mut admitted = Some(object);
+        let mut stored: Option<Encoded> = None;
+        let mut warnings = Vec::new();
         let commit = self
             .commit(&mut admission, steps, &mut |admission| {
-                let mut object = object.clone_object();
-                lists::reserve(admission, Some(&mut *object), None)?;
-                resource.apply_defaults(&mut *object);
-                let errors = resource.validate(&*object);
-                if !errors.is_empty() {
-                    return Err(ApiError::invalid(
-                        &target.resource_type,
-                        &target.name,
-                        &errors,
-                    ));
+                if let Some(mut object) = admitted.take() {
+                    admitted = may_differ.then(|| object.clone_object());
+                    reserve_and_validate(admission, &mut *object)?;
+                    warnings = resource.warnings(admitted.as_deref().unwrap_or(&*object), None);
+                    let encoded = self
+                        .finish(&target, &*object, None, tracked.then_some(admission.now))?
+                        .encoded;
+                    if review.is_some() {
+                        restore_managed_fields(&mut *object, &encoded.json)?;
+                    }
+                    admission.candidate = Some(object);
+                    stored = Some(encoded);
+                } else if let Some(encoded) = &stored {
+                    // A retry stores the same bytes, and only renews what the write relies on.
+                    let mut object = resource
+                        .decode_stored(&encoded.json)
+                        .map_err(ApiError::internal)?;
+                    lists::reserve(admission, Some(&mut *object), None)?;
+                    lists::charge(admission, Some(&mut *object), None)?;
                 }
-                lists::charge(admission, Some(&mut *object), None)?;
-                let tracked_at = tracked.then_some(admission.now);
-                let encoded = self.finish(&target, &mut *object, None, tracked_at)?;
-                admission.candidate = Some(object);
-                let object = stored.insert(encoded).clone();
-                Ok(Some(Change::Put {
+                Ok(stored.clone().map(|object| Change::Put {
                     key: target.key(),
                     expect: Expect::Absent,
                     object,
@@ -145,7 +165,6 @@ impl Writer<'_> {
                 &target.name,
             ));
         };
-        let mut warnings = resource.warnings(&*object, None);
         warnings.extend(admission.warnings);
         Ok(Written {
             json: if self.options.dry_run {
@@ -160,6 +179,29 @@ impl Writer<'_> {
             warnings,
         })
     }
+}
+
+fn reserve_and_validate(
+    admission: &mut Admission<'_>,
+    object: &mut dyn Object,
+) -> Result<(), ApiError> {
+    let target = admission.target;
+    let resource = target.resource();
+    lists::reserve(admission, Some(&mut *object), None)?;
+    // Other kinds, and a pod's own resources, may have been changed by their strategy.
+    let pod = object.typed::<Pod>().and_then(|pod| pod.spec.as_ref());
+    if admission.needs_defaults || pod.is_none_or(|pod| pod.resources.is_some()) {
+        resource.apply_defaults(object);
+    }
+    let errors = resource.validate(object);
+    if !errors.is_empty() {
+        return Err(ApiError::invalid(
+            &target.resource_type,
+            &target.name,
+            &errors,
+        ));
+    }
+    lists::charge(admission, Some(object), None)
 }
 
 fn unversioned(meta: &ObjectMeta) -> Result<(), ApiError> {

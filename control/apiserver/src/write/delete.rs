@@ -1,7 +1,9 @@
 //! Deleting an object: at once, after its grace, or when its finalizers are gone.
 //! Upstream: registry/rest/delete.go, registry/generic/registry/store.go (`Delete`, `deletionFinalizersForGarbageCollection`).
 
+use super::encode::Old;
 use super::retry::Retry;
+use super::stored::{self, Stored};
 use super::transaction::{Commit, Steps};
 use super::{Target, Writer, Written};
 use crate::admission::dynamic::{Review, Rounds};
@@ -173,11 +175,17 @@ impl Writer<'_> {
         preconditions(target, options, &entry.meta.uid, entry.revision)?;
         offload::reserve(entry.json.len()).await;
         // Only metadata changes here, so a deletion does not depend on a conversion webhook.
-        let old = match conversion::rules(resource_type) {
-            Some(rules) => rules.decode_verbatim(&entry.json),
-            None => resource.decode_stored(&entry.json),
+        let mut found = if review.is_none() && stored::is_cacheable(target) {
+            Stored::cached(resource, &entry)?
+        } else {
+            let whole = match conversion::rules(resource_type) {
+                Some(rules) => rules.decode_verbatim(&entry.json),
+                None => resource.decode_stored(&entry.json),
+            };
+            Stored::whole(whole.map_err(ApiError::internal)?)
         };
-        let old = old.map_err(ApiError::internal)?;
+        let mut new = found.current(&entry.json).copy();
+        let old = found.object;
         let mut admission = self.admission(snapshot, target, Operation::Delete);
         lists::admit(&mut admission, None, Some(&*old)).await?;
         if let Some(review) = review {
@@ -204,7 +212,6 @@ impl Writer<'_> {
             warnings: warnings.clone(),
         };
 
-        let mut new = old.clone_object();
         let undecided = || {
             !new.meta()
                 .finalizers
@@ -231,11 +238,15 @@ impl Writer<'_> {
                 key: key.clone(),
                 expect: Expect::At(entry.revision),
             },
-            Disposition::Keep if resource.same(&*new, &*old) => {
+            Disposition::Keep if new.meta() == old.meta() && resource.same(&*new, &*old) => {
                 return Ok(Ok(written(entry.json.clone(), entry.revision, false)));
             }
             Disposition::Keep => {
-                let object = self.finish(target, &mut *new, Some(&*old), None)?;
+                let old = Old {
+                    object: &*old,
+                    json: &entry.json,
+                };
+                let object = self.finish(target, &*new, Some(old), None)?.encoded;
                 Change::Put {
                     key: key.clone(),
                     expect: Expect::At(entry.revision),
@@ -247,6 +258,7 @@ impl Writer<'_> {
             Change::Put { object, .. } => Some(object.clone()),
             _ => None,
         };
+        admission.candidate = Some(new);
         let commit = self
             .commit(&mut admission, Steps::default(), &mut |admission| {
                 lists::reserve(admission, None, Some(&*old))?;

@@ -9,12 +9,14 @@ use crate::request::decoding::Reservation;
 use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions};
 use crate::server::ApiServer;
+use crate::write::input::Input;
 use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
 use bytes::Bytes;
-use caravel_api::{ApiError, ObjectMetaExt, ResourceType, ResourceTypeRef};
+use caravel_api::{ApiError, ObjectMetaExt, ResourceTypeRef};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_store::Epoch;
+use futures::future::BoxFuture;
 use http::{Method, Request, header};
 use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::Namespace;
@@ -24,6 +26,9 @@ use std::sync::Arc;
 
 /// Of an answer, which may come from an extension server.
 const MOST_BYTES: usize = 256 << 20;
+
+/// Boxed in a function that is not generic, so that the callers' crates do not compile the write path again.
+type Writing<'a> = BoxFuture<'a, Result<Written, ApiError>>;
 
 /// In-process verbs under one identity.
 #[derive(Clone)]
@@ -75,12 +80,6 @@ impl Internal {
         }
     }
 
-    fn decode(resource_type: &ResourceType, object: Value) -> Result<Box<dyn Object>, ApiError> {
-        caravel_registry::resource(resource_type)
-            .from_value(object)
-            .map_err(|error| ApiError::bad_request(error.to_string()))
-    }
-
     /// What a GET of `target` (path and query) answers, as JSON, authorized as this identity: for what is answered and not stored,
     /// such as `/apis/metrics.k8s.io/v1beta1/nodes`.
     ///
@@ -116,7 +115,16 @@ impl Internal {
         )
     }
 
-    async fn send(&self, method: Method, target: &str, body: Body) -> Result<Bytes, ApiError> {
+    fn send<'a>(
+        &'a self,
+        method: Method,
+        target: &'a str,
+        body: Body,
+    ) -> BoxFuture<'a, Result<Bytes, ApiError>> {
+        Box::pin(self.request(method, target, body))
+    }
+
+    async fn request(&self, method: Method, target: &str, body: Body) -> Result<Bytes, ApiError> {
         let sent = match method {
             Method::PATCH => "application/merge-patch+json",
             _ => "application/json",
@@ -158,73 +166,79 @@ impl Internal {
     ///
     /// # Errors
     /// Whatever the same request over HTTP would be refused with.
-    pub async fn create(
+    pub fn create(
         &self,
         resource_type: impl Into<ResourceTypeRef>,
         namespace: &str,
-        object: Value,
-    ) -> Result<Written, ApiError> {
-        let resource_type = resource_type.into();
-        offload::scope(async move {
-            let cost = offload::cost_of(&object);
-            let _reservation = self
-                .reserve(&target(resource_type.clone(), namespace, "", ""), cost)
-                .await;
-            offload::reserve(cost).await;
-            let object = Self::decode(&resource_type, object)?;
-            let target = target(resource_type, namespace, object.meta().name(), "");
-            self.writer().create(target, object, true).await
-        })
-        .await
+        object: impl Into<Input>,
+    ) -> Writing<'_> {
+        self.create_at(
+            target(resource_type.into(), namespace, "", ""),
+            object.into(),
+        )
+    }
+
+    fn create_at(&self, mut target: Target, mut input: Input) -> Writing<'_> {
+        Box::pin(offload::scope(async move {
+            let _reservation = self.reserve(&target, input.cost()).await;
+            offload::reserve(input.cost()).await;
+            target.name = std::mem::take(&mut input.name);
+            self.writer()
+                .create(&target, &mut || input.object(&target.resource_type), true)
+                .await
+        }))
     }
 
     /// Replaces an object; its resourceVersion, where it has one, is the condition.
     ///
     /// # Errors
     /// As [`create`](Self::create); 409 on a stale revision.
-    pub async fn update(
+    pub fn update(
         &self,
         resource_type: impl Into<ResourceTypeRef>,
         namespace: &str,
-        object: Value,
-    ) -> Result<Written, ApiError> {
-        offload::scope(self.replace(resource_type, namespace, object, "", Part::Main)).await
+        object: impl Into<Input>,
+    ) -> Writing<'_> {
+        self.replace(
+            target(resource_type.into(), namespace, "", ""),
+            object.into(),
+        )
     }
 
     /// Replaces an object's status.
     ///
     /// # Errors
     /// As [`update`](Self::update).
-    pub async fn update_status(
+    pub fn update_status(
         &self,
         resource_type: impl Into<ResourceTypeRef>,
         namespace: &str,
-        object: Value,
-    ) -> Result<Written, ApiError> {
-        offload::scope(self.replace(resource_type, namespace, object, "status", Part::Status)).await
+        object: impl Into<Input>,
+    ) -> Writing<'_> {
+        self.replace(
+            target(resource_type.into(), namespace, "", "status"),
+            object.into(),
+        )
     }
 
-    async fn replace(
-        &self,
-        resource_type: impl Into<ResourceTypeRef>,
-        namespace: &str,
-        object: Value,
-        subresource: &'static str,
-        part: Part,
-    ) -> Result<Written, ApiError> {
-        let resource_type = resource_type.into();
-        let name = object["metadata"]["name"].as_str().unwrap_or_default();
-        let target = target(resource_type.clone(), namespace, name, subresource);
-        let cost = offload::cost_of(&object);
-        let _reservation = self.reserve(&target, cost).await;
-        offload::reserve(cost).await;
-        let object = Self::decode(&resource_type, object)?;
-        if part == Part::Main && conversion::applies(&target.resource_type) {
-            return Box::pin(self.replace_metadata(target, &*object)).await;
-        }
-        self.writer()
-            .update(&target, part, |_: &Current<'_>| Ok(object.clone_object()))
-            .await
+    fn replace(&self, mut target: Target, mut input: Input) -> Writing<'_> {
+        target.name = std::mem::take(&mut input.name);
+        Box::pin(offload::scope(async move {
+            let _reservation = self.reserve(&target, input.cost()).await;
+            offload::reserve(input.cost()).await;
+            let part = Part::at(&target);
+            let object = input.object(&target.resource_type)?;
+            if part == Part::Main && conversion::applies(&target.resource_type) {
+                return Box::pin(self.replace_metadata(target, &*object)).await;
+            }
+            let mut first = Some(object);
+            let edit = |_: &Current<'_>| {
+                first
+                    .take()
+                    .map_or_else(|| input.object(&target.resource_type), Ok)
+            };
+            self.writer().update(&target, part, edit).await
+        }))
     }
 
     /// Controllers read custom resources as they are stored, and change only their metadata. That needs no conversion webhook.
@@ -283,25 +297,34 @@ impl Internal {
         subresource: &str,
         patch: &Value,
     ) -> Result<Written, ApiError> {
-        let (subresource, part) = if subresource == "status" {
-            ("status", Part::Status)
+        let subresource = if subresource == "status" {
+            "status"
         } else {
-            ("", Part::Main)
+            ""
         };
         let patch = Patch::parse(Form::Merge, patch.to_string().into())?;
-        let resource_type = resource_type.into();
-        let target = target(resource_type.clone(), namespace, name, subresource);
-        let edit = |current: &Current<'_>| {
-            Self::decode(
-                &resource_type,
-                patch.apply(
-                    &current.old.to_value(),
-                    caravel_registry::types(&resource_type),
-                )?,
-            )
-        };
-        let _reservation = self.reserve(&target, 0).await;
-        offload::scope(self.writer().update(&target, part, edit)).await
+        self.patch(
+            target(resource_type.into(), namespace, name, subresource),
+            patch,
+        )
+        .await
+    }
+
+    fn patch(&self, target: Target, patch: Patch) -> Writing<'_> {
+        Box::pin(offload::scope(async move {
+            let edit = |current: &Current<'_>| {
+                let ty = caravel_registry::types(&target.resource_type);
+                let patched = patch.apply(current.old.to_value(), ty)?;
+                target
+                    .resource()
+                    .from_value(patched)
+                    .map_err(|error| ApiError::bad_request(error.to_string()))
+            };
+            let _reservation = self.reserve(&target, 0).await;
+            self.writer()
+                .update_managed(&target, Part::at(&target), edit)
+                .await
+        }))
     }
 
     /// Deletes an object, or begins to.
@@ -315,37 +338,40 @@ impl Internal {
         name: &str,
         options: &DeleteOptions,
     ) -> Result<Written, ApiError> {
-        let mut writer = self.writer();
-        writer.options.dry_run = options.dry_run;
-        let target = self.as_stored(target(resource_type.into(), namespace, name, ""));
-        let _reservation = self.reserve(&target, 0).await;
-        offload::scope(writer.delete(&target, options)).await
+        self.delete_at(target(resource_type.into(), namespace, name, ""), options)
+            .await
+    }
+
+    fn delete_at<'a>(&'a self, target: Target, options: &'a DeleteOptions) -> Writing<'a> {
+        Box::pin(offload::scope(async move {
+            let mut writer = self.writer();
+            writer.options.dry_run = options.dry_run;
+            let target = self.as_stored(target);
+            let _reservation = self.reserve(&target, 0).await;
+            writer.delete(&target, options).await
+        }))
     }
 
     /// Binds a pod to a node. `uid`, where given, is a condition.
     ///
     /// # Errors
     /// 409 when it is bound already or going.
-    pub async fn bind(
-        &self,
-        namespace: &str,
-        pod: &str,
-        uid: Option<&str>,
-        node: &str,
-    ) -> Result<Written, ApiError> {
+    pub fn bind(&self, namespace: &str, pod: &str, uid: Option<&str>, node: &str) -> Writing<'_> {
         let target = target(subresource::pods().into(), namespace, pod, "binding");
         let mut binding = subresource::binding_to(node, uid);
         binding.metadata.name = Some(pod.to_owned());
         binding.metadata.namespace = Some(namespace.to_owned());
-        let _reservation = self.reserve(&target, 0).await;
-        offload::scope(subresource::bind(&self.writer(), &target, &binding)).await
+        Box::pin(offload::scope(async move {
+            let _reservation = self.reserve(&target, 0).await;
+            subresource::bind(&self.writer(), &target, &binding).await
+        }))
     }
 
     /// Replaces a namespace's `spec.finalizers`.
     ///
     /// # Errors
     /// 404, 409.
-    pub async fn finalize(&self, namespace: &Namespace) -> Result<Written, ApiError> {
+    pub fn finalize<'a>(&'a self, namespace: &'a Namespace) -> Writing<'a> {
         let name = namespace.metadata.name();
         let target = target(
             <Namespace as caravel_api::Kind>::resource_type().into(),
@@ -353,7 +379,7 @@ impl Internal {
             name,
             "finalize",
         );
-        subresource::finalize_to(&self.writer(), &target, namespace).await
+        Box::pin(async move { subresource::finalize_to(&self.writer(), &target, namespace).await })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Commits an admitted write. A conflict on what it only relied on (a namespace, an address, a quota) is tried again here.
 
-use super::{Proposed, Writer};
+use super::{Proposed, Writer, stored};
 use crate::admission::dynamic::Review;
 use crate::admission::{Admission, Operation};
 use crate::conversion;
@@ -28,6 +28,8 @@ impl Writer<'_> {
             operation,
             now: caravel_api::time::now(),
             changes: Vec::new(),
+            charges: Vec::new(),
+            needs_defaults: false,
             warnings: Vec::new(),
             candidate: None,
         }
@@ -47,7 +49,8 @@ impl Writer<'_> {
             admission.changes.clear();
             let own = attempt(admission)?;
             // A retry is validated again only if it stores something else, such as another cluster IP.
-            if let (Some(review), Some(new)) = (steps.review, admission.candidate.take())
+            if let Some(review) = steps.review
+                && let Some(new) = admission.candidate.take()
                 && validated
                     .as_deref()
                     .is_none_or(|known| !target.resource().same(known, &*new))
@@ -80,8 +83,13 @@ impl Writer<'_> {
                 };
                 converted = Some((std::mem::replace(object, stored.clone()), stored));
             }
+            let is_cached = matches!(own, Change::Put { .. }) && stored::is_cacheable(target);
+            let mut txn = Txn::new().with(own).with_all(admission.changes.drain(..));
+            if let Some(object) = admission.candidate.take().filter(|_| is_cached) {
+                txn = stored::with_cached(txn, object);
+            }
             let found = match self
-                .propose(Txn::new().with(own).with_all(admission.changes.drain(..)))
+                .propose(txn, std::mem::take(&mut admission.charges))
                 .await?
             {
                 Proposed::Done(done) => {

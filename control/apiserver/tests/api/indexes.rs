@@ -30,7 +30,7 @@ fn name_of(object: &Value) -> String {
     }
 }
 
-fn put(kind: &str, object: &Value) -> Change {
+pub fn put(kind: &str, object: &Value) -> Change {
     Change::Put {
         key: Key::from(format!("/registry/{kind}/{}", name_of(object))),
         expect: Expect::Any,
@@ -39,7 +39,7 @@ fn put(kind: &str, object: &Value) -> Change {
 }
 
 /// Writes past admission, which is slow and would refuse most of these changes.
-async fn commit(api: &ApiServer, changes: Vec<Change>) {
+pub async fn commit(api: &ApiServer, changes: Vec<Change>) {
     for batch in changes.chunks(50) {
         let txn = Txn::new().with_all(batch.iter().cloned());
         api.store().commit(txn).await.unwrap();
@@ -55,7 +55,7 @@ fn pod(namespace: &str, name: &str, node: &str, app: &str, phase: &str) -> Value
     })
 }
 
-async fn get(api: &Arc<ApiServer>, user: &UserInfo, path: &str) -> http::Response<Body> {
+pub async fn get(api: &Arc<ApiServer>, user: &UserInfo, path: &str) -> http::Response<Body> {
     let request = http::Request::get(path).extension(user.clone());
     api.handle(request.body(empty_body()).unwrap()).await
 }

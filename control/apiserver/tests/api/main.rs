@@ -3,16 +3,21 @@
 
 mod admission;
 mod aggregation;
+mod allocations;
 mod ask;
 mod audit;
+mod cached_updates;
 mod computed;
+mod costs;
 mod earlier_releases;
+mod fan_out;
 mod faults;
 mod go_keys;
 mod indexes;
 mod kinds;
 mod leases;
 mod metrics;
+mod node_feed;
 mod policies;
 mod protobuf;
 mod requests;

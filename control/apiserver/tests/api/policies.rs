@@ -99,6 +99,146 @@ async fn concurrent_writers_fill_a_quota_exactly() {
     assert_eq!(post(&apis[0], format!("{CORE}/pods"), invalid).await.0, 422);
 }
 
+async fn under_quota() -> Arc<ApiServer> {
+    let [api, _] = servers().await;
+    let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "999"}}});
+    with_status(
+        &api,
+        format!("{CORE}/resourcequotas"),
+        quota,
+        json!({"used": {"pods": "0"}}),
+    )
+    .await;
+    api
+}
+
+async fn assert_pods_are_charged(api: &Arc<ApiServer>) -> Vec<Value> {
+    let (_, quota) = ask(api, "GET", &format!("{CORE}/resourcequotas/q"), "").await;
+    let (_, pods) = ask(api, "GET", &format!("{CORE}/pods"), "").await;
+    let pods = pods["items"].as_array().unwrap();
+    assert_eq!(quota["status"]["used"]["pods"], pods.len().to_string());
+    pods.iter().map(|pod| pod["metadata"].clone()).collect()
+}
+
+#[tokio::test]
+async fn concurrent_creates_share_their_quota_updates() {
+    let api = under_quota().await;
+    let before = api.store().snapshot().revision().0;
+    let answers = join_all((0..200).map(|n| post(&api, format!("{CORE}/pods"), pod(n / 2)))).await;
+    assert_eq!([count(&answers, 201), count(&answers, 409)], [100, 100]);
+    let quota_updates = api.store().snapshot().revision().0 - before - 100;
+    assert!(quota_updates < 50, "{quota_updates}");
+    let stored = assert_pods_are_charged(&api).await;
+    for (_, created) in answers.iter().filter(|(code, _)| *code == 201) {
+        assert!(stored.contains(&created["metadata"]), "{created}");
+    }
+}
+
+#[tokio::test]
+async fn a_cancelled_create_fails_no_other_in_its_batch() {
+    let api = under_quota().await;
+    let mut creates =
+        Vec::from_iter((0..6).map(|n| Box::pin(post(&api, format!("{CORE}/pods"), pod(n)))));
+    for create in &mut creates {
+        assert!(futures::FutureExt::now_or_never(create).is_none());
+    }
+    // The first is in Raft, and the second has started the next batch.
+    creates.drain(..2);
+    assert_eq!(count(&join_all(creates).await, 201), 4);
+    let stored = assert_pods_are_charged(&api).await;
+    assert!(stored.iter().all(|pod| pod["name"] != "p1"));
+}
+
+#[tokio::test]
+async fn a_waiting_create_is_admitted_again_after_a_change() {
+    for (path, patch, created) in [
+        ("", json!({"metadata": {"labels": {"a": "b"}}}), 5),
+        (
+            "/resourcequotas/q",
+            json!({"spec": {"hard": {"pods": "3"}}}),
+            3,
+        ),
+    ] {
+        let api = under_quota().await;
+        let mut creates =
+            Vec::from_iter((0..5).map(|n| Box::pin(post(&api, format!("{CORE}/pods"), pod(n)))));
+        for create in &mut creates {
+            assert!(futures::FutureExt::now_or_never(create).is_none());
+        }
+        assert_eq!(
+            ask(
+                &api,
+                "PATCH",
+                &format!("merge:{CORE}{path}"),
+                &patch.to_string()
+            )
+            .await
+            .0,
+            200
+        );
+        let answers = join_all(creates).await;
+        assert_eq!(
+            [count(&answers, 201), count(&answers, 403)],
+            [created, 5 - created]
+        );
+        assert_eq!(assert_pods_are_charged(&api).await.len(), created);
+    }
+}
+
+#[tokio::test]
+async fn what_admission_adds_to_a_pod_has_its_defaults() {
+    use caravel_api::Kind;
+    let resource = caravel_registry::resource(k8s_openapi::api::core::v1::Pod::resource_type());
+    #[rustfmt::skip]
+    let cases = [
+        (format!("{CORE}/configmaps"), json!({}), json!({})),
+        (format!("{CORE}/serviceaccounts"), json!({}), json!({"serviceAccountName": "x"})),
+        (format!("{CORE}/limitranges"), json!({"spec": {"limits": [{"type": "Container", "default": {"cpu": "1500u"}}]}}), json!({})),
+        ("/apis/settings.k8s.io/v1alpha1/namespaces/default/podpresets".into(), json!({"spec": {"env": [{"name": "A", "valueFrom": {"resourceFieldRef": {"resource": "limits.cpu"}}}]}}), json!({})),
+        ("/apis/node.k8s.io/v1/runtimeclasses".into(), json!({"handler": "h", "overhead": {"podFixed": {"cpu": "1500u"}}}), json!({"runtimeClassName": "x"})),
+    ];
+    for (path, mut object, mut spec) in cases {
+        let mut config = config(Store::memory().await.unwrap(), authority(), None);
+        config.admission.legacy_token_secrets = path.ends_with("serviceaccounts");
+        let api = prepared(ApiServer::new(config).unwrap()).await;
+        object["metadata"] = json!({"name": "x"});
+        let (code, answer) = post(&api, path, object).await;
+        assert_eq!(code, 201, "{answer}");
+        spec["containers"] = json!([{"name": "c", "image": "a"}]);
+        let (_, created) = post(
+            &api,
+            format!("{CORE}/pods"),
+            json!({"metadata": {"name": "p"}, "spec": spec}),
+        )
+        .await;
+        let mut pod = resource.from_value(created).unwrap();
+        let stored = pod.to_value();
+        resource.apply_defaults(&mut *pod);
+        assert_eq!(pod.to_value(), stored);
+    }
+}
+
+#[tokio::test]
+async fn a_pod_in_a_privileged_namespace_is_not_copied_for_admission() {
+    use caravel_codec::passes::{self, Pass};
+    let [api, _] = servers().await;
+    let labels =
+        json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "privileged"}}});
+    assert_eq!(
+        ask(&api, "PATCH", &format!("merge:{CORE}"), &labels.to_string())
+            .await
+            .0,
+        200
+    );
+    passes::take();
+    assert_eq!(post(&api, format!("{CORE}/pods"), pod(1)).await.0, 201);
+    let counts = passes::take();
+    assert_eq!(
+        [Pass::Tree, Pass::Clone].map(|pass| counts[pass as usize]),
+        [0, 0]
+    );
+}
+
 #[tokio::test]
 async fn a_failed_budget_refuses_evictions_until_the_pod_is_terminating() {
     let [api, _] = servers().await;

@@ -264,6 +264,7 @@ async fn a_list_goes_on_at_another_server() {
 async fn a_token_that_is_too_old_comes_with_one_for_the_rest() {
     let rings = RingLimits {
         bytes: 1,
+        burst: std::time::Duration::ZERO,
         ..RingLimits::default()
     };
     let narrow = StoreConfig {

@@ -152,6 +152,7 @@ async fn only_credentials_issued_since_the_last_revocation_are_valid() {
 #[tokio::test]
 async fn a_revocation_aborts_open_requests() {
     let server = start().await;
+    tokio::spawn(server.api.clone().run_node_feed());
     let mut open = Vec::new();
     for credential in credentials(&server, "a", "").await {
         for (path, headers, expected) in [
@@ -159,6 +160,7 @@ async fn a_revocation_aborts_open_requests() {
             (WATCH, WEBSOCKET, "101"),
             (WATCH, "Impersonate-User: jane\r\n", "200"),
             (caravel_pod::policy_feed::PATH, "", "200"),
+            (caravel_feed::PATH, "", "200"),
         ] {
             let (status, stream) = get(&server, &credential, path, headers).await;
             assert_eq!(status, expected, "{path} {headers}");

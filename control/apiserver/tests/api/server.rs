@@ -3,12 +3,15 @@
 use caravel_apiserver::{ApiServer, AuditLog, Config, Leader, LeaderLocation};
 use caravel_auth::{Authority, authority::DEFAULT_ISSUER, tls};
 use caravel_exporter::Registry;
-use caravel_store::Store;
+use caravel_store::{Store, StoreConfig};
 use rustls::RootCertStore;
 use std::sync::Arc;
 
 pub async fn server(authority: Arc<Authority>, audit: Option<AuditLog>) -> Arc<ApiServer> {
-    over(Store::memory().await.unwrap(), authority, audit)
+    let mut config = StoreConfig::memory();
+    // The history of a burst would hide the old objects that clients keep in memory.
+    config.rings.burst = std::time::Duration::ZERO;
+    over(Store::open(config).await.unwrap(), authority, audit)
 }
 
 /// Several over one store are as several replicas that have applied the same.

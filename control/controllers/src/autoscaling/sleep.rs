@@ -118,7 +118,7 @@ pub(super) fn services(
         serde_json::from_value(it.pointer("/spec/template/metadata/labels")?.clone()).ok()
     });
     let pod = Meta {
-        labels: template.unwrap_or_else(|| required_labels(selector)),
+        labels: template.unwrap_or_else(|| required_labels(selector)).into(),
         namespace,
         ..Meta::default()
     };

@@ -45,7 +45,7 @@ pub const CONTROLLER: Controller = Controller {
     wakes: &[
         on::<Job>(itself),
         namespaces::on_activity::<Job>(),
-        on::<Pod>(controller_or_adopters::<Job>),
+        on::<Pod>(controller_or_adopters::<Job>).if_any::<Job>(),
     ],
     reconcile,
 };

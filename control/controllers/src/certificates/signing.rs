@@ -184,12 +184,17 @@ mod tests {
                 "status": {"conditions": [{"type": state, "status": "True"}]}});
             let (store, _) = cluster(&[object.to_string()]).await;
             let plan = decide(&CONTROLLER, &store.snapshot(), "r", &settings);
-            let outcome = match plan.actions.first() {
-                Some(Action::UpdateStatus { object, .. } | Action::Approve { object, .. }) => {
+            let written = match plan.actions.first() {
+                Some(Action::UpdateStatus { object, .. }) => Some(object.to_value()),
+                Some(Action::Approve { object, .. }) => Some(object.clone()),
+                _ => None,
+            };
+            let outcome = match &written {
+                Some(object) => {
                     let added = object["status"]["conditions"][1]["type"].as_str();
                     added.or(object["status"]["certificate"].as_str().map(|_| "issued"))
                 }
-                _ => Some("nothing"),
+                None => Some("nothing"),
             };
             assert_eq!(outcome, Some(expected), "{signer} {user} {right} {state}");
         }

@@ -52,14 +52,25 @@ fn key(changed: &Changed<'_>, uid: &str) -> ObjectName {
 
 fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
-    if meta.uid.is_empty() || is_event(changed.entry) {
+    if meta.uid.is_empty() {
         return Vec::new();
     }
+    // A dependent with living owners has nothing to collect. Their deletion wakes their own keys.
+    let is_alive = |owner: &Owner| {
+        let found = changed.cluster.by_uid(&owner.uid);
+        found.is_some_and(|found| {
+            found.meta.namespace == meta.namespace && !found.meta.is_terminating()
+        })
+    };
+    let is_held = meta
+        .owners
+        .iter()
+        .all(|owner| !meta.namespace.is_empty() && is_alive(owner));
     let mut keys = Vec::new();
     if changed.deleted {
         keys.push(key(changed, &meta.uid));
         keys.extend(meta.owners.iter().map(|owner| key(changed, &owner.uid)));
-    } else if !meta.owners.is_empty()
+    } else if !is_held
         || (meta.is_terminating()
             && (holds(changed.entry, FOREGROUND) || holds(changed.entry, ORPHAN)))
     {
@@ -75,6 +86,9 @@ fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
                 .any(|new| new.uid == old.uid && new.block_owner_deletion)
     });
     keys.extend(unblocked.map(|owner| key(changed, &owner.uid)));
+    if !keys.is_empty() && is_event(changed.entry) {
+        keys.clear();
+    }
     keys
 }
 
@@ -381,7 +395,7 @@ fn edit(
         Action::Update {
             resource_type: resource_type.clone(),
             name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
-            object,
+            object: object.into(),
         }
     }))
 }

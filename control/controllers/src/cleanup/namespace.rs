@@ -334,11 +334,11 @@ mod tests {
         let Action::UpdateStatus { object, .. } = &plan.actions[0] else {
             panic!("{plan}")
         };
-        let conditions = &object["status"]["conditions"];
+        let conditions = &object.to_value()["status"]["conditions"];
         assert_eq!(conditions[2]["reason"], "ContentDeletionFailed");
         assert_eq!(conditions[5]["type"], "Foreign");
 
-        let reworded = object.to_string().replace("protected", "denied");
+        let reworded = object.to_value().to_string().replace("protected", "denied");
         let snapshot = cluster(&[&reworded, MAP]).await.0.snapshot();
         for (seconds, is_written) in [(4, false), (5, true)] {
             let plan = decide_deferred(seconds, &last, &CONTROLLER, &snapshot, "a", settings);

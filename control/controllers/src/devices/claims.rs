@@ -1,8 +1,10 @@
 //! How pods and ResourceClaims refer to each other. Follows `k8s.io/dynamic-resource-allocation/resourceclaim`.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectMetaExt, ObjectName};
+use caravel_store::Entry;
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
@@ -11,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::engine::action::name_of;
 use crate::engine::controller::Changed;
+use crate::query::mentions;
 use crate::workload::adoption::{controller_of, controller_reference};
 use crate::workload::pods;
 
@@ -77,14 +80,14 @@ pub(super) fn has_claims(pod: &Pod) -> bool {
     !entries(pod).is_empty() || extended_name(pod).is_some()
 }
 
+/// The pod, unless it plainly has no ResourceClaim.
+pub(super) fn claiming_pod(entry: &Arc<Entry>) -> Option<Arc<Pod>> {
+    mentions::resource_claim(entry).then(|| entry.decode().ok())?
+}
+
 /// The claims that a changed pod uses or owns.
 pub(super) fn of_changed_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let Some(pod) = changed
-        .entry
-        .decode::<Pod>()
-        .ok()
-        .filter(|pod| has_claims(pod))
-    else {
+    let Some(pod) = claiming_pod(changed.entry).filter(|pod| has_claims(pod)) else {
         return Vec::new();
     };
     let claims = ResourceClaim::resource_type().prefix(None);

@@ -41,13 +41,14 @@ static BOUND_BY_CLAIM: Index<Pod> = Index::of_entry(|entry| {
         .meta
         .node
         .as_ref()
-        .and_then(|_| entry.decode::<Pod>().ok());
+        .and_then(|_| claims::claiming_pod(entry));
     let names = pod.iter().flat_map(|pod| claims::names(pod));
     names.map(str::to_owned).collect()
 });
 
-static BY_TEMPLATE: Index<Pod> = Index::new(|pod| {
-    let entries = claims::entries(pod).iter();
+static BY_TEMPLATE: Index<Pod> = Index::of_entry(|entry| {
+    let pod = claims::claiming_pod(entry);
+    let entries = pod.iter().flat_map(|pod| claims::entries(pod));
     entries
         .filter_map(|entry| entry.resource_claim_template_name.clone())
         .collect()
@@ -55,10 +56,7 @@ static BY_TEMPLATE: Index<Pod> = Index::new(|pod| {
 
 fn with_claims(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted
-        && changed
-            .entry
-            .decode::<Pod>()
-            .is_ok_and(|pod| claims::has_claims(&pod))
+        && claims::claiming_pod(changed.entry).is_some_and(|pod| claims::has_claims(&pod))
     {
         itself(changed)
     } else {

@@ -19,7 +19,7 @@ pub const CONTROLLER: Controller = Controller {
     workers: 16,
     wakes: &[
         on::<ResourceClaim>(itself),
-        on::<Pod>(claims::of_changed_pod),
+        on::<Pod>(claims::of_changed_pod).if_any::<ResourceClaim>(),
     ],
     reconcile,
 };

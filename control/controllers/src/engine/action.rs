@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use serde_json::Value;
 
 use crate::engine::events::EventRecord;
+use crate::engine::payload::Payload;
 
 /// What becomes of the dependents of a deleted object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,19 +61,19 @@ pub enum Action {
     Create {
         resource_type: ResourceTypeRef,
         namespace: String,
-        object: Value,
+        object: Payload,
         note: Option<Note>,
     },
     /// `object` carries the resourceVersion it was read at.
     Update {
         resource_type: ResourceTypeRef,
         name: ObjectName,
-        object: Value,
+        object: Payload,
     },
     UpdateStatus {
         resource_type: ResourceTypeRef,
         name: ObjectName,
-        object: Value,
+        object: Payload,
     },
     Delete {
         resource_type: ResourceTypeRef,
@@ -152,7 +153,7 @@ impl Action {
         Action::Create {
             resource_type: K::resource_type().into(),
             namespace,
-            object: value(object),
+            object: Payload::of(object),
             note: None,
         }
     }
@@ -161,7 +162,7 @@ impl Action {
         Action::Update {
             resource_type: K::resource_type().into(),
             name: name_of(object),
-            object: value(object),
+            object: Payload::of(object),
         }
     }
 
@@ -169,7 +170,7 @@ impl Action {
         Action::UpdateStatus {
             resource_type: K::resource_type().into(),
             name: name_of(object),
-            object: value(object),
+            object: Payload::of(object),
         }
     }
 
@@ -255,8 +256,7 @@ impl fmt::Display for Action {
                 object,
                 ..
             } => {
-                let metadata = &object["metadata"];
-                let name = match (metadata["name"].as_str(), metadata["generateName"].as_str()) {
+                let name = match (object.name(), object.generate_name()) {
                     (Some(name), _) => name.to_owned(),
                     (None, base) => format!("{}*", base.unwrap_or_default()),
                 };

@@ -49,12 +49,28 @@ impl Changed<'_> {
 pub struct Wake {
     pub kind: fn() -> Option<&'static caravel_api::ResourceType>,
     pub keys: fn(&Changed<'_>) -> Vec<ObjectName>,
+    needs: fn() -> Option<&'static caravel_api::ResourceType>,
+}
+
+impl Wake {
+    /// Skips this wake while the cluster has no `K`. For keys that name a `K`, whose own creation wakes it.
+    pub const fn if_any<K: Kind>(self) -> Wake {
+        Wake {
+            needs: || Some(K::resource_type()),
+            ..self
+        }
+    }
+
+    pub(crate) fn applies(&self, cluster: &Cluster) -> bool {
+        (self.needs)().is_none_or(|kind| cluster.count_of(kind, None) > 0)
+    }
 }
 
 /// Wakes on changes of one kind.
 pub const fn on<K: Kind>(keys: fn(&Changed<'_>) -> Vec<ObjectName>) -> Wake {
     Wake {
         kind: || Some(K::resource_type()),
+        needs: || None,
         keys,
     }
 }
@@ -63,6 +79,7 @@ pub const fn on<K: Kind>(keys: fn(&Changed<'_>) -> Vec<ObjectName>) -> Wake {
 pub const fn on_any(keys: fn(&Changed<'_>) -> Vec<ObjectName>) -> Wake {
     Wake {
         kind: || None,
+        needs: || None,
         keys,
     }
 }

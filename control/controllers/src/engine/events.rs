@@ -4,8 +4,9 @@
 //! ten similar ones in ten minutes are combined; one source may emit a burst of 25 for one object,
 //! and then one in 5 minutes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::hash::{BuildHasher, Hash, RandomState};
 
 use caravel_api::{ObjectName, time};
 use jiff::Timestamp;
@@ -66,29 +67,21 @@ impl EventRecord {
         if self.warning { "Warning" } else { "Normal" }
     }
 
-    fn object_key(&self) -> String {
+    /// Who reports, and about what.
+    fn source_and_object(&self) -> impl Hash {
         let about = &self.about;
-        let field = |text: &Option<String>| text.clone().unwrap_or_default();
-        [
+        let object = [
+            &about.kind,
+            &about.namespace,
+            &about.name,
+            &about.uid,
+            &about.api_version,
+        ];
+        (
             &self.component,
             &self.host,
-            &field(&about.kind),
-            &field(&about.namespace),
-            &field(&about.name),
-            &field(&about.uid),
-            &field(&about.api_version),
-        ]
-        .map(String::as_str)
-        .join("\u{0}")
-    }
-
-    fn similar_key(&self) -> String {
-        [
-            self.object_key().as_str(),
-            self.kind(),
-            self.reason.as_str(),
-        ]
-        .join("\u{0}")
+            object.map(|field| field.as_deref().unwrap_or_default()),
+        )
     }
 }
 
@@ -127,15 +120,18 @@ struct RecordedEvent {
 #[derive(Debug, Default)]
 pub struct Correlator {
     buckets: BoundedMap<Bucket>,
-    similar: BoundedMap<(BTreeSet<String>, Timestamp)>,
+    /// The distinct messages, sorted.
+    similar: BoundedMap<(Vec<String>, Timestamp)>,
     seen: BoundedMap<RecordedEvent>,
+    /// The maps hold only keyed hashes, for which nobody can choose a collision.
+    hasher: RandomState,
 }
 
 /// A map that evicts its oldest keys.
 #[derive(Debug)]
 struct BoundedMap<V> {
-    values: BTreeMap<String, V>,
-    order: VecDeque<String>,
+    values: BTreeMap<u64, V>,
+    order: VecDeque<u64>,
 }
 
 impl<V> Default for BoundedMap<V> {
@@ -148,23 +144,24 @@ impl<V> Default for BoundedMap<V> {
 }
 
 impl<V> BoundedMap<V> {
-    fn entry(&mut self, key: &str, new: impl FnOnce() -> V) -> &mut V {
-        if !self.values.contains_key(key) {
-            self.order.push_back(key.to_owned());
+    fn entry(&mut self, key: u64, new: impl FnOnce() -> V) -> &mut V {
+        if !self.values.contains_key(&key) {
+            self.order.push_back(key);
             if self.order.len() > REMEMBERED
                 && let Some(oldest) = self.order.pop_front()
             {
                 self.values.remove(&oldest);
             }
         }
-        self.values.entry(key.to_owned()).or_insert_with(new)
+        self.values.entry(key).or_insert_with(new)
     }
 }
 
 impl Correlator {
     /// Decides what to write. `nonce` makes the name of a new Event unique (upstream: the time in nanoseconds).
     pub fn correlate(&mut self, record: &EventRecord, now: Timestamp, nonce: u64) -> EventWrite {
-        let bucket = self.buckets.entry(&record.object_key(), || Bucket {
+        let object_key = self.hasher.hash_one(record.source_and_object());
+        let bucket = self.buckets.entry(object_key, || Bucket {
             tokens: SPAM_BURST,
             filled: now,
         });
@@ -176,16 +173,22 @@ impl Correlator {
         }
         bucket.tokens -= 1.0;
 
-        let similar_key = record.similar_key();
-        let (messages, last) = self.similar.entry(&similar_key, || (BTreeSet::new(), now));
+        let similar_key = self
+            .hasher
+            .hash_one((object_key, record.warning, &record.reason));
+        let (messages, last) = self
+            .similar
+            .entry(similar_key, || (Vec::with_capacity(1), now));
         if now.as_second() - last.as_second() > AGGREGATE_SECONDS {
             messages.clear();
         }
         *last = now;
-        messages.insert(record.message.clone());
+        if let Err(index) = messages.binary_search(&record.message) {
+            messages.insert(index, record.message.clone());
+        }
         let combined = messages.len() >= AGGREGATE_FROM;
         if combined {
-            messages.pop_last();
+            messages.pop();
         }
         let (key, message) = if combined {
             (
@@ -194,7 +197,7 @@ impl Correlator {
             )
         } else {
             (
-                [similar_key.as_str(), record.message.as_str()].join("\u{0}"),
+                self.hasher.hash_one((similar_key, &record.message)),
                 record.message.clone(),
             )
         };
@@ -214,7 +217,7 @@ impl Correlator {
                 ),
             )
         };
-        let seen = self.seen.entry(&key, || RecordedEvent {
+        let seen = self.seen.entry(key, || RecordedEvent {
             count: 0,
             name: fresh(),
             first: now,

@@ -120,17 +120,18 @@ impl Execution<'_> {
         }
     }
 
-    async fn one(&self, action: Action) -> Result<Option<Applied>, (Attempt, ApiError)> {
-        let (line, note) = match &action {
+    async fn one(&self, mut action: Action) -> Result<Option<Applied>, (Attempt, ApiError)> {
+        let note = match action {
             Action::Emit(record) => {
-                self.emit(record.clone());
+                self.emit(record);
                 return Ok(None);
             }
-            Action::Create { note, .. } | Action::Delete { note, .. } => {
-                (action.to_string(), note.clone())
+            Action::Create { ref mut note, .. } | Action::Delete { ref mut note, .. } => {
+                note.take()
             }
-            other => (other.to_string(), None),
+            _ => None,
         };
+        let line = action.to_string();
         let attempt = Attempt::of(&action);
         let is_lone_update = action.batching() == Batching::Alone
             && matches!(attempt.verb, Verb::Update | Verb::UpdateStatus);
@@ -191,7 +192,7 @@ fn batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
         if size > 1
             && let Action::Create { object, .. } | Action::Update { object, .. } = &action
         {
-            bytes += serde_json::to_vec(object).map_or(0, |json| json.len());
+            bytes += object.size();
         }
         batch.push(action);
     }
@@ -233,7 +234,7 @@ mod tests {
         Action::Create {
             resource_type: resource_type.into(),
             namespace: "a".to_owned(),
-            object,
+            object: object.into(),
             note: None,
         }
         .noted(note)

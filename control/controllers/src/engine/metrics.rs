@@ -13,7 +13,6 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use crate::engine::action::{Action, Batching};
 use crate::engine::executor::{Applied, Executor};
@@ -174,10 +173,7 @@ impl Metrics {
                 object,
             } if resource_type.kind == "Job" => {
                 let old = store.snapshot().get::<Job>(name).ok()??;
-                let new: Job =
-                    caravel_codec::from_value(&serde_json::json!({"status": object["status"]}))
-                        .ok()?;
-                Some(self.of_job(&old, &new.status?))
+                Some(self.of_job(&old, object.typed::<Job>()?.status.as_ref()?))
             }
             Action::Update {
                 resource_type,
@@ -185,9 +181,9 @@ impl Metrics {
                 object,
             } if resource_type.kind == "Node" => {
                 let old = store.snapshot().get::<Node>(name).ok()??;
-                let starts =
-                    !is_evicting(&old) && is_evicting(&caravel_codec::from_value(object).ok()?);
-                starts.then(|| vec![(self.evictions_in_zone(&object["metadata"]["labels"]), 1)])
+                let new = object.typed::<Node>()?;
+                let starts = !is_evicting(&old) && is_evicting(new);
+                starts.then(|| vec![(self.evictions_in_zone(new), 1)])
             }
             _ => None,
         }
@@ -217,8 +213,10 @@ impl Metrics {
         increments
     }
 
-    fn evictions_in_zone(&self, labels: &Value) -> IntCounter {
-        let parts = crate::node::fields::zone_of(|key| labels[key].as_str());
+    fn evictions_in_zone(&self, node: &Node) -> IntCounter {
+        let parts = crate::node::fields::zone_of(|key| {
+            Some(node.metadata.labels.as_ref()?.get(key)?.as_str())
+        });
         // Upstream's zone key.
         let zone = parts.join(":\0:");
         let mut zones = self.zones.lock();
@@ -238,9 +236,9 @@ fn scheduled_time(action: &Action) -> Option<Timestamp> {
             object,
             ..
         } if resource_type.kind == "Job" => {
-            let annotations = &object["metadata"]["annotations"];
-            annotations["batch.kubernetes.io/cronjob-scheduled-timestamp"]
-                .as_str()?
+            let annotations = object.typed::<Job>()?.metadata.annotations.as_ref()?;
+            annotations
+                .get("batch.kubernetes.io/cronjob-scheduled-timestamp")?
                 .parse()
                 .ok()
         }
@@ -283,7 +281,8 @@ mod tests {
     use crate::testing::{cluster, name};
 
     fn parse<K: caravel_api::Kind>(yaml: &str) -> K {
-        caravel_codec::from_value(&caravel_yaml::from_str::<Value>(yaml).unwrap()).unwrap()
+        caravel_codec::from_value(&caravel_yaml::from_str::<serde_json::Value>(yaml).unwrap())
+            .unwrap()
     }
 
     #[tokio::test]

@@ -46,7 +46,7 @@ impl Attempt {
                 object,
                 ..
             } => {
-                let name = object["metadata"]["name"].as_str().unwrap_or_default();
+                let name = object.name().unwrap_or_default();
                 (
                     Verb::Create,
                     on(resource_type, &ObjectName::new(namespace.clone(), name)),

@@ -67,6 +67,15 @@ impl Queue {
     /// Each stalled key adds another spare.
     /// A controller with one worker relies on running serially and has no spare.
     pub fn take(&mut self, workers: usize) -> Option<ObjectName> {
+        self.take_if(workers, |_| true)
+    }
+
+    /// As [`Queue::take`], if `accepts` holds for the namespace whose turn it is.
+    pub fn take_if(
+        &mut self,
+        workers: usize,
+        accepts: impl FnOnce(&str) -> bool,
+    ) -> Option<ObjectName> {
         // Cluster-scoped keys, such as Namespaces, are not one tenant's: a stalled one does not count.
         let counts = |key: &&ObjectName| !(key.namespace.is_empty() && self.stalled.contains(*key));
         let is_idle = |namespace: &String| {
@@ -82,6 +91,9 @@ impl Queue {
             }
             _ => return None,
         };
+        if !accepts(self.turns.get(turn)?) {
+            return None;
+        }
         let namespace = self.turns.remove(turn)?;
         let ready = self.ready.get_mut(&namespace)?;
         let key = ready.pop_front()?;

@@ -6,15 +6,16 @@ use std::collections::{HashMap, VecDeque};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectName, time};
+use caravel_api::{ObjectName, time};
 use caravel_store::{Epoch, Store};
 use caravel_supervisor::Tasks;
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, StreamExt as _};
+use futures::FutureExt as _;
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::Event;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
-use crate::engine::action::Action;
+use crate::engine::action::{Action, name_of};
 use crate::engine::events::{Correlator, EventRecord, EventWrite};
 use crate::engine::executor::Executor;
 
@@ -22,6 +23,8 @@ use crate::engine::executor::Executor;
 pub const WAITING: usize = 1024;
 /// Namespaces with a write in flight.
 const NAMESPACES: usize = 64;
+/// Records of one namespace that are written together, and so share a Raft entry.
+const BATCH: usize = 16;
 
 /// Starts a recorder as one of `tasks`.
 pub fn start(
@@ -40,72 +43,105 @@ pub fn start(
     events
 }
 
-/// Writes records until all senders are gone: one at a time in each namespace, so that a slow webhook delays no other.
+/// Writes records until all senders are gone: one batch at a time in each namespace, so that a slow webhook delays no other.
 async fn record(
     store: Store,
     executor: Arc<dyn Executor>,
     epoch: Epoch,
     mut records: mpsc::Receiver<EventRecord>,
 ) {
-    let mut correlator = Correlator::default();
-    let mut write = |record: EventRecord| {
-        let nonce =
-            u64::try_from(caravel_host::clock::machine_now().as_nanosecond()).unwrap_or_default();
-        let action = match correlator.correlate(&record, time::now(), nonce) {
-            EventWrite::Spam => None,
-            EventWrite::New(event) => Some(Action::create(&*event)),
-            EventWrite::Again { name, event } => Some(again(&store, &name, *event)),
-        };
-        let executor = executor.clone();
-        async move {
-            if let Some(action) = action {
-                let write = executor.apply(epoch, &record.component, action);
-                match AssertUnwindSafe(write).catch_unwind().await {
-                    Ok(Ok(_)) => {}
-                    Ok(Err(error)) => tracing::debug!(%record, %error, "an event was not written"),
-                    Err(_) => tracing::error!(%record, "writing an event panicked; this is a bug"),
-                }
-            }
-            record.about.namespace
-        }
-    };
-    let mut writes = FuturesUnordered::new();
+    let mut batcher = Batcher::default();
+    let mut writes = JoinSet::new();
     let mut queues = HashMap::<Option<String>, VecDeque<EventRecord>>::new();
     loop {
-        tokio::select! {
+        let namespace = tokio::select! {
             Some(record) = records.recv(), if queues.len() < NAMESPACES => {
                 if let Some(queue) = queues.get_mut(&record.about.namespace) {
                     queue.extend((queue.len() < WAITING).then_some(record));
-                } else {
-                    queues.insert(record.about.namespace.clone(), VecDeque::new());
-                    writes.push(write(record));
+                    continue;
                 }
+                let namespace = record.about.namespace.clone();
+                queues.insert(namespace.clone(), VecDeque::from([record]));
+                namespace
             }
-            Some(namespace) = writes.next() => {
-                match queues.get_mut(&namespace).and_then(VecDeque::pop_front) {
-                    Some(record) => writes.push(write(record)),
-                    None => drop(queues.remove(&namespace)),
-                }
-            }
+            Some(Ok(namespace)) = writes.join_next() => namespace,
             else => return,
-        }
+        };
+        let Some(queue) = queues.get_mut(&namespace).filter(|queue| !queue.is_empty()) else {
+            queues.remove(&namespace);
+            continue;
+        };
+        let batch = batcher.correlate(queue.drain(..queue.len().min(BATCH)));
+        let (store, executor) = (store.clone(), executor.clone());
+        writes.spawn(async move {
+            join_all(
+                batch
+                    .into_iter()
+                    .map(|event| write(&store, &*executor, epoch, event)),
+            )
+            .await;
+            namespace
+        });
     }
 }
 
-fn again(store: &Store, name: &ObjectName, event: Event) -> Action {
-    match store
-        .snapshot()
-        .entry(&Event::resource_type().key(&name.namespace, &name.name))
-        .and_then(|entry| entry.decode::<Event>().ok())
-    {
-        Some(old) => {
-            let mut new = (*old).clone();
-            (new.count, new.message, new.last_timestamp) =
-                (event.count, event.message, event.last_timestamp);
-            Action::update(&new)
+#[derive(Default)]
+struct Batcher {
+    correlator: Correlator,
+    /// Rises with each record, even if the clock does not.
+    nonce: u64,
+}
+
+impl Batcher {
+    /// The Events to write. One that occurs several times is written once, with its last count.
+    fn correlate(&mut self, records: impl Iterator<Item = EventRecord>) -> Vec<Event> {
+        let mut events: Vec<Event> = Vec::new();
+        let nanoseconds = caravel_host::clock::machine_now().as_nanosecond();
+        let now = time::now();
+        for record in records {
+            self.nonce = u64::try_from(nanoseconds)
+                .unwrap_or_default()
+                .max(self.nonce + 1);
+            match self.correlator.correlate(&record, now, self.nonce) {
+                EventWrite::Spam => {}
+                EventWrite::New(event) => events.push(*event),
+                EventWrite::Again { name, event } => {
+                    events.retain(|earlier| earlier.metadata.name.as_ref() != Some(&name.name));
+                    events.push(*event);
+                }
+            }
         }
-        None => Action::create(&event),
+        events
     }
+}
+
+async fn write(store: &Store, executor: &dyn Executor, epoch: Epoch, event: Event) {
+    let name = name_of(&event);
+    let component = event.reporting_component.clone().unwrap_or_default();
+    let writing = async {
+        executor
+            .apply(epoch, &component, action(store, &name, event))
+            .await
+    };
+    match AssertUnwindSafe(writing).catch_unwind().await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) => tracing::debug!(%name, %error, "an event was not written"),
+        Err(_) => tracing::error!(%name, "writing an event panicked; this is a bug"),
+    }
+}
+
+fn action(store: &Store, name: &ObjectName, event: Event) -> Action {
+    if event.count > Some(1)
+        && let Ok(Some(old)) = store.snapshot().get::<Event>(name)
+    {
+        return Action::update(&Event {
+            count: event.count,
+            message: event.message,
+            last_timestamp: event.last_timestamp,
+            ..Arc::unwrap_or_clone(old)
+        });
+    }
+    Action::create(&event)
 }
 
 #[cfg(test)]
@@ -131,6 +167,21 @@ mod tests {
             self.0.send(identity.to_owned()).unwrap();
             Err(caravel_api::ApiError::unavailable("not stored"))
         }
+    }
+
+    #[test]
+    fn a_batch_writes_each_event_once_under_its_own_name() {
+        let records = ["a", "b", "a", "a"]
+            .map(|message| EventRecord::normal(ObjectReference::default(), "c", "Reason", message));
+        let events = Batcher::default().correlate(records.into_iter());
+        let counts = events
+            .iter()
+            .map(|event| (event.message.as_deref(), event.count));
+        assert_eq!(
+            Vec::from_iter(counts),
+            [(Some("b"), Some(1)), (Some("a"), Some(3))]
+        );
+        assert_ne!(events[0].metadata.name, events[1].metadata.name);
     }
 
     #[tokio::test]

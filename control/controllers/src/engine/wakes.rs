@@ -1,22 +1,24 @@
 //! One watch of the whole state for all controllers: each change is turned into the keys that it concerns.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::{KeyRange, ObjectName};
+use caravel_api::{KeyRange, ObjectName, Revision};
 use caravel_store::{Event, EventKind, Snapshot, Store, Watch, WatchItem};
-use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Controller, Wake};
 use crate::engine::offload::Offload;
+use crate::engine::pacer::Pacer;
 
 /// Events handled in one trip to a blocking thread.
 const BATCH: usize = 256;
+/// Under sustained load, changes are collected for this long.
+const INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before a refused watch is retried.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
 
@@ -51,8 +53,8 @@ impl Wakes {
         inbox
     }
 
-    /// Never returns. After a watch that fell behind, everything counts as changed.
-    pub async fn follow(self, store: Store) {
+    /// Never returns. After a watch that fell behind, everything counts as changed. `seen` is told each new revision.
+    pub async fn follow(self, store: Store, seen: impl Fn(Revision)) {
         let wakes = Arc::new(self);
         let offload = Offload::new();
         loop {
@@ -68,13 +70,20 @@ impl Wakes {
                 offload.run("", move || all.dispatch_all(&snapshot)).await
             };
             let changes = async {
+                let mut pacer = Pacer::new(INTERVAL);
                 while let Some(events) = next_batch(&mut watch).await {
-                    let _round = caravel_supervisor::busy();
+                    let is_behind = events.len() == BATCH;
+                    let round = caravel_supervisor::busy();
                     let wakes = wakes.clone();
                     let cluster = Cluster::from(store.snapshot());
+                    seen(cluster.revision());
                     let _ = offload
                         .run("", move || wakes.dispatch_events(&events, &cluster))
                         .await;
+                    drop(round);
+                    if !is_behind {
+                        pacer.pause().await;
+                    }
                 }
             };
             // Side by side: in a large cluster, the watch would expire during the pass over everything.
@@ -83,43 +92,62 @@ impl Wakes {
     }
 
     fn dispatch_all(&self, snapshot: &Snapshot) {
-        let cluster = Cluster::from(snapshot.clone());
-        for entry in snapshot.list(&KeyRange::all()) {
-            self.dispatch(&Changed {
+        let cluster = &Cluster::from(snapshot.clone());
+        let entries = snapshot.list(&KeyRange::all());
+        let mut changes = entries
+            .map(|entry| Changed {
                 entry,
                 previous: None,
                 deleted: false,
-                cluster: &cluster,
-            });
+                cluster,
+            })
+            .peekable();
+        while changes.peek().is_some() {
+            self.dispatch(changes.by_ref().take(BATCH));
         }
     }
 
     fn dispatch_events(&self, events: &[Arc<Event>], cluster: &Cluster) {
-        for event in events {
-            self.dispatch(&Changed {
-                entry: &event.entry,
-                previous: event.previous.as_ref(),
-                deleted: event.kind == EventKind::Deleted,
-                cluster,
-            });
-        }
+        self.dispatch(events.iter().map(|event| Changed {
+            entry: &event.entry,
+            previous: event.previous.as_ref(),
+            deleted: event.kind == EventKind::Deleted,
+            cluster,
+        }));
     }
 
-    fn dispatch(&self, changed: &Changed<'_>) {
-        let key = &changed.entry.key;
-        for (wake, inbox) in [key.kind_prefix(), ""]
-            .into_iter()
-            .filter_map(|kind| self.0.get(kind))
-            .flatten()
-        {
-            // One controller's bug must not stop the others.
-            match catch_unwind(AssertUnwindSafe(|| (wake.keys)(changed))) {
-                Ok(keys) if keys.is_empty() => {}
-                Ok(keys) => {
-                    inbox.keys.lock().extend(keys);
-                    inbox.filled.notify_one();
+    /// The changes share one cluster state. Each wake hands over its keys once for all of them.
+    fn dispatch<'a>(&self, changes: impl Iterator<Item = Changed<'a>>) {
+        let mut by_kind = BTreeMap::<&str, Vec<Changed<'a>>>::new();
+        for changed in changes {
+            by_kind
+                .entry(changed.entry.key.kind_prefix())
+                .or_default()
+                .push(changed);
+        }
+        for (kind, changes) in by_kind {
+            let wakes = [kind, ""]
+                .into_iter()
+                .filter_map(|kind| self.0.get(kind))
+                .flatten();
+            let wakes = wakes.filter(|(wake, _)| wake.applies(changes[0].cluster));
+            let mut woken: Vec<_> = wakes
+                .map(|(wake, inbox)| (wake, inbox, BTreeSet::new()))
+                .collect();
+            for changed in &changes {
+                for (wake, _, keys) in &mut woken {
+                    // One controller's bug must not stop the others.
+                    match catch_unwind(AssertUnwindSafe(|| (wake.keys)(changed))) {
+                        Ok(more) => keys.extend(more),
+                        Err(_) => {
+                            tracing::error!(key = %changed.entry.key, "a controller's wake panicked; this is a bug")
+                        }
+                    }
                 }
-                Err(_) => tracing::error!(%key, "a controller's wake panicked; this is a bug"),
+            }
+            for (_, inbox, keys) in woken.into_iter().filter(|(_, _, keys)| !keys.is_empty()) {
+                inbox.keys.lock().extend(keys);
+                inbox.filled.notify_one();
             }
         }
     }
@@ -128,17 +156,18 @@ impl Wakes {
 /// Waits for an event, and adds those that are ready behind it. `None` when the watch has ended.
 async fn next_batch(watch: &mut Watch) -> Option<Vec<Arc<Event>>> {
     let mut events = Vec::new();
-    while events.len() < BATCH {
-        let item = if events.is_empty() {
-            watch.next().await
-        } else if let Some(ready) = watch.next().now_or_never() {
-            ready
-        } else {
-            break;
-        };
-        if let WatchItem::Event(event) = item.ok()? {
+    while events.is_empty() {
+        if let WatchItem::Event(event) = watch.next().await.ok()? {
             events.push(event);
         }
     }
+    while events.len() < BATCH
+        && let Some(event) = watch.try_next().ok()?
+    {
+        events.push(event);
+    }
     Some(events)
 }
+
+#[cfg(test)]
+mod tests;

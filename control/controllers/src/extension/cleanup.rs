@@ -136,7 +136,7 @@ fn let_go(cluster: &Cluster, name: &ObjectName) -> Option<Action> {
     Some(Action::Update {
         resource_type: resource_type.into(),
         name: name.clone(),
-        object,
+        object: object.into(),
     })
 }
 

@@ -194,7 +194,7 @@ mod tests {
         let Action::Update { object, .. } = &plan.actions[0] else {
             panic!("{plan}");
         };
-        let written: Secret = serde_json::from_value(object.clone()).unwrap();
+        let written: Secret = serde_json::from_value(object.to_value()).unwrap();
         let token = &written.data.unwrap()["token"].0;
         assert_eq!(
             String::from_utf8_lossy(token),

@@ -8,15 +8,16 @@ use std::sync::Arc;
 
 use caravel_api::{Meta, ObjectMetaExt, ObjectName, Selector};
 use caravel_net::Family;
-use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodSpec, Service, ServicePort};
+use caravel_store::Entry;
+use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::cluster::Cluster;
 use crate::engine::controller::Changed;
 use crate::network::cluster_dns::{self, DnsServer};
+use crate::query::pod_summary::{NamedPorts, PodSummary};
 use crate::query::selectors;
-use crate::query::summary::{entries, versions};
-use crate::workload::pods;
+use crate::query::summary::entries;
 
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 
@@ -56,8 +57,8 @@ pub fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     if services.is_empty() {
         return Vec::new();
     }
-    let pods = versions::<Pod>(changed);
-    let [before, after] = pods.each_ref().map(|pod| endpoint_fields(pod.as_ref()?));
+
+    let [before, after] = [before, after].map(|pod| endpoint_fields(pod?));
     if before == after && (after.is_none() || !is_relabelled) {
         return Vec::new();
     }
@@ -72,21 +73,16 @@ pub fn selecting(cluster: &Cluster, pod: &Meta) -> Vec<ObjectName> {
 }
 
 /// Everything that [`backend`] reads of a pod. `None` for one that is no endpoint of any Service.
-fn endpoint_fields(pod: &Pod) -> Option<impl PartialEq> {
-    let spec = pod.spec.as_ref()?;
-    let status = pod.status.as_ref()?;
-    let has_address = status.pod_ip.is_some() || status.pod_ips.is_some();
-    (has_address && !pods::is_terminal(pod)).then(|| {
-        (
-            (&pod.metadata.uid, &status.pod_ip, &status.pod_ips),
-            (
-                pods::is_ready(pod),
-                pod.metadata.deletion_timestamp.is_some(),
-            ),
-            (&spec.hostname, &spec.subdomain, &spec.node_name),
-            named_ports(spec),
-        )
-    })
+fn endpoint_fields(pod: &Arc<Entry>) -> Option<impl PartialEq> {
+    let summary = PodSummary::of(pod)?;
+    let meta = &pod.meta;
+    Some((
+        summary.endpoint.as_ref()?,
+        summary.is_ready,
+        meta.is_terminating(),
+        &meta.uid,
+        &meta.node,
+    ))
 }
 
 /// `None`: this Service's endpoints are somebody else's business.
@@ -140,10 +136,8 @@ pub fn find(
     let mut backends = Vec::new();
     let mut known = BTreeSet::<Arc<[Port]>>::new();
     let selected = cluster.select::<Pod>(service.metadata.namespace(), selector);
-    for pod in selected.filter_map(|entry| entry.decode::<Pod>().ok()) {
-        if !pods::is_terminal(&pod)
-            && let Some(mut backend) = backend(&pod, service, family)
-        {
+    for pod in selected {
+        if let Some(mut backend) = backend(pod, service, family) {
             if let Some(shared) = known.get(&backend.ports) {
                 backend.ports = shared.clone();
             } else {
@@ -161,7 +155,7 @@ pub fn find(
 
 /// Whether a selected pod has one of the Service's target ports, if the Service has any.
 pub fn offers_port(pod: &Pod, service: &Service) -> bool {
-    let named = pod.spec.as_ref().map(named_ports).unwrap_or_default();
+    let named = pod.spec.as_ref().map(NamedPorts::of).unwrap_or_default();
     let mut ports = service
         .spec
         .iter()
@@ -172,9 +166,11 @@ pub fn offers_port(pod: &Pod, service: &Service) -> bool {
 }
 
 fn dns_backend(server: DnsServer, service: &Service) -> Backend {
-    let named = cluster_dns::PORTS
-        .map(|(name, number)| (name, number.into()))
-        .into();
+    let named = NamedPorts::new(
+        cluster_dns::PORTS
+            .map(|(name, number)| (name, number.into()))
+            .into(),
+    );
     let ports = service
         .spec
         .iter()
@@ -195,64 +191,44 @@ fn dns_backend(server: DnsServer, service: &Service) -> Backend {
     }
 }
 
-fn backend(pod: &Pod, service: &Service, family: Family) -> Option<Backend> {
-    let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
-    let ips = status.pod_ips.iter().flatten().map(|it| &it.ip);
-    let ips = status.pod_ip.iter().chain(ips);
-    let ip = family
-        .find(ips.filter_map(|ip| ip.parse().ok()))?
-        .to_string();
+fn backend(pod: &Arc<Entry>, service: &Service, family: Family) -> Option<Backend> {
+    let summary = PodSummary::of(pod)?;
+    let endpoint = summary.endpoint.as_ref()?;
     let ports = service
         .spec
         .iter()
         .flat_map(|spec| spec.ports.iter().flatten());
-    let named = named_ports(spec);
-    let own_name = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
+    let has_own_name = endpoint.subdomain.as_deref() == Some(service.metadata.name());
+    let hostname = endpoint.hostname.as_deref();
+    let name = pod.key.object();
     Some(Backend {
-        ip,
-        ports: ports.filter_map(|port| resolve(&named, port)).collect(),
-        ready: pods::is_ready(pod),
-        terminating: pod.metadata.deletion_timestamp.is_some(),
-        hostname: spec
-            .hostname
-            .clone()
-            .filter(|hostname| own_name && !hostname.is_empty()),
-        node: spec.node_name.clone(),
+        ip: family.find(endpoint.ips.iter().copied())?.to_string(),
+        ports: ports
+            .filter_map(|port| resolve(&endpoint.ports, port))
+            .collect(),
+        ready: summary.is_ready,
+        terminating: pod.meta.is_terminating(),
+        hostname: hostname
+            .filter(|name| has_own_name && !name.is_empty())
+            .map(str::to_owned),
+        node: pod.meta.node.as_deref().map(str::to_owned),
         target: ObjectReference {
             kind: Some("Pod".to_owned()),
-            namespace: pod.metadata.namespace.clone(),
-            name: pod.metadata.name.clone(),
-            uid: pod.metadata.uid.clone(),
+            namespace: Some(name.namespace),
+            name: Some(name.name),
+            uid: Some(pod.meta.uid.to_string()).filter(|uid| !uid.is_empty()),
             ..ObjectReference::default()
         },
     })
 }
 
-/// A pod's ports by name and protocol; the first of each.
-type NamedPorts<'a> = BTreeMap<(&'a str, &'a str), i32>;
-
-fn named_ports(spec: &PodSpec) -> NamedPorts<'_> {
-    let sidecars = spec.init_containers.iter().flatten();
-    let sidecars =
-        sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
-    let containers = spec.containers.iter().chain(sidecars);
-    let mut named = NamedPorts::new();
-    for port in containers.flat_map(|container| container.ports.iter().flatten()) {
-        if let Some(name) = &port.name {
-            let protocol = port.protocol.as_deref().unwrap_or("TCP");
-            named.entry((name, protocol)).or_insert(port.container_port);
-        }
-    }
-    named
-}
-
 /// The pod's port that a Service's port leads to; `None` where the pod has none of that name.
-fn resolve(named: &NamedPorts<'_>, port: &ServicePort) -> Option<Port> {
+fn resolve(named: &NamedPorts, port: &ServicePort) -> Option<Port> {
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let number = match &port.target_port {
         None | Some(IntOrString::Int(0)) => port.port,
         Some(IntOrString::Int(number)) => *number,
-        Some(IntOrString::String(name)) => *named.get(&(name.as_str(), protocol))?,
+        Some(IntOrString::String(name)) => named.get(name, protocol)?,
     };
     Some(Port {
         name: port.name.clone().unwrap_or_default(),

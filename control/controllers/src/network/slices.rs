@@ -317,7 +317,7 @@ status: {{phase: Running, podIP: {ip}, conditions: [{{type: Ready, status: '{rea
             let [crate::Action::Create { object, .. }] = plan.actions.as_slice() else {
                 panic!("{plan}")
             };
-            object.clone()
+            object.to_value()
         };
         let slice = text(&super::CONTROLLER);
         assert_eq!(

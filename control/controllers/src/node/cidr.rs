@@ -123,7 +123,7 @@ mod tests {
             .iter()
             .map(|action| match action {
                 Action::Update { name, object, .. } => {
-                    format!("{name} {}", object["spec"]["podCIDR"])
+                    format!("{name} {}", object.to_value()["spec"]["podCIDR"])
                 }
                 other => other.to_string(),
             })
@@ -152,7 +152,7 @@ mod tests {
             panic!("{plan}")
         };
         let expected = serde_json::json!(["fd00:8000::/64", "10.42.0.0/24"]);
-        assert_eq!(object["spec"]["podCIDRs"], expected);
+        assert_eq!(object.to_value()["spec"]["podCIDRs"], expected);
         let full = Settings {
             cluster_cidr: "10.42.0.0/24".parse().unwrap(),
             ..Settings::default()

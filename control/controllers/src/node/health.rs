@@ -17,6 +17,7 @@ use crate::engine::events::EventRecord;
 pub use crate::node::fields::{LEASES, NOT_READY, UNREACHABLE, condition, executes};
 use crate::node::zone_rate_limit::{Pods, Zones};
 use crate::node::{IDENTITY, heartbeat, unready_pods};
+use crate::query::summary::{Summaries, Summary};
 
 pub const CONTROLLER: Controller = Controller {
     name: "node-health",
@@ -49,12 +50,34 @@ const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// Among a plan's waits while the zone's rate limit would let a node be tainted.
 const QUEUED: &str = "queued";
 
-fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if changed.meta().namespace == LEASES {
-        vec![ObjectName::cluster(changed.meta().name.clone())]
-    } else {
-        Vec::new()
+/// A node whose Ready condition is not True.
+#[derive(PartialEq)]
+struct Unready;
+
+impl Summary for Unready {
+    type Kind = Node;
+
+    fn of(node: &Node) -> Option<Self> {
+        condition(node, "Ready")
+            .is_none_or(|ready| ready.status != "True")
+            .then_some(Unready)
     }
+}
+
+/// The renewal of a ready node's Lease only postpones its deadline, which its timer will find.
+fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if changed.meta().namespace != LEASES {
+        return Vec::new();
+    }
+    let node = ObjectName::cluster(changed.meta().name.as_str());
+    let is_renewal = changed.previous.is_some() && !changed.deleted;
+    let matters = !is_renewal
+        || changed
+            .cluster
+            .view::<Summaries<Unready>>()
+            .get(&node)
+            .is_some();
+    Vec::from_iter(matters.then_some(node))
 }
 
 fn reconcile(

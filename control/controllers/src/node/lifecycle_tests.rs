@@ -47,10 +47,12 @@ async fn second_plan(seconds: u64, controller: &Controller, key: &str, objects: 
     decide_deferred(0, &last, controller, &snapshot, key, &settings)
 }
 
-fn written(plan: &Plan) -> &Value {
+fn written(plan: &Plan) -> Value {
     match plan.actions.first() {
-        Some(Action::Update { object, .. } | Action::UpdateStatus { object, .. }) => object,
-        _ => &Value::Null,
+        Some(Action::Update { object, .. } | Action::UpdateStatus { object, .. }) => {
+            object.to_value()
+        }
+        _ => Value::Null,
     }
 }
 
@@ -175,7 +177,8 @@ async fn taints_follow_the_conditions_and_the_zone() {
                 .map(|(words, name)| node(&name.to_string(), words)),
         );
         let plan = second_plan(seconds, &health::CONTROLLER, "m", &nodes).await;
-        let taints = written(&plan)["spec"]["taints"].as_array().unwrap().iter();
+        let node = written(&plan);
+        let taints = node["spec"]["taints"].as_array().unwrap().iter();
         let taints =
             Vec::from_iter(taints.map(|taint| format!("{}:{}", taint["key"], taint["effect"])))
                 .join(" ");

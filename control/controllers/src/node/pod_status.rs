@@ -18,7 +18,6 @@ pub(super) struct PodStatus {
 #[derive(Deserialize)]
 struct Condition {
     r#type: String,
-    status: String,
 }
 
 impl PodStatus {
@@ -39,10 +38,5 @@ impl PodStatus {
     pub fn has_condition(&self, kind: &str) -> bool {
         let mut conditions = self.conditions.iter().flatten();
         conditions.any(|condition| condition.r#type == kind)
-    }
-
-    pub fn is_ready(&self) -> bool {
-        let mut conditions = self.conditions.iter().flatten();
-        conditions.any(|condition| condition.r#type == "Ready" && condition.status == "True")
     }
 }

@@ -17,6 +17,7 @@ use super::pod_status::PodStatus;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Deletion, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, on};
+use crate::query::mentions;
 
 pub const CONTROLLER: Controller = Controller {
     name: "terminated-pod-gc",
@@ -40,7 +41,7 @@ struct Candidate {
 
 impl Candidate {
     fn of(pod: &Entry) -> Option<Self> {
-        let status = PodStatus::of(pod);
+        let status = mentions::terminal_phase(pod).then(|| PodStatus::of(pod))?;
         (status.is_terminal() && !pod.meta.is_terminating()).then(|| Candidate {
             evicted: Reverse(status.is_evicted()),
             created: pod.meta.created,

@@ -3,9 +3,11 @@
 //! Upstream's `MarkPodsNotReady` runs once, when the node's condition changes. This runs at every reconcile, so it has to remember that
 //! it is done: a node that recovers may report a pod before its Lease or its own status, and marking that pod again would make it flap.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::time;
+use caravel_store::Entry;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -14,7 +16,7 @@ use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::ReconcileContext;
 use crate::engine::events::EventRecord;
 use crate::node::IDENTITY;
-use crate::node::pod_status::PodStatus;
+use crate::query::pod_summary::PodSummary;
 
 /// Waited for once none of the node's pods is ready.
 const RECOVERY: &str = "recovery";
@@ -31,7 +33,7 @@ pub(super) fn reconcile(
 ) {
     let waited = &context.last.waited;
     let grace = Duration::from_secs(grace_seconds.unsigned_abs());
-    if !super::pods_on(cluster, node).any(|pod| PodStatus::of(pod).is_ready()) {
+    if !super::pods_on(cluster, node).any(is_ready) {
         plan.waits.insert(RECOVERY.to_owned());
     } else if waited.contains_key(RECOVERY) && waited.get(HEARTBEAT).is_none_or(|it| *it < grace) {
         plan.waits.extend([RECOVERY, HEARTBEAT].map(str::to_owned));
@@ -42,8 +44,12 @@ pub(super) fn reconcile(
     }
 }
 
+fn is_ready(pod: &Arc<Entry>) -> bool {
+    PodSummary::of(pod).is_some_and(|pod| pod.is_ready)
+}
+
 fn mark(cluster: &Cluster, node: &str, now: Timestamp, plan: &mut Plan) {
-    let ready = super::pods_on(cluster, node).filter(|pod| PodStatus::of(pod).is_ready());
+    let ready = super::pods_on(cluster, node).filter(|pod| is_ready(pod));
     for pod in decoded::<Pod, _>(ready) {
         let mut pod = (*pod).clone();
         for condition in pod

@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
-use caravel_pod::status::{is_active, is_ready};
+use caravel_api::{Kind, ObjectName, time};
 use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ReplicaSet;
@@ -21,6 +20,7 @@ use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on, on_any};
 use crate::engine::events::EventRecord;
 use crate::query::ownership::OwnerId;
+use crate::query::pod_summary::PodSummary;
 use crate::query::selectors::{Selects, selecting};
 
 mod scale;
@@ -33,8 +33,8 @@ pub const CONTROLLER: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<PodDisruptionBudget>(itself),
-        on::<Pod>(selecting_pod),
-        on_any(scaled),
+        on::<Pod>(selecting_pod).if_any::<PodDisruptionBudget>(),
+        on_any(scaled).if_any::<PodDisruptionBudget>(),
     ],
     reconcile,
 };
@@ -61,9 +61,7 @@ fn scaled(changed: &Changed<'_>) -> Vec<ObjectName> {
     let (cluster, meta) = (changed.cluster, changed.meta());
     let same =
         |old: &Arc<Entry>| old.meta.generation == meta.generation && old.meta.owners == meta.owners;
-    if (!changed.deleted && changed.previous.is_some_and(same))
-        || cluster.count_of(PodDisruptionBudget::resource_type(), None) == 0
-    {
+    if !changed.deleted && changed.previous.is_some_and(same) {
         return Vec::new();
     }
     let workload = OwnerId::of(meta);
@@ -167,8 +165,11 @@ fn count_healthy(
         .iter()
         .copied()
         .filter(|pod| !pod.meta.is_terminating());
-    for pod in decoded::<Pod, _>(remaining) {
-        if let Some((name, since)) = listed.remove_entry(pod.metadata.name()) {
+    for pod in remaining {
+        let Some(summary) = PodSummary::of(pod) else {
+            continue;
+        };
+        if let Some((name, since)) = listed.remove_entry(&pod.meta.name) {
             if time::after(since.0, DELETION_TIMEOUT) > now {
                 status
                     .disrupted_pods
@@ -177,9 +178,10 @@ fn count_healthy(
                 continue;
             }
             let message = format!("Pod was expected by PDB {budget} to be deleted but it wasn't");
-            events.push(warning(&*pod, "NotDeleted", message));
+            let pod = decoded::<Pod, _>([pod]).next();
+            events.extend(pod.map(|pod| warning(&*pod, "NotDeleted", message)));
         }
-        healthy += i32::from(is_active(&pod) && is_ready(&pod));
+        healthy += i32::from(summary.is_ready && !summary.is_terminal);
     }
     healthy
 }
@@ -213,8 +215,10 @@ fn allow(
 
 /// Warns of the first pod that has a second budget.
 fn overlap(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Option<EventRecord> {
+    let mut seen = BTreeSet::new();
     let pod = pods
         .iter()
+        .filter(|pod| seen.insert(&pod.meta.labels))
         .find(|pod| selecting::<PodDisruptionBudget>(cluster, &pod.meta).len() > 1)?;
     let message = format!(
         "Pod {:?}/{:?} matches multiple PodDisruptionBudgets, so it cannot be evicted.",

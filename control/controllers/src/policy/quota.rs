@@ -30,12 +30,12 @@ pub const CONTROLLER: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<ResourceQuota>(itself),
-        on::<Pod>(quotas_of_namespace),
+        on::<Pod>(if_usage_differs).if_any::<ResourceQuota>(),
         on::<Service>(quotas_of_namespace),
         on::<PersistentVolumeClaim>(quotas_of_namespace),
         on::<ResourceClaim>(quotas_of_namespace),
         on::<DeviceClass>(|changed| quotas(changed.cluster, None)),
-        on_any(created_or_deleted),
+        on_any(created_or_deleted).if_any::<ResourceQuota>(),
     ],
     reconcile,
 };
@@ -65,6 +65,13 @@ fn quotas(cluster: &Cluster, namespace: Option<&str>) -> Vec<ObjectName> {
 
 fn quotas_of_namespace(changed: &Changed<'_>) -> Vec<ObjectName> {
     quotas(changed.cluster, Some(&changed.meta().namespace))
+}
+
+fn if_usage_differs(changed: &Changed<'_>) -> Vec<ObjectName> {
+    match changed.previous {
+        Some(old) if !changed.deleted && totals::is_same_usage(old, changed.entry) => Vec::new(),
+        _ => quotas_of_namespace(changed),
+    }
 }
 
 fn created_or_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {

@@ -11,21 +11,26 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::query::mentions;
 
 pub const CONTROLLER: Controller = Controller {
     name: "stale-disruption",
     identity: "disruption-controller",
     workers: 1,
-    wakes: &[on::<Pod>(mentions)],
+    wakes: &[on::<Pod>(if_targeted)],
     reconcile,
 };
 
 const TARGET: &str = "DisruptionTarget";
 const STALE_SECONDS: i64 = 120;
 
-fn mentions(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let pod = changed.entry.decode::<Pod>();
-    if pod.is_ok_and(|pod| condition(&pod, TARGET).is_some()) {
+fn if_targeted(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if mentions::word(changed.entry, TARGET)
+        && changed
+            .entry
+            .decode::<Pod>()
+            .is_ok_and(|pod| condition(&pod, TARGET).is_some())
+    {
         itself(changed)
     } else {
         Vec::new()

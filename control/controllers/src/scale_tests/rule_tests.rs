@@ -326,7 +326,7 @@ fn damaged_lists(reconcile: &Reconcile<'_>) -> Vec<String> {
                     .filter_map(|entry| Some(entry.pointer(key)?.as_str()?.to_owned()))
                     .collect()
             };
-            let (before, after) = (keys(&stored), keys(&object));
+            let (before, after) = (keys(&stored), keys(&object.to_value()));
             let has_foreign = |keys: &[String]| keys.iter().any(|key| key == FOREIGN);
             // A taint's key may occur once for each effect.
             let has_duplicate =

@@ -30,6 +30,7 @@ fn removals(reconcile: &Reconcile<'_>, cluster: &Cluster) -> BTreeSet<String> {
     let removal = |action: Action| match &action {
         Action::Delete { .. } | Action::Discard { .. } => Some(action.to_string()),
         Action::Update { object, .. } => {
+            let object = &object.to_value();
             let replicas = object["spec"]["replicas"].as_i64()?;
             let stored = cluster.entry(&key_of(object))?;
             let stored: Value = serde_json::from_slice(&stored.json).unwrap();

@@ -348,7 +348,7 @@ impl Harness {
             cluster,
         };
         for (at, controller) in CONTROLLERS.iter().enumerate() {
-            for wake in controller.wakes {
+            for wake in controller.wakes.iter().filter(|wake| wake.applies(cluster)) {
                 if (wake.kind)().is_none_or(|kind| kind.prefix(None).contains(&entry.key)) {
                     let (keys, visited) = measured(|| (wake.keys)(&changed));
                     // Each woken key is work, too.
@@ -363,10 +363,10 @@ impl Harness {
 /// Generates a name by the revision, not at random, so that a seed repeats its run.
 fn with_name(mut action: Action, revision: Revision) -> Action {
     if let Action::Create { object, .. } = &mut action
-        && object["metadata"]["name"].is_null()
+        && object.name().is_none()
     {
-        let base = object["metadata"]["generateName"].as_str().unwrap();
-        object["metadata"]["name"] = format!("{base}r{revision}").into();
+        let base = object.generate_name().unwrap();
+        object.set_name(format!("{base}r{revision}"));
     }
     action
 }

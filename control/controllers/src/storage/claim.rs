@@ -16,6 +16,7 @@ use crate::cluster::{Cluster, decoded};
 use crate::engine::action::{Action, Plan, name_of, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
+use crate::query::mentions;
 use crate::query::summary::versions;
 use crate::storage::binding::{self, annotate};
 use crate::storage::{indexes, local_path, matching};
@@ -29,7 +30,7 @@ pub const CONTROLLER: Controller = Controller {
         on::<PersistentVolumeClaim>(itself),
         on::<PersistentVolume>(whose),
         on::<StorageClass>(of_class),
-        on::<Pod>(of_unscheduled),
+        on::<Pod>(of_unscheduled).if_any::<PersistentVolumeClaim>(),
     ],
     reconcile,
 };
@@ -60,7 +61,7 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// Claims of a pod for which no node was found: what they wait for is told then.
 fn of_unscheduled(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if changed.deleted || changed.meta().node.is_some() {
+    if changed.deleted || changed.meta().node.is_some() || !mentions::volume_claim(changed.entry) {
         return Vec::new();
     }
     let Ok(pod) = changed.entry.decode::<Pod>() else {

@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::query::mentions;
 use crate::workload::{adoption, pods};
 
 pub const CONTROLLER: Controller = Controller {
@@ -34,7 +35,10 @@ fn if_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn with_ephemeral(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if changed.deleted || changed.meta().is_terminating() {
+    if changed.deleted
+        || changed.meta().is_terminating()
+        || !mentions::ephemeral_volume(changed.entry)
+    {
         return Vec::new();
     }
     let pod = changed.entry.decode::<Pod>();

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::binding;
 use crate::cluster::{Cluster, decoded};
+use crate::query::mentions;
 
 static PODS_BY_CLAIM: Index<Pod> = Index::of_entry(claims_in);
 
@@ -40,6 +41,9 @@ pub fn claim_name(volume: &PersistentVolume) -> Option<ObjectName> {
 
 /// The claims of a pod, even of one that cannot be decoded.
 pub fn claims_in(pod: &Arc<Entry>) -> Vec<String> {
+    if !mentions::volume_claim(pod) {
+        return Vec::new();
+    }
     if let Ok(pod) = pod.decode::<Pod>() {
         return claims_of(&pod).collect();
     }

@@ -17,7 +17,10 @@ pub const CLAIMS: Controller = Controller {
     name: "persistentvolumeclaim-protection",
     identity: "pvc-protection-controller",
     workers: 2,
-    wakes: &[on::<PersistentVolumeClaim>(itself), on::<Pod>(of_gone)],
+    wakes: &[
+        on::<PersistentVolumeClaim>(itself),
+        on::<Pod>(of_gone).if_any::<PersistentVolumeClaim>(),
+    ],
     reconcile: claim,
 };
 

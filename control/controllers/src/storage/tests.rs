@@ -426,7 +426,7 @@ impl World {
             Action::Create {
                 resource_type: kind.into(),
                 namespace: namespace.to_owned(),
-                object,
+                object: object.into(),
                 note: None,
             }
         };

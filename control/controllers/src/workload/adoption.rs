@@ -59,7 +59,20 @@ pub fn candidates<K: Kind, O: Kind>(
     owner: &O,
     selector: &Selector,
 ) -> Vec<Arc<K>> {
-    let owner = OwnerId::from(owner.metadata());
+    decoded(candidate_entries::<K>(
+        cluster,
+        owner.metadata().into(),
+        selector,
+    ))
+    .collect()
+}
+
+/// As [`candidates`], not decoded.
+pub fn candidate_entries<'a, K: Kind>(
+    cluster: &'a Cluster,
+    owner: OwnerId<'a>,
+    selector: &Selector,
+) -> Vec<&'a Arc<Entry>> {
     let controls = |entry: &&Arc<Entry>| {
         entry
             .meta
@@ -69,7 +82,7 @@ pub fn candidates<K: Kind, O: Kind>(
     let mut entries: Vec<_> = owner.entries::<K>(cluster).filter(controls).collect();
     entries.extend(cluster.select_orphans::<K>(owner.namespace, selector));
     entries.sort_by_key(|entry| &entry.key);
-    decoded(entries).collect()
+    entries
 }
 
 /// `adoptable` says which of the ownerless ones may be taken.

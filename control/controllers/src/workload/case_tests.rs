@@ -81,16 +81,16 @@ fn renamed(action: Action, pods: &mut usize) -> Action {
         Action::Isolated(group) => {
             *group = group.drain(..).map(|one| renamed(one, pods)).collect();
         }
-        Action::Create { object, .. } if object["metadata"]["name"].is_null() => {
-            let pod = serde_json::from_value(object.clone()).unwrap();
+        Action::Create { object, .. } if object.name().is_none() => {
+            let pod = serde_json::from_value(object.to_value()).unwrap();
             let node = daemon_set::nodes::target(&pod).map(str::to_owned);
             let index = job::member::index(&pod).map(|index| index.to_string());
             *pods += 1;
             let suffix = node.or(index).unwrap_or_else(|| format!("p{pods}"));
-            object["metadata"]["name"] = format!("w-{suffix}").into();
+            object.set_name(format!("w-{suffix}"));
         }
-        Action::Create { object, .. } if object["apiVersion"] == "apps/v1" => {
-            object["metadata"]["name"] = "w-new".into();
+        Action::Create { object, .. } if object.to_value()["apiVersion"] == "apps/v1" => {
+            object.set_name("w-new".into());
         }
         _ => {}
     }

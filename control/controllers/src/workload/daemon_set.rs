@@ -17,9 +17,10 @@ use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, o
 use crate::engine::events::EventRecord;
 use crate::query::namespaces::{self, is_active};
 use crate::query::selectors::Selects;
+use crate::workload::adoption;
 use crate::workload::adoption::controller_or_adopters;
+use crate::workload::member::Member;
 use crate::workload::revision::{self, RevisionSpec, Revisions, SetChange};
-use crate::workload::{adoption, pods};
 
 pub mod manage;
 pub mod nodes;
@@ -34,9 +35,9 @@ pub const CONTROLLER: Controller = Controller {
     wakes: &[
         on::<DaemonSet>(itself),
         namespaces::on_activity::<DaemonSet>(),
-        on::<Pod>(controller_or_adopters::<DaemonSet>),
+        on::<Pod>(controller_or_adopters::<DaemonSet>).if_any::<DaemonSet>(),
         on::<ControllerRevision>(controller_or_adopters::<DaemonSet>),
-        on::<Node>(all_sets),
+        on::<Node>(all_sets).if_any::<DaemonSet>(),
     ],
     reconcile,
 };
@@ -61,11 +62,11 @@ fn all_sets(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 /// A node, whether the set's pods should be there, and those that are.
-pub struct NodePods {
+pub struct NodePods<'a> {
     pub node: String,
     pub fitness: Fitness,
     /// The oldest first.
-    pub pods: Vec<Arc<Pod>>,
+    pub pods: Vec<Member<'a>>,
 }
 
 /// A DaemonSet with its nodes, as one look finds them.
@@ -73,30 +74,31 @@ pub struct Daemon<'a> {
     pub set: &'a DaemonSet,
     /// By which pods of the present template are known.
     pub hash: String,
-    pub places: Vec<NodePods>,
+    pub places: Vec<NodePods<'a>>,
     pub now: jiff::Timestamp,
 }
 
 impl Daemon<'_> {
-    pub fn is_new(&self, pod: &Pod) -> bool {
-        let labels = pod.metadata.labels.as_ref();
-        labels.and_then(|labels| labels.get(revision::HASH)) == Some(&self.hash)
+    pub fn is_new(&self, pod: &Member<'_>) -> bool {
+        pod.entry.meta.labels.get(revision::HASH) == Some(&self.hash)
     }
 
-    pub fn is_available(&self, pod: &Pod) -> bool {
+    pub fn is_available(&self, pod: &Member<'_>) -> bool {
         let seconds = self.set.spec.min_ready_seconds.unwrap_or(0);
-        pods::available_at(pod, seconds).is_some_and(|at| at <= self.now)
+        pod.summary
+            .available_at(seconds)
+            .is_some_and(|at| at <= self.now)
     }
 }
 
 /// The nodes to create a pod on, and the pods to delete.
 #[derive(Default)]
-pub struct PodChanges {
+pub struct PodChanges<'a> {
     pub create: Vec<String>,
-    pub delete: Vec<Arc<Pod>>,
+    pub delete: Vec<Member<'a>>,
 }
 
-impl PodChanges {
+impl PodChanges<'_> {
     fn is_empty(&self) -> bool {
         self.create.is_empty() && self.delete.is_empty()
     }
@@ -114,7 +116,8 @@ fn reconcile(
         return Ok(Plan::nothing());
     }
     let selector = set.selector();
-    let candidates = adoption::candidates::<Pod, _>(cluster, &*set, &selector);
+    let (mine, others) = Member::all(cluster, (&set.metadata).into(), &selector);
+    let candidates = others.into_iter().filter_map(Member::decode);
     let claimed = adoption::claim(candidates, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
@@ -139,7 +142,7 @@ fn reconcile(
     };
     let mut plan = Plan::nothing();
     plan.tried = super::backoff::DAEMONS.recall(context);
-    let (places, strays) = places(cluster, &set, &claimed.mine);
+    let (places, strays) = places(cluster, &set, &mine);
     let labels = revisions.current.metadata.labels.as_ref();
     let daemon = Daemon {
         set: &set,
@@ -156,7 +159,7 @@ fn reconcile(
         moves = rollout::decide(&daemon);
     }
     carry_out(&daemon, moves, &mut plan);
-    plan.isolate(expired(&daemon, &revisions, &claimed.mine));
+    plan.isolate(expired(&daemon, &revisions, &mine));
     requeue_when_available(&daemon, &mut plan);
     let status = status(&daemon);
     if set.status.as_ref() != Some(&status) {
@@ -177,14 +180,19 @@ fn with_status(set: &DaemonSet, status: DaemonSetStatus) -> Action {
 }
 
 /// Every node with the set's pods there; and pods that wait for a node that is gone, which nobody else would remove.
-fn places(cluster: &Cluster, set: &DaemonSet, mine: &[Arc<Pod>]) -> (Vec<NodePods>, Vec<Arc<Pod>>) {
+fn places<'a>(
+    cluster: &Cluster,
+    set: &DaemonSet,
+    mine: &[Member<'a>],
+) -> (Vec<NodePods<'a>>, Vec<Member<'a>>) {
     let rules = nodes::Rules::of(set);
-    let mut by_node: BTreeMap<&str, Vec<Arc<Pod>>> = BTreeMap::new();
+    let mut by_node: BTreeMap<String, Vec<Member<'a>>> = BTreeMap::new();
     // One that has ended and is deleted is only waited for by its finalizers.
-    let is_over = |pod: &Pod| pods::is_terminal(pod) && pod.metadata.deletion_timestamp.is_some();
+    let is_over = |pod: &Member<'_>| pod.summary.is_terminal && pod.is_terminating();
     for pod in mine.iter().filter(|pod| !is_over(pod)) {
-        if let Some(node) = target(pod) {
-            by_node.entry(node).or_default().push(pod.clone());
+        let pinned = || target(&*pod.decode()?).map(str::to_owned);
+        if let Some(node) = pod.node().map(str::to_owned).or_else(pinned) {
+            by_node.entry(node).or_default().push(*pod);
         }
     }
     let mut places = Vec::new();
@@ -192,10 +200,10 @@ fn places(cluster: &Cluster, set: &DaemonSet, mine: &[Arc<Pod>]) -> (Vec<NodePod
         let name = name.clone();
         let mut pods = by_node.remove(name.as_str()).unwrap_or_default();
         pods.sort_by_cached_key(|pod| {
-            let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+            let created = pod.entry.meta.created;
             // Of two pods from the same second, the one that serves stays.
-            let tie = (!pods::is_ready(pod), pod.metadata.name.clone());
-            (!nodes::is_bound(pod), created, tie)
+            let tie = (!pod.summary.is_ready, pod.entry.meta.name.clone());
+            (pod.node().is_none(), created, tie)
         });
         places.push(NodePods {
             fitness: rules.judge(node),
@@ -204,11 +212,11 @@ fn places(cluster: &Cluster, set: &DaemonSet, mine: &[Arc<Pod>]) -> (Vec<NodePod
         });
     }
     let strays = by_node.into_values().flatten();
-    let strays = strays.filter(|pod| !nodes::is_bound(pod) && pods::is_active(pod));
+    let strays = strays.filter(|pod| pod.node().is_none() && pod.is_active());
     (places, strays.collect())
 }
 
-fn carry_out(daemon: &Daemon<'_>, moves: PodChanges, plan: &mut Plan) {
+fn carry_out(daemon: &Daemon<'_>, moves: PodChanges<'_>, plan: &mut Plan) {
     let note = |done: (&'static str, &str), failed: (&'static str, &str)| Note {
         about: reference(daemon.set),
         done: (done.0, done.1.to_owned()),
@@ -230,20 +238,24 @@ fn carry_out(daemon: &Daemon<'_>, moves: PodChanges, plan: &mut Plan) {
             Action::create(&nodes::pod(set, hash, &node)).noted(note.clone())
         })
     });
-    let delete = moves.delete.iter().take(BURST);
-    let delete = delete.map(|pod| Action::delete(&**pod).noted(deleted.clone()));
+    let delete = moves
+        .delete
+        .into_iter()
+        .take(BURST)
+        .filter_map(Member::decode);
+    let delete = delete.map(|pod| Action::delete(&*pod).noted(deleted.clone()));
     // A quota may have room only once the misplaced pods are gone.
     plan.isolate(delete);
     plan.isolate(create);
 }
 
 /// Old revisions that no pod has any more.
-fn expired(daemon: &Daemon<'_>, revisions: &Revisions, mine: &[Arc<Pod>]) -> Vec<Action> {
+fn expired(daemon: &Daemon<'_>, revisions: &Revisions, mine: &[Member<'_>]) -> Vec<Action> {
     let hash =
         |labels: &Option<BTreeMap<String, String>>| labels.as_ref()?.get(revision::HASH).cloned();
-    let live: BTreeSet<String> = mine
+    let live: BTreeSet<&String> = mine
         .iter()
-        .filter_map(|pod| hash(&pod.metadata.labels))
+        .filter_map(|pod| pod.entry.meta.labels.get(revision::HASH))
         .collect();
     let is_live = |revision: &ControllerRevision| {
         hash(&revision.metadata.labels).is_some_and(|hash| live.contains(&hash))
@@ -259,7 +271,11 @@ fn expired(daemon: &Daemon<'_>, revisions: &Revisions, mine: &[Arc<Pod>]) -> Vec
 fn requeue_when_available(daemon: &Daemon<'_>, plan: &mut Plan) {
     let seconds = daemon.set.spec.min_ready_seconds.unwrap_or(0);
     for pod in daemon.places.iter().flat_map(|place| &place.pods) {
-        if let Some(at) = pods::available_at(pod, seconds).filter(|at| *at > daemon.now) {
+        if let Some(at) = pod
+            .summary
+            .available_at(seconds)
+            .filter(|at| *at > daemon.now)
+        {
             plan.again(at);
         }
     }
@@ -283,7 +299,7 @@ fn status(daemon: &Daemon<'_>) -> DaemonSetStatus {
         status.desired_number_scheduled += 1;
         let Some(pod) = pod else { continue };
         status.current_number_scheduled += 1;
-        status.number_ready += i32::from(pods::is_ready(pod));
+        status.number_ready += i32::from(pod.summary.is_ready);
         available += i32::from(daemon.is_available(pod));
         updated += i32::from(daemon.is_new(pod));
     }

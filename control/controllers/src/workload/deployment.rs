@@ -17,6 +17,7 @@ use crate::engine::events::EventRecord;
 use crate::engine::outcomes::Verb;
 use crate::query::namespaces::{self, is_active};
 use crate::query::ownership::OwnerId;
+use crate::query::pod_summary::PodSummary;
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::{adoption, history, pods, progress, scaling};
@@ -38,13 +39,8 @@ const IDENTITY: &str = "deployment-controller";
 
 /// Recreate waits until the last old pod is gone.
 fn of_ended_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let has_ended = || {
-        changed.deleted
-            || changed
-                .entry
-                .decode::<Pod>()
-                .is_ok_and(|pod| pods::is_terminal(&pod))
-    };
+    let has_ended =
+        || changed.deleted || PodSummary::of(changed.entry).is_some_and(|pod| pod.is_terminal);
     let Some(owner) = changed
         .meta()
         .controller()

@@ -10,7 +10,7 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decoded};
 use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 use crate::engine::deferred::BURST;
@@ -19,6 +19,7 @@ use crate::query::namespaces::{self, is_active};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
+use crate::workload::member::Member;
 use crate::workload::{adoption, backoff, pods, ranking, template};
 
 pub const CONTROLLER: Controller = Controller {
@@ -28,7 +29,7 @@ pub const CONTROLLER: Controller = Controller {
     wakes: &[
         on::<ReplicaSet>(itself),
         namespaces::on_activity::<ReplicaSet>(),
-        on::<Pod>(controller_or_adopters::<ReplicaSet>),
+        on::<Pod>(controller_or_adopters::<ReplicaSet>).if_any::<ReplicaSet>(),
     ],
     reconcile,
 };
@@ -60,35 +61,22 @@ pub fn keep<O: Kind>(
     write: impl Fn(ReplicaSetStatus) -> Option<Action>,
 ) -> Result<Plan, Undecodable> {
     let selector = set.selector();
-    let mut candidates = adoption::candidates::<Pod, _>(cluster, owner, &selector);
-    // Only active pods are released.
-    candidates.retain(|pod| {
-        pods::is_active(pod)
-            || selector.matches(pod.metadata.labels.as_ref().unwrap_or(&Default::default()))
-    });
-    let claimed = adoption::claim(candidates, owner, &selector, pods::is_active);
+    let (mine, others) = Member::all(cluster, owner.metadata().into(), &selector);
+    // Only active pods are adopted or released.
+    let others = others
+        .into_iter()
+        .filter(Member::is_active)
+        .map(|pod| pod.entry);
+    let claimed = adoption::claim(decoded(others), owner, &selector, pods::is_active);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
-    let active: Vec<Arc<Pod>> = claimed
-        .mine
-        .iter()
-        .filter(|pod| pods::is_active(pod))
-        .cloned()
-        .collect();
+    let active: Vec<_> = mine.iter().copied().filter(Member::is_active).collect();
     let mut plan = Plan::nothing();
     plan.tried = backoff::REPLICAS.recall(context);
-    let status = status(set, &active, &claimed.mine, context, &mut plan);
+    let status = status(set, &active, &mine, context, &mut plan);
     if set.metadata.deletion_timestamp.is_none() {
-        scale(
-            cluster,
-            owner,
-            set,
-            &active,
-            &claimed.mine,
-            context,
-            &mut plan,
-        );
+        scale(cluster, owner, set, &active, &mine, context, &mut plan);
     }
     if let Some(status) = write(status) {
         plan.report(status, !context.last.refused.is_empty());
@@ -106,8 +94,8 @@ fn scale<O: Kind>(
     cluster: &Cluster,
     owner: &O,
     set: &ReplicaSet,
-    active: &[Arc<Pod>],
-    mine: &[Arc<Pod>],
+    active: &[Member<'_>],
+    mine: &[Member<'_>],
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) {
@@ -130,14 +118,10 @@ fn scale<O: Kind>(
         plan.actions.extend(std::iter::repeat_n(create, count));
     }
     if active.len() > wanted {
-        let mut ranked = active.to_vec();
+        let mut ranked: Vec<Arc<Pod>> = decoded(active.iter().map(|pod| pod.entry)).collect();
+        let related = related(cluster, set, &ranked);
         let busy = &context.settings.busy_pods;
-        ranking::sort_idle_first(
-            &mut ranked,
-            &related(cluster, set, active),
-            busy,
-            context.now,
-        );
+        ranking::sort_idle_first(&mut ranked, &related, busy, context.now);
         let note = Note {
             about: reference(owner),
             done: ("SuccessfulDelete", "Deleted pod: {name}".to_owned()),
@@ -150,15 +134,17 @@ fn scale<O: Kind>(
 }
 
 /// How many pods are not replaced yet, because they were created since the last replacement and have already terminated.
-fn backing_off(mine: &[Arc<Pod>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
+fn backing_off(mine: &[Member<'_>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
     const KEY: &str = "pods";
     let horizon = backoff::REPLICAS.horizon(context.now);
     let since = plan.tried.get(KEY).map_or(horizon, |tried| tried.last);
-    let has_failed = |pod: &&Arc<Pod>| {
-        let created = pod.metadata.creation_timestamp.as_ref();
-        pods::is_terminal(pod)
-            && pod.metadata.deletion_timestamp.is_none()
-            && created.is_some_and(|created| (since..=context.now).contains(&created.0))
+    let has_failed = |pod: &&Member<'_>| {
+        let meta = &pod.entry.meta;
+        pod.summary.is_terminal
+            && !meta.is_terminating()
+            && meta
+                .created
+                .is_some_and(|created| (since..=context.now).contains(&created))
     };
     let failed = mine.iter().filter(has_failed).count();
     if failed == 0 || backoff::REPLICAS.try_replace(plan, KEY, context.now) {
@@ -186,35 +172,36 @@ fn related(cluster: &Cluster, set: &ReplicaSet, own: &[Arc<Pod>]) -> Vec<Arc<Pod
 
 fn status(
     set: &ReplicaSet,
-    active: &[Arc<Pod>],
-    mine: &[Arc<Pod>],
+    active: &[Member<'_>],
+    mine: &[Member<'_>],
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) -> ReplicaSetStatus {
     let old = set.status.clone().unwrap_or_default();
-    let spec = set.spec.clone();
+    let spec = &set.spec;
     let min_ready = spec.min_ready_seconds.unwrap_or(0);
     let template_labels = Selector::from_map(
         &spec
             .template
-            .and_then(|template| template.metadata?.labels)
+            .as_ref()
+            .and_then(|template| template.metadata.as_ref()?.labels.clone())
             .unwrap_or_default(),
     );
-    let count = |holds: &dyn Fn(&Pod) -> bool| {
+    let count = |holds: &dyn Fn(&Member<'_>) -> bool| {
         Some(active.iter().filter(|pod| holds(pod)).count() as i32).filter(|count| *count > 0)
     };
     let new = ReplicaSetStatus {
         replicas: active.len() as i32,
-        fully_labeled_replicas: count(&|pod| {
-            template_labels.matches(pod.metadata.labels.as_ref().unwrap_or(&Default::default()))
-        }),
-        ready_replicas: count(&pods::is_ready),
+        fully_labeled_replicas: count(&|pod| template_labels.matches(&pod.entry.meta.labels)),
+        ready_replicas: count(&|pod| pod.summary.is_ready),
         available_replicas: count(&|pod| {
-            pods::available_at(pod, min_ready).is_some_and(|at| at <= context.now)
+            pod.summary
+                .available_at(min_ready)
+                .is_some_and(|at| at <= context.now)
         }),
         terminating_replicas: Some(
             mine.iter()
-                .filter(|pod| pod.metadata.deletion_timestamp.is_some() && !pods::is_terminal(pod))
+                .filter(|pod| pod.entry.meta.is_terminating() && !pod.summary.is_terminal)
                 .count() as i32,
         ),
         observed_generation: set.metadata.generation,
@@ -222,7 +209,7 @@ fn status(
     };
     for at in active
         .iter()
-        .filter_map(|pod| pods::available_at(pod, min_ready))
+        .filter_map(|pod| pod.summary.available_at(min_ready))
         .filter(|at| *at > context.now)
     {
         plan.again(at);

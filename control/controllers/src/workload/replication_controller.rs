@@ -26,7 +26,8 @@ pub const CONTROLLER: Controller = Controller {
     wakes: &[
         on::<ReplicationController>(itself),
         namespaces::on_activity::<ReplicationController>(),
-        on::<Pod>(controller_or_adopters::<ReplicationController>),
+        on::<Pod>(controller_or_adopters::<ReplicationController>)
+            .if_any::<ReplicationController>(),
     ],
     reconcile,
 };

@@ -190,8 +190,12 @@ mod tests {
             let told = match step {
                 SetChange::First(actions) => {
                     match &actions.into_iter().map(Action::built).collect::<Vec<_>>()[..] {
-                        [Action::Create { object, .. }] => format!("create {}", object["revision"]),
-                        [Action::Update { object, .. }] => format!("update {}", object["revision"]),
+                        [Action::Create { object, .. }] => {
+                            format!("create {}", object.to_value()["revision"])
+                        }
+                        [Action::Update { object, .. }] => {
+                            format!("update {}", object.to_value()["revision"])
+                        }
                         other => format!("{other:?}"),
                     }
                 }

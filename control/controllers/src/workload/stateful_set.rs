@@ -42,7 +42,7 @@ pub const CONTROLLER: Controller = Controller {
     wakes: &[
         on::<StatefulSet>(itself),
         namespaces::on_activity::<StatefulSet>(),
-        on::<Pod>(controller_or_adopters::<StatefulSet>),
+        on::<Pod>(controller_or_adopters::<StatefulSet>).if_any::<StatefulSet>(),
         on::<ControllerRevision>(controller_or_adopters::<StatefulSet>),
         on::<PersistentVolumeClaim>(its_set),
     ],

@@ -63,7 +63,9 @@ impl Strategy for Deployment {
     spec_and_status!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
+        if self.spec != old.spec {
+            self.spec.clone_from(&old.spec);
+        }
         self.metadata.labels.clone_from(&old.metadata.labels);
     }
 

@@ -95,7 +95,9 @@ impl Strategy for Pod {
     }
 
     fn prepare_status(&mut self, old: &Self) {
-        self.spec.clone_from(&old.spec);
+        if self.spec != old.spec {
+            self.spec.clone_from(&old.spec);
+        }
         self.metadata
             .owner_references
             .clone_from(&old.metadata.owner_references);

@@ -4,9 +4,11 @@
 //! Deployment: ...`). The cause has the field's path, and uses Go's wording where Go has one.
 
 use caravel_api::{ResourceType, quantity::Quantity};
+use caravel_codec::source::Source;
 use serde_json::Value;
 use thiserror::Error;
 
+use crate::decoding::single_pass::SchemaChecked;
 use crate::strategy::Strategy;
 use crate::{decoding::footprint, decoding::lenient};
 
@@ -63,9 +65,19 @@ pub fn stored_api_version(json: &[u8]) -> Option<String> {
     Some(serde_json::from_slice::<Versioned>(json).ok()?.api_version)
 }
 
-/// A request's body as a `K`.
+/// What [`body`] would give, if one pass suffices and no field is unknown or duplicate.
+pub(crate) fn single_pass<K: Strategy>(source: &mut dyn Source<'_>) -> Option<K> {
+    if K::QUANTITIES_BY_SCHEMA {
+        return None;
+    }
+    let ty = caravel_schema::Schema::get().of(&K::resource_type().definition);
+    let mut source = SchemaChecked::new(source, ty, !K::KEEPS_EMPTIES);
+    checked(caravel_codec::from_source(&mut source).ok()?).ok()
+}
+
+/// Any request body as a `K`.
 pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
-    // The usual body needs no second pass.
+    // Such a body needs no tree.
     if !K::QUANTITIES_BY_SCHEMA
         && !lenient::has_empties(json)
         && footprint::is_small(json)

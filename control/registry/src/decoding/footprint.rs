@@ -9,17 +9,18 @@ use serde_json::Value;
 const MAX_FOOTPRINT: usize = 32 << 20;
 /// No API type is larger.
 const LARGEST_STRUCT: usize = 16 << 10;
+/// So many items cannot exceed the limit.
+pub(super) const FEW_ITEMS: usize = MAX_FOOTPRINT / LARGEST_STRUCT;
 /// A string, a list or a map, without its content.
 const FIELD: usize = size_of::<String>();
 
 /// Whether `json` has too few objects to exceed the limit, whatever their types.
 pub(crate) fn is_small(json: &[u8]) -> bool {
-    memchr::memchr_iter(b'{', json).count() <= MAX_FOOTPRINT / LARGEST_STRUCT
+    memchr::memchr_iter(b'{', json).count() <= FEW_ITEMS
 }
 
 pub(crate) fn check(value: &Value, ty: TypeRef<'_>) -> Result<(), String> {
-    if count_items(value) <= MAX_FOOTPRINT / LARGEST_STRUCT || of_lists(value, ty) <= MAX_FOOTPRINT
-    {
+    if count_items(value) <= FEW_ITEMS || of_lists(value, ty) <= MAX_FOOTPRINT {
         return Ok(());
     }
     Err(format!(

@@ -51,11 +51,15 @@ fn require(members: &mut Map<String, Value>, ty: TypeRef<'_>) {
     for field in fields.iter().filter(|field| field.required) {
         if members.get(&*field.name).is_none_or(Value::is_null)
             && let Some(ty) = ty.child(&field.name)
-            && (is_time(ty) || matches!(ty.shape(), Shape::Scalar(Scalar::Quantity)))
+            && has_no_default(ty)
         {
             members.insert(field.name.to_string(), zero(ty));
         }
     }
+}
+
+pub(super) fn has_no_default(ty: TypeRef<'_>) -> bool {
+    is_time(ty) || matches!(ty.shape(), Shape::Scalar(Scalar::Quantity))
 }
 
 fn is_time(ty: TypeRef<'_>) -> bool {

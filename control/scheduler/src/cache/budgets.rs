@@ -11,7 +11,7 @@ use caravel_controllers::query::selectors::selecting;
 use caravel_store::Snapshot;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
-use crate::cache::pod::PodView;
+use crate::cache::pod_info::PodInfo;
 
 /// Only the budgets that select a possible victim are read.
 #[derive(Default)]
@@ -30,13 +30,13 @@ impl Budgets {
     }
 
     /// The budgets that deleting the pod would count against, each with the disruptions that its status allows.
-    fn covering(&self, pod: &PodView) -> Vec<(ObjectName, i32)> {
+    fn covering(&self, pod: &PodInfo) -> Vec<(ObjectName, i32)> {
         let Some(cluster) = self.cluster.as_ref().filter(|_| !pod.terminating) else {
             return Vec::new();
         };
         let meta = Meta {
             namespace: pod.name.namespace.clone(),
-            labels: pod.labels.clone(),
+            labels: (*pod.labels).clone().into(),
             ..Meta::default()
         };
         let covers = |name: ObjectName| {
@@ -56,7 +56,7 @@ impl Budgets {
     }
 
     /// Accounts for a victim whose deletion is still being written.
-    pub fn spend(&mut self, victim: &PodView) {
+    pub fn spend(&mut self, victim: &PodInfo) {
         for (budget, _) in self.covering(victim) {
             self.spent
                 .entry(budget)
@@ -66,9 +66,9 @@ impl Budgets {
     }
 
     /// For each pod, whether deleting it after those before it violates a budget.
-    pub fn violations(&self, pods: &[Arc<PodView>]) -> Vec<bool> {
+    pub fn violations(&self, pods: &[Arc<PodInfo>]) -> Vec<bool> {
         let mut disruptions = BTreeMap::<ObjectName, usize>::new();
-        let violates = |pod: &Arc<PodView>| {
+        let violates = |pod: &Arc<PodInfo>| {
             let mut violates = false;
             for (budget, allowed) in self.covering(pod) {
                 let spent = self.spent.get(&budget).map_or(0, BTreeSet::len);

@@ -13,7 +13,8 @@ use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Node, Taint};
 
 use crate::cache::groups::{Group, Groups};
-use crate::cache::pod::{HostPort, PodView};
+use crate::cache::pod::PodView;
+use crate::cache::pod_info::{HostPort, PodInfo};
 use crate::cache::resources::Amounts;
 use crate::devices::Inventory;
 use crate::volumes::Location;
@@ -28,15 +29,17 @@ pub struct NodeView {
     pub unschedulable: bool,
     pub allocatable: Amounts,
     pub max_pods: i64,
-    pub pods: BTreeMap<ObjectName, Arc<PodView>>,
+    pub pods: BTreeMap<Arc<ObjectName>, Arc<PodInfo>>,
+    /// The number of its pods of each priority.
+    pub priorities: BTreeMap<i32, u32>,
     /// What its pods ask for together.
     pub requested: Amounts,
     /// The same, with assumed amounts where pods ask for nothing.
     pub assumed: Amounts,
     pub ports: Vec<HostPort>,
     /// In a trial copy: the pods taken off and the nominated pods put on. Filters correct their counts by them.
-    pub gone: Vec<Arc<PodView>>,
-    pub coming: Vec<Arc<PodView>>,
+    pub gone: Vec<Arc<PodInfo>>,
+    pub coming: Vec<Arc<PodInfo>>,
 }
 
 /// What may help an unschedulable pod.
@@ -51,8 +54,8 @@ pub enum Change<'a> {
     /// A pod came to the node, changed there or left it.
     Pod {
         node: &'a NodeView,
-        before: Option<&'a PodView>,
-        after: Option<&'a PodView>,
+        before: Option<&'a PodInfo>,
+        after: Option<&'a PodInfo>,
     },
     /// This claim changed, or else a volume or a class.
     Storage(Option<&'a ObjectName>),
@@ -108,26 +111,34 @@ impl NodeView {
         self.gone.extend(pod);
     }
 
-    pub fn suppose_back(&mut self, pod: Arc<PodView>) {
+    pub fn suppose_back(&mut self, pod: Arc<PodInfo>) {
         self.gone.retain(|other| other.name != pod.name);
         self.add(pod);
     }
 
     /// By how much a sum over this trial copy's pods differs from the real node's.
-    pub fn correction(&self, count: impl Fn(&PodView) -> i64) -> i64 {
-        let sum = |pods: &[Arc<PodView>]| pods.iter().map(|pod| count(pod)).sum::<i64>();
+    pub fn correction(&self, count: impl Fn(&PodInfo) -> i64) -> i64 {
+        let sum = |pods: &[Arc<PodInfo>]| pods.iter().map(|pod| count(pod)).sum::<i64>();
         sum(&self.coming) - sum(&self.gone)
     }
 
-    fn add(&mut self, pod: Arc<PodView>) {
+    /// Returns the pod's key.
+    fn add(&mut self, pod: Arc<PodInfo>) -> Arc<ObjectName> {
         self.requested.add(&pod.requests);
         self.assumed.add(&pod.assumed_requests);
         self.ports.extend(pod.ports.iter().cloned());
-        self.pods.insert(pod.name.clone(), pod);
+        *self.priorities.entry(pod.priority).or_default() += 1;
+        let name = Arc::new(pod.name.clone());
+        self.pods.insert(name.clone(), pod);
+        name
     }
 
-    fn take(&mut self, name: &ObjectName) -> Option<Arc<PodView>> {
+    fn take(&mut self, name: &ObjectName) -> Option<Arc<PodInfo>> {
         let pod = self.pods.remove(name)?;
+        match self.priorities.get_mut(&pod.priority) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = self.priorities.remove(&pod.priority),
+        }
         self.requested.subtract(&pod.requests);
         self.assumed.subtract(&pod.assumed_requests);
         for port in &pod.ports {
@@ -142,23 +153,36 @@ impl NodeView {
 /// All nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
+    /// The first `known` exist. The others are only named by pods.
     nodes: IndexMap<String, NodeView>,
-    /// Where each placed pod is.
-    places: HashMap<ObjectName, String>,
+    known: usize,
+    /// The pods of all nodes.
+    places: HashMap<Arc<ObjectName>, Arc<PodInfo>>,
     /// Pods placed by us that the store does not show yet, by uid.
     assumed: HashMap<ObjectName, String>,
     /// Pods for which others were made to go, with the nodes where they are to have the room.
     nominated: HashMap<ObjectName, String>,
     /// The same by node.
-    nominees: HashMap<String, BTreeMap<ObjectName, Arc<PodView>>>,
+    nominees: HashMap<String, BTreeMap<ObjectName, Arc<PodInfo>>>,
     groups: Groups,
     pub devices: Inventory,
 }
 
 impl Cluster {
     /// The nodes there are.
-    pub fn nodes(&self) -> impl Iterator<Item = &NodeView> {
-        self.nodes.values().filter(|node| node.known)
+    pub fn nodes(&self) -> impl ExactSizeIterator<Item = &NodeView> {
+        self.nodes[..self.known].values()
+    }
+
+    /// A node's position in [`Self::nodes`].
+    pub fn position(&self, name: &str) -> Option<usize> {
+        self.nodes
+            .get_index_of(name)
+            .filter(|index| *index < self.known)
+    }
+
+    pub fn node_at(&self, position: usize) -> &NodeView {
+        &self.nodes[position]
     }
 
     pub fn node(&self, name: &str) -> Option<&NodeView> {
@@ -183,7 +207,7 @@ impl Cluster {
     /// Placed pods with an affinity term that may select this pod, with their nodes.
     pub fn with_terms_for(
         &self,
-        pod: &PodView,
+        pod: &PodInfo,
     ) -> impl Iterator<Item = (&Group, impl Iterator<Item = (&NodeView, i64)> + Clone)> {
         self.groups
             .with_terms_for(&pod.name.namespace, &pod.labels)
@@ -201,35 +225,50 @@ impl Cluster {
 
     /// A node appeared or changed. Returns it as it was, if the change matters to scheduling.
     pub fn set_node(&mut self, node: &Node) -> Option<NodeView> {
-        let name = node.metadata.name().to_owned();
-        let view = self.nodes.entry(name.clone()).or_insert_with(|| NodeView {
-            name,
-            ..NodeView::default()
-        });
+        let mut index = self.index_of(node.metadata.name());
+        if index >= self.known {
+            self.nodes.swap_indices(index, self.known);
+            index = self.known;
+            self.known += 1;
+        }
+        let view = &mut self.nodes[index];
         let before = view.clone();
         view.describe(node);
         (!view.is_same(&before)).then_some(before)
     }
 
+    /// Adds the node as an unknown one if it is missing.
+    fn index_of(&mut self, name: &str) -> usize {
+        self.nodes.get_index_of(name).unwrap_or_else(|| {
+            let view = NodeView {
+                name: name.to_owned(),
+                ..NodeView::default()
+            };
+            self.nodes.insert_full(name.to_owned(), view).0
+        })
+    }
+
     pub fn remove_node(&mut self, name: &str) {
-        if let Some(node) = self.nodes.get_mut(name) {
-            node.known = false;
-            if node.pods.is_empty() {
-                self.nodes.swap_remove(name);
-            }
+        let Some(index) = self.position(name) else {
+            return;
+        };
+        self.known -= 1;
+        self.nodes.swap_indices(index, self.known);
+        self.nodes[self.known].known = false;
+        if self.nodes[self.known].pods.is_empty() {
+            self.nodes.swap_remove(name);
         }
     }
 
     /// A pod is, or is not any more, on the node that it names.
-    pub fn set_pod(&mut self, pod: PodView) {
+    pub fn set_pod(&mut self, pod: PodInfo) {
         match pod.node.clone() {
             Some(node) => {
-                let pod = pod.placed();
                 self.assumed.remove(&pod.name);
                 let unchanged = self.placed(&pod.name).is_some_and(|old| **old == pod);
                 if !unchanged {
                     self.take(&pod.name);
-                    self.put(pod, node);
+                    self.put(pod, &node);
                 }
             }
             None if self.assumed.get(&pod.name) == Some(&pod.uid) => {}
@@ -244,14 +283,14 @@ impl Cluster {
     }
 
     /// A pod was decided on: it takes its place at once.
-    pub fn assume(&mut self, pod: &PodView, node: &str) {
+    pub fn assume(&mut self, pod: &PodInfo, node: &str) {
         self.take(&pod.name);
         self.assumed.insert(pod.name.clone(), pod.uid.clone());
-        let placed = PodView {
+        let placed = PodInfo {
             node: Some(node.to_owned()),
             ..pod.clone()
         };
-        self.put(placed.placed(), node.to_owned());
+        self.put(placed, node);
     }
 
     /// A decision could not be carried out.
@@ -262,21 +301,21 @@ impl Cluster {
     }
 
     /// Others go from `node` so that this pod may come.
-    pub fn nominate(&mut self, pod: &PodView, node: &str) {
+    pub fn nominate(&mut self, pod: &PodInfo, node: &str) {
         self.forget_nomination(&pod.name);
         self.nominated.insert(pod.name.clone(), node.to_owned());
-        let nominee = PodView {
+        let nominee = PodInfo {
             node: Some(node.to_owned()),
             ..pod.clone()
         };
         self.nominees
             .entry(node.to_owned())
             .or_default()
-            .insert(pod.name.clone(), Arc::new(nominee.placed()));
+            .insert(pod.name.clone(), Arc::new(nominee));
     }
 
     /// Returns the pod as it was counted on its nominated node.
-    pub fn forget_nomination(&mut self, name: &ObjectName) -> Option<Arc<PodView>> {
+    pub fn forget_nomination(&mut self, name: &ObjectName) -> Option<Arc<PodInfo>> {
         let node = self.nominated.remove(name)?;
         let nominees = self.nominees.get_mut(&node)?;
         let nominee = nominees.remove(name);
@@ -287,7 +326,7 @@ impl Cluster {
     }
 
     /// The pods nominated for a node, except those that are being bound and so count already.
-    pub fn nominees(&self, node: &str) -> impl Iterator<Item = &Arc<PodView>> {
+    pub fn nominees(&self, node: &str) -> impl Iterator<Item = &Arc<PodInfo>> {
         let nominees = self
             .nominees
             .get(node)
@@ -302,7 +341,7 @@ impl Cluster {
     }
 
     /// The node as it will be when those have come that were promised room and matter as much as `pod`.
-    pub fn with_promised(&self, node: &NodeView, pod: &PodView) -> Option<NodeView> {
+    pub fn with_promised(&self, node: &NodeView, pod: &PodInfo) -> Option<NodeView> {
         let mut promised = self
             .nominees(&node.name)
             .filter(|other| other.priority >= pod.priority && other.name != pod.name)
@@ -316,29 +355,33 @@ impl Cluster {
         Some(fuller)
     }
 
-    pub fn placed(&self, name: &ObjectName) -> Option<&Arc<PodView>> {
-        self.nodes.get(self.places.get(name)?)?.pods.get(name)
+    pub fn placed(&self, name: &ObjectName) -> Option<&Arc<PodInfo>> {
+        self.places.get(name)
     }
 
-    fn put(&mut self, pod: PodView, node: String) {
+    fn put(&mut self, mut pod: PodInfo, node: &str) {
+        if let Some(group) = self.groups.add(pod.group(), node) {
+            pod.labels = group.labels.clone();
+            pod.pods = group.rules.clone();
+        }
         let pod = Arc::new(pod);
-        self.places.insert(pod.name.clone(), node.clone());
-        self.groups.add(pod.group(), &node);
-        let view = self.nodes.entry(node.clone()).or_insert_with(|| NodeView {
-            name: node,
-            ..NodeView::default()
-        });
-        view.add(pod);
+        let index = self.index_of(node);
+        let name = self.nodes[index].add(pod.clone());
+        self.places.insert(name, pod);
     }
 
-    fn take(&mut self, name: &ObjectName) -> Option<Arc<PodView>> {
-        let node = self.places.remove(name)?;
-        let view = self.nodes.get_mut(&node)?;
-        let pod = view.take(name)?;
-        self.groups.remove(&pod.group(), &node);
+    fn take(&mut self, name: &ObjectName) -> Option<Arc<PodInfo>> {
+        let pod = self.places.remove(name)?;
+        let node = pod.node.as_deref()?;
+        let view = self.nodes.get_mut(node)?;
+        view.take(name);
+        self.groups.remove(&pod.group(), node);
         if !view.known && view.pods.is_empty() {
-            self.nodes.swap_remove(&node);
+            self.nodes.swap_remove(node);
         }
         Some(pod)
     }
 }
+
+#[cfg(test)]
+mod tests;

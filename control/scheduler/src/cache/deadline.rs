@@ -20,6 +20,14 @@ impl Deadline {
         self.0.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
+    /// As [`Self::limit`], for steps that usually cost less than reading the clock, so it is read at every eighth.
+    pub fn limit_nodes<I: IntoIterator>(self, nodes: I) -> impl Iterator<Item = I::Item> {
+        let nodes = nodes.into_iter().enumerate();
+        nodes
+            .take_while(move |(index, _)| index % 8 != 0 || !self.has_passed())
+            .map(|(_, node)| node)
+    }
+
     /// The items that are reached in time.
     pub fn limit<I: IntoIterator>(self, items: I) -> impl Iterator<Item = I::Item> {
         items.into_iter().take_while(move |_| !self.has_passed())

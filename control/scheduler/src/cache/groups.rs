@@ -22,9 +22,9 @@ const MAX_COUNTED: usize = 16;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Group {
     pub namespace: String,
-    pub labels: BTreeMap<String, String>,
+    pub labels: Arc<BTreeMap<String, String>>,
     pub terminating: bool,
-    pub rules: PodRules,
+    pub rules: Arc<PodRules>,
 }
 
 #[derive(Clone, Debug)]
@@ -61,12 +61,13 @@ pub struct Groups {
 }
 
 impl Groups {
-    pub fn add(&mut self, group: Group, node: &str) {
+    /// Returns the one copy of the group that its pods share.
+    pub fn add(&mut self, group: Group, node: &str) -> Option<&Group> {
         let known = self.ids.get(&group).copied();
         let id = known.unwrap_or_else(|| self.insert(group));
-        if let Some(placed) = self.placed.get_mut(&id) {
-            *placed.nodes.entry(node.to_owned()).or_default() += 1;
-        }
+        let placed = self.placed.get_mut(&id)?;
+        *placed.nodes.entry(node.to_owned()).or_default() += 1;
+        Some(&placed.group)
     }
 
     fn insert(&mut self, group: Group) -> u64 {
@@ -224,12 +225,12 @@ mod tests {
         let labels = [("app", app), ("tier", tier)];
         Group {
             namespace: namespace.to_owned(),
-            labels: labels.map(|(key, value)| (key.into(), value.into())).into(),
+            labels: Arc::new(labels.map(|(key, value)| (key.into(), value.into())).into()),
             terminating: false,
-            rules: PodRules {
+            rules: Arc::new(PodRules {
                 far: vec![far],
                 ..PodRules::default()
-            },
+            }),
         }
     }
 

@@ -30,7 +30,8 @@ pub fn complete(view: &mut PodView, pod: &Pod, cluster: &Snapshot) {
             view.spread = rules.iter().map(for_peers).collect();
         }
     }
-    view.pods.resolve(|selector| namespaces(selector, cluster));
+    view.info
+        .resolve_namespaces(|selector| namespaces(selector, cluster));
 }
 
 /// The namespaces that a selector selects by their labels.
@@ -43,7 +44,7 @@ pub fn namespaces(selector: &Selector, cluster: &Snapshot) -> Vec<String> {
 fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     let meta = Meta {
         namespace: pod.metadata.namespace().to_owned(),
-        labels: pod.metadata.labels.clone().unwrap_or_default(),
+        labels: pod.metadata.labels.clone().unwrap_or_default().into(),
         ..Meta::default()
     };
     let mut together = BTreeMap::new();

@@ -3,7 +3,7 @@
 //! Pods with equal views schedule alike, so a change that leaves the view equal, such as a new
 //! annotation or condition, requeues nothing.
 
-use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use caravel_api::selector::Selector;
@@ -13,13 +13,12 @@ use caravel_controllers::devices::claims;
 use caravel_pod::placement::NodeRules;
 use caravel_pod::spec::{long_running, priority};
 use caravel_pod::status::is_active;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 
-use crate::cache::affinity::{PodRules, PodTerm, SpreadRule};
+use crate::cache::affinity::{PodRules, SpreadRule};
 use crate::cache::deadline::Deadline;
-use crate::cache::groups::Group;
-use crate::cache::resources::{self, Amounts};
+use crate::cache::pod_info::{HostPort, PodInfo};
+use crate::cache::resources;
 use crate::config::args::{self, Args};
 use crate::devices::Devices;
 use crate::volumes::Volumes;
@@ -29,27 +28,15 @@ pub const SCHEDULER: &str = "default-scheduler";
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodView {
-    pub name: ObjectName,
-    pub uid: String,
-    pub labels: BTreeMap<String, String>,
-    pub created: Option<Timestamp>,
-    pub priority: i32,
+    pub info: PodInfo,
     /// May it make others go?
     pub preempts: bool,
-    pub node: Option<String>,
-    pub terminating: bool,
-    pub requests: Amounts,
-    pub assumed_requests: Amounts,
-    pub ports: Vec<HostPort>,
     pub nodes: NodeRules,
     pub tolerations: Vec<Toleration>,
-    pub pods: PodRules,
     pub spread: Vec<SpreadRule>,
     /// The pods that do the same work (by services and owner), to be spread when the pod has no rule of its own.
     pub peers: Option<Selector>,
-    /// Claims it uses, in its namespace.
-    pub claims: Vec<String>,
-    /// What these ask of a node, looked up when one is sought.
+    /// What its claims ask of a node, looked up when one is sought.
     pub volumes: Volumes,
     /// Its ResourceClaims, as far as they are named.
     pub resource_claims: Vec<String>,
@@ -61,21 +48,11 @@ pub struct PodView {
     pub deadline: Deadline,
 }
 
-/// A port of the node that a container takes.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct HostPort {
-    pub ip: String,
-    pub protocol: String,
-    pub port: i32,
-}
+impl Deref for PodView {
+    type Target = PodInfo;
 
-impl HostPort {
-    /// Two cannot be on one node. No address, or 0.0.0.0, is every address.
-    pub fn conflicts(&self, other: &HostPort) -> bool {
-        let any = |ip: &str| ip.is_empty() || ip == "0.0.0.0";
-        self.port == other.port
-            && self.protocol == other.protocol
-            && (any(&self.ip) || any(&other.ip) || self.ip == other.ip)
+    fn deref(&self) -> &PodInfo {
+        &self.info
     }
 }
 
@@ -99,54 +76,29 @@ impl PodView {
             .collect();
         PodView {
             deadline: Deadline::default(),
-            uid: metadata.uid().to_owned(),
-            created: metadata.creation_timestamp.as_ref().map(|time| time.0),
-            priority: priority(spec),
             preempts: spec.preemption_policy.as_deref() != Some("Never"),
-            node: spec.node_name.clone().filter(|node| !node.is_empty()),
-            terminating: metadata.deletion_timestamp.is_some(),
-            requests: resources::requests(spec),
-            assumed_requests: resources::assumed_requests(spec),
-            ports,
             nodes: NodeRules::read(spec),
             tolerations: spec.tolerations.clone().unwrap_or_default(),
-            pods: PodRules::read(spec, &namespace),
             spread: SpreadRule::read_all(spec, &labels),
             peers: None,
-            claims: claims_of(pod).collect(),
             resource_claims: claims::names(pod).into_iter().map(str::to_owned).collect(),
             devices: Devices::default(),
             volumes: Volumes::default(),
             args: args::DEFAULT.clone(),
-            name: ObjectName::new(namespace, metadata.name().to_owned()),
-            labels,
-        }
-    }
-}
-
-impl PodView {
-    /// Without what only a search for a node asks: there are many placed pods.
-    pub fn placed(self) -> PodView {
-        PodView {
-            nodes: NodeRules::default(),
-            tolerations: Vec::new(),
-            spread: Vec::new(),
-            peers: None,
-            resource_claims: Vec::new(),
-            devices: Devices::default(),
-            volumes: Volumes::default(),
-            args: args::DEFAULT.clone(),
-            deadline: Deadline::default(),
-            ..self
-        }
-    }
-
-    pub fn group(&self) -> Group {
-        Group {
-            namespace: self.name.namespace.clone(),
-            labels: self.labels.clone(),
-            terminating: self.terminating,
-            rules: self.pods.clone(),
+            info: PodInfo {
+                uid: metadata.uid().to_owned(),
+                created: metadata.creation_timestamp.as_ref().map(|time| time.0),
+                priority: priority(spec),
+                node: spec.node_name.clone().filter(|node| !node.is_empty()),
+                terminating: metadata.deletion_timestamp.is_some(),
+                requests: resources::requests(spec),
+                assumed_requests: resources::assumed_requests(spec),
+                ports,
+                pods: Arc::new(PodRules::read(spec, &namespace)),
+                claims: claims_of(pod).collect(),
+                name: ObjectName::new(namespace, metadata.name().to_owned()),
+                labels: Arc::new(labels),
+            },
         }
     }
 
@@ -166,16 +118,6 @@ impl PodView {
             .filter(|(_, wanted)| *wanted > 0)
     }
 
-    /// Does it use this claim or, if none is named, any?
-    pub fn uses(&self, claim: Option<&ObjectName>) -> bool {
-        match claim {
-            Some(claim) => {
-                self.name.namespace == claim.namespace && self.claims.contains(&claim.name)
-            }
-            None => !self.claims.is_empty(),
-        }
-    }
-
     pub fn has_claim(&self, claim: &ObjectName) -> bool {
         self.name.namespace == claim.namespace && self.resource_claims.contains(&claim.name)
     }
@@ -186,45 +128,13 @@ impl PodView {
             || self.requests.extended.keys().any(|name| name.contains('/'))
     }
 
-    pub fn shares_exclusive_claim(&self, other: &PodView) -> bool {
+    pub fn shares_exclusive_claim(&self, other: &PodInfo) -> bool {
         other.name.namespace == self.name.namespace
             && other.name != self.name
             && other
                 .claims
                 .iter()
                 .any(|claim| self.volumes.alone.contains(claim))
-    }
-
-    pub fn shares_port(&self, other: &PodView) -> bool {
-        self.ports
-            .iter()
-            .any(|port| other.ports.iter().any(|taken| port.conflicts(taken)))
-    }
-
-    pub fn spreads_with(&self, rule: &SpreadRule, other: &PodView) -> bool {
-        other.name.namespace == self.name.namespace
-            && !other.terminating
-            && rule.selector.matches(&other.labels)
-    }
-
-    pub fn matches(&self, term: &PodTerm) -> bool {
-        term.selects(&self.name.namespace, &self.labels)
-    }
-
-    /// Does the other pod satisfy all of its required affinity?
-    pub fn wants(&self, other: &PodView) -> bool {
-        !self.pods.near.is_empty() && self.pods.near.iter().all(|term| other.matches(term))
-    }
-
-    /// The topology keys by which its anti-affinity keeps it from the other pod.
-    pub fn avoids<'a>(&'a self, other: &'a PodView) -> impl Iterator<Item = &'a str> {
-        let terms = self.pods.far.iter().filter(|term| other.matches(term));
-        terms.map(|term| term.topology_key.as_str())
-    }
-
-    /// The same in both directions.
-    pub fn conflicts<'a>(&'a self, other: &'a PodView) -> impl Iterator<Item = &'a str> {
-        self.avoids(other).chain(other.avoids(self))
     }
 }
 

@@ -47,7 +47,7 @@ fn cluster(nodes: &[Node], placed: &[PodView]) -> Cluster {
         cluster.set_node(node);
     }
     for pod in placed {
-        cluster.set_pod(pod.clone());
+        cluster.set_pod(pod.info.clone());
     }
     cluster
 }
@@ -316,7 +316,7 @@ fn an_assumed_pod_holds_its_place_until_it_is_seen_or_forgotten() {
     let (first, second) = (pod("first", cpu("3")), pod("second", cpu("3")));
     cluster.assume(&first, "a");
     // News of the pod without a node changes nothing.
-    cluster.set_pod(first.clone());
+    cluster.set_pod(first.info.clone());
     assert!(decided(&second, &cluster).contains("Insufficient cpu"));
     cluster.forget(&first.name);
     assert_eq!(decided(&second, &cluster), "a");

@@ -109,6 +109,10 @@ impl Queue {
         }
     }
 
+    pub fn shrink(&mut self) {
+        self.waiting.shrink_to_fit();
+    }
+
     pub fn len(&self) -> usize {
         self.waiting.len()
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use caravel_api::{Kind, ObjectName};
 use caravel_controllers::engine::action::name_of;
+use caravel_controllers::engine::pacer::Pacer;
 use caravel_controllers::{Executor, engine::recorder};
 use caravel_store::{Epoch, Event, EventKind, Gone, Store, Watch, WatchError, WatchItem};
 use caravel_supervisor::{TaskEnded, Tasks};
@@ -29,8 +30,10 @@ use crate::metrics::Metrics;
 use crate::scheduler::Scheduler;
 
 /// Pods looked at before changes are looked at again.
-const IN_A_ROW: usize = 32;
+const IN_A_ROW: usize = 128;
 const IN_A_ROW_AT_MOST: Duration = Duration::from_millis(10);
+/// Under sustained load, changes and finished writes are collected for this long.
+const INTERVAL: Duration = Duration::from_millis(4);
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
 /// How long other pods' writes may finish after a panic.
 const FINISH_WRITES: Duration = Duration::from_secs(1);
@@ -66,12 +69,13 @@ impl Runner {
 /// A pod, and the outcome or the panic of its step.
 type StepResult = (Arc<Pod>, std::thread::Result<Outcome>);
 
-struct Watches {
-    pods: Watch,
-    nodes: Watch,
-    namespaces: Watch,
-    storage: Vec<Watch>,
-    devices: Vec<Watch>,
+#[derive(Clone, Copy)]
+enum Source {
+    Nodes,
+    Storage,
+    Devices,
+    Namespaces,
+    Pods,
 }
 
 /// Rebuilds the scheduler's state whenever a watch expires or a pod causes a panic. Any other panic fails the component.
@@ -116,9 +120,10 @@ async fn until_watch_expires(
         }
     };
     context.metrics.progress.record_run();
-    // Tenants choose how long attempts and changes take.
-    let scheduling = work(context, scheduler, &mut watches, writes);
-    if caravel_host::offload(scheduling).await.is_err() {
+    if work(context, scheduler, &mut watches, writes)
+        .await
+        .is_err()
+    {
         tracing::warn!(
             "the scheduler fell behind the store's changes and looks at everything again"
         );
@@ -155,11 +160,17 @@ fn retry_quarantined(context: &StepExecutor, scheduler: &mut Scheduler) {
 }
 
 /// Everything there is, and what changes after it. Nodes first: pods are placed on them.
-async fn begin(context: &StepExecutor, scheduler: &mut Scheduler) -> Result<Watches, WatchError> {
+async fn begin(
+    context: &StepExecutor,
+    scheduler: &mut Scheduler,
+) -> Result<Vec<(Source, Watch)>, WatchError> {
     let _round = caravel_supervisor::busy();
     let snapshot = context.store.snapshot();
     let watch = async |range| context.store.watch(range, snapshot.revision()).await;
-    let mut storage = Vec::new();
+    let mut watches = vec![(
+        Source::Nodes,
+        watch(Node::resource_type().prefix(None)).await?,
+    )];
     for resource_type in [
         PersistentVolumeClaim::resource_type(),
         PersistentVolume::resource_type(),
@@ -169,28 +180,28 @@ async fn begin(context: &StepExecutor, scheduler: &mut Scheduler) -> Result<Watc
         CSIStorageCapacity::resource_type(),
         VolumeAttachment::resource_type(),
     ] {
-        storage.push(watch(resource_type.prefix(None)).await?);
+        watches.push((Source::Storage, watch(resource_type.prefix(None)).await?));
     }
     let now = Instant::now();
-    let mut devices = Vec::new();
     for resource_type in [
         ResourceClaim::resource_type(),
         ResourceSlice::resource_type(),
         DeviceClass::resource_type(),
         DeviceTaintRule::resource_type(),
     ] {
-        devices.push(watch(resource_type.prefix(None)).await?);
+        watches.push((Source::Devices, watch(resource_type.prefix(None)).await?));
         for entry in snapshot.list(&resource_type.prefix(None)) {
             scheduler.devices_changed(entry, false, &snapshot, now);
         }
     }
-    let watches = Watches {
-        pods: watch(Pod::resource_type().prefix(None)).await?,
-        nodes: watch(Node::resource_type().prefix(None)).await?,
-        namespaces: watch(Namespace::resource_type().prefix(None)).await?,
-        storage,
-        devices,
-    };
+    watches.push((
+        Source::Namespaces,
+        watch(Namespace::resource_type().prefix(None)).await?,
+    ));
+    watches.push((
+        Source::Pods,
+        watch(Pod::resource_type().prefix(None)).await?,
+    ));
     caravel_host::blocking(|| {
         for entry in snapshot.list(&Node::resource_type().prefix(None)) {
             scheduler.node_changed(entry, false, now);
@@ -202,55 +213,54 @@ async fn begin(context: &StepExecutor, scheduler: &mut Scheduler) -> Result<Watc
     Ok(watches)
 }
 
+/// Waits on an async worker, and leaves it once for each round: tenants choose how long attempts and changes take.
 async fn work(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
-    watches: &mut Watches,
+    watches: &mut [(Source, Watch)],
     writes: &mut JoinSet<StepResult>,
 ) -> Result<(), Gone> {
     let mut window = Window::new();
+    let mut pacer = Pacer::new(INTERVAL);
+    let (mut change, mut wrote) = (None, None);
     loop {
-        catch_up(context, scheduler, watches)?;
-        while let Some(wrote) = writes.try_join_next_with_id() {
-            ended(context, scheduler, &mut window, wrote);
-        }
-        retry_quarantined(context, scheduler);
-        scheduler.flush(Instant::now());
-        let idle = schedule_some(context, scheduler, writes, &mut window);
+        let idle = caravel_host::blocking(|| {
+            // An outcome that was taken must not be lost to an expired watch.
+            if let Some(result) = wrote.take() {
+                ended(context, scheduler, &mut window, result);
+            }
+            catch_up(context, scheduler, change.take(), watches)?;
+            while let Some(result) = writes.try_join_next_with_id() {
+                ended(context, scheduler, &mut window, result);
+            }
+            retry_quarantined(context, scheduler);
+            scheduler.flush(Instant::now());
+            Ok::<_, Gone>(schedule_some(context, scheduler, writes, &mut window))
+        })?;
         scheduler.publish_metrics();
         if !idle && !window.is_full(Instant::now()) {
             tokio::task::yield_now().await;
             continue;
         }
+        pacer.pause().await;
         let opens = window.opens_at().filter(|_| !idle);
         let due = (scheduler.next_due().into_iter().chain(opens).min())
             .unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
         tokio::select! {
-            item = watches.pods.next() => if let WatchItem::Event(event) = item? {
-                scheduler.pod_changed(&event.entry, event.kind == EventKind::Deleted, &context.store.snapshot(), Instant::now());
-            },
-            item = watches.nodes.next() => if let WatchItem::Event(event) = item? {
-                scheduler.node_changed(&event.entry, event.kind == EventKind::Deleted, Instant::now());
-            },
-            item = watches.namespaces.next() => if let WatchItem::Event(event) = item? && changes_labels(&event) {
-                namespaces_changed(context, scheduler);
-            },
-            item = next_of(&mut watches.storage) => storage_changed(context, scheduler, item?),
-            item = next_of(&mut watches.devices) => devices_changed(context, scheduler, item?),
-            Some(wrote) = writes.join_next_with_id(), if !writes.is_empty() => ended(context, scheduler, &mut window, wrote),
+            next = next_change(watches) => change = Some(next?),
+            Some(result) = writes.join_next_with_id() => wrote = Some(result),
             () = sleep_until(due) => {}
         }
     }
 }
 
-async fn next_of(watches: &mut [Watch]) -> Result<WatchItem, Gone> {
-    let all = watches.iter_mut().map(|it| Box::pin(it.next()));
-    futures::future::select_all(all).await.0
-}
-
-fn storage_changed(context: &StepExecutor, scheduler: &mut Scheduler, item: WatchItem) {
-    if let WatchItem::Event(event) = item {
-        scheduler.storage_changed(&event.entry, &context.store.snapshot(), Instant::now());
+async fn next_change(watches: &mut [(Source, Watch)]) -> Result<(Source, Arc<Event>), Gone> {
+    loop {
+        let all = watches.iter_mut().map(|(_, watch)| Box::pin(watch.next()));
+        let (item, index, _) = futures::future::select_all(all).await;
+        if let WatchItem::Event(event) = item? {
+            return Ok((watches[index].0, event));
+        }
     }
 }
 
@@ -259,62 +269,35 @@ fn changes_labels(event: &Event) -> bool {
     before != Some(&event.entry.meta.labels)
 }
 
-fn namespaces_changed(context: &StepExecutor, scheduler: &mut Scheduler) {
-    let snapshot = context.store.snapshot();
-    caravel_host::blocking(|| scheduler.namespaces_changed(&snapshot, Instant::now()));
-}
-
-fn devices_changed(context: &StepExecutor, scheduler: &mut Scheduler, item: WatchItem) {
-    if let WatchItem::Event(event) = item {
-        let deleted = event.kind == EventKind::Deleted;
-        scheduler.devices_changed(
-            &event.entry,
-            deleted,
-            &context.store.snapshot(),
-            Instant::now(),
-        );
-    }
-}
-
-/// Takes in what has changed already.
+/// Takes in `first`, and whatever else has changed already.
 fn catch_up(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
-    watches: &mut Watches,
+    first: Option<(Source, Arc<Event>)>,
+    watches: &mut [(Source, Watch)],
 ) -> Result<(), Gone> {
-    while let Some(event) = watches.nodes.try_next()? {
-        scheduler.node_changed(
-            &event.entry,
-            event.kind == EventKind::Deleted,
-            Instant::now(),
-        );
-    }
-    for watch in &mut watches.storage {
+    let mut changes = Vec::from_iter(first);
+    for (source, watch) in watches {
         while let Some(event) = watch.try_next()? {
-            storage_changed(context, scheduler, WatchItem::Event(event));
+            changes.push((*source, event));
         }
     }
-    for watch in &mut watches.devices {
-        while let Some(event) = watch.try_next()? {
-            devices_changed(context, scheduler, WatchItem::Event(event));
-        }
-    }
+    // Taken last, so that it shows every change.
+    let snapshot = context.store.snapshot();
+    let now = Instant::now();
     let mut relabelled = false;
-    while let Some(event) = watches.namespaces.try_next()? {
-        relabelled |= changes_labels(&event);
+    for (source, event) in changes {
+        let deleted = event.kind == EventKind::Deleted;
+        match source {
+            Source::Nodes => scheduler.node_changed(&event.entry, deleted, now),
+            Source::Storage => scheduler.storage_changed(&event.entry, &snapshot, now),
+            Source::Devices => scheduler.devices_changed(&event.entry, deleted, &snapshot, now),
+            Source::Namespaces => relabelled |= changes_labels(&event),
+            Source::Pods => scheduler.pod_changed(&event.entry, deleted, &snapshot, now),
+        }
     }
     if relabelled {
-        namespaces_changed(context, scheduler);
-    }
-    let mut snapshot = None;
-    while let Some(event) = watches.pods.try_next()? {
-        let snapshot = snapshot.get_or_insert_with(|| context.store.snapshot());
-        scheduler.pod_changed(
-            &event.entry,
-            event.kind == EventKind::Deleted,
-            snapshot,
-            Instant::now(),
-        );
+        scheduler.namespaces_changed(&snapshot, now);
     }
     Ok(())
 }

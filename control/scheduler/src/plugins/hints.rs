@@ -2,6 +2,7 @@
 
 use crate::cache::cluster::Change;
 use crate::cache::pod::PodView;
+use crate::cache::pod_info::PodInfo;
 
 pub fn uncordoned(_: &PodView, change: Change<'_>) -> bool {
     matches!(change, Change::Node { before, after } if before.unschedulable && !after.unschedulable)
@@ -74,7 +75,7 @@ pub fn affinity(pod: &PodView, change: Change<'_>) -> bool {
         Change::Pod { before, after, .. } => {
             let wanted = |other| pod.wants(other);
             let conflicts =
-                |other: Option<&PodView>| other.map_or(0, |other| pod.conflicts(other).count());
+                |other: Option<&PodInfo>| other.map_or(0, |other| pod.conflicts(other).count());
             // When the last wanted pod leaves, this one may be the first of its group.
             before.is_some_and(wanted) != after.is_some_and(wanted)
                 || conflicts(after) < conflicts(before)

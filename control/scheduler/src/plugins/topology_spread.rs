@@ -59,7 +59,10 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
         };
         let mut pods: HashMap<&str, i64> = HashMap::new();
         let nodes = cluster.nodes().map(|node| (node, 0));
-        for (node, count) in pod.deadline.limit(nodes.chain(peers(rule, pod, cluster))) {
+        for (node, count) in pod
+            .deadline
+            .limit_nodes(nodes.chain(peers(rule, pod, cluster)))
+        {
             if let Some(place) = place(node) {
                 *pods.entry(place).or_default() += count;
             }
@@ -134,7 +137,7 @@ pub fn score<'a>(
                 .len()
         };
         let mut pods: HashMap<&'a str, i64> = HashMap::new();
-        for (node, count) in pod.deadline.limit(peers(rule, pod, cluster)) {
+        for (node, count) in pod.deadline.limit_nodes(peers(rule, pod, cluster)) {
             if let Some(place) = node.labels.get(&rule.key)
                 && judged(&rules, node)
                 && counts(rule, pod, node)

@@ -3,6 +3,7 @@
 use super::{Filter, Verdict};
 use crate::cache::cluster::Cluster;
 use crate::cache::pod::PodView;
+use crate::cache::pod_info::PodInfo;
 
 const IN_USE: &str =
     "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode";
@@ -11,7 +12,7 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     if pod.volumes.alone.is_empty() {
         return None;
     }
-    let uses = |other: &PodView| i64::from(pod.shares_exclusive_claim(other));
+    let uses = |other: &PodInfo| i64::from(pod.shares_exclusive_claim(other));
     let placed = cluster.nodes().flat_map(|node| node.pods.values());
     let users: i64 = placed.map(|other| uses(other)).sum();
     Some(Box::new(move |node| {

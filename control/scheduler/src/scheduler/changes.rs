@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use caravel_api::{Kind, ObjectName};
+use caravel_codec::splice;
 use caravel_controllers::devices::claims;
+use caravel_controllers::query::mentions;
 use caravel_controllers::storage::indexes::claim_name;
 use caravel_pod::status::is_terminal;
 use caravel_store::{Entry, Snapshot};
@@ -15,6 +17,7 @@ use super::Scheduler;
 use crate::cache::cluster::{Change, Cluster};
 use crate::cache::peers;
 use crate::cache::pod::{self, PodView};
+use crate::cache::pod_info::PodInfo;
 
 impl Scheduler {
     /// A claim, a volume or a class changed.
@@ -113,6 +116,14 @@ impl Scheduler {
         crate::engine::quarantine::inject_panic("change", &name);
         self.selecting_namespaces.remove(&name);
         self.tracker.gated.remove(&name);
+        if !deleted {
+            if let Some(info) = self.placed_as_before(&name, entry) {
+                return self.bound(&name, info, now);
+            }
+            if self.awaits_another_scheduler(entry) {
+                return self.waits_no_more(&name, now);
+            }
+        }
         let pod = match (!deleted).then(|| entry.decode::<Pod>()) {
             Some(Err(error)) => return tracing::error!(%error, "a pod cannot be read"),
             Some(Ok(pod)) if !is_terminal(&pod) => pod,
@@ -126,12 +137,10 @@ impl Scheduler {
             self.selecting_namespaces
                 .insert(name.clone(), entry.clone());
         }
-        view.pods
-            .resolve(|selector| peers::namespaces(selector, snapshot));
+        view.info
+            .resolve_namespaces(|selector| peers::namespaces(selector, snapshot));
         if view.node.is_some() {
-            self.tracker.bound(&name);
-            self.place(&name, now, |cluster| cluster.set_pod(view));
-            return self.waits_no_more(&name, now);
+            return self.bound(&name, view.info, now);
         }
         if view.terminating || self.config.profile(&pod).is_none() {
             return self.waits_no_more(&name, now);
@@ -142,7 +151,7 @@ impl Scheduler {
             return self.waits_no_more(&name, now);
         }
         match (self.waiting.get(&name), pod::nominated_node(&pod)) {
-            (Some(old), _) if *old == view => return,
+            (Some(old), _) if **old == view => return,
             // An earlier leader's nomination. From here on the status follows this scheduler's memory.
             (None, Some(node)) => self.cluster.nominate(&view, node),
             _ => {}
@@ -151,7 +160,46 @@ impl Scheduler {
         self.queue
             .add(&name, view.priority, view.created, extended, now);
         self.tracker.queued(&name);
-        self.waiting.insert(name, view);
+        self.waiting.insert(name, Box::new(view));
+    }
+
+    /// The pod after its binding or a change of its status or labels, without decoding it. In its first generation, its spec has not
+    /// changed and it is not being resized.
+    fn placed_as_before(&self, name: &ObjectName, entry: &Entry) -> Option<PodInfo> {
+        let meta = &entry.meta;
+        let before = self.cluster.placed(name)?;
+        let is_same = meta.generation == 1
+            && meta.uid.as_str() == before.uid
+            && meta.node.as_deref() == before.node.as_deref()
+            && meta.is_terminating() == before.terminating
+            && !before.pods.selects_namespaces_by_label()
+            && !mentions::terminal_phase(entry);
+        let mut info = is_same.then(|| PodInfo::clone(before))?;
+        if *meta.labels != *info.labels {
+            info.labels = Arc::new((*meta.labels).clone());
+        }
+        Some(info)
+    }
+
+    /// False if in doubt.
+    fn awaits_another_scheduler(&self, entry: &Entry) -> bool {
+        if entry.meta.node.is_some() || mentions::word(entry, pod::SCHEDULER) {
+            return false;
+        }
+        let name = splice::find(&entry.json, &["spec", "schedulerName"]);
+        let name = name.and_then(|json| serde_json::from_slice::<&str>(json).ok());
+        name.is_some_and(|name| {
+            self.config
+                .profiles
+                .iter()
+                .all(|profile| profile.name != name)
+        })
+    }
+
+    fn bound(&mut self, name: &ObjectName, info: PodInfo, now: Instant) {
+        self.tracker.bound(name);
+        self.place(name, now, |cluster| cluster.set_pod(info));
+        self.waits_no_more(name, now);
     }
 
     fn waits_no_more(&mut self, name: &ObjectName, now: Instant) {
@@ -210,7 +258,7 @@ impl Scheduler {
         }
     }
 
-    fn wake_for_pod(&mut self, before: Option<&PodView>, after: Option<&PodView>, now: Instant) {
+    fn wake_for_pod(&mut self, before: Option<&PodInfo>, after: Option<&PodInfo>, now: Instant) {
         let Some(node) = before
             .or(after)
             .and_then(|pod| self.cluster.node(pod.node.as_ref()?))

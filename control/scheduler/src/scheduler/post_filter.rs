@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::{Scheduler, TIMED_OUT};
 use crate::cache::budgets::Budgets;
 use crate::cache::pod::{self, PodView};
+use crate::cache::pod_info::PodInfo;
 use crate::config::profile::Profile;
 use crate::decide::{EXTENDER, Refusal};
 use crate::engine::reporting::UNSCHEDULABLE;
@@ -152,14 +153,14 @@ impl Scheduler {
                     .flatten()
                     .any(|other| other.uid == victim.uid)
         });
-        let stored = |victim: &Arc<PodView>| {
+        let stored = |victim: &Arc<PodInfo>| {
             snapshot
                 .get::<Pod>(&victim.name)
                 .ok()?
                 .filter(|pod| pod::uid_of(pod) == victim.uid)
         };
         let victims = pods.iter().filter_map(stored).collect();
-        self.evicting.insert(view.uid, pods);
+        self.evicting.insert(view.info.uid, pods);
         self.ask(
             pod,
             Work::Preempt {

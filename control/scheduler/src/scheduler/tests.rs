@@ -133,8 +133,8 @@ fn object(kind: &str, name: &str, amount: &str, more: &str) -> Value {
         caravel_yaml::from_str::<HashMap<String, Value>>(&format!("{{{more}}}")).unwrap()
     {
         let part = match key.as_str() {
-            "labels" | "deletionTimestamp" => "metadata",
-            "nominatedNodeName" => "status",
+            "labels" | "deletionTimestamp" | "generation" => "metadata",
+            "nominatedNodeName" | "phase" => "status",
             _ => "spec",
         };
         object[part][key] = value;
@@ -429,4 +429,32 @@ async fn metrics_follow_the_attempts_and_the_queues() {
     assert!(!text().contains(r#"result="error""#));
     drop(rig);
     assert!(text().contains(r#"scheduler_pending_pods{queue="gated"} 0"#));
+}
+
+#[tokio::test]
+async fn a_bound_pod_of_the_first_generation_is_followed_without_its_spec() {
+    // The first script changes a spec behind the generation's back, which shows that it is not read.
+    let scripts = "
+        node a 2
+        pod db 2 generation: 1
+        = db on a
+        pod db 1 generation: 1, nodeName: a
+        pod web 1
+        = web waits
+        pod db 1 generation: 2, nodeName: a
+        = web on a
+
+        node a 2
+        pod db 2 generation: 1, nodeName: a
+        pod db 2 generation: 1, nodeName: a, phase: Succeeded
+        pod web 1
+        = web on a
+
+        node a 2
+        pod db 1 generation: 1, nodeName: a
+        pod web 1 affinity: {podAntiAffinity: {REQUIRED: [{DB}]}}
+        = web waits
+        pod db 1 generation: 1, nodeName: a, labels: {app: other}
+        = web on a";
+    play("", scripts).await;
 }

@@ -4,6 +4,7 @@ use anyhow::Result;
 use caravel_auth::authority::Cas;
 use caravel_auth::certificate::{Issued, parse_pem};
 use caravel_auth::{Authority, CertificateError, signing_time, tls};
+use caravel_client::describe;
 use parking_lot::Mutex;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
@@ -55,7 +56,9 @@ impl<T> Live<T> {
         if !Arc::ptr_eq(&made.cas, &cas) || signing_time::is_due(made.at) {
             match Made::new(&self.authority, &self.make) {
                 Ok(new) => *made = new,
-                Err(error) => tracing::error!("renew a certificate of this server: {error:#}"),
+                Err(error) => {
+                    tracing::error!("renew a certificate of this server: {}", describe(&error))
+                }
             }
         }
         made.value.clone()

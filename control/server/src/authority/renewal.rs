@@ -9,6 +9,7 @@ use caravel_auth::authority::DEFAULT_ISSUER;
 use caravel_auth::certificate::CA_VALIDITY;
 use caravel_auth::validity::Validity;
 use caravel_auth::{Authority, signing_time};
+use caravel_client::describe;
 use caravel_exporter::warnings::Warning;
 use caravel_peers::{GrpcTransport, PortCertificate};
 use caravel_store::Store;
@@ -91,7 +92,8 @@ impl PeerCertificate {
             check_clock(&mut clock_warning);
             if let Err(error) = self.renew_if_due().await {
                 tracing::warn!(
-                    "renew the peer certificate: {error:#}: check that etc-dir is writable"
+                    "renew the peer certificate: {}: check that etc-dir is writable",
+                    describe(&error)
                 );
             }
         }

@@ -213,8 +213,8 @@ pub(super) async fn write(
     }
 }
 
-pub(super) fn internal(error: impl std::fmt::Display) -> Status {
-    Status::internal(format!("{error:#}"))
+pub(super) fn internal(error: impl Into<anyhow::Error>) -> Status {
+    Status::internal(caravel_client::describe(&error.into()))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use super::s3::{Name, Remote, S3Config};
 use super::{file_name, list};
 use crate::event::Recorder;
 use anyhow::{Context as _, Result, ensure};
+use caravel_client::describe;
 use caravel_exporter::warnings::Warning;
 use caravel_host::Backoff;
 use caravel_store::backup::BackupHead;
@@ -38,7 +39,7 @@ pub(super) async fn follow(
     loop {
         let newest = saved.borrow_and_update().clone();
         if let Err(error) = sync(config, events, newest).await {
-            let message = format!("{error:#}");
+            let message = describe(&error);
             let remedy = "check the s3-* settings and the credentials; `caravel snapshot list --s3` tries them. The server retries by itself";
             if warning.is_none() {
                 tracing::warn!("snapshots cannot be uploaded to S3: {remedy}");

@@ -5,6 +5,7 @@ use super::parse::{self, Object, Reference};
 use super::{objects, scan};
 use caravel_api::ApiError;
 use caravel_apiserver::ApiServer;
+use caravel_client::describe;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -60,7 +61,7 @@ impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
         Self {
             transient: true,
-            ..Self::new("ApplyManifestFailed", format!("{error:#}"))
+            ..Self::new("ApplyManifestFailed", describe(&error))
         }
     }
 }

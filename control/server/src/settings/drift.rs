@@ -6,6 +6,7 @@ use super::network::Usage;
 use super::table::{self, CLUSTER_CIDR, Kind, SETTINGS, shown};
 use super::{Record, Values, record};
 use crate::config::ServerConfig;
+use caravel_client::describe;
 use caravel_exporter::warnings::{Entry, Severity, Warning};
 use caravel_store::Store;
 use std::time::Duration;
@@ -56,7 +57,7 @@ impl Follower {
     /// Also runs at shutdown, so that a restart directly after another server's edit finds that in the cache.
     pub fn check(&mut self) {
         if let Err(error) = self.try_check() {
-            tracing::warn!("follow the cluster-wide settings: {error:#}");
+            tracing::warn!("follow the cluster-wide settings: {}", describe(&error));
         }
     }
 

@@ -22,6 +22,8 @@ use crate::sabotage::{self, Sabotage};
 
 /// Bytes of entries handed out at once for replication, at least one entry.
 const READ_BYTES: usize = 1 << 20;
+/// Bytes of entries that stay in memory however old they are.
+const IDLE_TAIL: usize = 256 << 10;
 
 /// What is known of the log without asking the disk.
 pub(crate) struct Tail {
@@ -54,6 +56,17 @@ impl Tail {
             if let Some((_, (_, cost))) = self.entries.pop_first() {
                 self.bytes -= cost;
             }
+        }
+    }
+
+    /// Leaves the entries up to `index` to the disk, where a lagging follower can still get them.
+    pub fn release(&mut self, index: u64) {
+        while self.bytes > IDLE_TAIL
+            && self.entries.len() > 1
+            && let Some(oldest) = self.entries.first_entry()
+            && *oldest.key() <= index
+        {
+            self.bytes -= oldest.remove().1;
         }
     }
 

@@ -9,6 +9,8 @@ use bytes::Bytes;
 
 /// Less than this is not worth it.
 const SAVED: usize = 128;
+/// Bytes that are compared at once.
+const BLOCK: usize = 32;
 
 /// What lies between the beginning and the end that two versions of an object have in common.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,11 +25,8 @@ impl Splice {
     /// What makes `new` of `old`; `None` if it would save too little.
     #[must_use]
     pub fn between(old: &[u8], new: &Bytes) -> Option<Splice> {
-        let most = old.len().min(new.len());
-        let same = |(a, b): &(&u8, &u8)| a == b;
-        let head = old.iter().zip(new.iter()).take_while(same).count();
-        let tail = old.iter().rev().zip(new.iter().rev()).take_while(same);
-        let tail = tail.take(most - head).count();
+        let head = common_prefix(old, new);
+        let tail = common_suffix(&old[head..], &new[head..]);
         if head + tail < SAVED.max(new.len() / 4) {
             return None;
         }
@@ -50,6 +49,21 @@ impl Splice {
         new.extend_from_slice(&old[end..]);
         Some(new)
     }
+}
+
+fn common_prefix(a: &[u8], b: &[u8]) -> usize {
+    let blocks = BLOCK * equal(a.chunks_exact(BLOCK), b.chunks_exact(BLOCK));
+    blocks + equal(a[blocks..].iter(), b[blocks..].iter())
+}
+
+fn common_suffix(a: &[u8], b: &[u8]) -> usize {
+    let blocks = BLOCK * equal(a.rchunks_exact(BLOCK), b.rchunks_exact(BLOCK));
+    blocks + equal(a.iter().rev().skip(blocks), b.iter().rev().skip(blocks))
+}
+
+/// How many leading items are equal.
+fn equal<I: Iterator<Item: PartialEq>>(a: I, b: I) -> usize {
+    a.zip(b).take_while(|(a, b)| a == b).count()
 }
 
 #[cfg(test)]

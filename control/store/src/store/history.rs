@@ -68,6 +68,7 @@ mod tests {
         let bytes = 30_000;
         let rings = RingLimits {
             bytes,
+            burst: std::time::Duration::ZERO,
             ..RingLimits::default()
         };
         let config = StoreConfig {

@@ -63,9 +63,10 @@ pub struct Status {
 
 impl Store {
     /// Bytes of the past that only readers keep in memory: snapshots, answers under way, watchers that are behind. The present
-    /// objects and the rings' events are not among them.
+    /// objects, their cached serializations and the rings' events are not among them.
     pub fn superseded(&self) -> u64 {
-        let known = self.snapshot().state().memory() + self.inner.served.hub.bytes() as u64;
+        let cached = self.inner.served.hub.bytes() + entry::cache::serialized_bytes();
+        let known = self.snapshot().state().memory() + cached as u64;
         entry::held().saturating_sub(known)
     }
 

@@ -114,7 +114,6 @@ impl Watch {
                 self.range.contains(&event.entry.key) && event.revision <= self.progress(),
                 "a watch yields changes of its range, once and in order"
             );
-            self.hub.delays[self.delay_shard].add(event.seen.elapsed());
         }
         Ok(next)
     }
@@ -139,7 +138,13 @@ impl Watch {
         loop {
             let from = self.position;
             self.position = self.read(until)?;
-            if !self.queue.is_empty() || self.position >= until || self.position == from {
+            if !self.queue.is_empty() {
+                let now = Instant::now();
+                let delays = self.queue.iter().map(|event| now - event.seen);
+                self.hub.delays[self.delay_shard].add_all(delays);
+                return Ok(());
+            }
+            if self.position >= until || self.position == from {
                 return Ok(());
             }
         }

@@ -10,16 +10,17 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::filter::{Attribute, TopicId, WatchFilter, topics_of};
+use super::history::History;
 use super::router::{Dispatcher, Router};
-use super::{Gone, Hub};
+use super::{Gone, Hub, RingLimits};
 use crate::event::Event;
 
 /// Each router costs every event a little. Beyond this many, new watches are routed by namespace, name and node only.
 pub(super) const MAX_ROUTERS: usize = 64;
 /// Bytes of events that a cursor takes at once. They stay in memory until it is read, even if the ring evicts them.
 pub(super) const READ_AHEAD: usize = 128 << 10;
-/// What an event outside the range counts towards that.
-const SKIPPED_COST: usize = 512;
+/// A commit does not pay for a whole burst that has aged. Housekeeping evicts the rest.
+const EVICTIONS_PER_PUSH: usize = 64;
 
 pub(super) struct Ring {
     /// Wakes the watchers without a router, and the dispatchers.
@@ -30,13 +31,6 @@ pub(super) struct Ring {
 pub(super) struct RingState {
     pub history: History,
     pub routers: HashMap<u64, Router>,
-}
-
-pub(super) struct History {
-    events: VecDeque<Arc<Event>>,
-    pub bytes: usize,
-    /// Everything up to here may be missing.
-    pub floor: Revision,
 }
 
 /// A watcher's topics in a router.
@@ -58,12 +52,8 @@ impl Ring {
         }
     }
 
-    pub fn push(&self, event: Arc<Event>, limit: usize) {
+    pub fn push(&self, event: Arc<Event>, limits: &RingLimits) {
         let RingState { history, routers } = &mut *self.state.write();
-        debug_assert!(
-            event.revision > history.newest(),
-            "a ring's revisions rise from its floor"
-        );
         for router in routers
             .values_mut()
             .filter(|router| router.dispatcher.is_none())
@@ -71,9 +61,9 @@ impl Ring {
             let topics = topics_of(&router.attributes, &event);
             router.route(event.revision, topics, history.floor);
         }
-        history.bytes += event.cost();
-        history.events.push_back(event);
-        history.trim(limit, Duration::ZERO);
+        let now = event.seen;
+        history.push(event);
+        history.trim(limits.bytes, limits.burst, now, EVICTIONS_PER_PUSH);
     }
 
     /// Wakes the watchers of what was pushed. It must be published by now.
@@ -98,11 +88,7 @@ impl Ring {
 
     pub fn expire(&self, now: Instant, age: Duration) {
         let RingState { history, routers } = &mut *self.state.write();
-        while let Some(oldest) = history.events.front()
-            && now.saturating_duration_since(oldest.seen) > age
-        {
-            history.pop();
-        }
+        history.expire(now, age);
         routers.retain(|_, router| {
             router.expire(now, history.floor);
             !router.is_unused()
@@ -192,78 +178,5 @@ impl Drop for Subscription {
                 state.routers.remove(&self.router);
             }
         }
-    }
-}
-
-impl History {
-    fn new(floor: Revision) -> Self {
-        History {
-            events: VecDeque::new(),
-            bytes: 0,
-            floor,
-        }
-    }
-
-    fn newest(&self) -> Revision {
-        self.events
-            .back()
-            .map_or(self.floor, |event| event.revision)
-    }
-
-    fn get(&self, revision: Revision) -> Option<&Arc<Event>> {
-        let place = self
-            .events
-            .binary_search_by_key(&revision, |event| event.revision);
-        self.events.get(place.ok()?)
-    }
-
-    /// Evicts the oldest events beyond `limit` bytes. The newest always stays, however large, and so do those younger than `min_age`.
-    pub fn trim(&mut self, limit: usize, min_age: Duration) {
-        while self.bytes > limit
-            && self.events.len() > 1
-            && self.events[0].seen.elapsed() >= min_age
-        {
-            self.pop();
-        }
-    }
-
-    fn pop(&mut self) {
-        if let Some(event) = self.events.pop_front() {
-            self.bytes -= event.cost();
-            self.floor = event.revision;
-        }
-    }
-
-    /// Collects the events after `after` and up to `until`, and stops where they cost `most` bytes. Returns how far it came.
-    pub fn read(
-        &self,
-        range: &KeyRange,
-        after: Revision,
-        until: Revision,
-        most: usize,
-        into: &mut impl Extend<Arc<Event>>,
-    ) -> Result<Revision, Gone> {
-        if after < self.floor {
-            return Err(Gone);
-        }
-        let first = self.events.partition_point(|event| event.revision <= after);
-        let mut last = after;
-        let mut cost = 0usize;
-        for event in self.events.range(first..) {
-            if event.revision > until {
-                break;
-            }
-            if cost >= most {
-                return Ok(last);
-            }
-            last = event.revision;
-            if range.contains(&event.entry.key) {
-                cost = cost.saturating_add(event.cost());
-                into.extend([event.clone()]);
-            } else {
-                cost = cost.saturating_add(SKIPPED_COST);
-            }
-        }
-        Ok(until.max(after))
     }
 }

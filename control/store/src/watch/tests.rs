@@ -38,6 +38,7 @@ fn publish(hub: &Hub, previous: Option<&Arc<Entry>>, entry: &Arc<Entry>) {
 fn small_hub() -> Arc<Hub> {
     let limits = RingLimits {
         bytes: 7_000,
+        burst: Duration::ZERO,
         ..RingLimits::default()
     };
     Arc::new(Hub::new(limits, Revision(0)))
@@ -313,4 +314,25 @@ async fn a_filter_that_panics_on_one_event_loses_none() {
     for revision in 1..=3 {
         assert_eq!(next_revision(&mut watch), Ok(Some(revision)));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
+    let limits = RingLimits {
+        bytes: 7_000,
+        ..RingLimits::default()
+    };
+    let hub = Hub::new(limits, Revision(0));
+    (1..=500).for_each(|revision| change(&hub, revision, 1));
+    hub.trim(100_000);
+    let kept = || hub.changes(PODS, Revision(400), Revision(500));
+    let event = kept().unwrap().remove(0);
+    assert!((90_000..=100_000).contains(&hub.bytes()), "{}", hub.bytes());
+    event.frame(|| event.entry.json.clone());
+    for (seconds, has_frame, is_kept) in [(1, true, true), (73, false, true), (1, false, false)] {
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        hub.shrink(Instant::now());
+        assert_eq!((event.has_frame(), kept().is_ok()), (has_frame, is_kept));
+    }
+    assert!((6_000..=7_000).contains(&hub.bytes()), "{}", hub.bytes());
 }

@@ -260,6 +260,7 @@ async fn a_watch_that_falls_behind_is_told() {
     let small = |config: StoreConfig| StoreConfig {
         rings: RingLimits {
             bytes: 20_000,
+            burst: Duration::ZERO,
             ..RingLimits::default()
         },
         ..config
@@ -488,4 +489,17 @@ async fn owners_and_nodes_are_found_across_kinds() {
         snapshot.on_node("n2").count() + snapshot.owned_by("o2").count(),
         0
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn applied_log_entries_leave_the_memory() {
+    let store = Store::memory().await.unwrap();
+    for number in 0..20 {
+        let key = Key::from(format!("/registry/core/configmaps/default/{number}"));
+        let create = Txn::create(key, object("a", &"x".repeat(100_000)));
+        store.commit(create).await.unwrap();
+    }
+    assert!(store.entries(0).len() >= 20);
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(store.entries(0).len(), 2);
 }

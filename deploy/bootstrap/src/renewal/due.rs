@@ -7,6 +7,7 @@ use crate::joining::Identity;
 use caravel_api::clock::Reading;
 use caravel_auth::authn::certificate_user;
 use caravel_auth::validity::Validity;
+use caravel_client::describe;
 use caravel_exporter::warnings::Warning;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -48,7 +49,10 @@ impl Renewal<'_> {
                 }
                 Err(error) if reached.elapsed() > PERIOD => {
                     let servers = self.known_servers(old).join(", ");
-                    Some(format!("no server responds ({servers}): {error:#}"))
+                    Some(format!(
+                        "no server responds ({servers}): {}",
+                        describe(&error)
+                    ))
                 }
                 Err(_) => None,
             };
@@ -117,7 +121,12 @@ fn problem(
         "remove the cause; the node retries by itself"
     };
     let remedy = failure.as_ref().and_then(tls_remedy).unwrap_or(remedy);
-    let failure = failure.map(|it| format!("the node's certificates cannot be renewed: {it:#}"));
+    let failure = failure.map(|it| {
+        format!(
+            "the node's certificates cannot be renewed: {}",
+            describe(&it)
+        )
+    });
     let message = failure.or(cut_off)?;
     Some((message, remedy))
 }

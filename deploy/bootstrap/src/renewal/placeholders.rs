@@ -3,6 +3,7 @@
 use super::Renewal;
 use crate::joining::Identity;
 use caravel_agent::rotation;
+use caravel_client::describe;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ impl Renewal<'_> {
             let new = improved(&addresses, &old.server_cert, request, |it| &it.server_cert).await;
             match self.store(new) {
                 Ok(new) => return new,
-                Err(error) => tracing::warn!("{error:#}"),
+                Err(error) => tracing::warn!("{}", describe(&error)),
             }
         }
     }
@@ -44,7 +45,10 @@ async fn improved<T, F: Future<Output = anyhow::Result<T>>>(
         match request().await {
             Ok(new) if count(certificate(&new)) < before => return new,
             Ok(_) => {}
-            Err(error) => tracing::debug!("the certificate keeps its placeholder: {error:#}"),
+            Err(error) => tracing::debug!(
+                "the certificate keeps its placeholder: {}",
+                describe(&error)
+            ),
         }
     }
 }

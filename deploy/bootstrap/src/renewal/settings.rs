@@ -5,6 +5,7 @@
 use super::{Renewal, spread};
 use crate::joining::Identity;
 use caravel_client::Api;
+use caravel_client::describe;
 use caravel_host::Backoff;
 use caravel_net::Cidrs;
 use caravel_net::node::pod_ranges;
@@ -50,7 +51,7 @@ impl Renewal<'_> {
                         match Box::pin(self.refresh(old)).await {
                             Ok(Some(new)) => return new,
                             Ok(None) => {}
-                            Err(error) => tracing::warn!("the cluster's settings are not refreshed yet: {error:#}"),
+                            Err(error) => tracing::warn!("the cluster's settings are not refreshed yet: {}", describe(&error)),
                         }
                     }
                     wait = backoff.next_delay();

@@ -36,7 +36,7 @@ pub struct AdmissionArgs {
     /// Create a non-expiring token Secret for each new ServiceAccount, as Kubernetes did before 1.24.
     #[arg(long, env = "CARAVEL_LEGACY_TOKEN_SECRETS")]
     legacy_token_secrets: bool,
-    /// Admission plugins to enable beside the default ones.
+    /// Admission plugins to enable in addition to the default ones.
     #[arg(
         long,
         env = "CARAVEL_ENABLE_ADMISSION_PLUGINS",

@@ -13,7 +13,7 @@ pub enum CertificateCommand {
         #[arg(long, short, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
-    /// Show the cluster's CA, and which servers and nodes have followed its rotation.
+    /// Show the cluster's CA, and which servers and nodes have completed its rotation.
     Ca {
         #[command(flatten)]
         admin: AdminArgs,
@@ -21,7 +21,7 @@ pub enum CertificateCommand {
         #[arg(long, short, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
-    /// Shut a lost machine out of the cluster. Revokes its certificates and its pods' tokens, and deletes its Node and all join tokens.
+    /// Revoke a lost machine's access. This revokes its certificates and its pods' tokens, and deletes its Node and all join tokens.
     Revoke {
         #[command(flatten)]
         admin: AdminArgs,
@@ -41,7 +41,7 @@ pub enum CertificateCommand {
         /// Finish even if that locks out nodes or you. Such nodes must join again.
         #[arg(long, requires = "finish")]
         force: bool,
-        /// Time to wait until every server and node has followed, such as 5m. A bare number is seconds. 0 returns at once.
+        /// Time to wait until every server and node has completed the rotation, such as 5m. A bare number is seconds. 0 returns at once.
         #[arg(long, value_name = "DURATION", default_value_t = 120, value_parser = crate::cli::duration::seconds::<u32>)]
         wait: u32,
     },

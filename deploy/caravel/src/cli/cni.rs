@@ -7,7 +7,7 @@ use std::time::Duration;
 
 #[derive(Args, Debug, Clone)]
 pub struct CniArgs {
-    /// What connects pods. Running pods restart when this changes to or from `cni`.
+    /// Pod network implementation. Running pods restart when this changes to or from `cni`.
     #[arg(long, env = "CARAVEL_POD_NETWORK", value_enum, default_value_t = PodNetwork::Builtin)]
     pub pod_network: PodNetwork,
     /// Directory of CNI network configurations.
@@ -24,10 +24,10 @@ pub struct CniArgs {
     /// Time after which a CNI plugin's ADD or DEL is killed.
     #[arg(long, env = "CARAVEL_CNI_TIMEOUT", value_name = "DURATION", default_value = "2m", value_parser = crate::cli::duration::parse)]
     pub cni_timeout: Duration,
-    /// Leave Services to the CNI plugin, or to a kube-proxy that you run. Needs `pod-network: cni`.
+    /// Disable the built-in Service proxy, for a CNI plugin or a kube-proxy that replaces it. Needs `pod-network: cni`.
     #[arg(long, env = "CARAVEL_DISABLE_KUBE_PROXY")]
     pub disable_kube_proxy: bool,
-    /// Leave NetworkPolicy to the CNI plugin: the node enforces none. Needs `pod-network: cni` or `chained`.
+    /// Disable the built-in NetworkPolicy enforcement, for a CNI plugin that has its own. Needs `pod-network: cni` or `chained`.
     #[arg(long, env = "CARAVEL_DISABLE_NETWORK_POLICY")]
     pub disable_network_policy: bool,
 }

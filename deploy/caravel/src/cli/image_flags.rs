@@ -18,14 +18,14 @@ pub struct ImageFlags {
         value_name = "PATH"
     )]
     image_credential_provider_config: Option<PathBuf>,
-    /// Directory with the programs of the credential providers.
+    /// Directory of the credential provider binaries.
     #[arg(
         long,
         env = "CARAVEL_IMAGE_CREDENTIAL_PROVIDER_BIN_DIR",
         value_name = "DIR"
     )]
     image_credential_provider_bin_dir: Option<PathBuf>,
-    /// Largest image layer, compressed or not.
+    /// Maximum size of an image layer, compressed or not.
     #[arg(
         long,
         env = "CARAVEL_IMAGE_MAX_LAYER_SIZE",
@@ -33,7 +33,7 @@ pub struct ImageFlags {
         value_name = "QUANTITY"
     )]
     image_max_layer_size: ByteCount,
-    /// Most files, directories and links in one image layer.
+    /// Maximum number of files, directories and links in one image layer.
     #[arg(long, env = "CARAVEL_IMAGE_MAX_LAYER_ENTRIES", default_value_t = Limits::default().entries, value_parser = clap::value_parser!(u64).range(1..))]
     image_max_layer_entries: u64,
 }

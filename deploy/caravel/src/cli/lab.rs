@@ -35,7 +35,7 @@ pub enum LabCommand {
         /// Give LoadBalancer Services a pool: .200 to .249 of the first segment.
         #[arg(long)]
         load_balancer_pool: bool,
-        /// Give the servers a shared address: .10 of the first segment.
+        /// Give the servers a virtual IP: .10 of the first segment.
         #[arg(long)]
         api_address: bool,
         /// Run the nodes with `pod-network: cni` and this plugin.
@@ -150,7 +150,7 @@ pub enum LabCommand {
         /// Round-trip time, such as 300ms.
         #[arg(value_parser = crate::cli::duration::milliseconds)]
         round_trip: u64,
-        /// A round trip takes up to this much more or less.
+        /// Maximum random variation of the round-trip time.
         #[arg(long, default_value_t = 0, value_parser = crate::cli::duration::milliseconds, value_name = "DURATION")]
         jitter: u64,
         /// Percentage of packets to drop in each direction.

@@ -17,7 +17,7 @@ pub struct LogsArgs {
     /// Namespace to search. Default: that of the kubeconfig's context.
     #[arg(long, short, value_parser = namespace)]
     pub namespace: Option<String>,
-    /// Search all namespaces, whatever --namespace says.
+    /// Search all namespaces, regardless of --namespace.
     #[arg(long, short = 'A')]
     pub all_namespaces: bool,
     /// Keep printing new lines, also those of new pods, until interrupted.
@@ -45,7 +45,7 @@ pub struct LogsArgs {
     /// Only lines that match this regular expression (RE2 syntax).
     #[arg(long, short = 'e', conflicts_with = "grep", allow_hyphen_values = true)]
     pub regex: Option<String>,
-    /// Match --grep or --regex in upper and lower case alike.
+    /// Match --grep or --regex case-insensitively.
     #[arg(long, short)]
     pub ignore_case: bool,
     /// How many of the newest matching lines to print, at most 10000.

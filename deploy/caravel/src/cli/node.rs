@@ -116,7 +116,7 @@ pub struct NodeSettings {
     /// Name of the bridge that pods attach to, at most 15 bytes.
     #[arg(long, env = "CARAVEL_BRIDGE", default_value = "caravel0")]
     pub bridge: String,
-    /// Largest MTU of the pod network, in bytes. Pods get less where the node's interface or VXLAN needs it.
+    /// Maximum MTU of the pod network, in bytes. Pods get less where the node's interface or VXLAN needs it.
     #[arg(long, env = "CARAVEL_MTU", default_value_t = 1500)]
     pub mtu: u32,
     /// When pod traffic between nodes uses VXLAN.
@@ -128,7 +128,7 @@ pub struct NodeSettings {
     /// UDP port of WireGuard, if the servers set pod-encryption. Nodes behind one NAT that forwards it need a different one each.
     #[arg(long, env = "CARAVEL_WIREGUARD_PORT", default_value_t = 51820, value_parser = clap::value_parser!(u16).range(1..))]
     pub wireguard_port: u16,
-    /// Stay Ready, with a warning, when the host's firewall keeps pods from DNS, the API or each other.
+    /// Stay Ready, with a warning, when the host's firewall blocks pods from reaching DNS, the API or each other.
     #[arg(long, env = "CARAVEL_ALLOW_BLOCKED_PODS")]
     pub allow_blocked_pods: bool,
     /// Resolver file for pods with dnsPolicy Default. Cluster DNS forwards external names to its nameservers.
@@ -161,7 +161,7 @@ pub struct NodeSettings {
     /// server. Switching it off deletes the copy.
     #[arg(long, env = "CARAVEL_OFFLINE_CACHE")]
     pub offline_cache: bool,
-    /// Resources that pods cannot use, such as `cpu=500m,memory=1Gi`: cpu, memory, ephemeral-storage and pid.
+    /// Resources reserved for the system, such as `cpu=500m,memory=1Gi`: cpu, memory, ephemeral-storage and pid.
     #[arg(
         long,
         env = "CARAVEL_SYSTEM_RESERVED",
@@ -200,7 +200,7 @@ pub struct NodeSettings {
 pub enum Overlay {
     /// Only between nodes on different network segments.
     Auto,
-    /// Also between neighbours, for networks that drop packets with pod IPs.
+    /// Also between nodes on the same network segment, for networks that drop packets with pod IPs.
     Always,
     /// Never: every node must reach the others' pods by a direct route.
     Never,

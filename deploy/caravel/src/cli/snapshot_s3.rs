@@ -33,7 +33,7 @@ pub struct S3Args {
     /// Do not verify the certificate of the S3 endpoint.
     #[arg(long, env = "CARAVEL_S3_SKIP_SSL_VERIFY")]
     s3_skip_ssl_verify: bool,
-    /// Where requests name the S3 bucket: in the host name (dns) or in the path. auto is dns for Amazon S3 only.
+    /// S3 addressing style: virtual-hosted (dns) or path. auto is dns for Amazon S3 only.
     #[arg(long, env = "CARAVEL_S3_BUCKET_LOOKUP_TYPE", value_enum, default_value_t = LookupType::Auto, value_name = "TYPE")]
     s3_bucket_lookup_type: LookupType,
     /// Number of automatic snapshots of each server to keep in S3. 0 keeps all.

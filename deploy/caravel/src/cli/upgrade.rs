@@ -11,8 +11,8 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(clap::Subcommand, Debug)]
 pub enum UpgradeCommand {
-    /// Check whether this program can take over the running cluster, and list the objects that would behave differently. Run it
-    /// with the new program. Exits non-zero if the upgrade is blocked.
+    /// Check whether this binary can upgrade the running cluster, and list the objects that would behave differently. Run it
+    /// with the new binary. Exits non-zero if the upgrade is blocked.
     Check {
         #[command(flatten)]
         admin: AdminArgs,
@@ -20,9 +20,9 @@ pub enum UpgradeCommand {
         #[arg(long, short, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
-    /// Upgrade all servers and nodes to a new program, one machine at a time. Containers keep running. Run it again to resume.
+    /// Upgrade all servers and nodes to a new binary, one machine at a time. Containers keep running. Run it again to resume.
     Apply(ApplyArgs),
-    /// Print the version if this program accepts a daemon's command line and configuration (run by that daemon).
+    /// Print the version if this binary accepts a daemon's command line and configuration (run by that daemon).
     #[command(hide = true)]
     Preflight {
         /// The daemon's arguments.
@@ -33,21 +33,21 @@ pub enum UpgradeCommand {
 
 #[derive(clap::Args, Debug)]
 pub struct ApplyArgs {
-    /// The new program; one file for each architecture in the cluster.
+    /// The new binary; one file for each architecture in the cluster.
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// Expected SHA-256 of each file. A file with another one is not run.
+    /// Expected SHA-256 of each file. A file with a different checksum is not run.
     #[arg(long, value_delimiter = ',', value_name = "HEX")]
     pub sha256: Vec<Checksum>,
-    /// Servers and nodes to leave as they are.
+    /// Servers and nodes to skip.
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     pub skip: Vec<String>,
     /// Where to save the snapshot. By default, and if this file exists, it is a new file in the current directory.
     #[arg(long, value_name = "FILE")]
     pub snapshot: Option<PathBuf>,
-    /// Time for a machine to return with the new program, after which it goes back to its old one. From 10s to 1h.
+    /// Time for a machine to return with the new binary, after which it is rolled back. From 10s to 1h.
     #[arg(long, default_value = "5m", value_parser = timeout, value_name = "DURATION")]
     pub timeout: Duration,
     /// Nodes to restart at a time. Servers always restart one at a time.
@@ -63,7 +63,7 @@ pub struct ApplyArgs {
 
 #[derive(clap::Args, Debug, Clone)]
 pub struct RemoteUpgradeArgs {
-    /// Refuse programs from `caravel upgrade apply` on this machine.
+    /// Refuse binaries from `caravel upgrade apply` on this machine.
     #[arg(long, env = "CARAVEL_DISABLE_REMOTE_UPGRADE")]
     pub disable_remote_upgrade: bool,
 }

@@ -7,6 +7,7 @@ mod token_key;
 use crate::cli::{CertificateCommand, Output};
 use crate::commands::member;
 use anyhow::bail;
+use caravel_client::describe;
 use caravel_client::grpc::Channel;
 use caravel_diagnostics::certificate::{CertificateStatus, all};
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
@@ -82,7 +83,7 @@ async fn wait(client: &mut ClusterClient<Channel>, key: u32) -> anyhow::Result<(
     loop {
         let now = match sealing(client).await {
             Ok(sealing) => progress(&sealing, key),
-            Err(error) => Some(format!("{error:#}")),
+            Err(error) => Some(describe(&error)),
         };
         let Some(now) = now else { return Ok(()) };
         if Instant::now() > deadline {

@@ -49,12 +49,14 @@ pub async fn run(args: UiArgs) -> Result<()> {
             &server,
         )?)
     };
+    let host = kubeconfig.server.trim_start_matches("https://");
+    let cluster = format!("{} ({host})", kubeconfig.cluster);
     let port = args.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.with_context(|| format!("listen on 127.0.0.1:{port}"))?;
     let (address, relay) = (
         listener.local_addr()?,
-        Arc::new(Relay::new(client, Box::new(connect))),
+        Arc::new(Relay::new(client, Box::new(connect), cluster)),
     );
 
     println!("http://{address}/ui/#key={}", relay.key());

@@ -5,6 +5,7 @@ pub mod configuration;
 
 use crate::cli::{AdminArgs, Output, UpgradeCommand};
 use crate::commands::member;
+use caravel_client::describe;
 use caravel_diagnostics::upgrade::{Report, Severity, check};
 use std::path::Path;
 use std::process::ExitCode;
@@ -35,7 +36,7 @@ async fn run_check(
         report.add(Severity::Blocker, "configuration", subject, why);
     }
     if let Err(error) = Box::pin(check(&kubeconfig, &mut report)).await {
-        let why = format!("the check did not finish: {error:#}");
+        let why = format!("the check did not finish: {}", describe(&error));
         report.add(Severity::Blocker, "incomplete", "cluster", why);
     }
     match output {

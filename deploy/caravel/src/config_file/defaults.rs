@@ -7,6 +7,7 @@
 mod tests;
 
 use super::{FileError, Reader, Setting, flag, load, positionals, value};
+use caravel_client::describe;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 use std::cell::{OnceCell, RefCell};
@@ -192,7 +193,7 @@ impl Defaults<'_> {
                 // Only root can read the default file.
                 Err(FileError::Read { source, .. })
                     if named.is_none() && source.kind() == ErrorKind::PermissionDenied => {}
-                Err(error) => self.warn(&format!("{:#}", anyhow::Error::from(error))),
+                Err(error) => self.warn(&describe(&anyhow::Error::from(error))),
             }
             Vec::new()
         })

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use caravel_bootstrap::resident::OwnFiles;
 use caravel_bootstrap::{pinned_cluster, servers};
 use caravel_client::fence::Fence;
-use caravel_client::{Kubeconfig, balance};
+use caravel_client::{Kubeconfig, balance, describe};
 use caravel_lab::process::Process;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -83,7 +83,7 @@ async fn follow<T: PartialEq>(
                     }
                 });
             }
-            Err(error) => tracing::debug!("the last value stays in use: {error:#}"),
+            Err(error) => tracing::debug!("the last value stays in use: {}", describe(&error)),
         }
     }
 }

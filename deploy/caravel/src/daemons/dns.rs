@@ -51,8 +51,11 @@ pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
             || Nameservers::Fixed(args.upstream.clone()),
             Nameservers::ResolvConf,
         ),
-        // Not asked whether it answers: the server may be away just now, and the watch tries again.
-        client: connect::multiplexed_client(&config, &config.servers[0])?,
+        source: caravel_endpoints::Source {
+            socket: args.kubeconfig.with_file_name(caravel_endpoints::SOCKET),
+            // Not asked whether it answers: the server may be away just now, and the watch tries again.
+            client: connect::multiplexed_client(&config, &config.servers[0])?,
+        },
         has_predecessor: predecessor.is_some(),
     };
     let status = watch::Sender::default();

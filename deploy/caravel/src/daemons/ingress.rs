@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use caravel_agent::NodeConfig;
 use caravel_bootstrap::resident::confinement::Confinement;
 use caravel_bootstrap::resident::{OwnFiles, Resident};
-use caravel_client::{Config, Kubeconfig, connect};
+use caravel_client::{Config, Kubeconfig, connect, describe};
 use caravel_privileges::Service;
 use caravel_supervisor::Component;
 use futures::StreamExt as _;
@@ -26,6 +26,7 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
             pod_ranges: args.cluster_cidr.iter().collect(),
         },
         run_dir: OwnFiles(&args.kubeconfig).writable_directory(),
+        feed_socket: args.kubeconfig.with_file_name(caravel_endpoints::SOCKET),
         client: connect::multiplexed_client(&config, &config.servers[0])?,
     };
     let shutdown = async {
@@ -96,7 +97,7 @@ fn terminate(run_dir: &std::path::Path) {
     for proxy in running.into_iter().flatten() {
         tracing::info!("this node does not match the selector for Ingress nodes");
         if let Err(error) = proxy.send(nix::sys::signal::Signal::SIGTERM) {
-            tracing::error!("terminate `caravel ingress`: {error:#}");
+            tracing::error!("terminate `caravel ingress`: {}", describe(&error));
         }
     }
 }

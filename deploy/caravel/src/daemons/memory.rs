@@ -9,7 +9,8 @@ const TICK: Duration = Duration::from_millis(500);
 /// The limit is read again after this many. It can change while the server runs, as with `systemctl set-property`.
 const TICKS: usize = 20;
 
-/// Sizes the pools by the limit, and returns freed memory to the kernel while more than a third is in use. Runs until the process exits.
+/// Sizes the pools by the limit, and returns freed memory to the kernel: every 10 s, or at once while more than a third is in use.
+/// Runs until the process exits.
 pub fn follow_limit() {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let mut total = usize::MAX;
@@ -29,6 +30,7 @@ pub fn follow_limit() {
                 purge();
             }
         }
+        purge();
     }
 }
 

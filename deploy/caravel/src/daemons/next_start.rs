@@ -3,6 +3,7 @@
 //! The check runs in a new process of the program on disk, as the next start does, so it leaves nothing behind in this one.
 
 use anyhow::Context as _;
+use caravel_client::describe;
 use caravel_exporter::warnings::{self, Warning};
 use std::process::Stdio;
 use std::time::Duration;
@@ -22,7 +23,7 @@ async fn warning() -> Option<Warning> {
             "run `caravel doctor` again; if this repeats, check the machine's load and disks",
         ));
     };
-    let reason = format!("{:#}", result.err()?);
+    let reason = describe(&result.err()?);
     let is_reported = warnings::active()
         .iter()
         .any(|entry| entry.message.contains(&reason));

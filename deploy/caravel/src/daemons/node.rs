@@ -16,7 +16,7 @@ use caravel_bootstrap::resident::Resident;
 use caravel_bootstrap::resident::confinement::Confinement;
 use caravel_bootstrap::servers::Servers;
 use caravel_bootstrap::signals;
-use caravel_client::{Config, Credential};
+use caravel_client::{Config, Credential, describe};
 use caravel_net::{Cidrs, Family};
 use caravel_privileges::Service;
 use caravel_supervisor::{Component, Statuses, supervise};
@@ -153,7 +153,10 @@ pub async fn join_and_run(
         };
         stop.cancel();
         if let Err(error) = running.await {
-            tracing::warn!("the daemon under the old certificates: {error:#}");
+            tracing::warn!(
+                "the daemon under the old certificates: {}",
+                describe(&error)
+            );
         }
         // Both triggers may have fired.
         for reload in std::iter::once(next).chain(reloads.try_recv()) {

@@ -41,7 +41,15 @@ pub struct NodeStatus {
     pub name: String,
     /// The message of a Ready condition that is not true.
     pub not_ready: Option<String>,
+    #[serde(deserialize_with = "taints")]
     pub taints: Vec<Taint>,
+}
+
+/// Uses the codec, since a derived decoder would be a second copy.
+fn taints<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<Taint>, D::Error> {
+    let values = Vec::<serde_json::Value>::deserialize(deserializer)?;
+    let taints: Result<_, _> = values.iter().map(caravel_codec::from_value).collect();
+    taints.map_err(serde::de::Error::custom)
 }
 
 impl From<Node> for NodeStatus {

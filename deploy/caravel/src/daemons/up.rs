@@ -7,7 +7,7 @@ use caravel_agent::{DaemonState, Drain};
 use caravel_auth::join::JoinToken;
 use caravel_bootstrap::address::of_interface;
 use caravel_bootstrap::{control_plane_label, signals};
-use caravel_client::{Kubeconfig, connect};
+use caravel_client::{Kubeconfig, connect, describe};
 use caravel_supervisor::Component;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
@@ -124,7 +124,7 @@ async fn server_and_token(kubeconfig: &Path, own: &str, token: &Path) -> anyhow:
     let cause = tokio::sync::watch::Sender::new("it has not responded".to_owned());
     let wait = async {
         while let Err(error) = ready(kubeconfig, own).await {
-            cause.send_replace(format!("{error:#}"));
+            cause.send_replace(describe(&error));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };

@@ -3,6 +3,7 @@
 use crate::cli::Command;
 use anyhow::Context as _;
 use caravel_bootstrap::signals;
+use caravel_client::describe;
 use caravel_exporter::warnings::Warning;
 use caravel_upgrade::installer::{self, INSTALL_PATH, Installer, Settings};
 use std::process::ExitCode;
@@ -58,7 +59,7 @@ pub async fn run(
         return result;
     };
     if let Err(error) = result {
-        tracing::warn!("shutting down for an upgrade: {error:#}");
+        tracing::warn!("shutting down for an upgrade: {}", describe(&error));
     }
     tracing::info!("starting the new program on trial");
     Err(order.execute()).context("start the new program's supervisor")

@@ -5,7 +5,7 @@
 use crate::certificate::{self, CertificateStatus, Span};
 use crate::{check, member};
 use caravel_client::Api;
-use caravel_client::{Kubeconfig, connect, grpc};
+use caravel_client::{Kubeconfig, connect, describe, grpc};
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
 use caravel_rpc::cluster::v1::{HealthRequest, HealthResponse, Member, MembersRequest};
 use futures::future::join_all;
@@ -57,7 +57,7 @@ impl NodeFacts {
 /// Why no server listed the members.
 #[derive(Debug, thiserror::Error)]
 pub enum MembersError {
-    #[error("{0:#}")]
+    #[error("{}", describe(.0))]
     Connect(anyhow::Error),
     #[error("{}", member::refused(.0))]
     Refused(tonic::Status),
@@ -101,10 +101,7 @@ pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, MembersErr
 pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
     let nodes = async {
         let nodes = nodes(kubeconfig).await;
-        nodes.map_err(|error| match error.downcast_ref() {
-            Some(kube::Error::Api(status)) => status.message.clone(),
-            _ => format!("{error:#}"),
-        })
+        nodes.map_err(|error| describe(&error))
     };
     let ((members, servers), nodes) = tokio::join!(servers(kubeconfig), nodes);
     let own = certificate::own(kubeconfig).into_iter();

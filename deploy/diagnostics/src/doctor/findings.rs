@@ -24,6 +24,8 @@ const BACKUP: u64 = 2 * 86_400;
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     Problem,
+    /// Something is wrong or late, but may be intended. It does not change the exit code.
+    Warning,
     Notice,
 }
 

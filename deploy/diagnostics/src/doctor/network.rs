@@ -9,7 +9,7 @@ mod verdicts;
 use super::findings::{Finding, Severity};
 use crate::node_route::{self, Route};
 use anyhow::Context as _;
-use caravel_client::{Api, Kubeconfig, connect};
+use caravel_client::{Api, Kubeconfig, connect, describe};
 use caravel_codec::from_value;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service, ServiceAccount};
@@ -56,7 +56,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, image: &str) -> Vec<Finding> {
             .flatten()
             .collect(),
         Err(error) => {
-            let message = format!("the network was not tested: {error:#}");
+            let message = format!("the network was not tested: {}", describe(&error));
             vec![finding(
                 Severity::Problem,
                 "network-untested",

@@ -3,7 +3,7 @@
 use super::findings::{Finding, Severity};
 use caravel_api::ResourceType;
 use caravel_api::kinds::KINDS;
-use caravel_client::{Kubeconfig, connect};
+use caravel_client::{Kubeconfig, connect, describe};
 use caravel_registry::support;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use serde_json::Value;
@@ -18,10 +18,7 @@ pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
     let mut found = Vec::new();
     let why = match tokio::time::timeout(WITHIN, search(kubeconfig, &mut found)).await {
         Ok(Ok(())) => return found,
-        Ok(Err(error)) => match error.downcast_ref() {
-            Some(kube::Error::Api(status)) => status.message.clone(),
-            _ => format!("{error:#}"),
-        },
+        Ok(Err(error)) => describe(&error),
         Err(_) => format!("not finished within {} s", WITHIN.as_secs()),
     };
     found.push(Finding {

@@ -4,7 +4,7 @@ use super::release::Version;
 use super::report::Report;
 use super::report::Severity::{Blocker, Warning};
 use crate::member;
-use caravel_client::{Config, grpc};
+use caravel_client::{Config, describe, grpc};
 use caravel_rpc::cluster::v1::alarm::Kind;
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
 use caravel_rpc::cluster::v1::{
@@ -76,7 +76,7 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
             let mut client = ClusterClient::new(grpc::channel(&config).await?);
             call(client.health(HealthRequest {})).await
         };
-        (member.name, health.await.map_err(|it| format!("{it:#}")))
+        (member.name, health.await.map_err(|it| describe(&it)))
     });
     let servers = join_all(servers).await;
     // A release without the call has no such rotation. Any other failure shows in the servers' health.

@@ -30,7 +30,7 @@ const GENERAL: &[(&str, &str)] = &[
     ),
     (
         "0.5.0",
-        "`caravel doctor` fails if the certificate of an Ingress or a Gateway is about to expire, or an ACME order fails",
+        "`caravel doctor` fails if a workload, a claim or a route is broken, the certificate of an Ingress or a Gateway is about to expire, or an ACME order fails",
     ),
     ("0.5.0", "a deleted namespace is emptied after five seconds"),
     (

@@ -110,7 +110,7 @@ impl Assembly {
             health: self.shared.health.subscribe(),
             reported_health: self.reported_health.clone(),
             registered_node: self.initial_node.subscribe(),
-            nodes: self.watches.nodes.store(),
+            nodes: self.watches.own_node.store(),
             registrar: self.registrar(),
             has_started: Arc::default(),
         };
@@ -123,7 +123,7 @@ impl Assembly {
             network_mode: self.config.cni.mode,
             api: self.shared.api.clone(),
             annotations: self.shared.annotations.clone(),
-            nodes: self.watches.nodes.store(),
+            nodes: self.watches.own_node.store(),
         };
         Component::restarting("node-annotations", inputs, Annotator::run).auxiliary()
     }

@@ -41,7 +41,7 @@ impl Assembly {
                 health: self.shared.health.subscribe(),
                 demands: self.demands.clone(),
             },
-            nodes: self.watches.nodes.store(),
+            nodes: self.watches.own_node.store(),
             initial_node: self.initial_node.subscribe(),
             registered: self.gates.registered.subscribe(),
             statics: self.statics.subscribe(),
@@ -68,7 +68,7 @@ impl Assembly {
             node: self.config.name.clone(),
             api: self.shared.api.clone(),
             events: self.shared.events.clone(),
-            nodes: self.watches.nodes.store(),
+            nodes: self.watches.own_node.store(),
             desired: self.statics.subscribe(),
             mirrors: self.mirrors.subscribe(),
         };
@@ -81,8 +81,10 @@ impl Assembly {
     }
 
     pub fn pod_scraper(&self) -> Component {
-        self.server
-            .scraper(self.watches.services.store(), self.shared.events.clone())
+        self.server.scraper(
+            self.watches.feed.services.store(),
+            self.shared.events.clone(),
+        )
     }
 
     fn executors(&self) -> Executors {
@@ -110,8 +112,8 @@ impl Assembly {
         let environments = Environments::new(
             node.clone(),
             objects,
-            self.watches.services.store(),
-            self.watches.services.synced(),
+            self.watches.feed.services.store(),
+            self.watches.feed.services.synced(),
             self.shared.connectivity.clone(),
         );
         let specs = SpecBuilder::new(

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use caravel_api::{ObjectMetaExt as _, ObjectName};
 use caravel_client::Api;
+use caravel_endpoints::{Kind, Source, Update, events};
 use caravel_ingress_rules::is_routable;
-use futures::StreamExt as _;
-use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::runtime::watcher::{self, Config, Event};
+use kube::runtime::watcher::{Config, Event};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -66,7 +66,7 @@ struct Policy {
 
 impl Egress {
     /// Never returns.
-    pub async fn follow(self: Arc<Self>, client: kube::Client, network: Network) {
+    pub async fn follow(self: Arc<Self>, source: Source, network: Network) {
         self.network.get_or_init(|| network);
         self.is_needed.notified().await;
         let paged = || Config::default().page_size(PAGE_SIZE);
@@ -74,19 +74,23 @@ impl Egress {
             let texts = cidr.spec.and_then(|spec| spec.cidrs).unwrap_or_default();
             Some(texts.iter().filter_map(|text| text.parse().ok()).collect())
         };
+        let services = source.updates(&[Kind::Service]).filter_map(|update| {
+            std::future::ready(match update {
+                Update::Service(event) => Some(*event),
+                Update::Slice(_) | Update::Node(_) => None,
+            })
+        });
         tokio::join!(
             follow(
-                Api::all(client.clone()).watcher(paged()),
+                events(Api::all(source.client.clone()).watcher(paged())),
                 &self.policies,
                 |policy| Some(Policy::of(policy))
             ),
+            follow(services, &self.exposed, |service: Service| Exposed::of(
+                &service
+            )),
             follow(
-                Api::all(client.clone()).watcher(paged()),
-                &self.exposed,
-                |service: Service| Exposed::of(&service)
-            ),
-            follow(
-                Api::all(client).watcher(paged()),
+                events(Api::all(source.client).watcher(paged())),
                 &self.service_ranges,
                 ranges
             ),
@@ -216,7 +220,7 @@ impl Policy {
 
 /// Keeps the objects of which `reduce` leaves something.
 async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
-    watcher: BoxStream<'static, watcher::Result<Event<K>>>,
+    mut events: impl Stream<Item = Event<K>> + Unpin,
     listed: &Listed<T>,
     reduce: impl Fn(K) -> Option<T>,
 ) {
@@ -225,7 +229,7 @@ async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
         (name, Some(reduced)) => _ = all.insert(name, reduced),
         (name, None) => _ = all.remove(&name),
     };
-    let (mut events, mut next) = (caravel_endpoints::events(watcher), BTreeMap::new());
+    let mut next = BTreeMap::new();
     while let Some(event) = caravel_host::offload(events.next()).await {
         listed.send_modify(|listed| match (event, listed) {
             (Event::Init, _) => next.clear(),

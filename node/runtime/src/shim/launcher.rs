@@ -11,7 +11,7 @@ use nix::sys::wait::waitpid;
 use nix::unistd::{ForkResult, fork};
 
 use super::launch::{Launched, Streams};
-use crate::host::fds;
+use crate::host::{allocator, fds};
 
 /// Returns what `launch` returns in the child.
 pub fn in_child(launch: impl FnOnce() -> Result<Launched, String>) -> Result<Launched, String> {
@@ -22,6 +22,7 @@ pub fn in_child(launch: impl FnOnce() -> Result<Launched, String>) -> Result<Lau
         ForkResult::Child => {
             // The daemon kills a shim that takes too long.
             let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
+            allocator::keep_freed_pages();
             let sent = send(&theirs, &launch());
             // SAFETY: ends the child without running its parent's destructors.
             unsafe { libc::_exit(i32::from(sent.is_err())) }

@@ -11,12 +11,10 @@ use tokio::net::unix::pipe;
 use tokio::sync::Mutex;
 
 use super::program;
-use crate::host::fds;
+use crate::host::{allocator, fds};
 
 /// Bytes of the parent's command line, which each shim overwrites with its container's directory.
 const TITLE: usize = 256;
-/// A shim allocates little, so jemalloc's caches and spare pages would be a quarter of its memory.
-const ALLOCATOR: &str = "tcache:false,narenas:1,dirty_decay_ms:0";
 
 #[derive(Default)]
 pub struct Parent(Mutex<Option<AsyncFd<OwnedFd>>>);
@@ -50,7 +48,7 @@ async fn start(program: &Path) -> io::Result<AsyncFd<OwnedFd>> {
     let mut command = program::command(program);
     command
         .args(["shim", "parent", &" ".repeat(TITLE)])
-        .env("_RJEM_MALLOC_CONF", ALLOCATOR)
+        .env("_RJEM_MALLOC_CONF", allocator::SHIM_SETTINGS)
         .stdin(theirs)
         .stdout(Stdio::null())
         .stderr(Stdio::null());

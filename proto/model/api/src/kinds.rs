@@ -231,9 +231,9 @@ impl ResourceType {
         let Storage { group, plural } = &self.storage;
         match namespace {
             Some(namespace) if self.is_namespaced() => {
-                KeyRange::prefix(&format!("{ROOT}{group}/{plural}/{namespace}/"))
+                KeyRange::prefix(&[ROOT, group, "/", plural, "/", namespace, "/"].concat())
             }
-            _ => KeyRange::prefix(&format!("{ROOT}{group}/{plural}/")),
+            _ => KeyRange::prefix(&[ROOT, group, "/", plural, "/"].concat()),
         }
     }
 
@@ -241,9 +241,9 @@ impl ResourceType {
     pub fn key(&self, namespace: &str, name: &str) -> Key {
         let Storage { group, plural } = &self.storage;
         if self.is_namespaced() {
-            Key::from(format!("{ROOT}{group}/{plural}/{namespace}/{name}"))
+            Key::from([ROOT, group, "/", plural, "/", namespace, "/", name].concat())
         } else {
-            Key::from(format!("{ROOT}{group}/{plural}/{name}"))
+            Key::from([ROOT, group, "/", plural, "/", name].concat())
         }
     }
 }

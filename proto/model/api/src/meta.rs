@@ -15,6 +15,7 @@ use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Vis
 use serde_json::value::RawValue;
 
 use crate::key::{Revision, Uid};
+use crate::shared::Shared;
 
 /// Why bytes are not an object.
 #[derive(Debug, thiserror::Error)]
@@ -33,8 +34,8 @@ pub struct Meta {
     pub namespace: String,
     pub uid: Uid,
     pub generation: i64,
-    pub labels: BTreeMap<String, String>,
-    pub owners: Vec<Owner>,
+    pub labels: Shared<BTreeMap<String, String>>,
+    pub owners: Shared<Vec<Owner>>,
     pub finalizers: Vec<String>,
     pub created: Option<Timestamp>,
     /// `metadata.deletionTimestamp`.
@@ -44,6 +45,11 @@ pub struct Meta {
 }
 
 impl Meta {
+    /// Reads the JSON of `metadata` alone, as [`Encoded::new`] would.
+    pub fn from_metadata(metadata: &str, node: Option<String>) -> Result<Meta, MetaError> {
+        Ok(serde_json::from_str::<Wire>(metadata)?.into_meta(node))
+    }
+
     /// The owner that manages this object, if any.
     pub fn controller(&self) -> Option<&Owner> {
         self.owners.iter().find(|owner| owner.controller)
@@ -140,6 +146,7 @@ enum VersionSlot {
 }
 
 fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
+    caravel_codec::passes::count(caravel_codec::passes::Pass::Parse);
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     let outline = Outline::deserialize(&mut deserializer)?;
     deserializer.end()?;
@@ -162,19 +169,7 @@ fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
             empty: metadata.get()[1..].trim_start().starts_with('}'),
         },
     };
-    let meta = Meta {
-        name: wire.name,
-        namespace: wire.namespace,
-        uid: wire.uid,
-        generation: wire.generation,
-        labels: wire.labels,
-        owners: wire.owner_references,
-        finalizers: wire.finalizers,
-        created: wire.creation_timestamp,
-        deletion: wire.deletion_timestamp,
-        node: outline.node,
-    };
-    Ok((meta, place))
+    Ok((wire.into_meta(outline.node), place))
 }
 
 #[derive(serde::Deserialize)]
@@ -201,6 +196,23 @@ struct Wire<'a> {
     // A bare `Option<&RawValue>` would take `null` for absent, and a second value would be inserted beside it.
     #[serde(borrow, default, deserialize_with = "present")]
     resource_version: Option<&'a RawValue>,
+}
+
+impl Wire<'_> {
+    fn into_meta(self, node: Option<String>) -> Meta {
+        Meta {
+            name: self.name,
+            namespace: self.namespace,
+            uid: self.uid,
+            generation: self.generation,
+            labels: self.labels.into(),
+            owners: self.owner_references.into(),
+            finalizers: self.finalizers,
+            created: self.creation_timestamp,
+            deletion: self.deletion_timestamp,
+            node,
+        }
+    }
 }
 
 fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de RawValue>, D::Error> {

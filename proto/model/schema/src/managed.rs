@@ -3,6 +3,7 @@
 //! Ownership is computed from values and their types alone; nothing here reads a clock (the writer brings the time).
 //! Upstream: `k8s.io/apimachinery/pkg/util/managedfields`, `sigs.k8s.io/structured-merge-diff/v6`.
 
+use caravel_codec::tape::Node;
 use jiff::Timestamp;
 use serde_json::Value;
 use thiserror::Error;
@@ -10,8 +11,10 @@ use thiserror::Error;
 use crate::tree::TypeRef;
 
 mod apply;
+mod changes;
 mod entries;
 mod last_applied;
+mod rewrite;
 mod set;
 mod track;
 mod walk;
@@ -62,6 +65,20 @@ pub struct ConflictCause {
 /// What the client sent as managedFields is still in `new`: an empty list asks to forget all ownership.
 pub fn track_update(old: Option<&Value>, new: &mut Value, ty: TypeRef<'_>, writer: &Writer<'_>) {
     track::update(old, new, ty, writer);
+}
+
+/// [`track_update`] for a built-in kind as the codec encodes it. `live` is the old object's managedFields; `old` and `new` may
+/// both omit top-level members that do not change. Returns the JSON of the new managedFields, which is `[]` if there are none.
+///
+/// `None` leaves an unusual write to [`track_update`]: a reset, entries that it would normalise, or too many managers.
+pub fn track_encoded(
+    old: Option<Node<'_>>,
+    new: Node<'_>,
+    live: Option<Node<'_>>,
+    ty: TypeRef<'_>,
+    writer: &Writer<'_>,
+) -> Option<String> {
+    rewrite::update(old, new, live, ty, writer)
 }
 
 /// Server-side apply: merges `applied` into `live`, removes what the manager applied before and no longer does, and

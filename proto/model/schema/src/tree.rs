@@ -384,7 +384,8 @@ impl<'a> TypeRef<'a> {
         }
     }
 
-    pub(crate) fn field_type(self, field: &Field) -> TypeRef<'a> {
+    /// The type of one of this struct's fields.
+    pub fn field_type(self, field: &Field) -> TypeRef<'a> {
         self.at(field.ty)
     }
 

@@ -6,6 +6,7 @@
 mod api;
 pub mod balance;
 pub mod connect;
+mod describe;
 mod error;
 pub mod fence;
 pub mod grpc;
@@ -20,6 +21,7 @@ mod spawn;
 
 pub use api::{Api, List};
 pub use connect::{Config, ConnectError, Credential, connect, connect_multiplexed};
+pub use describe::describe;
 pub use join::{JoinError, JoinTarget, join, join_server, renew};
 pub use kubeconfig::Kubeconfig;
 pub use raw::Raw;

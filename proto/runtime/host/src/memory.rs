@@ -25,6 +25,7 @@ pub const WATCHES: Budget = Budget(8);
 pub const SESSIONS: Budget = Budget(4);
 pub const WATCH_HISTORY: Budget = Budget(5);
 pub const DECODED_OBJECTS: Budget = Budget(4);
+pub const ENCODED_OBJECTS: Budget = Budget(3);
 pub const REGULAR_EXPRESSIONS: Budget = Budget(3);
 /// The default of `datastore-quota`.
 pub const STORED_OBJECTS: Budget = Budget(25);

@@ -55,13 +55,3 @@ pub async fn connect(config: Arc<ClientConfig>, host: &str, port: u16) -> io::Re
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(config).connect(name, stream).await
 }
-
-/// The TLS error among the causes of `error`.
-#[must_use]
-pub fn cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
-    // The `source` of an I/O error skips the error that it wraps.
-    match error.downcast_ref::<io::Error>() {
-        Some(wrapper) => cause(wrapper.get_ref()?),
-        None => error.downcast_ref().or_else(|| cause(error.source()?)),
-    }
-}

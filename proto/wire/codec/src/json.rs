@@ -2,6 +2,10 @@
 
 use serde_json::{Error, Value};
 
+use crate::json_source::JsonSource;
+use crate::passes::{self, Pass};
+use crate::source::Source;
+
 /// A type whose codec is compiled in this crate; `kinds.rs` lists them. Callers use the functions below.
 pub trait Codec: Sized {
     #[doc(hidden)]
@@ -11,7 +15,7 @@ pub trait Codec: Sized {
 /// The compiled functions of one type.
 #[doc(hidden)]
 pub struct Compiled<T> {
-    pub(crate) from_slice: fn(&[u8]) -> Result<T, Error>,
+    pub(crate) decode: fn(&mut dyn Source<'_>) -> Result<T, Error>,
     pub(crate) to_vec: fn(&T) -> Result<Vec<u8>, Error>,
     pub(crate) to_value: fn(&T) -> Result<Value, Error>,
     pub(crate) clone: fn(&T) -> T,
@@ -21,7 +25,14 @@ const ENCODABLE: &str = "Kubernetes types have string keys, and their times are 
 
 /// Decodes JSON bytes.
 pub fn from_slice<T: Codec>(json: &[u8]) -> Result<T, Error> {
-    (T::COMPILED.from_slice)(json)
+    let mut source = JsonSource::new(json);
+    from_source(&mut source).map_err(|error| source.locate(error))
+}
+
+/// Decodes a whole document. An error has no position.
+pub fn from_source<T: Codec>(source: &mut dyn Source<'_>) -> Result<T, Error> {
+    passes::count(Pass::Parse);
+    (T::COMPILED.decode)(source)
 }
 
 /// Decodes a value by way of its bytes, which costs a little time and saves a second decoder.
@@ -30,6 +41,7 @@ pub fn from_value<T: Codec>(value: &Value) -> Result<T, Error> {
 }
 
 fn bytes_of(value: &Value) -> Result<Vec<u8>, Error> {
+    passes::count(Pass::Encode);
     serde_json::to_vec(value)
 }
 
@@ -44,15 +56,18 @@ fn without_position(error: Error) -> Error {
 
 /// Encodes as compact JSON. A whole object begins with its `apiVersion` and `kind`.
 pub fn to_vec<T: Codec>(object: &T) -> Vec<u8> {
+    passes::count(Pass::Encode);
     (T::COMPILED.to_vec)(object).expect(ENCODABLE)
 }
 
 /// Encodes as a value.
 pub fn to_value<T: Codec>(object: &T) -> Value {
+    passes::count(Pass::Tree);
     (T::COMPILED.to_value)(object).expect(ENCODABLE)
 }
 
 /// `Clone::clone`, for generic code: a derived `clone` is inlined, and so compiled again by each caller.
 pub fn clone<T: Codec>(object: &T) -> T {
+    passes::count(Pass::Clone);
     (T::COMPILED.clone)(object)
 }

@@ -1,6 +1,8 @@
 //! The types that have a codec: every kind, and the parts of objects that are encoded on their own.
 
+use crate::deserializer::Deserializer;
 use crate::json::{Codec, Compiled};
+use crate::source::Source;
 
 macro_rules! codecs {
     ($( $($module:ident)::+ : $($Type:ident)+ ; )*) => {$(
@@ -13,8 +15,10 @@ macro_rules! codecs {
     (@one $Type:ty) => {
         const _: () = {
             #[inline(never)]
-            fn from_slice(json: &[u8]) -> serde_json::Result<$Type> {
-                serde_json::from_slice(json)
+            fn decode(source: &mut dyn Source<'_>) -> serde_json::Result<$Type> {
+                let object = serde::Deserialize::deserialize(&mut Deserializer::new(source))?;
+                source.end()?;
+                Ok(object)
             }
             #[inline(never)]
             fn to_vec(object: &$Type) -> serde_json::Result<Vec<u8>> {
@@ -29,7 +33,7 @@ macro_rules! codecs {
                 object.clone()
             }
             impl Codec for $Type {
-                const COMPILED: Compiled<Self> = Compiled { from_slice, to_vec, to_value, clone };
+                const COMPILED: Compiled<Self> = Compiled { decode, to_vec, to_value, clone };
             }
         };
     };
@@ -38,17 +42,18 @@ macro_rules! codecs {
 codecs! {
     api::admissionregistration::v1: MutatingAdmissionPolicy MutatingAdmissionPolicyBinding MutatingWebhookConfiguration
         ValidatingAdmissionPolicy ValidatingAdmissionPolicyBinding ValidatingWebhookConfiguration;
-    api::apps::v1: ControllerRevision DaemonSet Deployment ReplicaSet StatefulSet;
+    api::apps::v1: ControllerRevision DaemonSet DaemonSetStatus Deployment DeploymentStatus ReplicaSet ReplicaSetStatus
+        StatefulSet StatefulSetStatus;
     api::authentication::v1: SelfSubjectReview TokenRequest TokenReview;
     api::authorization::v1: LocalSubjectAccessReview SelfSubjectAccessReview SelfSubjectRulesReview SubjectAccessReview;
     api::autoscaling::v1: Scale;
     api::autoscaling::v2: HorizontalPodAutoscaler;
-    api::batch::v1: CronJob Job;
+    api::batch::v1: CronJob Job JobStatus;
     api::certificates::v1: CertificateSigningRequest ClusterTrustBundle PodCertificateRequest;
-    api::coordination::v1: Lease;
+    api::coordination::v1: Lease LeaseSpec;
     api::core::v1: Binding ComponentStatus ConfigMap Endpoints Event LimitRange Namespace Node NodeStatus
         PersistentVolume PersistentVolumeClaim Pod PodSpec PodStatus PodTemplate PodTemplateSpec
-        ReplicationController ResourceQuota Secret Service ServiceAccount Volume;
+        ReplicationController ResourceQuota Secret Service ServiceAccount Taint Volume;
     api::discovery::v1: EndpointSlice;
     api::events::v1: Event;
     api::flowcontrol::v1: FlowSchema PriorityLevelConfiguration;

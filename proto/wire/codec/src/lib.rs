@@ -4,9 +4,15 @@
 //! one for each input (bytes, text, `Value`). The functions here have the same names and reach one non-generic copy.
 //! `tests/tidy` fails when another crate has a copy. See `docs/adr/017-*`.
 
+mod deserializer;
 mod json;
+mod json_source;
 mod kinds;
+pub mod passes;
 pub mod pod_preset;
+pub mod source;
 pub mod splice;
+pub mod tape;
 
-pub use json::{Codec, clone, from_slice, from_value, to_value, to_vec};
+pub use json::{Codec, clone, from_slice, from_source, from_value, to_value, to_vec};
+pub use json_source::JsonSource;

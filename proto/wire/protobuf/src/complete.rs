@@ -125,7 +125,7 @@ struct Slot<'a> {
     shape: Shape,
 }
 
-fn field(message: Message, name: &str) -> Option<&'static Field> {
+pub(crate) fn field(message: Message, name: &str) -> Option<&'static Field> {
     match message.member(name)? {
         Field {
             form: Form::Inline,

@@ -94,12 +94,10 @@ impl Decoder {
                 self.json.push(b'}');
                 Ok(())
             }
-            (form, ty) => match values.next_back() {
-                Some(Wire::Number(0) | Wire::Bytes([])) if form == Form::OmitEmpty => Ok(()),
-                // Go's zero time and an absent raw value.
-                Some(Wire::Bytes([])) if matches!(ty, Type::Time | Type::MicroTime | Type::Raw) => {
-                    Ok(())
-                }
+            (_, ty) => match values
+                .next_back()
+                .filter(|value| !is_omitted(field, *value))
+            {
                 Some(value) => {
                     self.key(field.name)?;
                     self.value(ty, value)
@@ -188,15 +186,25 @@ impl Decoder {
     }
 }
 
+/// Whether JSON leaves out a single field that has this value.
+pub(crate) fn is_omitted(field: &Field, value: Wire<'_>) -> bool {
+    match value {
+        Wire::Number(0) | Wire::Bytes([]) if field.form == Form::OmitEmpty => true,
+        // Go's zero time and an absent raw value.
+        Wire::Bytes([]) => matches!(field.ty, Type::Time | Type::MicroTime | Type::Raw),
+        _ => false,
+    }
+}
+
 /// The value of a map entry that has none.
-fn zero(ty: Type) -> Wire<'static> {
+pub(crate) fn zero(ty: Type) -> Wire<'static> {
     match ty {
         Type::Bool | Type::Integer | Type::Double => Wire::Number(0),
         _ => Wire::Bytes(&[]),
     }
 }
 
-fn timestamp(value: Wire<'_>) -> Result<jiff::Timestamp, Error> {
+pub(crate) fn timestamp(value: Wire<'_>) -> Result<jiff::Timestamp, Error> {
     let nanos = i32::try_from(value.integer_field(2)?)
         .ok()
         .filter(|nanos| (0..1_000_000_000).contains(nanos));

@@ -1,10 +1,13 @@
 //! Whole documents: a magic number, then a `runtime.Unknown` that names the kind (field 1) and holds its message (field 2).
 
+use caravel_codec::passes::{self, Pass};
+use caravel_codec::source::Source;
 use caravel_codec::splice;
 
 use crate::decode::Decoder;
 use crate::descriptor::Message;
-use crate::wire::{Wire, Writer};
+use crate::source::ProtobufSource;
+use crate::wire::{Reader, Wire, Writer};
 use crate::{Error, encode};
 
 const MAGIC: &[u8] = b"k8s\0";
@@ -21,19 +24,44 @@ pub fn is_known(api_version: &str, kind: &str) -> bool {
     Message::of(api_version, kind).is_some()
 }
 
-/// A protobuf document as JSON of at most about `limit` bytes.
-pub fn to_json(document: &[u8], limit: usize) -> Result<Vec<u8>, Error> {
+struct Envelope<'a> {
+    type_meta: [(&'static str, &'a str); 2],
+    message: Message,
+    bytes: &'a [u8],
+}
+
+fn open(document: &[u8]) -> Result<Envelope<'_>, Error> {
     let unknown = Wire::Bytes(document.strip_prefix(MAGIC).ok_or(Error::Magic)?);
     let type_meta = unknown.field(1)?.unwrap_or(Wire::Bytes(&[]));
     let (api_version, kind) = (type_meta.text_field(1)?, type_meta.text_field(2)?);
-    let message = message_of(api_version, kind)?;
+    Ok(Envelope {
+        type_meta: [("apiVersion", api_version), ("kind", kind)],
+        message: message_of(api_version, kind)?,
+        bytes: unknown.field(2)?.map_or(Ok(&[][..]), Wire::bytes)?,
+    })
+}
+
+/// The tokens of what [`to_json`] would give. They fail for some unusual documents that `to_json` accepts.
+pub fn tokens(document: &[u8]) -> Result<impl Source<'_>, Error> {
+    let Envelope {
+        type_meta,
+        message,
+        bytes,
+    } = open(document)?;
+    Ok(ProtobufSource::new(type_meta, message, bytes))
+}
+
+/// A protobuf document as JSON of at most about `limit` bytes.
+pub fn to_json(document: &[u8], limit: usize) -> Result<Vec<u8>, Error> {
+    passes::count(Pass::Transcode);
+    let envelope = open(document)?;
     let mut decoder = Decoder::new(limit);
     decoder.json.push(b'{');
-    for (name, value) in [("apiVersion", api_version), ("kind", kind)] {
+    for (name, value) in envelope.type_meta {
         decoder.key(name)?;
         decoder.scalar(value)?;
     }
-    decoder.members(message, unknown.field(2)?.map_or(Ok(&[][..]), Wire::bytes)?)?;
+    decoder.members(envelope.message, envelope.bytes)?;
     decoder.json.push(b'}');
     Ok(decoder.json)
 }
@@ -46,6 +74,7 @@ pub fn from_json(json: &[u8]) -> Result<Vec<u8>, Error> {
 }
 
 fn document(out: &mut Writer, json: &[u8]) -> Result<(), Error> {
+    passes::count(Pass::Transcode);
     let text = |name| serde_json::from_slice::<&str>(splice::find(json, &[name])?).ok();
     // Discovery documents have no apiVersion.
     let (api_version, kind) = (
@@ -67,13 +96,17 @@ fn begin(out: &mut Writer, api_version: &str, kind: &str) {
 
 /// One frame of a watch: a big-endian length, then a `WatchEvent` whose object is a whole document.
 pub fn watch_frame(event: &str, object: &[u8]) -> Result<Vec<u8>, Error> {
-    let mut out = Writer(Vec::with_capacity(object.len()));
+    watch_frame_of(event, &from_json(object)?)
+}
+
+/// As [`watch_frame`], around a protobuf document.
+pub fn watch_frame_of(event: &str, document: &[u8]) -> Result<Vec<u8>, Error> {
+    let mut out = Writer(Vec::with_capacity(document.len() + 32));
     out.0.extend([0; 4]);
     out.bytes(1, event.as_bytes());
-    out.message(2, |out| out.message(1, |out| document(out, object)))?;
+    out.message(2, |out| out.bytes(1, document));
     let length = u32::try_from(out.0.len() - 4).map_err(|_| Error::TooLarge)?;
     out.0[..4].copy_from_slice(&length.to_be_bytes());
-    out.0.shrink_to_fit();
     Ok(out.0)
 }
 
@@ -95,8 +128,16 @@ impl<'a> List<'a> {
         })
     }
 
+    /// The end of a document from [`from_json`], which is what [`List::push`] would append for the same object.
+    pub fn item_of(document: &[u8]) -> Result<&[u8], Error> {
+        let mut fields = Reader(document.strip_prefix(MAGIC).ok_or(Error::Magic)?);
+        fields.next()?;
+        Ok(fields.0)
+    }
+
     /// Appends one item to `items`.
     pub fn push(&self, items: &mut Vec<u8>, json: &[u8]) -> Result<(), Error> {
+        passes::count(Pass::Transcode);
         let mut out = Writer(std::mem::take(items));
         let result = encode::message(&mut out, 2, self.item, json);
         *items = out.0;

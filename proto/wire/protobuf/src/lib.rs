@@ -9,11 +9,14 @@ mod descriptor;
 mod encode;
 mod envelope;
 mod error;
+mod nulls;
+mod source;
 mod wire;
 
 pub use complete::{complete, complete_for_storage, is_complete};
-pub use envelope::{List, from_json, is_known, to_json, watch_frame};
+pub use envelope::{List, from_json, is_known, to_json, tokens, watch_frame, watch_frame_of};
 pub use error::Error;
+pub use nulls::NullWriter;
 
 /// The media type of objects and lists.
 pub const MEDIA_TYPE: &str = "application/vnd.kubernetes.protobuf";

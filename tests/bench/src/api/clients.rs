@@ -10,9 +10,13 @@ use http::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::connection::Connection;
-use crate::endpoint::Endpoint;
+use super::connection::{Connection, discard};
+use super::namespace::Namespace;
+use super::requests::{Protocol, Request};
 use crate::figures::{per_second, summary};
+
+/// Clients on one HTTP/2 connection.
+const STREAMS: usize = 64;
 
 #[derive(Clone, Copy, clap::Args)]
 pub struct Load {
@@ -21,62 +25,92 @@ pub struct Load {
     /// The requests of all clients together
     #[arg(long)]
     pub count: usize,
+    #[arg(long, value_enum, default_value = "json")]
+    pub protocol: Protocol,
 }
 
-struct Requests {
-    method: Method,
-    path: String,
-    body: Box<dyn Fn(usize) -> String + Send + Sync>,
-    count: usize,
+/// They are connected, and their requests are encoded.
+pub struct Clients {
+    connections: Vec<Connection>,
+    queue: Arc<Queue>,
+}
+
+struct Queue {
+    requests: Vec<Request>,
+    accept: &'static str,
     next: AtomicUsize,
 }
 
+pub struct Timing {
+    pub index: usize,
+    pub sent: Instant,
+    latency: Duration,
+}
+
 impl Load {
-    /// Returns the rate and the latencies, without the time to connect. `body` gets each request's index.
-    pub async fn send(
+    /// `request` gets each request's index.
+    pub async fn prepare(
         self,
-        endpoint: &Endpoint,
-        method: Method,
-        path: &str,
-        body: impl Fn(usize) -> String + Send + Sync + 'static,
-    ) -> Result<Value> {
-        let requests = Arc::new(Requests {
-            method,
-            path: path.to_owned(),
-            body: Box::new(body),
-            count: self.count,
+        namespace: &Namespace,
+        request: impl Fn(usize) -> Result<Request>,
+    ) -> Result<Clients> {
+        let queue = Arc::new(Queue {
+            requests: (0..self.count).map(request).collect::<Result<_>>()?,
+            accept: self.protocol.media_type(),
             next: AtomicUsize::new(0),
         });
-        let mut connections = Vec::new();
-        for _ in 0..self.clients.get() {
-            connections.push(Connection::open(endpoint).await?);
-        }
-        let start = Instant::now();
-        let mut clients = JoinSet::new();
-        for connection in connections {
-            clients.spawn(client(connection, requests.clone()));
-        }
-        let mut latencies = Vec::<Duration>::new();
-        while let Some(result) = clients.join_next().await {
-            latencies.extend(result??);
-        }
-        let per_s = per_second(latencies.len(), start.elapsed());
-        Ok(json!({"per_s": per_s, "latency": summary(latencies)}))
+        let endpoint = &namespace.endpoint;
+        let connections =
+            Connection::open_many(endpoint, self.protocol, self.clients.get(), STREAMS);
+        let connections = Box::pin(connections).await?;
+        Ok(Clients { connections, queue })
     }
 }
 
-async fn client(mut connection: Connection, requests: Arc<Requests>) -> Result<Vec<Duration>> {
-    let mut latencies = Vec::new();
-    loop {
-        let index = requests.next.fetch_add(1, Ordering::Relaxed);
-        if index >= requests.count {
-            return Ok(latencies);
+impl Clients {
+    pub async fn send(self) -> Result<Vec<Timing>> {
+        let mut clients = JoinSet::new();
+        for connection in self.connections {
+            clients.spawn(client(connection, self.queue.clone()));
         }
-        let body = (requests.body)(index);
+        let mut timings = Vec::new();
+        while let Some(result) = clients.join_next().await {
+            timings.extend(result??);
+        }
+        Ok(timings)
+    }
+
+    /// Sends the requests, and returns their rate, latencies and CPU time.
+    pub async fn measure(self, namespace: &Namespace) -> Result<Value> {
+        let requests = &self.queue.requests;
+        let writes = requests.iter().any(|request| request.method != Method::GET);
+        let meter = namespace.control_plane.meter()?;
         let start = Instant::now();
-        connection
-            .call(requests.method.clone(), &requests.path, body)
-            .await?;
-        latencies.push(start.elapsed());
+        let timings = self.send().await?;
+        let per_s = per_second(timings.len(), start.elapsed());
+        if writes {
+            namespace.control_plane.settle().await;
+        }
+        let cpu = meter.per_operation(timings.len())?;
+        let latency = summary(timings.iter().map(|timing| timing.latency).collect());
+        Ok(json!({"per_s": per_s, "latency": latency, "cpu": cpu}))
+    }
+}
+
+async fn client(mut connection: Connection, queue: Arc<Queue>) -> Result<Vec<Timing>> {
+    let mut timings = Vec::new();
+    loop {
+        let index = queue.next.fetch_add(1, Ordering::Relaxed);
+        let Some(request) = queue.requests.get(index) else {
+            return Ok(timings);
+        };
+        let sent = Instant::now();
+        discard(connection.send(request, queue.accept).await?).await?;
+        let latency = sent.elapsed();
+        timings.push(Timing {
+            index,
+            sent,
+            latency,
+        });
     }
 }

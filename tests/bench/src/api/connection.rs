@@ -1,19 +1,23 @@
-//! One client's HTTP/1.1 connection. It never retries a request.
+//! One client's connection. It never retries a request.
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
-use http::{Method, Request, Response};
+use http::Method;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::TokioExecutor;
 
 use super::objects::List;
+use super::requests::{JSON, Protocol, Request};
 use crate::endpoint::Endpoint;
 
-pub const JSON: &str = "application/json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
 
-type Sender = http1::SendRequest<Full<Bytes>>;
+enum Sender {
+    Http1(http1::SendRequest<Full<Bytes>>),
+    Http2(http2::SendRequest<Full<Bytes>>),
+}
 
 pub struct Connection {
     endpoint: Endpoint,
@@ -22,12 +26,41 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Makes a first request, so that the server's side of the handshake is not measured either.
     pub async fn open(endpoint: &Endpoint) -> Result<Self> {
+        let sender = Box::pin(handshake(endpoint)).await?;
+        Self::over(endpoint, Sender::Http1(sender)).await
+    }
+
+    /// Connects `count` clients. With HTTP/2, `streams` of them share a connection.
+    pub async fn open_many(
+        endpoint: &Endpoint,
+        protocol: Protocol,
+        count: usize,
+        streams: usize,
+    ) -> Result<Vec<Self>> {
+        let mut clients = Vec::new();
+        while clients.len() < count {
+            if protocol == Protocol::Json {
+                clients.push(Self::open(endpoint).await?);
+                continue;
+            }
+            let stream = endpoint.connect("h2").await?;
+            let handshake = http2::handshake(TokioExecutor::new(), stream);
+            let (sender, connection) = Box::pin(handshake).await?;
+            tokio::spawn(connection);
+            for _ in 0..streams.min(count - clients.len()) {
+                clients.push(Self::over(endpoint, Sender::Http2(sender.clone())).await?);
+            }
+        }
+        Ok(clients)
+    }
+
+    /// Makes a first request, so that the server's side of the handshake is not measured either.
+    async fn over(endpoint: &Endpoint, sender: Sender) -> Result<Self> {
         let mut connection = Self {
             endpoint: endpoint.clone(),
             host: endpoint.server.to_string(),
-            sender: Box::pin(handshake(endpoint)).await?,
+            sender,
         };
         connection
             .call(Method::GET, "/version", String::new())
@@ -36,34 +69,29 @@ impl Connection {
     }
 
     /// Returns at the headers of a successful response. Any other status is an error.
-    pub async fn send(
-        &mut self,
-        method: Method,
-        path: &str,
-        accept: &str,
-        body: String,
-    ) -> Result<Incoming> {
-        // Servers close idle connections.
-        if self.sender.ready().await.is_err() {
-            self.sender = Box::pin(handshake(&self.endpoint)).await?;
-        }
-        let content_type = if method == Method::PATCH {
-            MERGE_PATCH
-        } else {
-            JSON
-        };
-        let request = Request::builder()
-            .method(method.clone())
-            .uri(path)
-            .header("host", self.host.as_str())
+    pub async fn send(&mut self, request: &Request, accept: &str) -> Result<Incoming> {
+        let Request { method, path, .. } = request;
+        let body = Full::new(request.body.clone());
+        let head = http::Request::builder()
+            .method(method)
             .header("accept", accept)
-            .header("content-type", content_type)
-            .body(Full::new(Bytes::from(body)))?;
-        let response: Response<Incoming> = self
-            .sender
-            .send_request(request)
-            .await
-            .with_context(|| format!("{method} {path}"))?;
+            .header("content-type", request.content_type)
+            .header("user-agent", "bench/v1");
+        let response = match &mut self.sender {
+            Sender::Http1(sender) => {
+                // Servers close idle connections.
+                if sender.ready().await.is_err() {
+                    *sender = Box::pin(handshake(&self.endpoint)).await?;
+                }
+                let head = head.uri(path).header("host", &self.host);
+                sender.send_request(head.body(body)?).await
+            }
+            Sender::Http2(sender) => {
+                let head = head.uri(format!("https://{}{path}", self.host));
+                sender.send_request(head.body(body)?).await
+            }
+        };
+        let response = response.with_context(|| format!("{method} {path}"))?;
         let status = response.status();
         if !status.is_success() {
             let message = read(response.into_body()).await?;
@@ -77,8 +105,18 @@ impl Connection {
 
     /// Returns the whole response body, in JSON and undecoded.
     pub async fn call(&mut self, method: Method, path: &str, body: String) -> Result<Bytes> {
-        let response = self.send(method, path, JSON, body).await?;
-        read(response).await
+        let content_type = if method == Method::PATCH {
+            MERGE_PATCH
+        } else {
+            JSON
+        };
+        let request = Request {
+            method,
+            path: path.to_owned(),
+            content_type,
+            body: body.into(),
+        };
+        read(self.send(&request, JSON).await?).await
     }
 
     pub async fn list(&mut self, path: &str) -> Result<List> {
@@ -92,11 +130,20 @@ impl Connection {
     }
 }
 
-pub async fn read(body: Incoming) -> Result<Bytes> {
+/// Receives a body without keeping it, and returns its length.
+pub async fn discard(mut body: Incoming) -> Result<usize> {
+    let mut length = 0;
+    while let Some(frame) = body.frame().await {
+        length += frame?.data_ref().map_or(0, Bytes::len);
+    }
+    Ok(length)
+}
+
+async fn read(body: Incoming) -> Result<Bytes> {
     Ok(body.collect().await?.to_bytes())
 }
 
-async fn handshake(endpoint: &Endpoint) -> Result<Sender> {
+async fn handshake(endpoint: &Endpoint) -> Result<http1::SendRequest<Full<Bytes>>> {
     let stream = endpoint.connect("http/1.1").await?;
     let (sender, connection) = http1::handshake::<_, Full<Bytes>>(stream).await?;
     // The task ends when the sender and its response are dropped.

@@ -7,12 +7,14 @@ use http::Method;
 use serde_json::json;
 
 use super::connection::Connection;
+use crate::cpu::ControlPlane;
 use crate::endpoint::Endpoint;
 
 const NAMESPACES: &str = "/api/v1/namespaces";
 
 pub struct Namespace {
     pub endpoint: Endpoint,
+    pub control_plane: ControlPlane,
     /// The path of its ConfigMaps.
     pub config_maps: String,
     /// The path of its pods.
@@ -23,7 +25,11 @@ pub struct Namespace {
 
 impl Namespace {
     /// Creates it if necessary, and waits for the service account that pods need.
-    pub async fn ensure(endpoint: Endpoint, name: &str) -> Result<Self> {
+    pub async fn ensure(
+        endpoint: Endpoint,
+        control_plane: ControlPlane,
+        name: &str,
+    ) -> Result<Self> {
         let mut connection = Connection::open(&endpoint).await?;
         if !exists(&mut connection, NAMESPACES, name).await? {
             let object =
@@ -38,6 +44,7 @@ impl Namespace {
         }
         Ok(Self {
             endpoint,
+            control_plane,
             config_maps: format!("{NAMESPACES}/{name}/configmaps"),
             pods: format!("{NAMESPACES}/{name}/pods"),
             run_id: jiff::Timestamp::now().as_millisecond(),

@@ -37,6 +37,7 @@ pub struct Object {
 #[serde(default, rename_all = "camelCase")]
 pub struct Metadata {
     pub name: String,
+    pub uid: String,
     pub resource_version: String,
 }
 

@@ -6,12 +6,13 @@ use anyhow::Result;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::clients::Load;
-use super::connection::{Connection, JSON, read};
+use super::clients::{Clients, Load};
+use super::connection::{Connection, discard};
 use super::namespace::Namespace;
-use super::objects::{EventType, List};
+use super::objects::EventType;
+use super::requests::{JSON, Request, pod};
 use super::watch::Watch;
-use crate::figures::summary;
+use crate::figures::{milliseconds, summary};
 
 pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
 /// The pause between opening a pod's watch and creating the pod.
@@ -21,27 +22,20 @@ fn name(run_id: i64, index: usize) -> String {
     format!("p-{run_id}-{index}")
 }
 
-fn pod(run_id: i64, index: usize, scheduler: &str) -> String {
-    let metadata =
-        json!({"name": name(run_id, index), "labels": {"app": "bench", "run": run_id.to_string()}});
-    let container = json!({"name": "c", "image": "busybox:1.36", "imagePullPolicy": "IfNotPresent",
-        "command": ["/bin/sh", "-c", "sleep 3600"], "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}}});
-    let spec = json!({"schedulerName": scheduler, "terminationGracePeriodSeconds": 0, "containers": [container]});
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}).to_string()
-}
-
-pub async fn create(namespace: &Namespace, load: Load, scheduler: &'static str) -> Result<Value> {
-    let run_id = namespace.run_id;
-    let body = move |index: usize| pod(run_id, index, scheduler);
-    load.send(&namespace.endpoint, Method::POST, &namespace.pods, body)
-        .await
+pub async fn writers(namespace: &Namespace, load: Load, scheduler: &str) -> Result<Clients> {
+    let request = |index: usize| {
+        let json = pod(&name(namespace.run_id, index), "schedulerName", scheduler);
+        Request::create(&namespace.pods, json, load.protocol)
+    };
+    load.prepare(namespace, request).await
 }
 
 pub async fn seed(namespace: &Namespace, load: Load) -> Result<Value> {
-    create(namespace, load, "nobody").await
+    let clients = writers(namespace, load, "nobody").await?;
+    clients.measure(namespace).await
 }
 
-/// Times consistent lists until their last byte. Decoding is not timed, and protobuf is not decoded.
+/// Times consistent lists over HTTP/1.1 until their last byte. The first is also reported alone, because no cache helps it.
 pub async fn list(namespace: &Namespace, count: usize, protobuf: bool) -> Result<Value> {
     let accept = if protobuf {
         caravel_protobuf::MEDIA_TYPE
@@ -49,22 +43,18 @@ pub async fn list(namespace: &Namespace, count: usize, protobuf: bool) -> Result
         JSON
     };
     let mut connection = Connection::open(&namespace.endpoint).await?;
+    let request = Request::get(&namespace.pods);
     let mut latencies = Vec::new();
     let mut bytes = 0;
-    let mut items = None;
+    let meter = namespace.control_plane.meter()?;
     for _ in 0..count {
         let sent = Instant::now();
-        let response = connection
-            .send(Method::GET, &namespace.pods, accept, String::new())
-            .await?;
-        let body = read(response).await?;
+        bytes = discard(connection.send(&request, accept).await?).await?;
         latencies.push(sent.elapsed());
-        bytes = body.len();
-        if !protobuf {
-            items = Some(serde_json::from_slice::<List>(&body)?.items.len());
-        }
     }
-    Ok(json!({"bytes": bytes, "items": items, "latency": summary(latencies)}))
+    let cpu = meter.per_operation(count)?;
+    let first_ms = latencies.first().copied().map(milliseconds);
+    Ok(json!({"bytes": bytes, "first_ms": first_ms, "latency": summary(latencies), "cpu": cpu}))
 }
 
 pub async fn start(namespace: &Namespace, count: usize) -> Result<Value> {
@@ -80,7 +70,7 @@ pub async fn start(namespace: &Namespace, count: usize) -> Result<Value> {
         tokio::time::sleep(SETTLE).await;
 
         let sent = Instant::now();
-        let body = pod(namespace.run_id, index, DEFAULT_SCHEDULER);
+        let body = pod(&pod_name, "schedulerName", DEFAULT_SCHEDULER);
         let post = connection.call(Method::POST, path, body);
         let binding = events.until(|event| event.object.is_bound());
         let (_, (_, bound)) = tokio::try_join!(post, binding)?;

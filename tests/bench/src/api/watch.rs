@@ -4,12 +4,12 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use bytes::BytesMut;
-use http::Method;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 
-use super::connection::{Connection, JSON};
+use super::connection::Connection;
 use super::objects::Event;
+use super::requests::{JSON, Request};
 use crate::endpoint::Endpoint;
 
 pub struct Watch {
@@ -23,9 +23,7 @@ impl Watch {
     pub async fn open(endpoint: &Endpoint, collection: &str, query: &str) -> Result<Self> {
         let mut connection = Connection::open(endpoint).await?;
         let path = format!("{collection}?watch=true&{query}");
-        let body = connection
-            .send(Method::GET, &path, JSON, String::new())
-            .await?;
+        let body = connection.send(&Request::get(&path), JSON).await?;
         Ok(Self {
             _connection: connection,
             body,

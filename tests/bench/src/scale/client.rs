@@ -1,4 +1,4 @@
-//! The API client of one process of a simulated node. It leaves response bodies undecoded.
+//! One HTTP/2 connection of a simulated node, from the node's own address. It records all requests.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -7,20 +7,21 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use caravel_auth::certificate::parse_pem;
-use http::{Request, StatusCode};
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Full, combinators::UnsyncBoxBody};
+use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::pki_types::{PrivateKeyDer, ServerName, pem::PemObject as _};
 use serde_json::Value;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use super::stats::{Class, STATS};
+use super::stats::{Class, Held, STATS};
 
 /// A request that takes longer, with its retries, has failed.
 const DEADLINE: Duration = Duration::from_secs(60);
+const PING_AFTER: Duration = Duration::from_secs(30);
 pub const RETRY: Duration = Duration::from_secs(1);
 pub const JSON: &str = "application/json";
 pub const MERGE: &str = "application/merge-patch+json";
@@ -28,7 +29,7 @@ pub const STRATEGIC: &str = "application/strategic-merge-patch+json";
 
 type Body = Full<Bytes>;
 
-/// What the processes of one node share.
+/// What the connections of one node share.
 #[derive(Clone)]
 pub struct Target {
     pub server: SocketAddr,
@@ -55,12 +56,6 @@ pub struct Client {
     shared: tokio::sync::Mutex<Option<http2::SendRequest<Body>>>,
 }
 
-pub struct Response {
-    pub status: StatusCode,
-    pub retry_after: Duration,
-    pub body: Incoming,
-}
-
 impl Client {
     pub fn new(target: &Target) -> Arc<Self> {
         Arc::new(Self {
@@ -79,7 +74,7 @@ impl Client {
         response.await.map(drop)
     }
 
-    /// The response body; for `Class::Page` only its start. The recorded latency includes retries.
+    /// Returns the response body, undecoded. The recorded latency includes retries.
     pub async fn call(
         &self,
         class: Class,
@@ -87,20 +82,20 @@ impl Client {
         path: &str,
         format: &str,
         body: Option<&Value>,
-    ) -> Result<Vec<u8>> {
+    ) -> Result<Bytes> {
         let body = Bytes::from(body.map(Value::to_string).unwrap_or_default());
-        let kept = if class == Class::Page {
-            1024
-        } else {
-            usize::MAX
-        };
         let attempts = async {
             loop {
                 let mut pause = RETRY;
                 let attempt = async {
-                    let response = self.send(method, path, format, body.clone()).await?;
-                    pause = response.retry_after;
-                    self.read(response, kept).await
+                    let request = Request::builder().method(method).uri(path);
+                    let request = request.header("content-type", format).body(body.clone())?;
+                    let response = self.send(request).await?;
+                    pause = retry_after(&response).unwrap_or(RETRY);
+                    let status = response.status();
+                    let body = response.into_body().collect().await?.to_bytes();
+                    STATS.bytes.add(body.len());
+                    anyhow::Ok((status, body))
                 };
                 match attempt.await {
                     Ok((status, body)) if status.is_success() => return Ok(body),
@@ -121,44 +116,49 @@ impl Client {
             .inspect_err(|error| STATS.fail(error))
     }
 
-    async fn read(&self, mut response: Response, kept: usize) -> Result<(StatusCode, Vec<u8>)> {
-        let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await? {
-            body.extend_from_slice(&chunk[..chunk.len().min(kept - body.len())]);
+    /// This connection, for the code of a real node.
+    pub fn kube(self: &Arc<Self>) -> kube::Client {
+        let client = self.clone();
+        let service = tower::service_fn(move |request| client.clone().forward(request));
+        kube::Client::new(service, "default")
+    }
+
+    async fn forward(
+        self: Arc<Self>,
+        request: Request<kube::client::Body>,
+    ) -> Result<Response<UnsyncBoxBody<Bytes, hyper::Error>>> {
+        let (head, body) = request.into_parts();
+        let uri = head.uri.to_string();
+        let begun = Instant::now();
+        let request = Request::from_parts(head, body.collect_bytes().await?);
+        let response = self.send(request).await?;
+        let mut open = Vec::<Held>::new();
+        if response.status() != StatusCode::OK {
+            STATS.retries.add(1);
+        } else if uri.contains("watch=true") || uri.starts_with("/caravel/") {
+            open.push(STATS.watches.hold());
+            if uri.starts_with("/api/v1/pods?") {
+                open.push(STATS.pod_watches.hold());
+            }
+        } else {
+            STATS.record(Class::Page, begun.elapsed());
         }
-        Ok((response.status, body))
+        let count = move |frame: Frame<Bytes>| {
+            let _until_dropped = &open;
+            STATS.bytes.add(frame.data_ref().map_or(0, Bytes::len));
+            frame
+        };
+        Ok(response.map(|body| body.map_frame(count).boxed_unsync()))
     }
 
     /// Returns at the response's headers.
-    pub async fn send(
-        &self,
-        method: &str,
-        path: &str,
-        format: &str,
-        body: Bytes,
-    ) -> Result<Response> {
-        let request = Request::builder()
-            .method(method)
-            .header("user-agent", "caravel/bench")
-            .header(
-                if method == "GET" {
-                    "accept"
-                } else {
-                    "content-type"
-                },
-                format,
-            );
-        let server = self.target.server;
-        let request = request.uri(format!("https://{server}{path}"));
+    async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Incoming>> {
+        *request.uri_mut() = format!("https://{}{}", self.target.server, request.uri()).parse()?;
+        request
+            .headers_mut()
+            .insert("user-agent", "caravel/bench".parse()?);
         let mut sender = Box::pin(self.http2()).await?;
-        let response = sender.send_request(request.body(body.into())?).await?;
-        let retry_after = response.headers().get(http::header::RETRY_AFTER);
-        let seconds = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
-        Ok(Response {
-            status: response.status(),
-            retry_after: seconds.map_or(RETRY, Duration::from_secs),
-            body: response.into_body(),
-        })
+        Ok(sender.send_request(request.map(Full::new)).await?)
     }
 
     async fn http2(&self) -> Result<http2::SendRequest<Body>> {
@@ -170,6 +170,9 @@ impl Client {
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .initial_stream_window_size(1 << 20)
             .initial_connection_window_size(1 << 28)
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PING_AFTER)
+            .keep_alive_while_idle(true)
             .handshake(stream)
             .await?;
         drive(connection);
@@ -186,15 +189,9 @@ impl Client {
     }
 }
 
-impl Response {
-    pub async fn chunk(&mut self) -> Result<Option<Bytes>> {
-        let Some(frame) = self.body.frame().await else {
-            return Ok(None);
-        };
-        let chunk = frame?.into_data().unwrap_or_default();
-        STATS.bytes.add(chunk.len());
-        Ok(Some(chunk))
-    }
+fn retry_after(response: &Response<Incoming>) -> Option<Duration> {
+    let seconds = response.headers().get(http::header::RETRY_AFTER)?;
+    Some(Duration::from_secs(seconds.to_str().ok()?.parse().ok()?))
 }
 
 /// The task ends when the connection's senders and responses are dropped.

@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -17,52 +18,44 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::client::{self, Client, MERGE, STRATEGIC, Target};
-use super::informer::{self, Informer};
-use super::pods;
 use super::stats::Class;
+use super::{pods, watches};
 use crate::simulated::ZONE;
 
-pub const ZONES: usize = 10;
+const ZONES: usize = 10;
+/// One machine cannot decode the feed for all nodes. This one is not in the zone that fails.
+const DECODING_NODE: usize = 1;
+/// A server with two cores accepts 16,384 connections. In a larger cluster than this, a node therefore has three instead of six.
+const MAX_WITH_ALL_CONNECTIONS: usize = 2_500;
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const RENEWAL: Duration = Duration::from_secs(10);
 const REPORT: Duration = Duration::from_secs(300);
-
-/// Watched by the agent, beside its pods and `CLUSTER_WIDE`.
-const AGENT: [&str; 6] = [
-    "/apis/networking.k8s.io/v1/servicecidrs?",
-    "/apis/storage.k8s.io/v1/storageclasses?",
-    "/apis/networking.k8s.io/v1/ingressclasses?",
-    "/apis/networking.k8s.io/v1/ingresses?",
-    "/apis/certificates.k8s.io/v1/clustertrustbundles?",
-    "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices?fieldSelector=metadata.name%3Dkubernetes&",
-];
-/// Watched by the DNS process, beside `CLUSTER_WIDE`.
-const DNS: &str =
-    "/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3Dkube-dns&";
-/// Watched by both. Their size and their rate of change grow with the cluster.
-const CLUSTER_WIDE: [&str; 3] = [
-    "/api/v1/services?",
-    "/apis/discovery.k8s.io/v1/endpointslices?",
-    "/api/v1/nodes?",
-];
 
 /// What all nodes share.
 pub struct Cluster {
     pub server: SocketAddr,
     pub token: JoinToken,
     pub nodes: usize,
-    /// Once it is set, nodes watch `CLUSTER_WIDE` from this version.
-    pub version: watch::Sender<Option<String>>,
-    pub relist: watch::Sender<()>,
+    /// Nodes follow the feed once this is true.
+    pub feeds_open: watch::Sender<bool>,
     /// As on a real node, watches cannot delay the Lease.
     pub leases: DedicatedThread,
 }
 
-/// Returns the tasks of a registered node. Dropping them closes its connections.
-pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<JoinSet<()>> {
+/// Dropping it closes its connections.
+pub struct Node {
+    pub name: String,
+    pub zone: usize,
+    /// How far it has received the feed.
+    pub revision: Arc<AtomicU64>,
+    _tasks: JoinSet<()>,
+}
+
+/// Returns when the node is registered.
+pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     let name = format!("node-{index}");
     let target = join(&cluster, &name, index).await?;
-    let [agent, dns] = [(); 2].map(|()| Client::new(&target));
+    let agent = Client::new(&target);
     let node = json!({"apiVersion": "v1", "kind": "Node", "status": status(), "metadata": {"name": name, "labels": {
         "kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64", ZONE: format!("zone-{}", index % ZONES)}}});
     agent.post("/api/v1/nodes", &node).await?;
@@ -70,45 +63,30 @@ pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<JoinSet<()>> {
     agent.post(LEASES, &first).await?;
     let subnet = subnet(&agent, &name).await?;
 
-    let mut tasks = JoinSet::new();
+    let shares_connections = cluster.nodes > MAX_WITH_ALL_CONNECTIONS;
+    let kube = agent.kube();
+    let (sender, events) = mpsc::channel(256);
+    let mut tasks = watches::open(&name, kube.clone(), &target, shares_connections, sender).await;
     // The nodes of a real cluster start at different times.
     let offset = index as f64 / cluster.nodes as f64;
     let renewals = renew(Client::new(&target), name.clone(), offset);
     tasks.spawn_on(renewals, cluster.leases.handle());
     tasks.spawn(report(agent.clone(), name.clone(), offset));
-    tasks.spawn(informer::policy_feed(agent.clone()));
-    let informer = |client: &Arc<Client>, path: &str| Informer {
-        client: client.clone(),
-        path: path.to_owned(),
-        pods: None,
-    };
-    let (sender, events) = mpsc::channel(256);
-    tasks.spawn(pods::run(agent.clone(), subnet, events));
-    let mut own_pods = informer(
-        &agent,
-        &format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{name}&"),
-    );
-    own_pods.pods = Some(sender);
-    let small = AGENT.map(|path| informer(&agent, path));
-    for informer in small.into_iter().chain([own_pods, informer(&dns, DNS)]) {
-        tasks.spawn(informer.run(None, cluster.relist.subscribe()));
-    }
-    for client in [&agent, &dns] {
-        for informer in CLUSTER_WIDE.map(|path| informer(client, path)) {
-            let mut version = cluster.version.subscribe();
-            let relist = cluster.relist.subscribe();
-            tasks.spawn(async move {
-                let version = version
-                    .wait_for(Option::is_some)
-                    .await
-                    .map(|version| version.clone());
-                if let Ok(version) = version {
-                    informer.run(version, relist).await;
-                }
-            });
+    tasks.spawn(pods::run(agent, subnet, events));
+    let revision = Arc::<AtomicU64>::default();
+    let feed = watches::feed(kube, revision.clone(), index == DECODING_NODE);
+    let mut feeds_open = cluster.feeds_open.subscribe();
+    tasks.spawn(async move {
+        if feeds_open.wait_for(|open| *open).await.is_ok() {
+            feed.await;
         }
-    }
-    Ok(tasks)
+    });
+    Ok(Node {
+        name,
+        zone: index % ZONES,
+        revision,
+        _tasks: tasks,
+    })
 }
 
 async fn join(cluster: &Cluster, name: &str, index: usize) -> Result<Target> {

@@ -6,34 +6,31 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use kube::runtime::watcher::Event;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use super::client::{Client, JSON, RETRY, STRATEGIC};
-use super::event::{Claim, Event, Metadata, Pod};
 use super::stats::{Class, STATS};
+use super::watches::PodEvent;
 
 const ROOT_CA: &str = "kube-root-ca.crt";
 const ATTEMPTS: usize = 3;
 
 /// Handles one pod at a time. `subnet` is the first address of the node's /24.
-pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiver<Event>) {
+pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiver<PodEvent>) {
     let mut started = HashSet::new();
     let mut hosts = (2..255).cycle();
-    while let Some(Event { r#type, object }) = events.recv().await {
-        let Metadata {
-            namespace,
-            name,
-            uid,
-            ..
-        } = &object.metadata;
-        let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
-        if r#type == "BOOKMARK" {
+    while let Some(event) = events.recv().await {
+        let (Event::Apply(pod) | Event::InitApply(pod) | Event::Delete(pod)) = &*event else {
             continue;
-        }
-        if r#type == "DELETED" {
+        };
+        let [namespace, name, uid] = identity(pod);
+        let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
+        if matches!(*event, Event::Delete(_)) {
             started.remove(uid);
-        } else if object.metadata.deletion_timestamp.is_some() {
+        } else if pod.metadata.deletion_timestamp.is_some() {
             if started.remove(uid) {
                 let options = json!({"gracePeriodSeconds": 0});
                 drop(
@@ -42,13 +39,10 @@ pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiv
                         .await,
                 );
             }
-        } else if started.insert(uid.clone()) {
+        } else if started.insert(uid.to_owned()) {
             let address = Ipv4Addr::from(u32::from(subnet) + hosts.next().unwrap_or_default());
             for _ in 0..ATTEMPTS {
-                if Box::pin(start(&client, &object, &path, address))
-                    .await
-                    .is_ok()
-                {
+                if Box::pin(start(&client, pod, &path, address)).await.is_ok() {
                     STATS.running.add(1);
                     break;
                 }
@@ -58,16 +52,23 @@ pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiv
     }
 }
 
+fn identity(pod: &Pod) -> [&str; 3] {
+    let metadata = &pod.metadata;
+    [&metadata.namespace, &metadata.name, &metadata.uid]
+        .map(|field| field.as_deref().unwrap_or_default())
+}
+
 async fn start(client: &Client, pod: &Pod, path: &str, address: Ipv4Addr) -> Result<()> {
-    let Metadata {
-        namespace,
-        name,
-        uid,
-        ..
-    } = &pod.metadata;
+    let [namespace, name, uid] = identity(pod);
     let prefix = format!("/api/v1/namespaces/{namespace}");
-    for volume in &pod.spec.volumes {
-        if let Some(Claim { claim_name }) = &volume.persistent_volume_claim {
+    for volume in pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.volumes.as_deref())
+        .unwrap_or_default()
+    {
+        if let Some(source) = &volume.persistent_volume_claim {
+            let claim_name = &source.claim_name;
             let claim = client
                 .get(&format!("{prefix}/persistentvolumeclaims/{claim_name}"))
                 .await?;

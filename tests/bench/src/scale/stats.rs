@@ -17,7 +17,7 @@ const PRINTED: usize = 3;
 #[derive(Clone, Copy, PartialEq)]
 pub enum Class {
     Lease,
-    /// One page of a list.
+    /// One page of a list, until its headers.
     Page,
     Other,
 }
@@ -59,14 +59,14 @@ pub struct Stats {
     failures: Counter,
     pub retries: Counter,
     pub bytes: Counter,
-    pub events: Counter,
-    pub lists: Counter,
-    /// Watches that the server ended with an error, so that their node had to list again.
-    pub expired: Counter,
+    /// Messages of the feed.
+    pub batches: Counter,
+    /// Watches and feeds that failed, or could not be opened.
+    pub interruptions: Counter,
     // The following last across phases.
     pub connections: Counter,
     pub watches: Counter,
-    pub listing: Counter,
+    pub pod_watches: Counter,
     pub running: Counter,
 }
 
@@ -110,12 +110,10 @@ impl Phases {
             "failures": STATS.failures.take(),
             "retries": STATS.retries.take(),
             "received_mib": STATS.bytes.take() >> 20,
-            "events": STATS.events.take(),
-            "lists": STATS.lists.take(),
-            "expired": STATS.expired.take(),
+            "batches": STATS.batches.take(),
+            "interruptions": STATS.interruptions.take(),
             "connections": STATS.connections.get(),
             "watches": STATS.watches.get(),
-            "listing": STATS.listing.get(),
             "running": STATS.running.get(),
             "rss_mib": status_mib(self.server, "VmRSS:")?,
             "peak_mib": status_mib(self.server, "VmHWM:")?,
@@ -131,10 +129,7 @@ impl Phases {
 }
 
 fn cpu_seconds(pid: u32) -> Result<f64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let (_, fields) = stat.rsplit_once(") ").context("no command in stat")?;
-    let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<f64>);
-    Ok(ticks.sum::<Result<f64, _>>()? / 100.0)
+    Ok(crate::cpu::time(&[pid])?.total.as_secs_f64())
 }
 
 fn status_mib(pid: u32, key: &str) -> Result<u64> {

@@ -4,9 +4,11 @@ use std::borrow::Cow;
 
 use caravel_api::ApiError;
 use caravel_codec::splice;
+use caravel_store::Serialization;
 use serde_json::{Map, Value, json};
 
 use super::item::{Item, ItemShape};
+use crate::encoding::cached::Cacheable;
 use crate::encoding::indent::{indent, indent_at};
 
 pub(crate) const GRPC: &str = "application/grpc";
@@ -105,8 +107,13 @@ impl Encoder {
         let list =
             (self.format == Format::Protobuf).then(|| protobuf(&self.api_version, &self.kind));
         let list = list.transpose()?;
-        let mut out = Vec::new();
+        let mut out = Vec::with_capacity(self.cached_length(items).unwrap_or(0));
         for (index, item) in items.iter().enumerate() {
+            if let Some(document) = self.cacheable(item).and_then(Cacheable::protobuf) {
+                let item = caravel_protobuf::List::item_of(&document);
+                out.extend_from_slice(item.map_err(ApiError::internal)?);
+                continue;
+            }
             let json = item.shown(shape)?;
             let separator = |text: &'static [u8]| {
                 if is_first && index == 0 {
@@ -139,8 +146,27 @@ impl Encoder {
         Ok(out)
     }
 
+    /// The item's entry, if this list consists of whole objects in protobuf.
+    fn cacheable<'a>(&self, item: &'a Item) -> Option<&'a Cacheable> {
+        let applies =
+            self.format == Format::Protobuf && matches!(self.shape, ItemShape::WithoutType(_));
+        item.cacheable.as_ref().filter(|_| applies)
+    }
+
+    /// The length of the encoded `items`, if all of them are cached.
+    pub(super) fn cached_length(&self, items: &[Item]) -> Option<usize> {
+        let length = |item| {
+            let document = self.cacheable(item)?.ready(Serialization::Protobuf)?;
+            Some(caravel_protobuf::List::item_of(&document).ok()?.len())
+        };
+        items.iter().map(length).sum()
+    }
+
     /// The cost of encoding `items`, as [`crate::request::offload`] counts.
     pub(super) fn cost(&self, items: &[Item]) -> usize {
+        if let Some(length) = self.cached_length(items) {
+            return length / 256;
+        }
         let decodes = self.format == Format::Yaml || matches!(self.shape, ItemShape::Row(..));
         let cost = |item: &Item| {
             if decodes || !item.is_as_stored() {

@@ -1,16 +1,20 @@
 //! The items of a list, which are converted to their version and shape only when they are sent.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use caravel_api::{ApiError, ResourceTypeRef, Revision};
 use caravel_codec::splice;
-use caravel_store::Entry;
+use caravel_store::{Entry, Serialization};
 
+use crate::encoding::cached::Cacheable;
 use crate::encoding::shape::{self, Include};
 
 pub(crate) struct Item {
     pub(super) json: Bytes,
     /// The version to show it in and the revision that wrote it, unless it is served as it is.
     conversion: Option<(ResourceTypeRef, Revision)>,
+    pub(super) cacheable: Option<Cacheable>,
 }
 
 pub(super) enum ItemShape {
@@ -26,16 +30,23 @@ impl From<Bytes> for Item {
         Self {
             json,
             conversion: None,
+            cacheable: None,
         }
     }
 }
 
 impl Item {
-    pub(crate) fn stored(resource_type: &ResourceTypeRef, entry: &Entry) -> Self {
-        let is_as_stored = shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
+    pub(crate) fn stored(resource_type: &ResourceTypeRef, entry: &Arc<Entry>) -> Self {
+        let cacheable = Cacheable::new(resource_type, entry);
+        let ready = cacheable
+            .as_ref()
+            .and_then(|entry| entry.ready(Serialization::Json));
+        let is_served = ready.is_some()
+            || shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
         Self {
-            json: entry.json.clone(),
-            conversion: (!is_as_stored).then(|| (resource_type.clone(), entry.revision)),
+            json: ready.unwrap_or_else(|| entry.json.clone()),
+            conversion: (!is_served).then(|| (resource_type.clone(), entry.revision)),
+            cacheable,
         }
     }
 
@@ -45,10 +56,13 @@ impl Item {
 
     /// Its JSON.
     pub(super) fn shown(&self, shape: &ItemShape) -> Result<Bytes, ApiError> {
-        let mut json = self.json.clone();
-        if let Some((resource_type, written)) = &self.conversion {
-            json = shape::versioned(resource_type, json, *written)?;
-        }
+        let json = match (&self.conversion, &self.cacheable) {
+            (None, _) => self.json.clone(),
+            (Some(_), Some(cacheable)) => cacheable.json(),
+            (Some((resource_type, written)), None) => {
+                shape::versioned(resource_type, self.json.clone(), *written)?
+            }
+        };
         match shape {
             ItemShape::Whole => Ok(json),
             ItemShape::WithoutType(_) => {

@@ -48,6 +48,11 @@ pub(super) fn stream(encoder: Encoder, items: Vec<Item>, holder: Holder) -> Resu
             pieces.push(Piece::Items(batch));
             continue;
         }
+        if let Some(cached) = encoder.cached_length(&batch) {
+            length += cached;
+            pieces.push(Piece::Items(batch));
+            continue;
+        }
         let mut bytes = encoder.items(&batch, pieces.is_empty())?;
         length += bytes.len();
         let size = u32::try_from(bytes.len()).unwrap_or(u32::MAX);

@@ -1,7 +1,9 @@
 //! A list that is sent in pieces equals the one that is encoded whole.
 
 use super::*;
-use caravel_api::Kind;
+use crate::encoding::shape;
+use caravel_api::{Encoded, KeyRange, Kind};
+use caravel_store::{Serialization, Snapshot};
 use http_body::Body as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 
@@ -129,6 +131,42 @@ async fn only_built_in_items_lose_their_type() {
                 let sent: Value = serde_json::from_slice(&sent.concat()).unwrap();
                 assert_eq!(sent["items"], json!([expected, expected]), "{item}");
             }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_list_is_the_same_from_the_cache_and_is_not_encoded_again() {
+    let resource_type: ResourceTypeRef = ConfigMap::resource_type().into();
+    let list = |items| List::objects("v1", "ConfigMapList", json!({}), items, Some("ConfigMap"));
+    for count in [2, 40] {
+        for (encoding, form) in [
+            (Encoding::Json, Serialization::Json),
+            (Encoding::Protobuf, Serialization::Protobuf),
+        ] {
+            let accepted = Accepted {
+                encoding,
+                ..Accepted::default()
+            };
+            let objects = config_maps(count, 5000).into_iter().enumerate();
+            let snapshot = Snapshot::detached(objects.map(|(number, item)| {
+                (
+                    resource_type.key("a", &number.to_string()),
+                    Encoded::new(item.json).unwrap(),
+                )
+            }));
+            let entries = || snapshot.list(&KeyRange::all());
+            let uncached = entries().map(|entry| Item::from(shape::completed(entry.json.clone())));
+            let expected = frames(list(uncached.collect()), accepted).await.concat();
+            let mut cached = Vec::new();
+            for _ in 0..2 {
+                let items = entries().map(|entry| Item::stored(&resource_type, entry));
+                let sent = frames(list(items.collect()), accepted).await.concat();
+                assert!(sent == expected, "{count} {encoding:?}");
+                cached.extend(entries().map(|entry| entry.serialized(form).unwrap()));
+            }
+            let addresses: Vec<_> = cached.iter().map(|bytes| bytes.as_ptr()).collect();
+            assert_eq!(addresses[..count], addresses[count..]);
         }
     }
 }

@@ -39,7 +39,7 @@ impl Reported for NetworkPolicy {
 
 impl Reported for Namespace {
     fn present(entry: &Entry) -> Option<Update> {
-        let labels = entry.meta.labels.clone();
+        let labels = (*entry.meta.labels).clone();
         Some(Update::Namespace(entry.meta.name.clone(), Some(labels)))
     }
 

@@ -71,14 +71,14 @@ pub(crate) async fn scale(
             patch.form = Form::Merge;
         }
         let ty = api.schema.of("io.k8s.api.autoscaling.v1.Scale");
-        Box::new(move |old| patch.apply(old, ty))
+        Box::new(move |old| patch.apply(old.clone(), ty))
     } else {
         let wanted = untyped(context, body, "Scale", "").await?;
         same_value(target, "Scale", &wanted)?;
         Box::new(move |_| Ok(wanted.clone()))
     };
     let done = writer
-        .update(target, Part::Main, |current: &Current<'_>| {
+        .update_managed(target, Part::Main, |current: &Current<'_>| {
             let mut value = current.old.to_value();
             let wanted =
                 change(&scale_of(&target.resource_type, &value).map_err(ApiError::internal)?)?;

@@ -1,19 +1,18 @@
 //! create, replace, delete and deletecollection: from the body to the recipe to the answer.
 
-use super::{decode, json_body, protobuf_to_json, read, writer, written, yaml_to_json};
-use crate::connection::body::{Body, full};
+use super::object::RequestObject;
+use super::{protobuf_to_json, read, writer, written, yaml_to_json};
+use crate::connection::body::Body;
 use crate::conversion;
 use crate::encoding::respond;
 use crate::encoding::shape;
 use crate::endpoints::verbs::list;
-use crate::endpoints::verbs::patch::check_keys;
 use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::request::decoding::MAX_PRICED;
 use crate::request::freshness;
 use crate::request::negotiate::{self, Encoding};
 use crate::request::offload;
-use crate::request::options::Validation;
 use crate::request::selection::Selection;
 use crate::server::ApiServer;
 use crate::write::{Current, DeleteOptions, Part, Target, Written};
@@ -27,29 +26,6 @@ use serde_json::json;
 /// Deletions of one collection under way at once.
 const PARALLEL: usize = 64;
 
-/// The object in a request's body, and the warnings about its fields.
-async fn object(
-    context: &RequestContext,
-    resource_type: &ResourceTypeRef,
-    body: Body,
-    validation: Validation,
-) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
-    let (mut body, mut warnings) = (body, Vec::new());
-    if matches!(
-        negotiate::body_encoding(&context.headers),
-        Ok(Encoding::Yaml)
-    ) {
-        let yaml = read(body).await?;
-        super::reserve_for_aliases(&yaml).await;
-        warnings = check_keys(&yaml, validation)?;
-        body = full(yaml);
-    }
-    let json = json_body(context, body, caravel_registry::types(resource_type)).await?;
-    let (object, unknown) = decode(resource_type, &json, validation)?;
-    warnings.extend(unknown);
-    Ok((object, warnings))
-}
-
 /// Answers a POST to a collection.
 pub(crate) async fn create(
     api: &ApiServer,
@@ -58,11 +34,11 @@ pub(crate) async fn create(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(api, context, "CreateOptions")?;
-    let (object, warnings) =
-        object(context, &target.version, body, writer.options.validation).await?;
-    let done = writer.create(target.clone(), object, true).await?;
+    let mut sent =
+        RequestObject::read(context, &target.version, body, writer.options.validation).await?;
+    let done = writer.create(&target, &mut || sent.take(), true).await?;
     let _ = context.created.set(done.name.clone());
-    written(context, &target, done, warnings)
+    written(context, &target, done, sent.warnings)
 }
 
 /// Answers a PUT of an object or of its status.
@@ -73,9 +49,9 @@ pub(crate) async fn replace(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(api, context, "UpdateOptions")?;
-    let (object, warnings) =
-        object(context, &target.version, body, writer.options.validation).await?;
-    if object.meta().name.as_deref().is_none_or(str::is_empty) {
+    let mut sent =
+        RequestObject::read(context, &target.version, body, writer.options.validation).await?;
+    if !sent.has_name {
         return Err(ApiError::bad_request(format!(
             "the name of the object ({} based on URL) was undeterminable: name must be provided",
             target.name
@@ -87,8 +63,9 @@ pub(crate) async fn replace(
     for _ in 0..2 {
         let done = writer
             .update(target, part, |_: &Current<'_>| {
+                let object = sent.take()?;
                 if resource.unconditional() || is_conditional(&*object) {
-                    Ok(object.clone_object())
+                    Ok(object)
                 } else {
                     Err(unconditional(target))
                 }
@@ -97,14 +74,15 @@ pub(crate) async fn replace(
         let done = match done {
             Err(error) if error.is_not_found() && creates => {
                 authorization::also(api, context, "create")?;
-                writer.create(target.clone(), new(&*object), true).await
+                Box::pin(writer.create(target, &mut || sent.take().map(without_version), true))
+                    .await
             }
             done => done,
         };
         match done {
             // Somebody was faster: then it is there.
             Err(error) if error.is_already_exists() && creates => {}
-            done => return written(context, target, done?, warnings),
+            done => return written(context, target, done?, sent.warnings),
         }
     }
     Err(ApiError::stale(&target.resource_type, &target.name))
@@ -136,9 +114,7 @@ fn unconditional(target: &Target) -> ApiError {
     )
 }
 
-/// The same, not seen before.
-fn new(object: &dyn Object) -> Box<dyn Object> {
-    let mut object = object.clone_object();
+fn without_version(mut object: Box<dyn Object>) -> Box<dyn Object> {
     object.meta_mut().resource_version = None;
     object
 }

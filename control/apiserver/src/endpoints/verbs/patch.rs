@@ -1,5 +1,7 @@
 //! patch in its four forms, one of which (apply) also creates. Upstream: apiserver/pkg/endpoints/handlers/patch.go.
 
+mod status;
+
 use super::{check_depth, decode, read, writer, written, yaml_to_json};
 use crate::connection::body::Body;
 use crate::encoding::version;
@@ -102,16 +104,22 @@ impl Patch {
         Ok(Self { form, bytes, value })
     }
 
+    /// Whether the result can depend on the object's managedFields.
+    fn may_use_managed_fields(&self) -> bool {
+        let mut metadata = self.value["metadata"].as_object().into_iter().flatten();
+        self.form == Form::Json || metadata.any(|(key, _)| key.ends_with("managedFields"))
+    }
+
     /// Applies one of the three plain forms to a value of this type.
     pub(crate) fn apply(
         &self,
-        old: &Value,
+        old: Value,
         ty: caravel_schema::TypeRef<'_>,
     ) -> Result<Value, ApiError> {
         match self.form {
-            Form::Json => version::json_patched(old, &self.bytes).map_err(refused),
-            Form::Merge => Ok(merge::apply(old, &self.value)),
-            Form::Strategic => strategic::apply(old, &self.value, ty).map_err(refused),
+            Form::Json => version::json_patched(&old, &self.bytes).map_err(refused),
+            Form::Merge => Ok(merge::apply_owned(old, &self.value)),
+            Form::Strategic => strategic::apply_owned(old, self.value.clone(), ty).map_err(refused),
             Form::Apply => Err(ApiError::internal("server-side apply is not a plain patch")),
         }
     }
@@ -181,20 +189,58 @@ pub(crate) async fn patch(
     }
     let mut warnings = Vec::new();
     let validation = std::mem::take(&mut writer.options.validation);
-    let done = writer.update(target, Part::at(target), |current: &Current<'_>| {
-        let patched = patch.apply(
-            &version::shown(&target.version, current.old),
-            caravel_registry::types(&target.version),
-        )?;
-        warnings = strict(&target.version, &patched, validation)?;
-        version::from_value(&target.version, patched.clone()).map_err(|error| match patch.form {
-            // Upstream shows what it decoded last, which is the patch itself here.
-            Form::Strategic => invalid_text(go(&patch.value), error.to_string()),
-            _ => invalid_patch(&patched, error.to_string()),
-        })
-    });
-    let done = done.await?;
-    written(context, target, done, warnings)
+    let edit = |current: &Current<'_>| {
+        warnings.clear();
+        if let Some(object) = patch.apply_to_status(target, current, validation) {
+            return Ok(object);
+        }
+        let mut result = patched(target, &patch, current.old, validation);
+        // A refusal quotes the object, with its managedFields.
+        if result.is_err() && current.old.meta().managed_fields.is_none() {
+            let whole = target.resource().decode_stored(current.json);
+            result = patched(
+                target,
+                &patch,
+                &*whole.map_err(ApiError::internal)?,
+                validation,
+            );
+        }
+        let (object, unknown) = result?;
+        warnings = unknown;
+        Ok(object)
+    };
+    let done = if patch.may_use_managed_fields() {
+        writer.update_managed(target, Part::at(target), edit).await
+    } else {
+        writer.update(target, Part::at(target), edit).await
+    };
+    written(context, target, done?, warnings)
+}
+
+/// The patched object, and the warnings about its fields.
+fn patched(
+    target: &Target,
+    patch: &Patch,
+    old: &dyn Object,
+    validation: Validation,
+) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
+    let version = &target.version;
+    let apply = || {
+        patch.apply(
+            version::shown(version, old),
+            caravel_registry::types(version),
+        )
+    };
+    let value = apply()?;
+    let warnings = strict(version, &value, validation)?;
+    match version::from_value(version, value) {
+        Ok(object) => Ok((object, warnings)),
+        // Upstream shows what it decoded last, which is the patch itself here.
+        Err(error) if patch.form == Form::Strategic => {
+            Err(invalid_text(go(&patch.value), error.to_string()))
+        }
+        Err(error) => Err(invalid_patch(&apply()?, error.to_string())),
+    }
 }
 
 fn invalid_patch(value: &Value, why: impl Into<String>) -> ApiError {
@@ -295,7 +341,7 @@ async fn apply(
         let exists = writer.api.store.snapshot().entry(&target.key()).is_some();
         let done = if exists {
             writer
-                .update(target, Part::at(target), |current: &Current<'_>| {
+                .update_managed(target, Part::at(target), |current: &Current<'_>| {
                     let mut live = current.old.to_value();
                     if current.old.typed::<APIService>().is_some() {
                         aggregation::yield_fields(&mut live, applied);
@@ -318,9 +364,12 @@ async fn apply(
             }
             let merged = merged(writer, target, None, applied)?;
             let json = serde_json::to_vec(&merged).map_err(ApiError::internal)?;
-            let (mut object, _) = decode(resource_type, &json, Validation::Ignore)?;
-            object.meta_mut().name = Some(target.name.clone());
-            writer.create(target.clone(), object, false).await
+            let mut decoded = || {
+                let (mut object, _) = decode(resource_type, &json, Validation::Ignore)?;
+                object.meta_mut().name = Some(target.name.clone());
+                Ok(object)
+            };
+            Box::pin(writer.create(target, &mut decoded, false)).await
         } else {
             Err(ApiError::not_found(resource_type, &target.name))
         };

@@ -6,11 +6,13 @@
 
 use crate::connection::body::Body;
 use crate::conversion;
+use crate::encoding::cached::Cacheable;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::endpoints::verbs::list;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
+use crate::request::negotiate::{Encoding, Shape};
 use crate::request::offload;
 use crate::request::target::Target;
 use crate::server::ApiServer;
@@ -34,9 +36,23 @@ pub(crate) async fn get(
         &entry,
     ))
     .await;
-    let json = conversion::read(api, &target.version, entry.json.clone()).await?;
-    let json = shape::versioned(&target.version, json, entry.revision)?;
     let include = Include::parse(context.query.get("includeObject"))?;
+    let cacheable = Cacheable::new(&target.version, &entry);
+    if (context.accepted.encoding, context.accepted.shape) == (Encoding::Protobuf, Shape::Object)
+        && let Some(document) = cacheable.as_ref().and_then(Cacheable::protobuf)
+    {
+        return Ok(respond::plain(
+            StatusCode::OK,
+            caravel_protobuf::MEDIA_TYPE,
+            document,
+        ));
+    }
+    let json = if let Some(cacheable) = cacheable {
+        cacheable.json()
+    } else {
+        let json = conversion::read(api, &target.version, entry.json.clone()).await?;
+        shape::versioned(&target.version, json, entry.revision)?
+    };
     let json = shape::one(&target.version, json, context.accepted.shape, include)?;
     Ok(respond::document(StatusCode::OK, json, context.accepted))
 }

@@ -5,6 +5,7 @@
 //! Upstream: apiserver/pkg/endpoints/handlers/{watch,get}.go, apiserver/pkg/storage/cacher.
 
 use crate::connection::body::{Body, BoxError, Footprint};
+use crate::connection::coalescer::Coalescer;
 use crate::connection::outbox::Pace;
 use crate::connection::rare::rare;
 use crate::encoding::{frame, respond};
@@ -30,6 +31,7 @@ use http_body_util::{BodyExt, StreamBody};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 mod converted;
 mod definition;
@@ -75,6 +77,8 @@ pub(crate) async fn watch(
         ready: VecDeque::new(),
         waiting: 0,
         spent: 0,
+        coalescer: api.coalescer.clone(),
+        held_until: None,
         source: None,
         converter: crate::conversion::applies(resource_type).then(|| api.clone()),
         definition: Definition::behind(resource_type, &api.store).await,
@@ -257,6 +261,9 @@ struct Stream {
     waiting: usize,
     /// The cost of the work since other tasks last had their turn.
     spent: usize,
+    coalescer: Coalescer,
+    /// Events gather in the store's ring until then.
+    held_until: Option<Instant>,
     /// None once the watch has ended: what is ready is still sent.
     source: Option<Watch>,
     definition: Option<Definition>,
@@ -308,10 +315,7 @@ impl Stream {
             && let Some(entry) = self.initial.pop_front()
         {
             let cost = self.form.cost(&entry);
-            let encode = || {
-                self.form
-                    .frame(EventKind::Added, &entry.json, entry.revision)
-            };
+            let encode = || self.form.initial(&entry);
             let frame = offload::run_for(self.holder.clone(), cost, encode).await;
             self.push_made(frame);
             self.spend(cost).await;
@@ -338,6 +342,9 @@ impl Stream {
             }
             if self.convert_initial().await || self.begin().await {
                 continue;
+            }
+            if let Some(tick) = self.held_until.take() {
+                tokio::time::sleep_until(tick).await;
             }
             let item = {
                 let source = self.source.as_mut()?;
@@ -371,6 +378,10 @@ impl Stream {
                     .and_then(|source| source.try_next().transpose())
             {
                 self.take(event.map(WatchItem::Event)).await;
+            }
+            // A full batch means that the watch is behind.
+            if (1..BATCH).contains(&self.waiting) {
+                self.held_until = self.coalescer.wrote(Instant::now());
             }
         }
     }
@@ -427,7 +438,11 @@ impl Stream {
             }
             _ => 0,
         };
-        offload::run_for(self.holder.clone(), cost, || self.encode(item)).await;
+        if cost < offload::MEDIUM {
+            self.encode(item);
+        } else {
+            offload::run_for(self.holder.clone(), cost, || self.encode(item)).await;
+        }
         self.spend(cost).await;
     }
 

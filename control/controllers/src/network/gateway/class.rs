@@ -64,7 +64,7 @@ fn create(cluster: &Cluster) -> Option<Action> {
     (!is_deleted).then_some(Action::Create {
         resource_type,
         namespace: String::new(),
-        object,
+        object: object.into(),
         note: None,
     })
 }

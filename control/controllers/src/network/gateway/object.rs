@@ -124,7 +124,7 @@ impl<S: DeserializeOwned> Object<S> {
         Some(Action::UpdateStatus {
             resource_type,
             name: self.name(),
-            object,
+            object: object.into(),
         })
     }
 }

@@ -64,6 +64,7 @@ async fn outcome(pool: Option<&str>, objects: &[Value]) -> String {
     for action in plan(pool, objects).await.actions {
         match action {
             Action::UpdateStatus { name, object, .. } => {
+                let object = object.to_value();
                 words.push(format!("{}:", name.name));
                 let ingress = object["status"]["loadBalancer"]["ingress"].as_array();
                 let ips = ingress
@@ -356,7 +357,14 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
             let Action::UpdateStatus { object, .. } = action else {
                 return None;
             };
-            let message = object["status"]["conditions"][0]["message"].as_str()?;
+            let message = &object
+                .typed::<k8s_openapi::api::core::v1::Service>()?
+                .status
+                .as_ref()?
+                .conditions
+                .as_ref()?
+                .first()?
+                .message;
             message.split_once(". ")?.1.split("Warning").next()
         });
         assert_eq!(Vec::from_iter(ports), expected, "row {row}");

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use crate::engine::action::{Action, Attempts, Plan};
 use crate::engine::controller::ReconcileContext;
 use crate::node::pod_status::PodStatus;
+use crate::query::mentions;
 use crate::workload::pods;
 
 const CONDITION: &str = "caravel.io/TaintEvictionScheduled";
@@ -58,7 +59,7 @@ pub fn left(
 
 /// Whether the pod has the condition that stores its timer.
 pub fn is_marked(pod: &Entry) -> bool {
-    PodStatus::of(pod).has_condition(CONDITION)
+    mentions::word(pod, CONDITION) && PodStatus::of(pod).has_condition(CONDITION)
 }
 
 /// Seconds since an earlier leader started the pod's timer.

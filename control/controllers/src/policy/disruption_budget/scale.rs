@@ -37,7 +37,11 @@ pub fn needs_controllers(spec: &PodDisruptionBudgetSpec) -> bool {
 /// The replicas that the pods' controllers want. A Deployment speaks for its ReplicaSets.
 fn scale(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Result<i32, String> {
     let mut owners = BTreeMap::new();
-    for pod in pods.iter().filter(|pod| pod.meta.controller().is_some()) {
+    let siblings = pods.chunk_by(|a, b| a.meta.controller() == b.meta.controller());
+    for pod in siblings
+        .map(|pods| pods[0])
+        .filter(|pod| pod.meta.controller().is_some())
+    {
         let owner = controller(cluster, &pod.meta)
             .ok_or_else(|| format!("found no controllers for pod {:?}", pod.meta.name))?;
         let is_controlled_by =
@@ -79,10 +83,13 @@ fn replicas(cluster: &Cluster, owner: &Entry) -> Result<i32, String> {
             "{resource} does not implement the scale subresource"
         ));
     }
-    let value: Value = serde_json::from_slice(&owner.json).map_err(|_| unreadable())?;
     let wanted = match caravel_registry::replicas(resource_type) {
-        Some(custom) => custom.wanted(&value).ok().flatten(),
-        None => value["spec"]["replicas"].as_i64(),
+        Some(custom) => {
+            let value: Value = serde_json::from_slice(&owner.json).map_err(|_| unreadable())?;
+            custom.wanted(&value).ok().flatten()
+        }
+        None => caravel_codec::splice::find(&owner.json, &["spec", "replicas"])
+            .and_then(|json| serde_json::from_slice::<i64>(json).ok()),
     };
     wanted
         .and_then(|wanted| wanted.try_into().ok())

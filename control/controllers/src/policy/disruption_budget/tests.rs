@@ -73,9 +73,9 @@ async fn plan(budgets: &[String], pods: &str) -> Plan {
     decide(&CONTROLLER, &store.snapshot(), "a/b", &Default::default())
 }
 
-fn status(plan: &Plan) -> &Value {
+fn status(plan: &Plan) -> Value {
     match &plan.actions[0] {
-        Action::UpdateStatus { object, .. } => &object["status"],
+        Action::UpdateStatus { object, .. } => object.to_value()["status"].take(),
         _ => panic!("{plan}"),
     }
 }

@@ -11,6 +11,8 @@ use imbl::OrdMap;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ScopedResourceSelectorRequirement as Scope};
 
+use crate::query::mentions;
+
 const NANO: i128 = 1_000_000_000;
 
 /// The usage of all objects of kind `K`: by namespace, by what a quota's scopes can tell apart, and by resource name.
@@ -92,6 +94,17 @@ fn in_full<K: Kind>(object: &K) -> ResourceList {
     usage::of_object(K::resource_type(), object, Timestamp::MIN)
 }
 
+/// Whether two revisions of a pod surely use the same. In its first generation, its spec has not changed and it is not being resized.
+pub fn is_same_usage(old: &Entry, new: &Entry) -> bool {
+    let is_plain = |pod: &Entry| {
+        pod.meta.generation == 1
+            && !pod.meta.is_terminating()
+            && !mentions::terminal_phase(pod)
+            && !mentions::resource_claim(pod)
+    };
+    old.meta.uid == new.meta.uid && is_plain(old) && is_plain(new)
+}
+
 impl<K: Kind> View for Totals<K> {
     type Kind = K;
 
@@ -101,6 +114,13 @@ impl<K: Kind> View for Totals<K> {
 
     fn remove(&mut self, entry: &Arc<Entry>) {
         self.charge(entry, -1);
+    }
+
+    fn replace(&mut self, old: &Arc<Entry>, new: &Arc<Entry>) {
+        if K::resource_type() != Pod::resource_type() || !is_same_usage(old, new) {
+            self.remove(old);
+            self.add(new);
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
 use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::{Changed, Wake, itself, on};
+use crate::query::mentions;
 use crate::query::summary::{differs, versions};
 use crate::storage::binding;
 use crate::storage::indexes::{claim_name, pods_of};
@@ -33,10 +34,11 @@ fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
         (node, caravel_pod::status::is_terminal(pod))
     };
-    let matters = changed
-        .entry
-        .decode::<Pod>()
-        .is_ok_and(|pod| has_claims(&pod))
+    let matters = mentions::volume_claim(changed.entry)
+        && changed
+            .entry
+            .decode::<Pod>()
+            .is_ok_and(|pod| has_claims(&pod))
         && differs(changed, fields);
     Vec::from_iter(matters.then(|| ObjectName::cluster(node)))
 }

@@ -2,16 +2,13 @@
 //!
 //! Follows `podsShouldBeOnNode` of `pkg/controller/daemon/daemon_controller.go`.
 
-use std::sync::Arc;
-
-use k8s_openapi::api::core::v1::Pod;
-
 use super::rollout::surges;
 use super::{Daemon, NodePods, PodChanges, tell};
 use crate::engine::action::Plan;
+use crate::workload::member::Member;
 use crate::workload::{backoff, pods};
 
-pub fn decide(daemon: &Daemon<'_>, plan: &mut Plan) -> PodChanges {
+pub fn decide<'a>(daemon: &Daemon<'a>, plan: &mut Plan) -> PodChanges<'a> {
     let mut moves = PodChanges::default();
     for place in &daemon.places {
         if place.pods.is_empty() {
@@ -30,40 +27,41 @@ pub fn decide(daemon: &Daemon<'_>, plan: &mut Plan) -> PodChanges {
             prune(daemon, running, &mut moves);
         } else {
             let doomed = place.pods.iter();
-            let doomed = doomed.filter(|pod| pod.metadata.deletion_timestamp.is_none());
-            moves.delete.extend(doomed.cloned());
+            let doomed = doomed.filter(|pod| !pod.is_terminating());
+            moves.delete.extend(doomed.copied());
         }
     }
     moves
 }
 
-struct Remaining {
-    running: Vec<Arc<Pod>>,
+struct Remaining<'a> {
+    running: Vec<Member<'a>>,
     /// Whether a failed pod waits for its replacement.
     is_backing_off: bool,
 }
 
 /// Deletes a node's finished pods, the failed ones after a back-off.
-fn clear(
+fn clear<'a>(
     daemon: &Daemon<'_>,
-    place: &NodePods,
-    moves: &mut PodChanges,
+    place: &NodePods<'a>,
+    moves: &mut PodChanges<'a>,
     plan: &mut Plan,
-) -> Remaining {
+) -> Remaining<'a> {
     let (mut running, mut is_backing_off) = (Vec::new(), false);
     for pod in &place.pods {
-        if pod.metadata.deletion_timestamp.is_some() {
+        if pod.is_terminating() {
             continue;
         }
-        let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
-        let (namespace, name) = (namespace.as_deref(), name.as_deref());
+        let Some(finished) = pod.summary.is_terminal.then(|| pod.decode()).flatten() else {
+            running.push(*pod);
+            continue;
+        };
         let which = format!(
-            "daemon pod {}/{} on node {}",
-            namespace.unwrap_or_default(),
-            name.unwrap_or_default(),
+            "daemon pod {} on node {}",
+            pod.entry.key.object(),
             place.node
         );
-        match pods::phase(pod) {
+        match pods::phase(&finished) {
             "Failed" => {
                 // A new template may be the remedy.
                 if daemon.is_new(pod)
@@ -74,14 +72,13 @@ fn clear(
                 }
                 let message = format!("Found failed {which}, will try to kill it");
                 plan.push(tell(daemon, true, "FailedDaemonPod", message));
-                moves.delete.push(pod.clone());
+                moves.delete.push(*pod);
             }
-            "Succeeded" => {
+            _ => {
                 let message = format!("Found succeeded {which}, will try to delete it");
                 plan.push(tell(daemon, false, "SucceededDaemonPod", message));
-                moves.delete.push(pod.clone());
+                moves.delete.push(*pod);
             }
-            _ => running.push(pod.clone()),
         }
     }
     Remaining {
@@ -91,16 +88,16 @@ fn clear(
 }
 
 /// Of several pods on a node the oldest stays. With a surge, a new one may stand beside it until it is available.
-fn prune(daemon: &Daemon<'_>, running: Vec<Arc<Pod>>, moves: &mut PodChanges) {
+fn prune<'a>(daemon: &Daemon<'_>, running: Vec<Member<'a>>, moves: &mut PodChanges<'a>) {
     if !surges(daemon.set) {
         moves.delete.extend(running.into_iter().skip(1));
         return;
     }
     let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| daemon.is_new(pod));
     if let (Some(new), Some(old)) = (new.first(), old.first())
-        && (!pods::is_ready(old) || daemon.is_available(new))
+        && (!old.summary.is_ready || daemon.is_available(new))
     {
-        moves.delete.push(old.clone());
+        moves.delete.push(*old);
     }
     let surplus = new.into_iter().skip(1).chain(old.into_iter().skip(1));
     moves.delete.extend(surplus);

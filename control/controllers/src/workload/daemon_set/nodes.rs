@@ -43,7 +43,7 @@ impl View for Placements {
         };
         let mut reduced = Node::default();
         reduced.metadata.name = Some(entry.meta.name.clone());
-        reduced.metadata.labels = Some(entry.meta.labels.clone());
+        reduced.metadata.labels = Some((*entry.meta.labels).clone());
         reduced.spec.get_or_insert_default().taints =
             node.spec.as_ref().and_then(|spec| spec.taints.clone());
         self.0.insert(entry.meta.name.clone(), Arc::new(reduced));
@@ -127,12 +127,6 @@ fn tolerate(spec: &mut PodSpec) {
             None => tolerations.push(all),
         }
     }
-}
-
-pub fn is_bound(pod: &Pod) -> bool {
-    let spec = pod.spec.as_ref();
-    spec.and_then(|spec| spec.node_name.as_deref())
-        .is_some_and(|node| !node.is_empty())
 }
 
 /// The node that a pod is on, or was made for.

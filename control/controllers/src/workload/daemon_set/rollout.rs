@@ -2,13 +2,11 @@
 //!
 //! Follows `rollingUpdate` of `pkg/controller/daemon/update.go`.
 
-use std::sync::Arc;
-
 use k8s_openapi::api::apps::v1::{DaemonSet, RollingUpdateDaemonSet};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{Daemon, NodePods, PodChanges, is_rolling};
+use crate::workload::member::Member;
 use crate::workload::scaling::resolve;
 
 fn rolling(set: &DaemonSet) -> Option<&RollingUpdateDaemonSet> {
@@ -36,7 +34,7 @@ pub fn surges(set: &DaemonSet) -> bool {
     is_rolling(set) && surge(set, 100) > 0
 }
 
-pub fn decide(daemon: &Daemon<'_>) -> PodChanges {
+pub fn decide<'a>(daemon: &Daemon<'a>) -> PodChanges<'a> {
     let wanted = daemon.places.iter().filter(|place| place.fitness.wanted);
     let wanted = wanted.count();
     match surge(daemon.set, wanted) {
@@ -46,28 +44,25 @@ pub fn decide(daemon: &Daemon<'_>) -> PodChanges {
 }
 
 /// The new and the old pod of a node, of those that are not going.
-fn pair<'a>(
+fn pair<'a, 'p>(
     daemon: &Daemon<'_>,
-    place: &'a NodePods,
-) -> (Option<&'a Arc<Pod>>, Option<&'a Arc<Pod>>) {
-    let mut staying = place
-        .pods
-        .iter()
-        .filter(|pod| pod.metadata.deletion_timestamp.is_none());
+    place: &'p NodePods<'a>,
+) -> (Option<&'p Member<'a>>, Option<&'p Member<'a>>) {
+    let mut staying = place.pods.iter().filter(|pod| !pod.is_terminating());
     let new = staying.clone().find(|pod| daemon.is_new(pod));
     (new, staying.find(|pod| !daemon.is_new(pod)))
 }
 
 /// Deletes old pods; new ones come where there is none.
-fn replace(daemon: &Daemon<'_>, max_unavailable: usize) -> PodChanges {
+fn replace<'a>(daemon: &Daemon<'a>, max_unavailable: usize) -> PodChanges<'a> {
     let (mut lacking, mut broken, mut candidates) = (0, Vec::new(), Vec::new());
-    let concerned = |place: &&NodePods| place.fitness.wanted || !place.pods.is_empty();
+    let concerned = |place: &&NodePods<'_>| place.fitness.wanted || !place.pods.is_empty();
     for place in daemon.places.iter().filter(concerned) {
         match pair(daemon, place) {
-            (None, Some(old)) if daemon.is_available(old) => candidates.push(old.clone()),
+            (None, Some(old)) if daemon.is_available(old) => candidates.push(*old),
             // It serves nobody: to replace it costs nothing.
             (None, Some(old)) => {
-                broken.push(old.clone());
+                broken.push(*old);
                 lacking += 1;
             }
             (Some(new), None) => lacking += usize::from(!daemon.is_available(new)),
@@ -84,7 +79,7 @@ fn replace(daemon: &Daemon<'_>, max_unavailable: usize) -> PodChanges {
 }
 
 /// Creates new pods beside old ones, and deletes an old one when the new one is available.
-fn replace_after(daemon: &Daemon<'_>, max_surge: usize, wanted: usize) -> PodChanges {
+fn replace_after<'a>(daemon: &Daemon<'a>, max_surge: usize, wanted: usize) -> PodChanges<'a> {
     let mut moves = PodChanges::default();
     let (mut surging, mut available) = (0, 0);
     let (mut candidates, mut misplaced) = (Vec::new(), Vec::new());
@@ -94,13 +89,13 @@ fn replace_after(daemon: &Daemon<'_>, max_surge: usize, wanted: usize) -> PodCha
         available += usize::from(serves);
         match (new, old) {
             (_, None) => {}
-            (Some(new), Some(old)) if daemon.is_available(new) => moves.delete.push(old.clone()),
+            (Some(new), Some(old)) if daemon.is_available(new) => moves.delete.push(*old),
             (Some(_), Some(_)) => surging += 1,
             (None, Some(old)) => match (place.fitness.wanted, serves) {
                 (true, true) => candidates.push(place.node.clone()),
                 (true, false) => moves.create.push(place.node.clone()),
-                (false, true) => misplaced.push(old.clone()),
-                (false, false) => moves.delete.push(old.clone()),
+                (false, true) => misplaced.push(*old),
+                (false, false) => moves.delete.push(*old),
             },
         }
     }

@@ -16,7 +16,8 @@ use crate::validation::names;
 pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     let at = At::Root.child("status");
     let Some(status) = &new.status else { return };
-    let before = old.status.clone().unwrap_or_default();
+    let empty = Default::default();
+    let before = old.status.as_ref().unwrap_or(&empty);
     for (index, condition) in status.conditions.iter().flatten().enumerate() {
         if !matches!(
             condition.type_.as_str(),

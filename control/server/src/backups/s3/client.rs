@@ -191,7 +191,7 @@ impl Client {
             true => "cannot connect",
             false => "the connection broke",
         };
-        let is_plain = is_plain_http(&error);
+        let is_plain = caravel_http::is_plaintext_response(&error);
         let error = anyhow::Error::new(error.without_url());
         let cause = error.root_cause().to_string();
         let hint = match is_plain {
@@ -200,11 +200,6 @@ impl Client {
         };
         Transient(format!("{what}: {cause}{hint}"), None).into()
     }
-}
-
-/// Whether the response to a TLS handshake was not TLS.
-fn is_plain_http(error: &reqwest::Error) -> bool {
-    caravel_tls::cause(error) == Some(&rustls::InvalidMessage::InvalidContentType.into())
 }
 
 async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
@@ -260,6 +255,6 @@ mod tests {
         let client = caravel_http::client(&caravel_http::Tls::default()).unwrap();
         let request = client.no_proxy().build().unwrap().get(url).send();
         let error = tokio::join!(request, server).0.unwrap_err();
-        assert!(super::is_plain_http(&error), "{error:?}");
+        assert!(caravel_http::is_plaintext_response(&error), "{error:?}");
     }
 }

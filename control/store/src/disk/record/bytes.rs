@@ -232,7 +232,10 @@ impl<'a> In<'a> {
             }
             proposals.push(Proposal {
                 epoch,
-                txn: Txn { changes },
+                txn: Txn {
+                    changes,
+                    ..Txn::new()
+                },
             });
         }
         Ok(Batch(Arc::new(proposals)))

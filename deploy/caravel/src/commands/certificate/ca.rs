@@ -3,6 +3,7 @@
 use crate::cli::{AdminArgs, Output};
 use crate::commands::member::{self, refused};
 use anyhow::bail;
+use caravel_client::describe;
 use caravel_diagnostics::plain::plain;
 use caravel_rpc::cluster::v1::ca_holder::State;
 use caravel_rpc::cluster::v1::{
@@ -44,7 +45,7 @@ pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> 
     loop {
         let now = match status(admin).await {
             Ok(status) => pending(&status, finish),
-            Err(error) => Some(format!("{error:#}")),
+            Err(error) => Some(describe(&error)),
         };
         let Some(now) = now else {
             eprintln!("no server or node is left to wait for");

@@ -36,6 +36,8 @@ type Connect = Box<dyn Fn() -> anyhow::Result<kube::Client> + Send + Sync>;
 pub(super) struct Relay {
     connect: Connect,
     client: RwLock<kube::Client>,
+    /// The name that the UI shows, since the browser sees only a loopback address.
+    cluster: String,
     key: String,
     /// Exchanged for the key, once: any user can read a browser's command line.
     ticket: String,
@@ -55,11 +57,12 @@ impl Tunnel {
 }
 
 impl Relay {
-    pub(super) fn new(client: kube::Client, connect: Connect) -> Self {
+    pub(super) fn new(client: kube::Client, connect: Connect, cluster: String) -> Self {
         let secret = || URL_SAFE_NO_PAD.encode(caravel_host::random::value::<[u8; 24]>());
         Self {
             client: RwLock::new(client),
             connect,
+            cluster,
             key: secret(),
             ticket: secret(),
             is_redeemed: AtomicBool::new(false),
@@ -92,6 +95,10 @@ impl Relay {
         }
         if !(is_same(&token, &self.key) || request.method() == Method::GET && is_file(path)) {
             return refused();
+        }
+        if path == "/ui/cluster" {
+            let name = serde_json::json!({"name": self.cluster}).to_string();
+            return (Response::new(name.into_bytes().into()), None);
         }
         self.relay(request).await.unwrap_or_else(|error| {
             let message = format!(

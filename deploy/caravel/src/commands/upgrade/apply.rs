@@ -13,6 +13,7 @@ use crate::cli::ApplyArgs;
 use crate::commands::progress::Progress;
 use crate::commands::{member, snapshot};
 use anyhow::Context as _;
+use caravel_client::describe;
 use client::Client;
 use futures::StreamExt as _;
 use plan::{Machine, Plan};
@@ -109,7 +110,10 @@ impl Upgrade {
         };
         let stopped = |error: anyhow::Error| {
             let done = done.get();
-            anyhow::anyhow!("{error:#}. Stopped after {done} of {total} machines; {RESUME}")
+            anyhow::anyhow!(
+                "{}. Stopped after {done} of {total} machines; {RESUME}",
+                describe(&error)
+            )
         };
         let (mut servers, nodes): (Vec<_>, Vec<_>) =
             pending.into_iter().partition(|it| it.server.is_some());
@@ -125,7 +129,7 @@ impl Upgrade {
                 && let Err(error) = restart(node).await
                 && let Some(earlier) = failure.replace(Some(error))
             {
-                self.report(&format!("{earlier:#}"));
+                self.report(&describe(&earlier));
             }
         });
         nodes.await;

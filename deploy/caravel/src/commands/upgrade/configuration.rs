@@ -2,6 +2,7 @@
 
 use crate::cli::{Cli, Command, NodeSettings, ServerArgs};
 use crate::config_file;
+use caravel_client::describe;
 use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
 use std::path::Path;
@@ -31,11 +32,11 @@ pub fn mistakes(path: &Path) -> Result<(), String> {
         let merged = config_file::merge(args.collect(), &Cli::command(), &|_| false, &read);
         let merged = merged.map_err(|error| match error {
             config_file::FileError::Mistakes(mistakes) => mistakes.join("\n"),
-            other => format!("{:#}", anyhow::Error::from(other)),
+            other => describe(&anyhow::Error::from(other)),
         })?;
         match Cli::try_parse_from(&merged.args) {
             Ok(cli) => {
-                load_files(cli.command).map_err(|error| merged.locate(&format!("{error:#}")))?;
+                load_files(cli.command).map_err(|error| merged.locate(&describe(&error)))?;
                 verdict = Ok(());
             }
             Err(error) => verdict = verdict.map_err(|_| merged.explain(&error)),
@@ -60,7 +61,7 @@ pub async fn of_daemon(arguments: Vec<OsString>) -> anyhow::Result<()> {
     let loaded = crate::daemons::preflight::check(&cli.command)
         .await
         .map(drop);
-    loaded.map_err(|error| anyhow::anyhow!(merged.locate(&format!("{error:#}"))))
+    loaded.map_err(|error| anyhow::anyhow!(merged.locate(&describe(&error))))
 }
 
 /// The files that a daemon reads at its start.

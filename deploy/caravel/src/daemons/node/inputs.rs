@@ -9,6 +9,7 @@ use caravel_agent::{ImageThresholds, Sysctls, SystemReserved, preflight, rotatio
 use caravel_auth::join::JoinToken;
 use caravel_bootstrap::address::{detect, own_address};
 use caravel_bootstrap::joining::{self, Identity};
+use caravel_client::describe;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 
 pub const KUBELET_DIR: &str = "/var/lib/kubelet";
@@ -66,7 +67,10 @@ pub fn token(args: &NodeArgs) -> anyhow::Result<Option<JoinToken>> {
     let token = text.and_then(|text| Ok(text.map(|text| text.parse::<JoinToken>()).transpose()?));
     if identity(&args.settings)?.is_some() {
         return Ok(token.unwrap_or_else(|error| {
-            tracing::info!("this node has joined, and starts without its token: {error:#}");
+            tracing::info!(
+                "this node has joined, and starts without its token: {}",
+                describe(&error)
+            );
             None
         }));
     }

@@ -11,7 +11,7 @@ use super::Writer;
 use super::set::Set;
 
 /// Upstream's `DefaultMaxUpdateManagers`: older entries of updates melt into one.
-const MAX_UPDATE_MANAGERS: usize = 10;
+pub(super) const MAX_UPDATE_MANAGERS: usize = 10;
 /// Upstream's name of what they melt into.
 const ANCIENT: &str = "ancient-changes";
 
@@ -87,7 +87,7 @@ impl Entry {
 }
 
 /// RFC 3339 to the second, as upstream writes times.
-fn seconds(time: Timestamp) -> String {
+pub(super) fn seconds(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 

@@ -24,7 +24,7 @@ pub(super) const SERVERS_OWN: &[&str] = &[
 ];
 
 /// Parts that a Go object has even when it is empty: their first appearance is not a change of theirs.
-const ALWAYS_THERE: &[&str] = &[
+pub(super) const ALWAYS_THERE: &[&str] = &[
     "metadata",
     "spec",
     "status",

@@ -41,7 +41,7 @@ fn form<'v>(value: &'v Value, ty: TypeRef<'_>) -> Form<'v> {
     }
 }
 
-fn child<'a>(ty: TypeRef<'a>, key: &str) -> TypeRef<'a> {
+pub(super) fn child<'a>(ty: TypeRef<'a>, key: &str) -> TypeRef<'a> {
     ty.child(key).unwrap_or_else(|| Schema::untyped())
 }
 

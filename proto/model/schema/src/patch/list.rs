@@ -13,27 +13,28 @@ pub(super) fn identity<'v>(item: &'v Value, key: &str) -> Option<&'v Value> {
     }
 }
 
-/// The first position of each identity.
-pub(super) fn positions<'v>(list: &'v [Value], key: &str) -> HashMap<&'v Value, usize> {
+/// The first position of each identity in a list.
+type Positions = HashMap<Value, usize>;
+
+pub(super) fn positions(list: &[Value], key: &str) -> Positions {
     let items = list.iter().enumerate().rev();
     items
-        .filter_map(|(at, item)| Some((identity(item, key)?, at)))
+        .filter_map(|(at, item)| Some((identity(item, key)?.clone(), at)))
         .collect()
 }
 
 /// The items that the patch names in its order, the others where they stood among them.
 pub(super) fn in_order(
     merged: Vec<Value>,
-    order: &[Value],
-    before: &[Value],
+    order: &Positions,
+    before: &Positions,
     key: &str,
 ) -> Vec<Value> {
-    let (order, before) = (positions(order, key), positions(before, key));
     let mut result = Vec::with_capacity(merged.len());
     let (mut named, mut others) = (Vec::new(), Vec::new());
     for item in merged {
-        let place = |list: &HashMap<&Value, usize>| list.get(identity(&item, key)?).copied();
-        match (place(&order), place(&before)) {
+        let place = |list: &Positions| list.get(identity(&item, key)?).copied();
+        match (place(order), place(before)) {
             (Some(wanted), was) => named.push((wanted, was, item)),
             (None, was) => others.push((was, item)),
         }

@@ -4,9 +4,13 @@ use serde_json::Value;
 
 /// Applies a merge patch.
 pub fn apply(original: &Value, patch: &Value) -> Value {
-    let mut patched = original.clone();
-    json_patch::merge(&mut patched, patch);
-    patched
+    apply_owned(original.clone(), patch)
+}
+
+/// As [`apply`], and reuses the original's memory.
+pub fn apply_owned(mut original: Value, patch: &Value) -> Value {
+    json_patch::merge(&mut original, patch);
+    original
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //!
 //! Upstream: `k8s.io/apimachinery/pkg/util/strategicpatch/patch.go` (`StrategicMergeMapPatchUsingLookupPatchMeta`).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use serde_json::{Map, Value};
 
@@ -21,14 +21,16 @@ type Object = Map<String, Value>;
 
 /// Applies a strategic merge patch to an object of type `ty`.
 pub fn apply(original: &Value, patch: &Value, ty: TypeRef<'_>) -> Result<Value, PatchError> {
-    let budget = &mut Budget::new(weight(original) + weight(patch));
+    apply_owned(original.clone(), patch.clone(), ty)
+}
+
+/// As [`apply`], and reuses the memory of both.
+pub fn apply_owned(original: Value, patch: Value, ty: TypeRef<'_>) -> Result<Value, PatchError> {
+    let budget = &mut Budget::new(weight(&original) + weight(&patch));
     match (original, patch) {
-        (Value::Object(original), Value::Object(patch)) => Ok(Value::Object(merge_map(
-            original.clone(),
-            patch.clone(),
-            ty,
-            budget,
-        )?)),
+        (Value::Object(original), Value::Object(patch)) => {
+            Ok(Value::Object(merge_map(original, patch, ty, budget)?))
+        }
         (_, other) => Err(PatchError::Malformed(format!(
             "json: cannot unmarshal {} into Go value of type map[string]interface {{}}",
             match other {
@@ -151,15 +153,16 @@ fn order_lists(
         let name = &directive[ORDER.len()..];
         let field = ty.field(name);
         let key = field.map_or("", |field| &field.merge_key);
-        let before = match original.get(name) {
+        let before = match original.get_mut(name) {
             Some(Value::Array(list)) => {
                 charge(budget, list)?;
-                Some(list.clone())
+                Some(std::mem::take(list))
             }
             _ => None,
         };
         let deletions = patch.remove(&format!("{DELETE}{name}"));
-        let merged = match (before.clone(), patch.remove(name)) {
+        let old_places = positions(before.as_deref().unwrap_or_default(), key);
+        let merged = match (before, patch.remove(name)) {
             (Some(old), Some(Value::Array(new))) => {
                 check_order(&new, &order, key, name)?;
                 merge_list(old, new, field, list_item(ty, name), budget)?
@@ -187,7 +190,7 @@ fn order_lists(
             .collect();
         original.insert(
             name.to_owned(),
-            Value::Array(in_order(merged, &order, &before.unwrap_or_default(), key)),
+            Value::Array(in_order(merged, &positions(&order, key), &old_places, key)),
         );
     }
     Ok(())
@@ -228,7 +231,12 @@ fn merge_list(
             .chain(&patch)
             .filter(|value| seen.insert(*value));
         let merged = distinct.cloned().collect();
-        return Ok(in_order(merged, &patch, &original, ""));
+        return Ok(in_order(
+            merged,
+            &positions(&patch, ""),
+            &positions(&original, ""),
+            "",
+        ));
     }
     if key.is_empty() {
         let name = field.map_or("", |field| &*field.name);
@@ -269,24 +277,22 @@ fn merge_list(
     if replace {
         return Ok(plain_list(plain_patch));
     }
-    let kept = |old: &&Value| old.get(key).is_none_or(|name| !deleted.contains(name));
-    let mut merged: Vec<Value> = original.iter().filter(kept).cloned().collect();
-    let places = positions(&merged, key).into_iter();
-    let mut places: HashMap<Value, usize> = places.map(|(name, at)| (name.clone(), at)).collect();
-    for value in &plain_patch {
-        let name = value.get(key).ok_or_else(|| no_merge_key(value, key))?;
+    let old_places = positions(&original, key);
+    let order = positions(&plain_patch, key);
+    let mut merged = original;
+    merged.retain(|old| old.get(key).is_none_or(|name| !deleted.contains(name)));
+    let mut places = positions(&merged, key);
+    for value in plain_patch {
+        let name = value.get(key).ok_or_else(|| no_merge_key(&value, key))?;
         let at = *places.entry(name.clone()).or_insert(merged.len());
-        match merged.get_mut(at) {
-            Some(Value::Object(old)) => {
-                let Value::Object(new) = value else {
-                    return Err(no_merge_key(value, key));
-                };
-                *old = merge_map(std::mem::take(old), new.clone(), item, budget)?;
+        match (merged.get_mut(at), value) {
+            (Some(Value::Object(old)), Value::Object(new)) => {
+                *old = merge_map(std::mem::take(old), new, item, budget)?;
             }
-            _ => merged.push(plain(value.clone())),
+            (_, value) => merged.push(plain(value)),
         }
     }
-    Ok(in_order(merged, &plain_patch, &original, key))
+    Ok(in_order(merged, &order, &old_places, key))
 }
 
 /// A value from a patch as it stands in an object: without directives and nulls.
@@ -298,15 +304,15 @@ fn plain(value: Value) -> Value {
     }
 }
 
-fn plain_object(object: Object) -> Object {
+fn plain_object(mut object: Object) -> Object {
     let directive = |key: &str| {
         key == PATCH || key == RETAIN_KEYS || key.starts_with(ORDER) || key.starts_with(DELETE)
     };
+    object.retain(|key, value| {
+        *value = plain(value.take());
+        !directive(key) && !value.is_null()
+    });
     object
-        .into_iter()
-        .filter(|(key, value)| !directive(key) && !value.is_null())
-        .map(|(key, value)| (key, plain(value)))
-        .collect()
 }
 
 fn plain_list(items: Vec<Value>) -> Vec<Value> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use caravel_api::ApiError;
+use caravel_controllers::Payload::Json;
 use caravel_controllers::{Action, Deletion};
 
 use crate::objects::{number, text};
@@ -15,30 +16,70 @@ pub async fn corrupt(
 ) -> Result<(), ApiError> {
     use Action::{Bind, Create, Delete, Update, UpdateStatus};
     let controller = identity.trim_end_matches("-controller");
+    if let Create { object, .. } | Update { object, .. } | UpdateStatus { object, .. } = action {
+        *object = Json(object.to_value());
+    }
     match (invariant, controller, &mut *action) {
-        (Invariant::Rollout, "deployment", Update { object, .. })
-            if object["kind"] == "ReplicaSet"
-                && number(&object["spec"]["replicas"]) < number(&object["status"]["replicas"]) =>
+        (
+            Invariant::Rollout,
+            "deployment",
+            Update {
+                object: Json(object),
+                ..
+            },
+        ) if object["kind"] == "ReplicaSet"
+            && number(&object["spec"]["replicas"]) < number(&object["status"]["replicas"]) =>
         {
             object["spec"]["replicas"] = 0.into();
         }
-        (Invariant::Surge, "deployment", Create { object, .. })
-            if object["kind"] == "ReplicaSet" =>
-        {
+        (
+            Invariant::Surge,
+            "deployment",
+            Create {
+                object: Json(object),
+                ..
+            },
+        ) if object["kind"] == "ReplicaSet" => {
             object["spec"]["replicas"] = 9.into();
         }
-        (Invariant::Drain, "disruption", UpdateStatus { object, .. }) => {
+        (
+            Invariant::Drain,
+            "disruption",
+            UpdateStatus {
+                object: Json(object),
+                ..
+            },
+        ) => {
             object["status"]["disruptionsAllowed"] = 9.into();
         }
         (Invariant::Identity, _, Delete { how, .. }) => how.grace_seconds = Some(0),
-        (Invariant::JobCount, "job", UpdateStatus { object, .. }) => {
+        (
+            Invariant::JobCount,
+            "job",
+            UpdateStatus {
+                object: Json(object),
+                ..
+            },
+        ) => {
             object["status"]["succeeded"] = (2 * number(&object["status"]["succeeded"])).into();
         }
-        (Invariant::Lifecycle, "taint-eviction", UpdateStatus { object, .. }) => {
-            object["status"]["phase"] = "Failed".into()
-        }
+        (
+            Invariant::Lifecycle,
+            "taint-eviction",
+            UpdateStatus {
+                object: Json(object),
+                ..
+            },
+        ) => object["status"]["phase"] = "Failed".into(),
         (Invariant::Exclusive, _, Bind { node, .. }) => *node = "node-1".into(),
-        (Invariant::Quota, "resourcequota", UpdateStatus { object, .. }) => {
+        (
+            Invariant::Quota,
+            "resourcequota",
+            UpdateStatus {
+                object: Json(object),
+                ..
+            },
+        ) => {
             object["status"]["used"]["pods"] = "0".into();
         }
         (
@@ -47,7 +88,7 @@ pub async fn corrupt(
             UpdateStatus {
                 resource_type,
                 name,
-                object,
+                object: Json(object),
             },
         ) => {
             let uid = text(&object["metadata"]["uid"]).into();
@@ -65,7 +106,14 @@ pub async fn corrupt(
         | (Invariant::Leak, "generic-garbage-collector", Delete { .. }) => {
             return Err(ApiError::internal("sabotaged"));
         }
-        (Invariant::Quiet, "disruption", UpdateStatus { object, .. }) => {
+        (
+            Invariant::Quiet,
+            "disruption",
+            UpdateStatus {
+                object: Json(object),
+                ..
+            },
+        ) => {
             tokio::time::sleep(Duration::from_secs(10)).await;
             object["status"]["expectedPods"] = rand::random::<u16>().into();
         }

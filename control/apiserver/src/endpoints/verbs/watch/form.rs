@@ -1,5 +1,6 @@
 //! Encodes the events and bookmarks of one watch: as objects, Table rows or metadata, in JSON or protobuf.
 
+use crate::encoding::cached::Cacheable;
 use crate::encoding::frame;
 use crate::encoding::shape::{self, Include};
 use crate::endpoints::verbs::list;
@@ -9,6 +10,7 @@ use bytes::Bytes;
 use caravel_api::{ApiError, ResourceTypeRef, Revision};
 use caravel_store::{Entry, Event, EventKind};
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 /// How events of this watch look.
 pub(super) struct Form {
@@ -83,6 +85,23 @@ impl Form {
             Shape::Object | Shape::Discovery | Shape::DiscoveryBeta => json,
         };
         frame::of(self.encoding, kind.as_str(), &shown)
+    }
+
+    /// The frame of an object that is there when the watch begins. Lists share its serialization.
+    pub(super) fn initial(&mut self, entry: &Arc<Entry>) -> Result<Bytes, ApiError> {
+        let kind = EventKind::Added;
+        if self.shape == Shape::Object
+            && let Some(cacheable) = Cacheable::new(&self.resource_type, entry)
+        {
+            if self.encoding != Encoding::Protobuf {
+                return frame::of(self.encoding, kind.as_str(), &cacheable.json());
+            }
+            if let Some(document) = cacheable.protobuf() {
+                let frame = caravel_protobuf::watch_frame_of(kind.as_str(), &document);
+                return frame.map(Bytes::from).map_err(ApiError::internal);
+            }
+        }
+        self.frame(kind, &entry.json, entry.revision)
     }
 
     /// The frame of an event that is shown as it happened; shared by all watchers where the form allows.

@@ -2,7 +2,7 @@
 
 use crate::commands::member;
 use anyhow::Context as _;
-use caravel_client::{Config, Kubeconfig, connect, grpc};
+use caravel_client::{Config, Kubeconfig, connect, describe, grpc};
 use caravel_diagnostics::plain::plain;
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
 use caravel_rpc::cluster::v1::{MembersRequest, MembersResponse};
@@ -96,7 +96,7 @@ impl Client {
                         return result;
                     }
                 },
-                Err(error) => failures.push((2, Failure::Unreachable(format!("{error:#}")))),
+                Err(error) => failures.push((2, Failure::Unreachable(describe(&error)))),
             }
         }
         let best = failures.into_iter().min_by_key(|(rank, _)| *rank);

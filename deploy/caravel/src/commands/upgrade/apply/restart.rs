@@ -3,6 +3,7 @@
 use super::client::{Daemon, Failure};
 use super::plan::Machine;
 use super::{Upgrade, distribute};
+use caravel_client::describe;
 use caravel_diagnostics::plain::plain;
 use caravel_rpc::cluster::v1::member::Role;
 use caravel_upgrade::protocol::{Call, Status};
@@ -133,7 +134,7 @@ pub async fn next_server(upgrade: &Upgrade, servers: &[&Machine]) -> anyhow::Res
                 return Err(error.context("restarting a server would endanger the quorum"));
             }
             Err(error) => {
-                let text = || format!("waiting for the quorum: {error:#}");
+                let text = || format!("waiting for the quorum: {}", describe(&error));
                 upgrade.progress.borrow_mut().at(text);
             }
         }

@@ -1,0 +1,33 @@
+//! The change that writes another object in the transaction of an admitted one.
+
+use caravel_api::{ApiError, Encoded, Key};
+use caravel_codec::splice;
+use caravel_registry::Object;
+use caravel_store::{Change, Expect, Snapshot};
+
+/// Puts `object` at `key`, provided that the key is still as the snapshot has it.
+pub(crate) fn replacement(
+    snapshot: &Snapshot,
+    key: Key,
+    object: &dyn Object,
+) -> Result<Change, ApiError> {
+    let entry = snapshot.entry(&key);
+    let expect = entry
+        .as_ref()
+        .map_or(Expect::Absent, |entry| Expect::At(entry.revision));
+    // Cached objects come without managedFields, and this write bypasses field management.
+    let mut value = object.to_value();
+    let stored = entry
+        .as_ref()
+        .and_then(|entry| splice::find(&entry.json, &["metadata", "managedFields"]));
+    if let Some(stored) = stored {
+        value["metadata"]["managedFields"] =
+            serde_json::from_slice(stored).map_err(ApiError::internal)?;
+    }
+    let object = Encoded::new(value.to_string().into_bytes()).map_err(ApiError::internal)?;
+    Ok(Change::Put {
+        key,
+        expect,
+        object,
+    })
+}

@@ -1,0 +1,47 @@
+//! Serializes a stored object once for all gets, lists and watches, by the store's cache (ADR 86).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use caravel_api::ResourceType;
+use caravel_store::{Entry, Serialization};
+
+use crate::encoding::shape;
+
+/// An entry of a built-in kind that is requested in its storage version, so that its responses depend on nothing else.
+pub(crate) struct Cacheable(Arc<Entry>);
+
+impl Cacheable {
+    pub(crate) fn new(resource_type: &ResourceType, entry: &Arc<Entry>) -> Option<Self> {
+        let applies = resource_type.made.is_none() && resource_type.is_storage_version();
+        applies.then(|| Self(entry.clone()))
+    }
+
+    /// The bytes, if they need no encoding.
+    pub(crate) fn ready(&self, serialization: Serialization) -> Option<Bytes> {
+        if serialization == Serialization::Json && caravel_protobuf::is_complete(&self.0.json) {
+            return Some(self.0.json.clone());
+        }
+        self.0.serialized(serialization)
+    }
+
+    /// With the keys that Go always writes.
+    pub(crate) fn json(&self) -> Bytes {
+        self.ready(Serialization::Json).unwrap_or_else(|| {
+            let json = shape::completed(self.0.json.clone());
+            self.0.set_serialized(Serialization::Json, &json);
+            json
+        })
+    }
+
+    /// The whole document, if the object has a protobuf form.
+    pub(crate) fn protobuf(&self) -> Option<Bytes> {
+        self.ready(Serialization::Protobuf).or_else(|| {
+            let json = self.ready(Serialization::Json);
+            let json = json.unwrap_or_else(|| shape::completed(self.0.json.clone()));
+            let document = caravel_protobuf::from_json(&json).ok()?;
+            self.0.set_serialized(Serialization::Protobuf, &document);
+            Some(document.into())
+        })
+    }
+}

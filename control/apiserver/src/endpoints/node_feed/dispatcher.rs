@@ -1,0 +1,178 @@
+//! Publishes the store's changes in rounds, and gives a batch to each stream that is ready for one.
+//!
+//! All encoding happens here. A stream that is still sending takes no part in a round, and gets one batch for all that it missed.
+
+use super::slots::Slots;
+use super::view;
+use crate::request::holder::Holder;
+use caravel_exporter::prometheus::IntCounterVec;
+use caravel_feed::{Cursor, Delivery, HEARTBEAT, Publisher};
+use caravel_store::Store;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+/// A node needs one. The others may be on connections that it has given up.
+const STREAMS_PER_HOLDER: usize = 4;
+/// The pause after a change grows with the nodes, so that a server sends about 2,500 batches a second at most.
+const PAUSE_PER_NODE: Duration = Duration::from_micros(400);
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+
+pub(super) enum Position {
+    /// Of a new stream.
+    Revision(u64),
+    Cursor(Cursor),
+}
+
+type Request = (Position, oneshot::Sender<Delivery>);
+
+#[derive(Default)]
+pub(crate) struct Dispatcher {
+    pub(super) slots: Slots,
+    /// The tokens that abort each holder's streams, oldest first.
+    streams: Mutex<HashMap<Holder, Vec<Weak<CancellationToken>>>>,
+    requests: Mutex<Vec<Request>>,
+    requested: Notify,
+}
+
+impl Dispatcher {
+    /// Counts a stream until the result is dropped. A holder that is at its limit loses its oldest stream.
+    pub(super) fn subscribe(
+        &self,
+        holder: Holder,
+        abort: CancellationToken,
+    ) -> Arc<CancellationToken> {
+        let subscription = Arc::new(abort);
+        let mut streams = self.streams.lock();
+        let own = streams.entry(holder).or_default();
+        own.retain(|stream| stream.strong_count() > 0);
+        if own.len() == STREAMS_PER_HOLDER
+            && let Some(oldest) = own.remove(0).upgrade()
+        {
+            oldest.cancel();
+        }
+        own.push(Arc::downgrade(&subscription));
+        subscription
+    }
+
+    /// Waits for the batch after `position`. It is at least as new as the store was at the call.
+    pub(super) async fn next(&self, position: Position) -> Option<Delivery> {
+        let (sender, delivery) = oneshot::channel();
+        {
+            let mut requests = self.requests.lock();
+            if requests.len() == requests.capacity() {
+                requests.retain(|(_, sender)| !sender.is_closed());
+            }
+            requests.push((position, sender));
+        }
+        self.requested.notify_one();
+        delivery.await.ok()
+    }
+
+    /// Never returns. Without streams, it reads and keeps nothing.
+    pub(crate) async fn run(&self, store: &Store, bytes: &IntCounterVec) {
+        loop {
+            self.run_while_subscribed(store, bytes).await;
+            self.requested.notified().await;
+        }
+    }
+
+    async fn run_while_subscribed(&self, store: &Store, bytes: &IntCounterVec) {
+        let mut publisher = Publisher::default();
+        let mut waiting = Vec::new();
+        let mut heartbeat = Instant::now() + HEARTBEAT;
+        while !self.streams.lock().is_empty() {
+            waiting.append(&mut self.requests.lock());
+            let is_heartbeat = heartbeat <= Instant::now();
+            if is_heartbeat {
+                heartbeat = Instant::now() + HEARTBEAT;
+                self.streams
+                    .lock()
+                    .retain(|_, own| own.iter().any(|stream| stream.strong_count() > 0));
+            }
+            let (revision, has_changed) = caravel_host::blocking(|| {
+                let snapshot = store.snapshot();
+                let has_changed = publisher.publish(view::table(&snapshot));
+                deliver(&mut publisher, &mut waiting, is_heartbeat, bytes);
+                publisher.trim();
+                (snapshot.revision(), has_changed)
+            });
+            let notified = if has_changed {
+                self.streams.lock().len()
+            } else {
+                0
+            };
+            sleep((PAUSE_PER_NODE * notified as u32).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            tokio::select! {
+                biased;
+                () = self.until_stream_is_behind(&publisher, &mut waiting) => {}
+                () = sleep_until(heartbeat) => {}
+                () = view::changed(store, revision) => {}
+            }
+        }
+    }
+
+    async fn until_stream_is_behind(&self, publisher: &Publisher, waiting: &mut Vec<Request>) {
+        loop {
+            let known = waiting.len();
+            waiting.append(&mut self.requests.lock());
+            if waiting[known..]
+                .iter()
+                .any(|(position, _)| is_behind(publisher, position))
+            {
+                return;
+            }
+            self.requested.notified().await;
+        }
+    }
+}
+
+fn is_behind(publisher: &Publisher, position: &Position) -> bool {
+    !matches!(position, Position::Cursor(cursor) if publisher.is_current(cursor))
+}
+
+fn deliver(
+    publisher: &mut Publisher,
+    waiting: &mut Vec<Request>,
+    is_heartbeat: bool,
+    bytes: &IntCounterVec,
+) {
+    waiting.retain(|(_, sender)| !sender.is_closed());
+    let due = waiting.extract_if(.., |(position, _)| {
+        is_heartbeat || is_behind(publisher, position)
+    });
+    for (position, sender) in Vec::from_iter(due) {
+        let (label, delivery) = match position {
+            Position::Revision(0) => ("snapshot", Some(publisher.open(0))),
+            Position::Revision(since) => ("resume", Some(publisher.open(since))),
+            Position::Cursor(cursor) => ("change", publisher.advance(&cursor)),
+        };
+        if let Some(delivery) = delivery {
+            bytes
+                .with_label_values(&[label])
+                .inc_by(delivery.size as u64);
+            // The client may have disconnected.
+            drop(sender.send(delivery));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_holder_over_its_limit_loses_its_own_oldest_stream() {
+        let dispatcher = Dispatcher::default();
+        let open =
+            |name: &str| dispatcher.subscribe(Holder::User(name.into()), CancellationToken::new());
+        let streams = ["b", "a", "a", "a", "a", "a"].map(open);
+        let aborted = streams.map(|stream| stream.is_cancelled());
+        assert_eq!(aborted, [false, true, false, false, false, false]);
+    }
+}

@@ -1,0 +1,83 @@
+//! Derives the feed's table from the store. Each changed object is projected once.
+
+use caravel_api::{Kind as _, Revision};
+use caravel_feed::{Kind, Section, Table, project};
+use caravel_store::{Entry, Snapshot, Store, View};
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+trait Carried: caravel_api::Kind + Clone + Default {
+    const SECTION: Kind;
+}
+
+impl Carried for Node {
+    const SECTION: Kind = Kind::Node;
+}
+
+impl Carried for EndpointSlice {
+    const SECTION: Kind = Kind::EndpointSlice;
+}
+
+impl Carried for Service {
+    const SECTION: Kind = Kind::Service;
+}
+
+#[derive(Clone, Default)]
+struct Projected<K>(Section, PhantomData<fn() -> K>);
+
+fn key(entry: &Entry) -> String {
+    format!("{}/{}", entry.meta.namespace, entry.meta.name)
+}
+
+impl<K: Carried> View for Projected<K> {
+    type Kind = K;
+
+    fn add(&mut self, entry: &Arc<Entry>) {
+        match project(K::SECTION, &entry.json) {
+            Some(json) => self.0.put(&key(entry), entry.revision.0, json.as_bytes()),
+            None => self.remove(entry),
+        }
+    }
+
+    fn remove(&mut self, entry: &Arc<Entry>) {
+        self.0.remove(&key(entry));
+    }
+
+    /// Without a removal, the section sees whether the projection has changed.
+    fn replace(&mut self, _: &Arc<Entry>, new: &Arc<Entry>) {
+        self.add(new);
+    }
+}
+
+/// It may take long.
+pub(super) fn table(snapshot: &Snapshot) -> Table {
+    fn fill<K: Carried>(table: &mut Table, snapshot: &Snapshot) {
+        *table.section_mut(K::SECTION) = snapshot.view::<Projected<K>>().0.clone();
+    }
+    let mut table = Table::default();
+    table.revision = snapshot.revision().0;
+    fill::<Node>(&mut table, snapshot);
+    fill::<EndpointSlice>(&mut table, snapshot);
+    fill::<Service>(&mut table, snapshot);
+    table
+}
+
+/// Returns when the table may differ from that at `revision`.
+pub(super) async fn changed(store: &Store, revision: Revision) {
+    let kinds = [
+        Node::resource_type(),
+        EndpointSlice::resource_type(),
+        Service::resource_type(),
+    ];
+    let waits = kinds.map(|kind| {
+        let range = kind.prefix(None);
+        Box::pin(async move {
+            if let Ok(mut watch) = store.watch(range, revision).await {
+                drop(watch.next().await);
+            }
+        })
+    });
+    futures::future::select_all(waits).await;
+}

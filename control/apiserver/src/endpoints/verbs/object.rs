@@ -1,0 +1,94 @@
+//! The object in the body of a create or a replace. The first attempt takes it, and a retry decodes the body again.
+
+use super::patch::check_keys;
+use super::{
+    decode, decode_single_pass, protobuf_to_json, read, reserve_for_aliases, yaml_to_json,
+};
+use crate::connection::body::Body;
+use crate::encoding::respond;
+use crate::request::context::RequestContext;
+use crate::request::negotiate::{self, Encoding};
+use crate::request::options::Validation;
+use bytes::Bytes;
+use caravel_api::{ApiError, ResourceType};
+use caravel_registry::Object;
+
+#[cfg(test)]
+mod tests;
+
+/// The JSON of a shorter body cannot exceed the limit that transcoding enforces.
+const MAX_SINGLE_PASS: usize = 256 << 10;
+
+type Decoder =
+    fn(&ResourceType, &[u8], Validation) -> Result<(Box<dyn Object>, Vec<String>), ApiError>;
+
+pub(super) struct RequestObject<'a> {
+    version: &'a ResourceType,
+    bytes: Bytes,
+    decoder: Decoder,
+    decoded: Option<Box<dyn Object>>,
+    pub has_name: bool,
+    pub warnings: Vec<String>,
+}
+
+impl<'a> RequestObject<'a> {
+    pub(super) async fn read(
+        context: &RequestContext,
+        version: &'a ResourceType,
+        body: Body,
+        validation: Validation,
+    ) -> Result<Self, ApiError> {
+        let encoding = negotiate::body_encoding(&context.headers)
+            .map_err(|_| ApiError::unsupported_media_type(respond::OFFERED))?;
+        let mut bytes = read(body).await?;
+        let mut warnings = Vec::new();
+        if encoding == Encoding::Yaml {
+            reserve_for_aliases(&bytes).await;
+            warnings = check_keys(&bytes, validation)?;
+            if !bytes.is_empty() {
+                bytes = yaml_to_json(&bytes, caravel_registry::types(version))?;
+            }
+        }
+        let decoder: Decoder = if encoding == Encoding::Protobuf {
+            decode_protobuf
+        } else {
+            decode
+        };
+        let (object, unknown) = decoder(version, &bytes, validation)?;
+        warnings.extend(unknown);
+        let has_name = object
+            .meta()
+            .name
+            .as_ref()
+            .is_some_and(|name| !name.is_empty());
+        Ok(Self {
+            version,
+            bytes,
+            decoder,
+            decoded: Some(object),
+            has_name,
+            warnings,
+        })
+    }
+
+    pub(super) fn take(&mut self) -> Result<Box<dyn Object>, ApiError> {
+        match self.decoded.take() {
+            Some(object) => Ok(object),
+            None => Ok((self.decoder)(self.version, &self.bytes, Validation::Ignore)?.0),
+        }
+    }
+}
+
+fn decode_protobuf(
+    version: &ResourceType,
+    bytes: &[u8],
+    validation: Validation,
+) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
+    if bytes.len() <= MAX_SINGLE_PASS
+        && let Ok(mut tokens) = caravel_protobuf::tokens(bytes)
+        && let Some(object) = decode_single_pass(version, &mut tokens)
+    {
+        return Ok((object, Vec::new()));
+    }
+    decode(version, &protobuf_to_json(bytes)?, validation)
+}

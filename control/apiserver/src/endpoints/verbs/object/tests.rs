@@ -1,0 +1,224 @@
+//! Decoding gives the general decoder's object, warnings and errors, for random bodies of every built-in kind.
+
+use super::*;
+use crate::endpoints::verbs::decode_general;
+use caravel_api::{KINDS, Kind};
+use caravel_codec::JsonSource;
+use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
+use k8s_openapi::api::core::v1::Pod;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+const ODD: &[&str] = &[
+    "null",
+    "[]",
+    "{ }",
+    "[null]",
+    r#"{"a":null}"#,
+    r#"{"a":[]}"#,
+    r#"{"a":"1","\u0061":"2"}"#,
+    "0.1",
+    "-0",
+    "4294967296",
+    "true",
+    r#""""#,
+    r#""YR==\n""#,
+    "[",
+];
+
+struct Generator {
+    random: StdRng,
+    /// The probability of each kind of flaw.
+    flaws: f64,
+}
+
+impl Generator {
+    fn pick(&mut self, choices: &[&str]) -> String {
+        choices[self.random.random_range(0..choices.len())].to_owned()
+    }
+
+    fn value(&mut self, ty: TypeRef<'_>, depth: usize) -> String {
+        let is = |name| std::ptr::eq(ty.shape(), Schema::get().of(name).shape());
+        if self.random.random_bool(self.flaws) {
+            return self.pick(ODD);
+        }
+        match ty.shape() {
+            Shape::Struct { .. } | Shape::Map { .. } => {
+                format!("{{{}}}", self.members(ty, depth).join(","))
+            }
+            Shape::List { .. } => {
+                let items =
+                    (0..self.random.random_range(0..3)).map(|_| self.value(ty.item(), depth + 1));
+                format!("[{}]", Vec::from_iter(items).join(", "))
+            }
+            _ if is("io.k8s.apimachinery.pkg.apis.meta.v1.Time")
+                || is("io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime") =>
+            {
+                self.pick(&[
+                    r#""2026-01-02T03:04:05Z""#,
+                    r#""2026-01-02T03:04:05.000006Z""#,
+                ])
+            }
+            Shape::Scalar(Scalar::String) => self.pick(&[r#""a""#, r#""""#, r#""é\n\"{}""#]),
+            Shape::Scalar(Scalar::Bytes) => self.pick(&[r#""YQ==""#, r#""""#]),
+            Shape::Scalar(Scalar::Number) => self.pick(&["0", "7", "-1"]),
+            Shape::Scalar(Scalar::Boolean) => self.pick(&["true", "false"]),
+            Shape::Scalar(Scalar::Quantity | Scalar::IntOrString) => {
+                self.pick(&["2", r#""1024Ki""#, r#""0.5""#])
+            }
+            _ => self.pick(&["{}", r#"{"b":{},"a":[null,[],1]}"#]),
+        }
+    }
+
+    fn members(&mut self, ty: TypeRef<'_>, depth: usize) -> Vec<String> {
+        let (names, expected, nulls) = match ty.shape() {
+            Shape::Struct { fields, .. } => {
+                (fields.iter().map(|field| &*field.name).collect(), 4, 0.05)
+            }
+            _ => (vec!["b", "a", "c"], 1, self.flaws),
+        };
+        let mut members = Vec::new();
+        for name in names
+            .iter()
+            .filter(|name| depth > 0 || !matches!(**name, "apiVersion" | "kind"))
+        {
+            let mut is_set = depth < 10 && self.random.random_range(0..=names.len()) < expected;
+            while is_set {
+                let value = if self.random.random_bool(nulls) {
+                    "null".to_owned()
+                } else {
+                    self.value(ty.child(name).unwrap(), depth + 1)
+                };
+                let at = self.random.random_range(0..=members.len());
+                members.insert(at, format!("\"{name}\":{value}"));
+                is_set = self.random.random_bool(self.flaws);
+            }
+        }
+        if self.random.random_bool(self.flaws) {
+            members.push(format!("\"unknown\":{}", self.pick(ODD)));
+        }
+        members
+    }
+
+    fn body(&mut self, kind: &ResourceType) -> String {
+        let mut members = self.members(caravel_registry::types(kind), 0);
+        members.push(format!(
+            r#""apiVersion":"{}","kind":"{}""#,
+            kind.api_version(),
+            kind.kind
+        ));
+        format!("{{{}}}", members.join(","))
+    }
+}
+
+fn transcoded(
+    kind: &ResourceType,
+    bytes: &[u8],
+    validation: Validation,
+) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
+    decode_general(kind, &protobuf_to_json(bytes)?, validation)
+}
+
+fn difference(kind: &ResourceType, bytes: &[u8], decoders: [Decoder; 2]) -> Option<String> {
+    let results = decoders.map(|decoder| decoder(kind, bytes, Validation::Warn));
+    let is_equal = match &results {
+        [Ok((new, _)), Ok((old, _))] => caravel_registry::resource(kind).same(&**new, &**old),
+        _ => true,
+    };
+    let [new, old] = results.map(|result| {
+        format!(
+            "{:?}",
+            result.map(|(object, warnings)| (String::from_utf8(object.to_vec()), warnings))
+        )
+    });
+    (!is_equal || new != old)
+        .then(|| format!("{}\n  new: {new}\n  old: {old}", bytes.escape_ascii()))
+}
+
+/// For JSON and for protobuf.
+fn takes_one_pass(kind: &ResourceType, json: &str) -> [bool; 2] {
+    let of_protobuf =
+        |bytes: Vec<u8>| decode_single_pass(kind, &mut caravel_protobuf::tokens(&bytes).unwrap());
+    [
+        decode_single_pass(kind, &mut JsonSource::new(json.as_bytes())).is_some(),
+        caravel_protobuf::from_json(json.as_bytes())
+            .ok()
+            .and_then(of_protobuf)
+            .is_some(),
+    ]
+}
+
+#[test]
+fn every_kind_decodes_as_with_the_general_decoder() {
+    let seeds = std::env::var("CARAVEL_SEEDS").map_or(40, |seeds| seeds.parse().unwrap());
+    let mut differences = Vec::new();
+    let mut passes = Vec::new();
+    for (index, kind) in (0..).zip(KINDS.iter().filter(|kind| kind.is_stored())) {
+        for seed in 0..seeds {
+            let flaws = if seed % 2 == 0 { 0.0 } else { 0.02 };
+            let mut generator = Generator {
+                random: StdRng::seed_from_u64(1000 * seed + index),
+                flaws,
+            };
+            let json = generator.body(kind);
+            passes.push(takes_one_pass(kind, &json));
+            differences.extend(difference(kind, json.as_bytes(), [decode, decode_general]));
+            let Ok(mut bytes) = caravel_protobuf::from_json(json.as_bytes()) else {
+                continue;
+            };
+            for _ in 0..3 {
+                differences.extend(difference(kind, &bytes, [decode_protobuf, transcoded]));
+                let at = generator.random.random_range(0..bytes.len());
+                bytes[at] ^= 1 << generator.random.random_range(0..8_u8);
+            }
+        }
+    }
+    differences.sort_by_key(String::len);
+    differences.truncate(20);
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+    for format in 0..2 {
+        let single = passes.iter().filter(|both| both[format]).count();
+        assert!(
+            4 * single > passes.len(),
+            "{single} of {} in one pass",
+            passes.len()
+        );
+    }
+}
+
+#[test]
+fn a_pod_from_a_go_client_takes_one_pass() {
+    let json = r#"{"kind":"Pod","apiVersion":"v1",
+        "metadata":{"name":"p","creationTimestamp":null,"labels":{},"managedFields":[{"fieldsV1":{"f:spec":{".":{}}}}]},
+        "spec":{"containers":[{"name":"c","args":[],"resources":{},"livenessProbe":{"tcpSocket":{"port":80}}}],
+        "volumes":[{"name":"v","emptyDir":{}}]},"status":{}}"#;
+    assert_eq!(takes_one_pass(Pod::resource_type(), json), [true; 2]);
+}
+
+#[test]
+fn the_limits_of_a_body_apply() {
+    let raw =
+        |json: String| format!(r#"{{"metadata":{{"managedFields":[{{"fieldsV1":{json}}}]}}}}"#);
+    let objects = Vec::from_iter(
+        (0..=crate::connection::body::MAX_OBJECTS).map(|key| format!(r#""{key}":{{"a":1}}"#)),
+    );
+    for (json, message) in [
+        (
+            raw("[".repeat(118) + &"]".repeat(118)),
+            "exceeded max depth",
+        ),
+        (
+            raw(format!("{{{}}}", objects.join(","))),
+            "too many JSON objects",
+        ),
+        (
+            format!(r#"{{"spec":{{"volumes":[{}{{}}]}}}}"#, "{},".repeat(30_000)),
+            "too many list items",
+        ),
+    ] {
+        let error = decode(Pod::resource_type(), json.as_bytes(), Validation::Ignore)
+            .err()
+            .unwrap();
+        assert!(error.message.contains(message), "{error}");
+    }
+}

@@ -1,0 +1,118 @@
+//! Applies a patch of the status, as nodes send it, to only those members of the status that it names.
+//!
+//! It never refuses or warns. Whatever is unusual is left to the patch of the whole object, which has the messages.
+
+use std::collections::BTreeMap;
+
+use caravel_codec::splice;
+use caravel_registry::{Object, members};
+use caravel_schema::TypeRef;
+use caravel_schema::patch::{merge, strategic};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::Serialize;
+use serde_json::value::RawValue;
+use serde_json::{Map, Value};
+
+use super::{Form, Patch};
+use crate::endpoints::verbs::decode;
+use crate::request::options::Validation;
+use crate::write::{Current, Target};
+
+/// Of the object and the patch together. A larger result could exceed a limit that holds for the whole object.
+const MAX_BYTES: usize = 48 << 10;
+const ORDER: &str = "$setElementOrder/";
+
+#[derive(Serialize)]
+struct Patched<'a> {
+    #[serde(flatten)]
+    kept: BTreeMap<&'a str, &'a RawValue>,
+    #[serde(flatten)]
+    changed: Value,
+}
+
+impl Patch {
+    pub(super) fn apply_to_status(
+        &self,
+        target: &Target,
+        current: &Current<'_>,
+        validation: Validation,
+    ) -> Option<Box<dyn Object>> {
+        if target.subresource != "status"
+            || !current.is_verbatim
+            || current.json.len() + self.bytes.len() > MAX_BYTES
+            || !members::has_separable_status(current.old)
+            || has_empty_collection(current.old.meta())
+            || !names_only_status(self.value.as_object()?)
+        {
+            return None;
+        }
+        let ty = caravel_registry::types(&target.version).child("status")?;
+        let status = self.patched_status(splice::find(current.json, &["status"])?, ty)?;
+        let mut json = Vec::with_capacity(current.json.len());
+        json.extend(br#"{"status":"#);
+        serde_json::to_writer(&mut json, &status).ok()?;
+        json.push(b'}');
+        let (mut decoded, warnings) = decode(&target.version, &json, validation).ok()?;
+        if !warnings.is_empty() {
+            return None;
+        }
+        let mut object = current.copy();
+        members::move_status(&mut *decoded, &mut *object);
+        let meta = object.meta_mut();
+        for (name, field) in [
+            ("uid", &mut meta.uid),
+            ("resourceVersion", &mut meta.resource_version),
+        ] {
+            if let Some(precondition) = self.value["metadata"][name].as_str() {
+                precondition.clone_into(field.get_or_insert_default());
+            }
+        }
+        Some(object)
+    }
+
+    fn patched_status<'a>(&self, stored: &'a [u8], ty: TypeRef<'_>) -> Option<Patched<'a>> {
+        let patch = &self.value["status"];
+        let mut kept: BTreeMap<&str, &RawValue> = serde_json::from_slice(stored).ok()?;
+        let mut named = Map::new();
+        // Keys are sorted, so a directive comes before its list.
+        for (key, value) in patch.as_object()? {
+            let ordered = key.strip_prefix(ORDER);
+            let name = ordered.unwrap_or(key);
+            // Other directives can affect members that the patch does not name.
+            let field = ty.field(name)?;
+            if let Some(old) = kept.remove(name)
+                && (field.merge || ordered.is_some() || value.is_object())
+            {
+                named.insert(name.to_owned(), serde_json::from_str(old.get()).ok()?);
+            }
+        }
+        let changed = match self.form {
+            Form::Merge => merge::apply_owned(named.into(), patch),
+            Form::Strategic => strategic::apply_owned(named.into(), patch.clone(), ty).ok()?,
+            Form::Json | Form::Apply => return None,
+        };
+        Some(Patched { kept, changed })
+    }
+}
+
+/// Preconditions are allowed too.
+fn names_only_status(patch: &Map<String, Value>) -> bool {
+    patch
+        .iter()
+        .all(|(name, value)| match (name.as_str(), value) {
+            ("metadata", Value::Object(metadata)) => metadata.iter().all(|(name, value)| {
+                matches!(name.as_str(), "uid" | "resourceVersion") && value.is_string()
+            }),
+            _ => name == "status",
+        })
+}
+
+/// Decoding the whole object would drop these.
+fn has_empty_collection(meta: &ObjectMeta) -> bool {
+    meta.labels
+        .iter()
+        .chain(&meta.annotations)
+        .any(BTreeMap::is_empty)
+        || meta.finalizers.iter().any(Vec::is_empty)
+        || meta.owner_references.iter().any(Vec::is_empty)
+}

@@ -1,0 +1,164 @@
+//! Decides which writes of a batch fit their quotas and each other on one snapshot, and sums their charges. Pure.
+
+use crate::admission::replacement::replacement;
+use caravel_api::{ApiError, Key, Kind, ObjectMetaExt, Revision};
+use caravel_pod::resources::{self, ResourceList};
+use caravel_store::{Change, Expect, Snapshot};
+use k8s_openapi::api::core::v1::ResourceQuota;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What one write adds to the usage of one quota.
+pub(crate) struct Charge {
+    pub key: Key,
+    /// As admission saw it.
+    quota: Arc<ResourceQuota>,
+    hard: ResourceList,
+    more: ResourceList,
+}
+
+impl Charge {
+    /// Fails with the reason if the quota has no room. `hard` has every resource of `more`.
+    pub(crate) fn new(
+        quota: Arc<ResourceQuota>,
+        hard: ResourceList,
+        more: ResourceList,
+    ) -> Result<Self, String> {
+        fits(quota.metadata.name(), &more, &used(&quota), &hard)?;
+        let key =
+            ResourceQuota::resource_type().key(quota.metadata.namespace(), quota.metadata.name());
+        Ok(Self {
+            key,
+            quota,
+            hard,
+            more,
+        })
+    }
+}
+
+fn used(quota: &ResourceQuota) -> ResourceList {
+    resources::read(
+        quota
+            .status
+            .as_ref()
+            .and_then(|status| status.used.as_ref()),
+    )
+}
+
+/// Why a write is left out of a batch.
+pub(super) enum Exclusion {
+    /// An expectation of its own does not hold.
+    Conflict(Key, Revision),
+    /// A quota is full or has changed, or an earlier write has the same key. Admission decides again after the batch.
+    Deferred,
+}
+
+pub(super) struct Ledger<'a> {
+    snapshot: &'a Snapshot,
+    /// The charged quotas, with their new usage.
+    quotas: BTreeMap<Key, (Arc<ResourceQuota>, ResourceList)>,
+    /// Whether each key of the accepted writes is changed, or only checked.
+    keys: BTreeMap<Key, bool>,
+}
+
+impl<'a> Ledger<'a> {
+    pub(super) fn new(snapshot: &'a Snapshot) -> Self {
+        Self {
+            snapshot,
+            quotas: BTreeMap::new(),
+            keys: BTreeMap::new(),
+        }
+    }
+
+    /// Accepts a write with all its charges, or changes nothing.
+    pub(super) fn add(&mut self, changes: &[Change], charges: &[Charge]) -> Result<(), Exclusion> {
+        let writes = |change: &Change| !matches!(change, Change::Check { .. });
+        for change in changes {
+            let key = change.key();
+            let found = self.snapshot.entry(key).map(|entry| entry.revision);
+            if ![Expect::Any, found.map_or(Expect::Absent, Expect::At)].contains(&change.expect()) {
+                return Err(Exclusion::Conflict(key.clone(), found.unwrap_or_default()));
+            }
+            // The store compares every expectation with the state before the transaction.
+            if self
+                .keys
+                .get(key)
+                .is_some_and(|is_written| *is_written || writes(change))
+            {
+                return Err(Exclusion::Deferred);
+            }
+        }
+        let charged = charges
+            .iter()
+            .map(|charge| Some((charge.key.clone(), self.after(charge)?)));
+        let charged: Option<Vec<_>> = charged.collect();
+        self.quotas.extend(charged.ok_or(Exclusion::Deferred)?);
+        for change in changes {
+            *self.keys.entry(change.key().clone()).or_default() |= writes(change);
+        }
+        Ok(())
+    }
+
+    fn after(&self, charge: &Charge) -> Option<(Arc<ResourceQuota>, ResourceList)> {
+        let (quota, mut used) = self.quotas.get(&charge.key).cloned().or_else(|| {
+            let quota = self
+                .snapshot
+                .entry(&charge.key)?
+                .decode::<ResourceQuota>()
+                .ok()?;
+            let used = used(&quota);
+            Some((quota, used))
+        })?;
+        if quota.spec != charge.quota.spec {
+            return None;
+        }
+        fits(quota.metadata.name(), &charge.more, &used, &charge.hard).ok()?;
+        resources::add(&mut used, &charge.more);
+        Some((quota, used))
+    }
+
+    /// One status update for each charged quota.
+    pub(super) fn into_changes(self) -> Result<Vec<Change>, ApiError> {
+        let updates = self.quotas.into_iter().map(|(key, (quota, used))| {
+            let mut quota = Arc::unwrap_or_clone(quota);
+            quota.status.get_or_insert_default().used = Some(resources::written(&used));
+            replacement(self.snapshot, key, &quota)
+        });
+        updates.collect()
+    }
+}
+
+fn fits(
+    quota: &str,
+    more: &ResourceList,
+    used: &ResourceList,
+    hard: &ResourceList,
+) -> Result<(), String> {
+    let names = more.keys().map(String::as_str);
+    let unknown: Vec<&str> = names
+        .clone()
+        .filter(|name| !used.contains_key(*name))
+        .collect();
+    if !unknown.is_empty() {
+        return Err(format!(
+            "status unknown for quota: {quota}, resources: {}",
+            unknown.join(",")
+        ));
+    }
+    let exceeded: Vec<&str> = names
+        .filter(|name| used[*name].add(&more[*name]) > hard[*name])
+        .collect();
+    if exceeded.is_empty() {
+        return Ok(());
+    }
+    let [more, used, hard] = [more, used, hard].map(|list| {
+        exceeded
+            .iter()
+            .map(|name| format!("{name}={}", list[*name]))
+            .collect::<Vec<_>>()
+            .join(",")
+    });
+    Err(format!(
+        "exceeded quota: {quota}, requested: {more}, used: {used}, limited: {hard}"
+    ))
+}

@@ -1,0 +1,162 @@
+//! Assembles stored JSON from an object's top-level members and its managedFields, and notes where the revision goes.
+
+use caravel_api::{Encoded, Meta};
+use caravel_codec::tape::{Node, begin_member};
+use caravel_protobuf::NullWriter;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Spare capacity for top-level keys and added nulls.
+const SPARE_BYTES: usize = 256;
+
+pub(super) struct Document<'a> {
+    /// Sorted by key.
+    members: Vec<Node<'a>>,
+    api_version: Node<'a>,
+    kind: Node<'a>,
+    metadata: Node<'a>,
+    /// Replaces those in `metadata`.
+    managed_fields: Option<&'a str>,
+    nulls: NullWriter,
+}
+
+pub(super) struct Json {
+    text: String,
+    slot: Range<usize>,
+}
+
+impl Json {
+    pub(super) fn with(self, meta: Arc<Meta>) -> Encoded {
+        Encoded {
+            json: self.text.into(),
+            slot: self.slot,
+            meta,
+        }
+    }
+}
+
+/// Whether this member of `metadata` is rewritten by every write.
+pub(super) fn is_bookkeeping(key: &str) -> bool {
+    matches!(key, "managedFields" | "resourceVersion")
+}
+
+fn is_type_meta(member: Node<'_>) -> bool {
+    matches!(member.key(), "apiVersion" | "kind")
+}
+
+fn find<'a>(members: &[Node<'a>], key: &str) -> Option<Node<'a>> {
+    members.iter().copied().find(|member| member.key() == key)
+}
+
+impl<'a> Document<'a> {
+    /// `None` for a kind without a protobuf descriptor: its type is not generated, so its members may be unsorted.
+    pub(super) fn new(
+        members: impl Iterator<Item = Node<'a>>,
+        managed_fields: Option<&'a str>,
+    ) -> Option<Self> {
+        let mut members: Vec<_> = members.collect();
+        members.sort_unstable_by_key(|member| member.key());
+        let api_version = find(&members, "apiVersion")?;
+        let kind = find(&members, "kind")?;
+        Some(Self {
+            nulls: NullWriter::of(api_version.string()?, kind.string()?)?,
+            metadata: find(&members, "metadata")?,
+            members,
+            api_version,
+            kind,
+            managed_fields,
+        })
+    }
+
+    pub(super) fn meta(&self) -> Option<Meta> {
+        let node = find(&self.members, "spec").and_then(|spec| spec.get("nodeName"));
+        let node = node.and_then(|name| serde_json::from_str(name.text()).ok());
+        Meta::from_metadata(self.metadata.text(), node).ok()
+    }
+
+    /// The form that begins with `kind` and has Go's nulls, if nothing else is missing (`docs/adr/037-*`).
+    pub(super) fn complete(&self) -> Option<Json> {
+        let mut json = self.begin(&[self.kind, self.api_version]);
+        for &member in &self.members {
+            if member.key() == "metadata" {
+                json.slot = self.write_metadata(&mut json.text);
+            } else if !is_type_meta(member) {
+                self.nulls.copy_member(member, &mut json.text)?;
+            }
+        }
+        self.nulls
+            .add_missing(&|key| find(&self.members, key).is_some(), &mut json.text)?;
+        json.text.push('}');
+        Some(json)
+    }
+
+    /// The form without added keys. Unless `is_sorted`, it begins with `apiVersion` and `kind`.
+    pub(super) fn incomplete(&self, is_sorted: bool) -> Json {
+        let type_meta = [self.api_version, self.kind];
+        let mut json = self.begin(if is_sorted { &[] } else { &type_meta });
+        for &member in &self.members {
+            if member.key() == "metadata" {
+                json.slot = self.write_metadata(&mut json.text);
+            } else if is_sorted || !is_type_meta(member) {
+                member.copy_member(&mut json.text);
+            }
+        }
+        json.text.push('}');
+        json
+    }
+
+    fn begin(&self, first: &[Node<'_>]) -> Json {
+        let size: usize = self.members.iter().map(|member| member.text().len()).sum();
+        let replaced = self
+            .metadata
+            .get("managedFields")
+            .map_or(0, |list| list.text().len());
+        let added = self.managed_fields.map_or(0, str::len);
+        let mut text = String::with_capacity(size - replaced + added + SPARE_BYTES);
+        text.push('{');
+        for member in first {
+            member.copy_member(&mut text);
+        }
+        Json { text, slot: 0..0 }
+    }
+
+    /// Returns the slot of the revision. Members are sorted, except that a resourceVersion that was absent comes first.
+    fn write_metadata(&self, out: &mut String) -> Range<usize> {
+        let mut members = self
+            .metadata
+            .children()
+            .filter(|member| !is_bookkeeping(member.key()))
+            .peekable();
+        let mut copy_until = |key: &str, out: &mut String| {
+            while let Some(member) = members.next_if(|member| member.key() < key) {
+                member.copy_member(out);
+            }
+        };
+        begin_member(out, "metadata");
+        out.push('{');
+        let version = self.metadata.get("resourceVersion").and_then(Node::string);
+        let mut slot = 0..0;
+        if version.is_none() {
+            slot = write_version("", out);
+        }
+        if let Some(list) = self.managed_fields {
+            copy_until("managedFields", out);
+            begin_member(out, "managedFields");
+            out.push_str(list);
+        }
+        if let Some(version) = version {
+            copy_until("resourceVersion", out);
+            slot = write_version(version, out);
+        }
+        members.for_each(|member| member.copy_member(out));
+        out.push('}');
+        slot
+    }
+}
+
+fn write_version(version: &str, out: &mut String) -> Range<usize> {
+    begin_member(out, "resourceVersion");
+    let start = out.len() + 1;
+    out.extend(["\"", version, "\""]);
+    start..start + version.len()
+}

@@ -1,0 +1,107 @@
+//! The stored object as a write reads it, from the store's typed cache if possible, and what a write leaves in that cache.
+//! See `docs/adr/085-*`.
+
+use std::any::Any;
+use std::cell::Cell;
+use std::sync::Arc;
+
+use caravel_api::ApiError;
+use caravel_codec::splice;
+use caravel_registry::decoding::round_trip;
+use caravel_registry::{Object, Resource};
+use caravel_store::{Entry, Txn};
+
+use crate::request::target::Target;
+
+/// Whether a write to `target` uses the Rust type that the store caches.
+pub(super) fn is_cacheable(target: &Target) -> bool {
+    target.version.made.is_none() && target.version.is_storage_version()
+}
+
+pub(super) struct Stored {
+    /// Normalised.
+    pub object: Arc<dyn Object>,
+    /// Whether `object` is what the stored bytes say, apart from managedFields. Members that do not change can then be copied.
+    pub is_verbatim: bool,
+    spare: Option<Box<dyn Object>>,
+}
+
+impl Stored {
+    /// An object that was decoded with its managedFields.
+    pub(super) fn whole(object: Box<dyn Object>) -> Self {
+        Self {
+            object: object.into(),
+            is_verbatim: false,
+            spare: None,
+        }
+    }
+
+    /// The object without its managedFields.
+    pub(super) fn cached(resource: &dyn Resource, entry: &Entry) -> Result<Self, ApiError> {
+        let object = resource
+            .cached_or_decoded(entry.decoded(), &entry.json)
+            .map_err(ApiError::internal)?;
+        // Admission or an earlier release may have stored it in another form. Most edits start from this copy.
+        let mut copy = object.clone_object();
+        resource.normalise(&mut *copy);
+        let is_verbatim = resource.same(&*copy, &*object);
+        let (object, spare) = if is_verbatim {
+            (object, Some(copy))
+        } else {
+            (copy.into(), None)
+        };
+        Ok(Self {
+            object,
+            is_verbatim,
+            spare,
+        })
+    }
+
+    pub(super) fn current<'a>(&'a mut self, json: &'a [u8]) -> Current<'a> {
+        Current {
+            old: &*self.object,
+            json,
+            is_verbatim: self.is_verbatim,
+            spare: Cell::new(self.spare.take()),
+        }
+    }
+}
+
+/// The object as an edit finds it.
+pub(crate) struct Current<'a> {
+    pub old: &'a dyn Object,
+    /// What `old` was decoded from.
+    pub json: &'a [u8],
+    /// See [`Stored::is_verbatim`].
+    pub is_verbatim: bool,
+    spare: Cell<Option<Box<dyn Object>>>,
+}
+
+impl Current<'_> {
+    /// A copy of `old` to edit.
+    pub(crate) fn copy(&self) -> Box<dyn Object> {
+        self.spare.take().unwrap_or_else(|| self.old.clone_object())
+    }
+}
+
+/// Drops the managedFields that a client sent if they have no effect: a subresource ignores them, and most are the stored ones.
+pub(super) fn drop_idle_managed_fields(new: &mut dyn Object, target: &Target, json: &[u8]) {
+    new.meta_mut().managed_fields.take_if(|sent| {
+        !target.subresource.is_empty()
+            || splice::find(json, &["metadata", "managedFields"])
+                .is_some_and(|stored| serde_json::to_vec(sent).is_ok_and(|sent| sent == stored))
+    });
+}
+
+/// Has the commit cache `object`, whose encoding is the first change of `txn`, if decoding that would give the same.
+pub(super) fn with_cached(txn: Txn, mut object: Box<dyn Object>) -> Txn {
+    object.meta_mut().managed_fields = None;
+    if !round_trip::is_exact(&*object) {
+        return txn;
+    }
+    txn.with_decoded(move |revision| {
+        object.meta_mut().resource_version = Some(revision.to_string());
+        let object: Box<dyn Any + Send + Sync> = object;
+        Arc::from(object)
+    })
+}

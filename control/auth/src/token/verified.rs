@@ -1,0 +1,78 @@
+//! Remembers the tokens whose signature was verified, which costs more than most requests.
+//!
+//! Only the signature is remembered. Times, audiences and bound objects are checked on every use.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use sha2::{Digest as _, Sha256};
+
+/// A full cache is emptied.
+const MAX_ENTRIES: usize = 1024;
+const MAX_TOKEN: usize = 2 << 10;
+
+/// Claims by digest, so that no credential stays in memory.
+pub(super) struct Verified<C>(Mutex<BTreeMap<[u8; 32], C>>);
+
+impl<C: Clone> Verified<C> {
+    pub(super) fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    /// Calls `verify` unless it has accepted this token with the same key before.
+    pub(super) fn get<E>(
+        &self,
+        key_id: &str,
+        token: &str,
+        verify: impl FnOnce() -> Result<C, E>,
+    ) -> Result<C, E> {
+        if token.len() > MAX_TOKEN {
+            return verify();
+        }
+        let digest: [u8; 32] = Sha256::new_with_prefix(key_id)
+            .chain_update([0])
+            .chain_update(token)
+            .finalize()
+            .into();
+        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(claims) = lock().get(&digest) {
+            return Ok(claims.clone());
+        }
+        let claims = verify()?;
+        let mut known = lock();
+        if known.len() >= MAX_ENTRIES {
+            known.clear();
+        }
+        known.insert(digest, claims.clone());
+        Ok(claims)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_accepted_token_is_remembered_and_only_for_its_key() {
+        let cache = Verified::new();
+        let long = "x".repeat(MAX_TOKEN + 1);
+        for (key, token, verdict, expected) in [
+            ("old", "a", Err(()), Err(())),
+            ("old", "a", Ok(1), Ok(1)),
+            ("old", "a", Err(()), Ok(1)),
+            ("old", "b", Err(()), Err(())),
+            ("new", "a", Err(()), Err(())),
+            ("old", &long, Ok(2), Ok(2)),
+            ("old", &long, Err(()), Err(())),
+        ] {
+            assert_eq!(cache.get(key, token, || verdict), expected);
+        }
+        for number in 0..2 * MAX_ENTRIES {
+            assert_eq!(
+                cache.get::<()>("old", &number.to_string(), || Ok(number)),
+                Ok(number)
+            );
+        }
+        assert!(cache.0.lock().unwrap().len() <= MAX_ENTRIES);
+    }
+}

@@ -1,0 +1,52 @@
+//! Limits how often a loop runs under sustained load, so that each round has many changes to share its thread switches.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
+/// Rounds that follow each other without delay after a quiet time. A small rollout needs fewer.
+const BURST: u32 = 64;
+
+/// A token bucket that gains one round in each interval.
+pub struct Pacer {
+    interval: Duration,
+    full_at: Instant,
+}
+
+impl Pacer {
+    pub fn new(interval: Duration) -> Self {
+        Pacer {
+            interval,
+            full_at: Instant::now(),
+        }
+    }
+
+    /// Called after each round. Waits for one interval at most.
+    pub async fn pause(&mut self) {
+        let now = Instant::now();
+        self.full_at = self.full_at.max(now) + self.interval;
+        let delay = (self.full_at - now).saturating_sub(self.interval * BURST);
+        if !delay.is_zero() {
+            sleep_until(now + delay).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_sustained_load_is_delayed() {
+        let interval = Duration::from_secs(1);
+        let mut pacer = Pacer::new(interval);
+        for (quiet, rounds, delay) in [(0, BURST, 0), (0, 10, 10), (1000, BURST + 1, 1)] {
+            tokio::time::sleep(interval * quiet).await;
+            let began = Instant::now();
+            for _ in 0..rounds {
+                pacer.pause().await;
+            }
+            assert_eq!(began.elapsed(), interval * delay);
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! One controller's loop. A batch reconciles keys one after another on a blocking thread, and only a plan with writes gets a task.
+//!
+//! A key stays busy until its own writes are visible. A batch that overruns its time takes no further key, and another starts beside it.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::{ObjectName, Revision, clock};
+use caravel_exporter::QueueMetric;
+use caravel_supervisor::{Busy, busy};
+use futures::FutureExt as _;
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, sleep_until};
+
+use crate::cluster::Cluster;
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::Controller;
+use crate::engine::execution::{Done, Execution};
+use crate::engine::leadership::Leadership;
+use crate::engine::metrics;
+use crate::engine::outcomes::Outcomes;
+use crate::engine::queue::Queue;
+use crate::engine::wakes::Inbox;
+
+/// How long to wait until this replica shows what it wrote.
+const SHOWN_WITHIN: Duration = Duration::from_secs(10);
+/// The delay after a plan that ended at a deleted object. Not zero, since a webhook can answer 404 for ever.
+const REPLAN_AFTER: Duration = Duration::from_secs(1);
+const BATCH_KEYS: usize = 256;
+const BATCH_TIME: Duration = Duration::from_millis(10);
+/// How often the ages of running reconciles are published.
+const REFRESH: Duration = Duration::from_secs(1);
+
+/// What is remembered of a key between two decisions on it.
+#[derive(Default)]
+struct Last {
+    outcomes: Outcomes,
+    /// Since when each thing is waited for.
+    since: BTreeMap<String, Instant>,
+}
+
+impl Last {
+    fn is_empty(&self) -> bool {
+        self.outcomes == Outcomes::default() && self.since.is_empty()
+    }
+
+    fn outcomes(&self, now: Instant) -> Outcomes {
+        let waited = self.since.iter();
+        Outcomes {
+            waited: waited
+                .map(|(what, since)| (what.clone(), now.saturating_duration_since(*since)))
+                .collect(),
+            ..self.outcomes.clone()
+        }
+    }
+}
+
+/// A key that was taken from the queue.
+struct Taken {
+    key: ObjectName,
+    last: Last,
+    began: Instant,
+}
+
+struct Planned {
+    taken: Taken,
+    plan: Plan,
+    again: Option<Instant>,
+    /// The revision that it was decided on.
+    revision: Revision,
+    job_sync: Option<[&'static str; 2]>,
+}
+
+#[derive(Default)]
+struct State {
+    queue: Queue,
+    last: BTreeMap<ObjectName, Last>,
+    /// Plans that wait for a task. Their keys are busy, which bounds them.
+    planned: Vec<Planned>,
+}
+
+pub(super) struct Reconciler {
+    controller: &'static Controller,
+    leader: Arc<Leadership>,
+    metric: QueueMetric,
+    state: Mutex<State>,
+}
+
+impl Reconciler {
+    pub fn new(controller: &'static Controller, leader: Arc<Leadership>) -> Arc<Self> {
+        Arc::new(Reconciler {
+            controller,
+            metric: leader.settings.queues.of(controller.name),
+            leader,
+            state: Mutex::default(),
+        })
+    }
+
+    pub async fn run(self: Arc<Self>, inbox: Arc<Inbox>) -> Result<Infallible, JoinError> {
+        let mut batches = JoinSet::new();
+        let mut writes = JoinSet::new();
+        let mut clock_set = self.leader.clock_set.subscribe();
+        // Until then, waiting keys are left to the newest batch.
+        let mut next_batch = Instant::now();
+        loop {
+            let now = Instant::now();
+            if now >= next_batch
+                && let Some(first) = self.take(|_| true)
+            {
+                batches.spawn(self.clone().offload_batch(first, busy()));
+                next_batch = now + BATCH_TIME;
+            }
+            let due = {
+                let mut state = self.state.lock();
+                for planned in state.planned.drain(..) {
+                    writes.spawn(self.clone().execute(planned));
+                }
+                state.queue.wake(now);
+                state.queue.tell(&self.metric);
+                // A batch that is stuck on one key must not hold back its earlier plans and timers.
+                let check = if next_batch > now {
+                    next_batch
+                } else {
+                    now + BATCH_TIME
+                };
+                [
+                    state.queue.note_stalls(now),
+                    state.queue.next_due(),
+                    (!batches.is_empty()).then_some(check),
+                    (!writes.is_empty()).then_some(now + REFRESH),
+                ]
+                .into_iter()
+                .flatten()
+                .min()
+            };
+            tokio::select! {
+                keys = inbox.take() => {
+                    let queue = &mut self.state.lock().queue;
+                    queue.wake(Instant::now());
+                    keys.into_iter().for_each(|key| queue.add(key));
+                }
+                Some(ended) = batches.join_next() => {
+                    ended?;
+                    next_batch = now;
+                }
+                Some(ended) = writes.join_next() => ended?,
+                Ok(()) = clock_set.changed() => self.state.lock().queue.wake_all(),
+                () = sleep_until(due.unwrap_or(now)), if due.is_some() => {}
+            }
+        }
+    }
+
+    fn take(&self, accepts: impl FnOnce(&str) -> bool) -> Option<Taken> {
+        let mut state = self.state.lock();
+        let began = Instant::now();
+        state.queue.wake(began);
+        let key = state.queue.take_if(self.controller.workers, accepts)?;
+        self.metric.waited(state.queue.last_wait());
+        let last = state.last.remove(&key).unwrap_or_default();
+        Some(Taken { key, last, began })
+    }
+
+    /// Writes are not part of the round: waiting for webhooks or a quorum is no stall.
+    async fn offload_batch(self: Arc<Self>, first: Taken, _round: Busy) {
+        let leader = self.leader.clone();
+        let namespace = first.key.namespace.clone();
+        let ended = leader
+            .offload
+            .run(&namespace, move || self.batch(first))
+            .await;
+        // Panics of reconciles are caught. Any other would leave a key busy for ever, so the controllers restart.
+        assert!(ended.is_ok(), "a batch of reconciles panicked");
+    }
+
+    /// Runs in the turn of the first key's namespace. A slow namespace waits for a turn of its own.
+    fn batch(&self, first: Taken) {
+        let until = Instant::now() + BATCH_TIME;
+        let own = first.key.namespace.clone();
+        let may_join = |namespace: &str| {
+            Instant::now() < until
+                && (namespace == own || !self.leader.slow.lock().contains_key(namespace))
+        };
+        self.reconcile(first);
+        for next in std::iter::from_fn(|| self.take(may_join)).take(BATCH_KEYS - 1) {
+            self.reconcile(next);
+        }
+    }
+
+    fn reconcile(&self, taken: Taken) {
+        let Taken { key, last, began } = &taken;
+        let cluster = Cluster::from(self.leader.store.snapshot());
+        let Some(plan) = self
+            .leader
+            .decide(self.controller, &cluster, key, &last.outcomes(*began))
+        else {
+            return self.release(taken, false, None);
+        };
+        let is_job = self.controller.name == crate::batch::job::CONTROLLER.name;
+        let job_sync =
+            is_job.then(|| metrics::job_sync(&self.leader.store.snapshot(), key, &plan.actions));
+        let planned = Planned {
+            again: plan.again_at.map(instant),
+            revision: cluster.revision(),
+            job_sync: job_sync.flatten(),
+            taken,
+            plan,
+        };
+        if planned.plan.actions.is_empty() {
+            self.finish(planned, Done::default());
+        } else {
+            self.state.lock().planned.push(planned);
+        }
+    }
+
+    /// A panic fails only the plan's key, which is retried with back-off.
+    async fn execute(self: Arc<Self>, mut planned: Planned) {
+        let writing = self.write(std::mem::take(&mut planned.plan.actions));
+        if let Ok(done) = AssertUnwindSafe(writing).catch_unwind().await {
+            return self.finish(planned, done);
+        }
+        tracing::error!(controller = self.controller.name, key = %planned.taken.key, "executing a plan panicked; this is a bug");
+        self.leader.settings.metrics.progress.record_panic();
+        // The next decision must see what was written.
+        let _ = self.leader.store.fresh_snapshot().await;
+        planned.taken.last = Last::default();
+        self.release(planned.taken, false, None);
+    }
+
+    async fn write(&self, actions: Vec<Action>) -> Done {
+        let leader = &self.leader;
+        let execution = Execution {
+            executor: &*leader.executor,
+            epoch: leader.epoch,
+            identity: self.controller.identity,
+            events: &leader.events,
+        };
+        let done = execution.plan(actions).await;
+        if done.unknown {
+            // What may have happened must be seen before the next decision.
+            let _ = leader.store.fresh_snapshot().await;
+        }
+        let _ = leader
+            .store
+            .at_least(done.revision, Instant::now() + SHOWN_WITHIN)
+            .await;
+        done
+    }
+
+    fn finish(&self, planned: Planned, done: Done) {
+        let Planned {
+            mut taken,
+            plan,
+            again,
+            revision,
+            job_sync,
+        } = planned;
+        let refused = &done.outcomes.refused;
+        let success = refused.is_empty();
+        if let Some(labels) = job_sync {
+            self.leader
+                .settings
+                .metrics
+                .job_synced(labels, success, taken.began.elapsed());
+        }
+        // It wrote something before it lost a race. A key with many objects may do so often, and is not failing.
+        if done.revision > revision && refused.iter().all(|(_, error)| error.is_conflict()) {
+            self.state.lock().queue.forget(&taken.key);
+        }
+        taken.last.since.retain(|what, _| plan.waits.contains(what));
+        for what in plan.waits {
+            taken.last.since.entry(what).or_insert(taken.began);
+        }
+        taken.last.outcomes = Outcomes {
+            tried: plan.tried,
+            ..done.outcomes
+        };
+        let replan = done.vanished.then(|| Instant::now() + REPLAN_AFTER);
+        self.release(taken, success, again.into_iter().chain(replan).min());
+    }
+
+    fn release(&self, Taken { key, last, began }: Taken, success: bool, again: Option<Instant>) {
+        self.metric.worked(began.elapsed());
+        self.leader.settings.metrics.progress.record_run();
+        let mut state = self.state.lock();
+        state.queue.done(&key, success, again, Instant::now());
+        if !last.is_empty() {
+            state.last.insert(key, last);
+        }
+    }
+}
+
+fn instant(at: Timestamp) -> Instant {
+    let wait = at.as_millisecond() - clock::now().as_millisecond();
+    Instant::now() + Duration::from_millis(u64::try_from(wait).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests;

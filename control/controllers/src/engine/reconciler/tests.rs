@@ -1,0 +1,97 @@
+//! Batches, with controllers that exist only here.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use caravel_store::{Snapshot, Undecodable};
+use k8s_openapi::api::core::v1::ConfigMap;
+
+use super::*;
+use crate::engine::controller::{itself, on};
+use crate::testing::{cluster, eventually};
+
+/// Deletes the ConfigMaps whose names end in `delete`.
+fn plan(cluster: &Cluster, key: &ObjectName) -> Result<Plan, Undecodable> {
+    assert!(!key.name.ends_with("panic"), "injected");
+    let found = cluster
+        .get::<ConfigMap>(key)?
+        .filter(|_| key.name.ends_with("delete"));
+    Ok(Plan::of(Vec::from_iter(
+        found.map(|object| Action::delete(&*object)),
+    )))
+}
+
+const CONTROLLER: Controller = Controller {
+    name: "test",
+    identity: "test",
+    workers: 2,
+    wakes: &[on::<ConfigMap>(itself)],
+    reconcile: |cluster, key, _| plan(cluster, key),
+};
+
+async fn run_until(
+    controllers: &'static [Controller],
+    names: impl IntoIterator<Item = String>,
+    left: usize,
+) {
+    let object = |name| {
+        format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}, namespace: a}}}}")
+    };
+    let (store, executor) = cluster(&Vec::from_iter(names.into_iter().map(object))).await;
+    let epoch = store.leadership().borrow().unwrap();
+    let running = crate::engine::runner::run_controllers(
+        controllers,
+        store.clone(),
+        executor,
+        Default::default(),
+        epoch,
+    );
+    let is_done = |snapshot: &Snapshot| snapshot.all::<ConfigMap>(None).count() == left;
+    tokio::select! {
+        _ = running => panic!("a loop has ended"),
+        () = eventually(&store, "the ConfigMaps are deleted", is_done) => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_without_writes_share_a_task_and_survive_a_panic_among_them() {
+    static TASKS: Mutex<Vec<tokio::task::Id>> = Mutex::new(Vec::new());
+    static COUNTING: &[Controller] = &[Controller {
+        reconcile: |cluster, key, _| {
+            TASKS
+                .lock()
+                .extend(key.name.starts_with('b').then(tokio::task::id));
+            plan(cluster, key)
+        },
+        ..CONTROLLER
+    }];
+    let names = (0..100).map(|number| format!("b{number}"));
+    run_until(
+        COUNTING,
+        names.chain(["a-panic", "c-delete"].map(String::from)),
+        101,
+    )
+    .await;
+    let tasks = TASKS.lock();
+    assert_eq!(
+        (tasks.len(), tasks.iter().collect::<HashSet<_>>().len()),
+        (100, 1)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_stuck_key_holds_up_neither_earlier_nor_later_ones() {
+    static STUCK: AtomicBool = AtomicBool::new(true);
+    static STICKING: &[Controller] = &[Controller {
+        reconcile: |cluster, key, _| {
+            let until = Instant::now() + Duration::from_secs(30);
+            while key.name == "b" && STUCK.load(Ordering::Relaxed) && Instant::now() < until {
+                std::thread::sleep(BATCH_TIME);
+            }
+            plan(cluster, key)
+        },
+        ..CONTROLLER
+    }];
+    run_until(STICKING, ["a-delete", "b", "c-delete"].map(String::from), 1).await;
+    STUCK.store(false, Ordering::Relaxed);
+}

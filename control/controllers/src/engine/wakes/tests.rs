@@ -1,0 +1,83 @@
+//! The most frequent changes wake only the controllers that may have to act.
+
+use super::*;
+use crate::CONTROLLERS;
+use crate::testing::cluster;
+
+#[tokio::test]
+async fn frequent_changes_wake_few_controllers() {
+    let node = |name: &str, ready: &str| {
+        format!(
+            "{{apiVersion: v1, kind: Node, metadata: {{name: {name}}}, status: {{conditions: [{{type: Ready, status: '{ready}'}}]}}}}"
+        )
+    };
+    let lease = |name: &str| {
+        format!(
+            "{{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {{name: {name}, namespace: kube-node-lease}}}}"
+        )
+    };
+    let pod = |owners: &str, spec: &str| {
+        format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p, ownerReferences: [{owners}]}}, spec: {{containers: [], nodeName: up, {spec}}}}}"
+        )
+    };
+    let owner = |uid: &str| {
+        format!("{{apiVersion: apps/v1, kind: ReplicaSet, name: r, uid: {uid}, controller: true}}")
+    };
+    let set = "{apiVersion: apps/v1, kind: ReplicaSet, metadata: {name: r, namespace: a, uid: r}, spec: {selector: {matchLabels: {a: b}}}}";
+    let under_quota = |generation: u8, phase: &str| {
+        format!(
+            "{{apiVersion: v1, kind: ResourceQuota, metadata: {{name: q, namespace: a}}}}\n---\n{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, generation: {generation}}}, status: {{phase: {phase}}}}}"
+        )
+    };
+    for (object, is_update, expected) in [
+        (under_quota(1, "Running"), true, ""),
+        (under_quota(1, "Running"), false, "resourcequota"),
+        (under_quota(2, "Running"), true, "resourcequota"),
+        (under_quota(1, "Failed"), true, "resourcequota"),
+        (pod("", ""), false, ""),
+        (pod("", ""), true, ""),
+        (pod(&owner("r"), ""), false, "replicaset"),
+        (pod(&owner("gone"), ""), true, "replicaset garbage"),
+        (
+            pod("", "volumes: [{name: v, ephemeral: {}}]"),
+            true,
+            "ephemeral-volume",
+        ),
+        (
+            pod("", "resourceClaims: [{name: c}]"),
+            true,
+            "resource-claim",
+        ),
+        (lease("up"), true, ""),
+        (lease("up"), false, "node-health"),
+        (lease("down"), true, "node-health"),
+    ] {
+        let (store, _) =
+            cluster(&[set, &node("up", "True"), &node("down", "Unknown"), &object]).await;
+        let snapshot = store.snapshot();
+        let entry = snapshot
+            .list(&KeyRange::all())
+            .max_by_key(|entry| entry.revision)
+            .unwrap();
+        let mut wakes = Wakes::default();
+        let inboxes: Vec<_> = CONTROLLERS
+            .iter()
+            .map(|controller| (controller.name, wakes.subscribe(controller)))
+            .collect();
+        wakes.dispatch(std::iter::once(Changed {
+            entry,
+            previous: is_update.then_some(entry),
+            deleted: false,
+            cluster: &store.snapshot().into(),
+        }));
+        let woken = inboxes
+            .iter()
+            .filter(|(_, inbox)| !inbox.keys.lock().is_empty());
+        assert_eq!(
+            Vec::from_iter(woken.map(|(name, _)| *name)).join(" "),
+            expected,
+            "{object}"
+        );
+    }
+}

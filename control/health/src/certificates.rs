@@ -1,0 +1,110 @@
+//! Finds certificates of TLS Secrets that expire, and those of Ingresses and Gateways that are invalid or cannot be issued.
+
+use crate::events;
+use crate::object::AnyObject;
+use crate::report::Finding;
+use crate::scan::{BRIEF, Certificate, Scan};
+use caravel_api::time;
+use caravel_store::Entry;
+use jiff::Timestamp;
+
+/// Within 30 days and the last fifth of its lifetime, any automatic renewal is overdue.
+const SOON: i64 = 30 * 86_400;
+const LAST_PART: i64 = 5;
+/// Prefixes of the reasons of events about certificates.
+const REASONS: [&str; 5] = [
+    "Certificate",
+    "InvalidCertificate",
+    "AcmeNotConfigured",
+    "HostNotOwned",
+    "WildcardNotSupported",
+];
+
+pub(crate) fn check(scan: &Scan<'_>) {
+    let certificates = scan
+        .kind("secrets")
+        .into_iter()
+        .flat_map(|_| scan.request.certificates);
+    for finding in certificates.filter_map(|certificate| of_secret(scan, certificate)) {
+        scan.add(finding);
+    }
+    let frontends = scan
+        .list("ingresses.networking.k8s.io")
+        .chain(scan.list("gateways.gateway.networking.k8s.io"));
+    for finding in frontends.filter_map(|entry| of_frontend(scan, entry)) {
+        scan.add(finding);
+    }
+}
+
+fn of_secret(
+    scan: &Scan<'_>,
+    Certificate {
+        secret,
+        not_before,
+        not_after,
+    }: &Certificate,
+) -> Option<Finding> {
+    let left = not_after - scan.request.now.as_second();
+    if left >= ((not_after - not_before) / LAST_PART).clamp(0, SOON) {
+        return None;
+    }
+    let about = scan.reference(scan.get("secrets", &secret.namespace, &secret.name)?);
+    let day = Timestamp::from_second(*not_after)
+        .unwrap_or_default()
+        .strftime("%F");
+    let duration = time::human(left.abs());
+    Some(if left < 0 {
+        Finding::problem(
+            &about,
+            "CertificateExpired",
+            format!("Its certificate expired {duration} ago, on {day}."),
+        )
+    } else {
+        Finding::warning(
+            &about,
+            "CertificateExpiring",
+            format!("Its certificate expires in {duration}, on {day}."),
+        )
+    })
+}
+
+fn of_frontend<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
+    let mut events = events::of(scan, entry).into_iter();
+    let event = events
+        .find(|event| {
+            REASONS
+                .iter()
+                .any(|prefix| event.reason.starts_with(prefix))
+        })
+        .filter(events::Event::is_warning)?;
+    let age = scan.age(event.last_seen());
+    if event.reason == "InvalidCertificate" {
+        // The controller repeats this event whenever the frontend or its Secret changes and the certificate is still invalid.
+        let name = event
+            .message
+            .strip_prefix("Secret ")
+            .and_then(|rest| rest.split(':').next());
+        let secret = name.and_then(|name| scan.get("secrets", &entry.meta.namespace, name));
+        let changed_since = |entry: &'a Entry| {
+            scan.parse::<AnyObject>(entry)
+                .is_some_and(|object| scan.age(object.metadata.changed()) + BRIEF < age)
+        };
+        let is_covered = secret.is_some_and(|secret| {
+            event.message.contains("does not exist")
+                || scan.is_reported(&scan.reference(secret))
+                || changed_since(secret)
+        });
+        if age > events::MAX_INTERVAL
+            || scan.age(entry.meta.created) <= BRIEF
+            || is_covered
+            || changed_since(entry)
+        {
+            return None;
+        }
+    }
+    let extent = format!("reported {} ago", time::human(age));
+    Some(Finding {
+        extent,
+        ..Finding::warning(&scan.reference(entry), &event.reason, event.message)
+    })
+}

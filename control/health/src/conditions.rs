@@ -1,0 +1,154 @@
+//! Checks what the API's conventions say about any kind, custom ones included: its conditions, and a deletion that does not finish.
+
+use crate::object::{AnyObject, AnyStatus, Condition, Conditions, Object};
+use crate::report::Finding;
+use crate::report::Severity::{self, Problem, Warning};
+use crate::scan::{BRIEF, GRACE, STARTING, Scan};
+use caravel_api::time;
+use caravel_store::Entry;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+/// Seconds by which a deletion may be overdue.
+pub(crate) const TERMINATING: i64 = 300;
+
+/// The built-in kinds that only their conditions describe.
+const BUILT_IN: [&str; 3] = [
+    "HorizontalPodAutoscaler",
+    "APIService",
+    "CustomResourceDefinition",
+];
+
+/// A condition's type, its unhealthy statuses, and the seconds for which they are tolerated.
+const UNHEALTHY: &[(&str, &[&str], i64, Severity)] = &[
+    ("AbleToScale", &["False"], BRIEF, Problem),
+    // New pods have no metrics at first.
+    ("ScalingActive", &["False"], STARTING, Problem),
+    ("NamesAccepted", &["False"], BRIEF, Problem),
+    ("Established", &["False"], GRACE, Problem),
+    ("Accepted", &["False", "Unknown"], GRACE, Warning),
+    ("ResolvedRefs", &["False"], GRACE, Warning),
+    ("Programmed", &["False"], STARTING, Warning),
+    ("Ready", &["False", "Unknown"], STARTING, Warning),
+    ("Available", &["False"], STARTING, Warning),
+    ("Degraded", &["True"], STARTING, Warning),
+    ("Stalled", &["True"], BRIEF, Warning),
+    ("Failed", &["True"], BRIEF, Warning),
+];
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    conditions: Conditions,
+    /// Of a Gateway.
+    listeners: Vec<AnyStatus>,
+}
+
+pub(crate) fn check_nodes(scan: &Scan<'_>) {
+    for (entry, node) in scan.objects::<AnyObject>("nodes") {
+        let about = scan.reference(entry);
+        let conditions = &node.status.conditions;
+        let is_pressure = |name: &str| name.ends_with("Pressure") || name == "NetworkUnavailable";
+        let pressure = conditions
+            .iter()
+            .find(|condition| condition.status == "True" && is_pressure(&condition.r#type));
+        match (conditions.get("Ready"), pressure) {
+            (None, _) => scan.add(Finding::problem(
+                &about,
+                "NotReady",
+                "It has never reported its status.",
+            )),
+            (Some(ready), _) if ready.status != "True" => scan.add(Finding {
+                extent: format!("for {}", time::human(age(scan, entry, ready))),
+                ..Finding::problem(&about, "NotReady", &ready.message)
+            }),
+            (_, Some(pressure)) => scan.add(Finding::problem(
+                &about,
+                &pressure.r#type,
+                &pressure.message,
+            )),
+            _ => {}
+        }
+    }
+}
+
+pub(crate) fn check_all_kinds(scan: &Scan<'_>) {
+    for kind in scan
+        .visible_kinds()
+        .filter(|kind| kind.group_resource() != "pods")
+    {
+        let has_conditions = kind.made.is_some() || BUILT_IN.contains(&kind.kind.as_str());
+        for entry in scan.entries(kind) {
+            let finding = if entry.meta.is_terminating() {
+                overdue_deletion(scan, entry)
+            } else if has_conditions && !scan.is_leaving(entry) {
+                unhealthy_condition(scan, entry)
+            } else {
+                None
+            };
+            if let Some(finding) = finding {
+                scan.add(finding);
+            }
+        }
+    }
+}
+
+fn age(scan: &Scan<'_>, entry: &Entry, condition: &Condition) -> i64 {
+    scan.age(condition.last_transition_time.max(entry.meta.created))
+}
+
+fn overdue_deletion<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
+    let overdue = scan.age(entry.meta.deletion);
+    if overdue <= TERMINATING || !scan.spend(entry, entry.json.len()) {
+        return None;
+    }
+    let cause = if entry.meta.finalizers.is_empty() {
+        // A namespace's conditions say what remains in it.
+        let conditions = scan.parse::<AnyObject>(entry)?.status.conditions;
+        let blocking = conditions
+            .iter()
+            .filter(|condition| condition.status == "True");
+        Vec::from_iter(blocking.map(|condition| condition.message.as_str())).join(". ")
+    } else {
+        format!(
+            "It waits for the finalizers {}.",
+            entry.meta.finalizers.join(", ")
+        )
+    };
+    let extent = format!("for {}", time::human(overdue));
+    Some(Finding {
+        extent,
+        ..Finding::warning(&scan.reference(entry), "Terminating", cause)
+    })
+}
+
+fn unhealthy_condition<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
+    let status = scan.parse::<Object<IgnoredAny, Status>>(entry)?.status;
+    let of_listeners = status
+        .listeners
+        .iter()
+        .flat_map(|listener| listener.conditions.iter());
+    status
+        .conditions
+        .iter()
+        .chain(of_listeners)
+        .find_map(|condition| {
+            let &(name, statuses, allowed, severity) = UNHEALTHY
+                .iter()
+                .find(|(name, ..)| *name == condition.r#type)?;
+            let age = age(scan, entry, condition);
+            // An autoscaler is disabled on purpose, by scaling its target to zero.
+            let is_unhealthy = statuses.contains(&condition.status.as_str())
+                && condition.reason != "ScalingDisabled";
+            let reason = if condition.reason.is_empty() {
+                "Unhealthy"
+            } else {
+                &condition.reason
+            };
+            (is_unhealthy && age > allowed).then(|| Finding {
+                severity,
+                extent: format!("{name}={} for {}", condition.status, time::human(age)),
+                ..Finding::problem(&scan.reference(entry), reason, &condition.message)
+            })
+        })
+}

@@ -1,0 +1,38 @@
+//! Finds the objects whose actual state differs from the desired one, for `caravel doctor` and the web UI's Overview (ADR 88).
+//!
+//! A diagnosis is a pure function of a snapshot, the viewer's rights and the time. A change that is still in progress is no finding.
+
+mod certificates;
+mod conditions;
+mod events;
+mod jobs;
+mod network;
+mod object;
+mod pods;
+mod report;
+mod scan;
+mod storage;
+#[cfg(test)]
+mod tests;
+mod workloads;
+
+pub use report::{Finding, Fix, Reference, Report, Severity};
+pub use scan::{Certificate, Request};
+
+/// Blocks while it reads up to 256 MiB of JSON.
+pub fn diagnose(snapshot: &caravel_store::Snapshot, request: &Request<'_>) -> Report {
+    let catalog = snapshot.catalog();
+    let scan = scan::Scan::new(snapshot, &catalog, request);
+    // An object keeps its first finding, so the specific checks come before the general ones.
+    conditions::check_nodes(&scan);
+    let pods = pods::Pods::read(&scan);
+    let idle_templates = workloads::check(&scan, &pods);
+    jobs::check(&scan, &pods);
+    pods.check(&scan);
+    storage::check(&scan);
+    network::check(&scan, &pods, &idle_templates);
+    certificates::check(&scan);
+    conditions::check_all_kinds(&scan);
+    events::check(&scan, &pods.explained);
+    scan.finish()
+}

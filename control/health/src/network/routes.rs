@@ -1,0 +1,192 @@
+//! Finds Ingresses, HTTPRoutes and GRPCRoutes that nothing serves, or whose backends fail.
+
+use super::services::{LoadBalancer, Port, backend_failure};
+use crate::object::{AnyStatus, Object};
+use crate::pods::Pods;
+use crate::report::{Finding, Fix, count, truncated};
+use crate::scan::{BRIEF, GRACE, MAX_CAUSE, Scan};
+use caravel_api::ObjectName;
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+const RESOURCES: [&str; 3] = [
+    "ingresses.networking.k8s.io",
+    "httproutes.gateway.networking.k8s.io",
+    "grpcroutes.gateway.networking.k8s.io",
+];
+
+/// It has the fields of all three kinds.
+type Route = Object<Spec, Status>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    ingress_class_name: Option<String>,
+    default_backend: IngressBackend,
+    rules: Vec<Rule>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Rule {
+    http: Http,
+    backend_refs: Vec<BackendRef>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Http {
+    paths: Vec<Path>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Path {
+    backend: IngressBackend,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct IngressBackend {
+    service: Option<ServiceBackend>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ServiceBackend {
+    name: String,
+    port: Port,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct BackendRef {
+    group: String,
+    kind: Option<String>,
+    namespace: Option<String>,
+    name: String,
+    port: i32,
+    weight: Option<i32>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    load_balancer: LoadBalancer,
+    parents: Vec<AnyStatus>,
+}
+
+pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
+    let mut resolved = BTreeMap::new();
+    for (entry, route) in RESOURCES
+        .iter()
+        .flat_map(|resource| scan.objects::<Route>(resource))
+    {
+        let unchanged = scan.age(route.metadata.changed());
+        if unchanged <= BRIEF {
+            continue;
+        }
+        let about = scan.reference(entry);
+        let backends = backends(&route.spec, &about.namespace);
+        let total = backends.len();
+        let mut failures = backends.into_iter().filter_map(|backend| {
+            if let Some(known) = resolved.get(&backend) {
+                return Option::clone(known);
+            }
+            if !scan.spend(entry, MAX_CAUSE) {
+                return None;
+            }
+            let failure = backend_failure(scan, pods, &backend.0, &backend.1)
+                .map(|(reason, cause)| (reason, truncated(&cause, MAX_CAUSE)));
+            resolved.insert(backend, failure.clone());
+            failure
+        });
+        let finding = if let Some((reason, cause)) = failures.next() {
+            let extent = format!("{} of {}", 1 + failures.count(), count(total, "backend"));
+            Finding {
+                extent,
+                ..Finding::problem(&about, reason, cause)
+            }
+        } else if let Some(cause) = not_served(&about.kind, &route).filter(|_| unchanged > GRACE) {
+            Finding::warning(&about, "NotServed", cause)
+        } else {
+            continue;
+        };
+        scan.add(Finding {
+            fix: Fix::Follow(about),
+            ..finding
+        });
+    }
+}
+
+fn backends(spec: &Spec, namespace: &str) -> BTreeSet<(ObjectName, Port)> {
+    let of_paths = spec
+        .rules
+        .iter()
+        .flat_map(|rule| &rule.http.paths)
+        .map(|path| &path.backend);
+    let services = of_paths
+        .chain([&spec.default_backend])
+        .filter_map(|backend| backend.service.as_ref());
+    let mut backends = BTreeSet::from_iter(services.map(|service| {
+        (
+            ObjectName::new(namespace, &service.name),
+            service.port.clone(),
+        )
+    }));
+    for backend in spec.rules.iter().flat_map(|rule| &rule.backend_refs) {
+        if backend.weight != Some(0)
+            && backend.group.is_empty()
+            && backend.kind.as_deref().is_none_or(|kind| kind == "Service")
+        {
+            let service = ObjectName::new(
+                backend.namespace.as_deref().unwrap_or(namespace),
+                &backend.name,
+            );
+            backends.insert((
+                service,
+                Port {
+                    name: String::new(),
+                    number: backend.port,
+                },
+            ));
+        }
+    }
+    backends
+}
+
+fn not_served(
+    kind: &str,
+    Route {
+        metadata,
+        spec,
+        status,
+    }: &Route,
+) -> Option<String> {
+    if kind == "Ingress" {
+        let class = spec
+            .ingress_class_name
+            .as_ref()
+            .or(metadata.annotations.get("kubernetes.io/ingress.class"));
+        return status
+            .load_balancer
+            .ingress
+            .is_empty()
+            .then(|| match class {
+                Some(class) => format!("It has no address: nothing serves the class {class}."),
+                None => "It has no address: it has no class.".to_owned(),
+            });
+    }
+    if status.parents.is_empty() {
+        return Some("No Gateway has accepted it: check its parentRefs.".to_owned());
+    }
+    let mut conditions = status
+        .parents
+        .iter()
+        .flat_map(|parent| parent.conditions.iter());
+    let failed = conditions.find(|condition| {
+        matches!(condition.r#type.as_str(), "Accepted" | "ResolvedRefs")
+            && condition.status == "False"
+    })?;
+    Some(format!("{}: {}", failed.reason, failed.message))
+}

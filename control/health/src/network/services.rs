@@ -1,0 +1,243 @@
+//! Finds Services without pods or without an address, and resolves a route's backend to its endpoints.
+
+use crate::events;
+use crate::object::{Labels, Metadata, Object};
+use crate::pods::Pods;
+use crate::report::{Finding, Fix};
+use crate::scan::{BRIEF, GRACE, STARTING, Scan, VISIT};
+use crate::workloads::IdleTemplates;
+use caravel_api::{ObjectName, Selector};
+use caravel_store::Entry;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+type Service = Object<Spec, Status>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    r#type: String,
+    selector: Labels,
+    ports: Vec<Port>,
+}
+
+/// Of a Service, an EndpointSlice or a backend. A backend has either a name or a number.
+#[derive(Clone, Default, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[serde(default)]
+pub(super) struct Port {
+    pub name: String,
+    #[serde(alias = "port")]
+    pub number: i32,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    load_balancer: LoadBalancer,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct LoadBalancer {
+    pub ingress: Vec<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct Slice {
+    metadata: Metadata,
+    endpoints: Option<Vec<Endpoint>>,
+    ports: Option<Vec<Port>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Endpoint {
+    conditions: EndpointConditions,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct EndpointConditions {
+    ready: Option<bool>,
+}
+
+pub(super) fn check(scan: &Scan<'_>, idle: &IdleTemplates) {
+    for (entry, service) in scan.objects::<Service>("services") {
+        if let Some(finding) = without_address(scan, entry, &service)
+            .or_else(|| without_pods(scan, entry, &service, idle))
+        {
+            scan.add(finding);
+        }
+    }
+}
+
+fn without_address(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<Finding> {
+    if service.spec.r#type != "LoadBalancer" || !service.status.load_balancer.ingress.is_empty() {
+        return None;
+    }
+    let about = scan.reference(entry);
+    let unchanged = scan.age(service.metadata.changed());
+    match events::of(scan, entry).first() {
+        Some(event) => {
+            (unchanged > BRIEF).then(|| Finding::problem(&about, "NoAddress", &event.message))
+        }
+        None => (unchanged > GRACE).then(|| {
+            Finding::warning(
+                &about,
+                "NoAddress",
+                "No load balancer has given it an address.",
+            )
+        }),
+    }
+}
+
+fn without_pods<'a>(
+    scan: &Scan<'a>,
+    entry: &'a Entry,
+    service: &Service,
+    idle: &IdleTemplates,
+) -> Option<Finding> {
+    let Service { metadata, spec, .. } = service;
+    if spec.selector.is_empty()
+        || spec.r#type == "ExternalName"
+        || scan.age(metadata.changed()) <= GRACE / 2
+    {
+        return None;
+    }
+    let selector = Selector::from_map(&spec.selector);
+    if !scan.select("pods", entry, &selector)?.is_empty() {
+        return None;
+    }
+    // Such a workload is scaled to zero, or has its own finding.
+    let mut templates = idle.get(&entry.meta.namespace).into_iter().flatten();
+    if templates
+        .any(|labels| !scan.spend(entry, VISIT * spec.selector.len()) || selector.matches(labels))
+    {
+        return None;
+    }
+    let about = scan.reference(entry);
+    let finding = Finding::warning(
+        &about,
+        "NoEndpoints",
+        format!("No pod matches its selector {selector}."),
+    );
+    Some(Finding {
+        fix: Fix::Edit(about),
+        ..finding
+    })
+}
+
+/// The reason and the cause, if requests to this port of a Service fail.
+pub(super) fn backend_failure(
+    scan: &Scan<'_>,
+    pods: &Pods<'_>,
+    backend: &ObjectName,
+    wanted: &Port,
+) -> Option<(&'static str, String)> {
+    scan.kind("services")
+        .filter(|_| scan.covers(&backend.namespace))?;
+    let name = &backend.name;
+    let Some(entry) = scan.get("services", &backend.namespace, name) else {
+        return Some(("ServiceNotFound", format!("Service {name} does not exist.")));
+    };
+    let Service { spec, metadata, .. } = scan
+        .parse::<Service>(entry)
+        .filter(|service| service.spec.r#type != "ExternalName")?;
+    let is_named = !wanted.name.is_empty();
+    let Some(port) = spec.ports.iter().find(|port| {
+        if is_named {
+            port.name == wanted.name
+        } else {
+            port.number == wanted.number
+        }
+    }) else {
+        let wanted = if is_named {
+            wanted.name.clone()
+        } else {
+            wanted.number.to_string()
+        };
+        return Some((
+            "PortNotFound",
+            format!("Service {name} has no port {wanted}."),
+        ));
+    };
+    let of_service =
+        Selector::from_map(&[("kubernetes.io/service-name".to_owned(), name.clone())].into());
+    let slices = scan.select("endpointslices.discovery.k8s.io", entry, &of_service)?;
+    let slices: Vec<Slice> = slices
+        .into_iter()
+        .map(|slice| scan.parse(slice))
+        .collect::<Option<_>>()?;
+    let is_asleep = |slice: &Slice| {
+        slice
+            .metadata
+            .annotations
+            .get(caravel_net::SCALE_TO_ZERO)
+            .is_some_and(|state| state == caravel_net::ASLEEP)
+    };
+    if slices.iter().any(is_asleep) {
+        return None;
+    }
+    let unchanged = scan.age(
+        slices
+            .iter()
+            .filter_map(|slice| slice.metadata.changed())
+            .max()
+            .max(metadata.changed()),
+    );
+    let ready = Vec::from_iter(slices.iter().filter(|slice| {
+        slice
+            .endpoints
+            .iter()
+            .flatten()
+            .any(|endpoint| endpoint.conditions.ready != Some(false))
+    }));
+    if ready
+        .iter()
+        .flat_map(|slice| slice.ports.iter().flatten())
+        .any(|target| target.name == port.name)
+    {
+        // The rates cover a minute, so they may be from before a repair.
+        let is_failing = unchanged > GRACE && scan.request.failing_services.contains(backend);
+        let cause = format!(
+            "Every request to Service {name} in the last minute got a 5xx response: check its targetPort, its pods' logs and NetworkPolicies."
+        );
+        return is_failing.then_some(("BackendFailing", cause));
+    }
+    if !ready.is_empty() {
+        return (unchanged > BRIEF).then(|| {
+            (
+                "PortNotFound",
+                format!("No pod of Service {name} has the port that its targetPort names."),
+            )
+        });
+    }
+    if spec.selector.is_empty() {
+        return (unchanged > STARTING).then(|| {
+            (
+                "NoEndpoints",
+                format!("Service {name} has no selector and no ready endpoint."),
+            )
+        });
+    }
+    let selector = Selector::from_map(&spec.selector);
+    let selected = scan.select("pods", entry, &selector)?;
+    if selected.is_empty() {
+        return (unchanged > BRIEF).then(|| {
+            (
+                "NoEndpoints",
+                format!("Service {name} selects no pod with {selector}."),
+            )
+        });
+    }
+    let mut workloads = selected.iter().map(|pod| scan.workload_of(pod));
+    let is_down = workloads.all(|workload| {
+        scan.is_reported(&workload) || (unchanged > BRIEF && !pods.explained.contains(&workload))
+    });
+    is_down.then(|| {
+        (
+            "NoReadyEndpoints",
+            format!("No pod of Service {name} is ready."),
+        )
+    })
+}

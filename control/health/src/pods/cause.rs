@@ -1,0 +1,127 @@
+//! Explains why a pod is unhealthy, and where to fix it.
+
+use super::state::{ContainerStatus, Pod, RESTARTS};
+use crate::events::{self, Event};
+use crate::report::{Finding, Fix, Reference, count};
+use crate::scan::Scan;
+use caravel_store::Entry;
+
+/// Appends the pod's cause to a finding about the pod or its workload.
+pub(super) fn append<'a>(scan: &Scan<'a>, entry: &'a Entry, finding: &mut Finding) {
+    if let Some(pod) = scan.parse::<Pod>(entry) {
+        let (cause, fix) = of_pod(scan, entry, &pod, &finding.about);
+        finding.cause = format!("{} {cause}", finding.cause).trim().to_owned();
+        finding.fix = fix;
+    }
+}
+
+fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, owner: &Reference) -> (String, Fix) {
+    let Pod { spec, status, .. } = pod;
+    let reference = scan.reference(entry);
+    if entry.meta.is_terminating() {
+        let cause = match entry.meta.finalizers.as_slice() {
+            [] => format!("Node {} has not stopped it.", spec.node_name),
+            finalizers => format!("It waits for the finalizers {}.", finalizers.join(", ")),
+        };
+        return (cause, Fix::Describe(reference));
+    }
+    if status.phase == "Failed" && !status.message.is_empty() {
+        return (status.message.clone(), Fix::Describe(reference));
+    }
+    if spec.node_name.is_empty() {
+        let scheduled = status.conditions.get("PodScheduled");
+        let cause =
+            match scheduled.and_then(|condition| condition.message.split("preemption: ").next()) {
+                Some(message) => message
+                    .trim_end_matches("no new claims to deallocate, ")
+                    .to_owned(),
+                None => format!("It is waiting for the scheduler {:?}.", spec.scheduler_name),
+            };
+        return (cause, Fix::Explain(reference));
+    }
+    let warnings = events::of(scan, entry);
+    let mut containers = Vec::from_iter(status.all_containers().filter(|container| {
+        !container.has_completed() || (container.restart_count > 0 && !container.ready)
+    }));
+    containers.sort_by_key(|container| container.ready);
+    let explained = containers
+        .iter()
+        .find_map(|container| of_container(container, pod, &warnings, &reference, owner));
+    explained.unwrap_or_else(|| {
+        let unmet = status
+            .conditions
+            .iter()
+            .filter(|condition| condition.status == "False");
+        let mut messages = warnings
+            .iter()
+            .map(|event| &event.message)
+            .chain(unmet.map(|condition| &condition.message));
+        let message = messages.find(|message| !message.is_empty()).cloned();
+        let cause = message
+            .unwrap_or_else(|| format!("Node {} does not report it as ready.", spec.node_name));
+        (cause, Fix::Describe(reference))
+    })
+}
+
+fn of_container(
+    container: &ContainerStatus,
+    pod: &Pod,
+    warnings: &[Event],
+    reference: &Reference,
+    owner: &Reference,
+) -> Option<(String, Fix)> {
+    let ContainerStatus {
+        name, image, state, ..
+    } = container;
+    let warning = |prefix: &str| {
+        warnings
+            .iter()
+            .map(|event| &event.message)
+            .find(|message| message.starts_with(prefix))
+    };
+    if container.cannot_start() {
+        let message = &state.waiting.message;
+        let cause = if !state.waiting.reason.contains("Image") {
+            format!("Container {name} cannot start: {message}")
+        } else if let Some(failure) = warning("Failed to pull") {
+            // The back-off's own message may not say why.
+            failure.clone()
+        } else if message.contains(image) {
+            message.clone()
+        } else {
+            format!("Image {image}: {message}")
+        };
+        return Some((cause, Fix::Edit(owner.clone())));
+    }
+    let exit = container
+        .last_exit()
+        .filter(|_| state.running.is_none() || container.restart_count >= RESTARTS)?;
+    let (mut cause, fix) = if exit.reason == "OOMKilled" {
+        let spec = pod.spec.all_containers().find(|spec| spec.name == *name);
+        let limit = spec.and_then(|spec| spec.resources.limits.get("memory"));
+        let limit = limit
+            .map(|limit| format!(" at its limit of {limit}"))
+            .unwrap_or_default();
+        (
+            format!("Container {name} ran out of memory{limit}."),
+            Fix::Edit(owner.clone()),
+        )
+    } else {
+        let message = exit.message.trim().trim_end_matches('.');
+        let separator = if message.is_empty() { "" } else { ": " };
+        (
+            format!(
+                "Container {name} exited with code {}{separator}{message}.",
+                exit.exit_code
+            ),
+            Fix::Logs(reference.clone()),
+        )
+    };
+    if container.restart_count > 0 {
+        cause += &format!(" {}.", count(container.restart_count, "restart"));
+    }
+    if let Some(probe) = warning("Liveness probe").or_else(|| warning("Startup probe")) {
+        cause += &format!(" {probe}");
+    }
+    Some((cause, fix))
+}

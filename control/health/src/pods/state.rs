@@ -1,0 +1,265 @@
+//! Decides whether one pod is healthy, is still starting or stopping, or has a fault.
+
+use crate::conditions::TERMINATING;
+use crate::events;
+use crate::object::{Conditions, Labels, Object};
+use crate::report::Severity::{self, Problem, Warning};
+use crate::scan::{BRIEF, GRACE, STARTING, Scan};
+use caravel_store::Entry;
+use jiff::Timestamp;
+use serde::Deserialize;
+
+pub(super) const UNSCHEDULED: &str = "Pending";
+/// A running container is in a crash loop after this many restarts, if its runs are short.
+pub(super) const RESTARTS: usize = 3;
+/// A kubelet resets its back-off after a run of this many seconds.
+const STABLE: i64 = 600;
+
+pub(super) type Pod = Object<Spec, Status>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Spec {
+    pub node_name: String,
+    pub scheduler_name: String,
+    restart_policy: String,
+    init_containers: Vec<Container>,
+    containers: Vec<Container>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Container {
+    pub name: String,
+    pub resources: Resources,
+    startup_probe: Probe,
+    readiness_probe: Probe,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Resources {
+    pub limits: Labels,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Probe {
+    initial_delay_seconds: i32,
+    period_seconds: i32,
+    failure_threshold: i32,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Status {
+    pub phase: String,
+    reason: Option<String>,
+    pub message: String,
+    nominated_node_name: String,
+    pub conditions: Conditions,
+    init_container_statuses: Vec<ContainerStatus>,
+    container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ContainerStatus {
+    pub name: String,
+    pub image: String,
+    pub ready: bool,
+    pub restart_count: usize,
+    pub state: ContainerState,
+    last_state: ContainerState,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ContainerState {
+    pub waiting: Details,
+    pub running: Option<Details>,
+    terminated: Option<Details>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Details {
+    pub reason: String,
+    pub message: String,
+    pub exit_code: i32,
+    started_at: Option<Timestamp>,
+    finished_at: Option<Timestamp>,
+}
+
+impl Spec {
+    pub fn all_containers(&self) -> impl Iterator<Item = &Container> {
+        self.init_containers.iter().chain(&self.containers)
+    }
+
+    /// The seconds that its probes allow for a start.
+    fn startup_seconds(&self) -> i64 {
+        let allowed = self.all_containers().map(|container| {
+            let startup = &container.startup_probe;
+            let delay = startup
+                .initial_delay_seconds
+                .max(container.readiness_probe.initial_delay_seconds);
+            delay.saturating_add(
+                startup
+                    .period_seconds
+                    .saturating_mul(startup.failure_threshold),
+            )
+        });
+        allowed.max().unwrap_or(0).into()
+    }
+}
+
+impl Status {
+    pub fn all_containers(&self) -> impl Iterator<Item = &ContainerStatus> {
+        self.init_container_statuses
+            .iter()
+            .chain(&self.container_statuses)
+    }
+}
+
+impl ContainerStatus {
+    pub fn last_exit(&self) -> Option<&Details> {
+        self.state
+            .terminated
+            .as_ref()
+            .or(self.last_state.terminated.as_ref())
+    }
+
+    pub fn has_completed(&self) -> bool {
+        self.state
+            .terminated
+            .as_ref()
+            .is_some_and(|exit| exit.exit_code == 0)
+    }
+
+    pub fn cannot_start(&self) -> bool {
+        ["Err", "Image"]
+            .iter()
+            .any(|part| self.state.waiting.reason.contains(part))
+    }
+
+    /// The seconds of its last run, if that was short. A node's reboot, which leaves the reason unknown, is no crash.
+    fn short_run(&self) -> Option<i64> {
+        let exit = self
+            .last_exit()
+            .filter(|exit| !exit.reason.contains("Unknown"))?;
+        // A container that could not be started has the start time 0.
+        let times = exit
+            .started_at
+            .filter(|time| time.as_second() > 0)
+            .zip(exit.finished_at);
+        Some(times.map_or(0, |(start, end)| end.as_second() - start.as_second()))
+            .filter(|seconds| *seconds < STABLE)
+    }
+
+    fn failure(&self, scan: &Scan<'_>, may_complete: bool) -> Option<&str> {
+        if self.cannot_start() {
+            return Some(&self.state.waiting.reason);
+        }
+        let last_run = self.short_run()?;
+        let is_looping = match &self.state.running {
+            Some(run) => {
+                self.restart_count >= RESTARTS && scan.age(run.started_at) < 2 * last_run + BRIEF
+            }
+            None => self.restart_count > 0 && !(may_complete && self.last_exit()?.exit_code == 0),
+        };
+        let is_out_of_memory = self.last_exit()?.reason == "OOMKilled";
+        is_looping.then_some(if is_out_of_memory {
+            "OOMKilled"
+        } else {
+            "CrashLoopBackOff"
+        })
+    }
+}
+
+pub(super) enum State<'a> {
+    Healthy,
+    Starting,
+    Stopping,
+    /// It has failed, and its controller replaces it or reports that.
+    Replaced,
+    Unhealthy(Severity, &'a str),
+}
+
+/// Whether the pod is healthy at any time.
+pub(super) fn is_settled(Pod { status, .. }: &Pod) -> bool {
+    let may_loop = status
+        .all_containers()
+        .any(|container| container.restart_count >= RESTARTS && container.short_run().is_some());
+    status.phase == "Succeeded"
+        || (status.phase == "Running" && status.conditions.if_true("Ready").is_some() && !may_loop)
+}
+
+pub(super) fn of<'p>(
+    scan: &Scan<'_>,
+    entry: &Entry,
+    Pod { spec, status, .. }: &'p Pod,
+) -> State<'p> {
+    if entry.meta.is_terminating() && scan.age(entry.meta.deletion) > TERMINATING {
+        return State::Unhealthy(Warning, "Terminating");
+    }
+    if scan.is_leaving(entry) {
+        return State::Stopping;
+    }
+    if status.phase == "Failed" {
+        return match entry.meta.controller() {
+            Some(_) => State::Replaced,
+            None => State::Unhealthy(Problem, status.reason.as_deref().unwrap_or("Failed")),
+        };
+    }
+    let age = scan.age(status.conditions.changed().max(entry.meta.created));
+    if spec.node_name.is_empty() {
+        // Whoever set a gate holds the pod back on purpose.
+        let is_gated = status
+            .conditions
+            .iter()
+            .any(|condition| condition.reason == "SchedulingGated");
+        let allowed = if status.nominated_node_name.is_empty() {
+            BRIEF
+        } else {
+            STARTING
+        };
+        return if is_gated || age <= allowed {
+            State::Starting
+        } else {
+            State::Unhealthy(Problem, UNSCHEDULED)
+        };
+    }
+    let may_complete = matches!(spec.restart_policy.as_str(), "Never" | "OnFailure");
+    let containers = || status.container_statuses.iter();
+    let init_failure = status
+        .init_container_statuses
+        .iter()
+        .find_map(|container| container.failure(scan, true));
+    if let Some(reason) = init_failure
+        .or_else(|| containers().find_map(|container| container.failure(scan, may_complete)))
+    {
+        return State::Unhealthy(Problem, reason);
+    }
+    let is_finishing = may_complete
+        && containers().any(ContainerStatus::has_completed)
+        && containers().all(|container| container.ready || container.has_completed());
+    if is_finishing || status.conditions.if_true("Ready").is_some() {
+        return State::Healthy;
+    }
+    let is_running = status
+        .all_containers()
+        .any(|container| container.state.running.is_some());
+    // Without a warning, it may be pulling a large image.
+    let has_warning = || {
+        events::of(scan, entry)
+            .first()
+            .is_some_and(|event| scan.age(event.last_seen()) < age - BRIEF)
+    };
+    if is_running && age > STARTING.max(spec.startup_seconds() + BRIEF) {
+        State::Unhealthy(Warning, "NotReady")
+    } else if !is_running && (age > STARTING || (age > GRACE / 2 && has_warning())) {
+        State::Unhealthy(Warning, "ContainerCreating")
+    } else {
+        State::Starting
+    }
+}

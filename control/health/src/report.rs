@@ -1,0 +1,98 @@
+//! The result of a diagnosis, as `?report=problems` returns it.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Report {
+    /// Problems come before warnings, and cluster-scoped objects first, since they explain the rest.
+    pub findings: Vec<Finding>,
+    /// The number of findings beyond the report's limits.
+    pub omitted: usize,
+    /// The number of objects that were checked, and of their kinds.
+    pub objects: usize,
+    pub kinds: usize,
+    /// The number of pods and workloads that are still starting or stopping.
+    pub in_progress: usize,
+    /// The resources that a check needs, and the viewer may not list.
+    pub forbidden: BTreeSet<String>,
+    /// The checks that could not finish, each with its reason.
+    pub incomplete: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Something has failed.
+    Problem,
+    /// Something is late, or may be intended.
+    Warning,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub struct Reference {
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub namespace: String,
+    pub name: String,
+    pub kind: String,
+    /// As kubectl names it: `deployments.apps`.
+    pub resource: String,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Finding {
+    pub severity: Severity,
+    pub about: Reference,
+    pub reason: String,
+    /// How much is affected: `0 of 3 ready`. It may be empty.
+    pub extent: String,
+    pub cause: String,
+    pub fix: Fix,
+}
+
+/// The next step, and its object.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(tag = "action", content = "to", rename_all = "lowercase")]
+pub enum Fix {
+    Describe(Reference),
+    Edit(Reference),
+    Logs(Reference),
+    /// Ask the scheduler why the pod is pending.
+    Explain(Reference),
+    /// Follow a request through the route.
+    Follow(Reference),
+}
+
+impl Finding {
+    pub(crate) fn problem(about: &Reference, reason: &str, cause: impl Into<String>) -> Self {
+        Finding {
+            severity: Severity::Problem,
+            about: about.clone(),
+            reason: reason.to_owned(),
+            extent: String::new(),
+            cause: cause.into(),
+            fix: Fix::Describe(about.clone()),
+        }
+    }
+
+    pub(crate) fn warning(about: &Reference, reason: &str, cause: impl Into<String>) -> Self {
+        Finding {
+            severity: Severity::Warning,
+            ..Self::problem(about, reason, cause)
+        }
+    }
+}
+
+/// `1 pod`, `2 pods`.
+pub(crate) fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Tenants choose the length of reasons and messages.
+pub(crate) fn truncated(text: &str, max_bytes: usize) -> String {
+    if text.len() <= max_bytes {
+        return text.to_owned();
+    }
+    format!("{}…", &text[..text.floor_char_boundary(max_bytes)])
+}

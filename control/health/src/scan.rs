@@ -1,0 +1,325 @@
+//! The checks' access to the snapshot. It enforces the viewer's rights, the budget of work and the report's limits.
+
+use crate::report::{Finding, Reference, Report, truncated};
+use caravel_api::{Catalog, ObjectName, ResourceType, Selector};
+use caravel_store::{Entry, Snapshot};
+use jiff::Timestamp;
+use serde::de::DeserializeOwned;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Seconds for which a reported failure may be a race between objects that were applied together.
+pub(crate) const BRIEF: i64 = 10;
+/// Seconds for which a controller may be silent about a difference.
+pub(crate) const GRACE: i64 = 60;
+/// Seconds that pulling an image, or provisioning something, can take.
+pub(crate) const STARTING: i64 = 120;
+
+/// Work is counted in bytes of parsed JSON.
+const BUDGET: usize = 256 << 20;
+const NAMESPACE_BUDGET: usize = 32 << 20;
+/// The cost of visiting an object without parsing it.
+pub(crate) const VISIT: usize = 64;
+const MAX_FINDINGS: usize = 500;
+/// In a report on all namespaces, so that one tenant's findings do not hide the others'.
+const MAX_OF_A_NAMESPACE: usize = 50;
+const MAX_INCOMPLETE: usize = 10;
+pub(crate) const MAX_REASON: usize = 64;
+pub(crate) const MAX_CAUSE: usize = 600;
+
+pub struct Request<'a> {
+    /// `None` for the whole cluster.
+    pub namespace: Option<&'a str>,
+    pub now: Timestamp,
+    /// Whether the viewer may list a kind: in `namespace`, if the kind is namespaced.
+    pub may_list: &'a dyn Fn(&ResourceType) -> bool,
+    /// Ends the diagnosis early. The budget cannot count all work, such as that of a selector that matches nothing.
+    pub is_overdue: &'a dyn Fn() -> bool,
+    pub certificates: &'a [Certificate],
+    /// The Services for which every proxied request of the last minute got a 5xx response.
+    pub failing_services: &'a BTreeSet<ObjectName>,
+}
+
+/// The certificate of a TLS Secret. Times are seconds since 1970.
+pub struct Certificate {
+    pub secret: ObjectName,
+    pub not_before: i64,
+    pub not_after: i64,
+}
+
+/// The name of one of the store's incremental indexes, and the terms of an object in it.
+pub(crate) type Index = (&'static str, fn(&Arc<Entry>) -> Vec<String>);
+
+pub(crate) struct Scan<'a> {
+    pub request: &'a Request<'a>,
+    snapshot: &'a Snapshot,
+    catalog: &'a Catalog,
+    /// By resource, each with whether the viewer may list it.
+    kinds: BTreeMap<String, (&'a ResourceType, OnceCell<bool>)>,
+    spent: Cell<usize>,
+    spent_by_namespace: RefCell<BTreeMap<&'a str, usize>>,
+    findings: RefCell<BTreeMap<String, Vec<Finding>>>,
+    reported: RefCell<BTreeSet<Reference>>,
+    report: RefCell<Report>,
+}
+
+impl<'a> Scan<'a> {
+    pub fn new(snapshot: &'a Snapshot, catalog: &'a Catalog, request: &'a Request<'a>) -> Self {
+        // Nodes explain the state of any namespace.
+        let in_scope = catalog.stored().filter(|kind| {
+            request.namespace.is_none() || kind.is_namespaced() || kind.group_resource() == "nodes"
+        });
+        Scan {
+            request,
+            snapshot,
+            catalog,
+            kinds: in_scope
+                .map(|kind| (kind.group_resource(), (&**kind, OnceCell::new())))
+                .collect(),
+            spent: Cell::default(),
+            spent_by_namespace: RefCell::default(),
+            findings: RefCell::default(),
+            reported: RefCell::default(),
+            report: RefCell::default(),
+        }
+    }
+
+    /// Seconds since `time`. An unknown time is long ago.
+    pub fn age(&self, time: Option<Timestamp>) -> i64 {
+        self.request.now.as_second() - time.unwrap_or_default().as_second()
+    }
+
+    fn if_allowed(&self, resource: &str) -> Option<&'a ResourceType> {
+        let (kind, is_allowed) = self.kinds.get(resource)?;
+        is_allowed
+            .get_or_init(|| (self.request.may_list)(kind))
+            .then_some(*kind)
+    }
+
+    /// `None` if the kind is not installed, or is forbidden, which the report then says.
+    pub fn kind(&self, resource: &str) -> Option<&'a ResourceType> {
+        let kind = self.if_allowed(resource);
+        if kind.is_none() && self.kinds.contains_key(resource) {
+            self.report
+                .borrow_mut()
+                .forbidden
+                .insert(resource.to_owned());
+        }
+        kind
+    }
+
+    /// The kinds that have objects, and that the viewer may list.
+    pub fn visible_kinds(&self) -> impl Iterator<Item = &'a ResourceType> {
+        let used = self.kinds.iter().filter(|(resource, (kind, _))| {
+            *resource != "events" && self.entries(kind).next().is_some()
+        });
+        used.filter_map(|(resource, _)| self.if_allowed(resource))
+    }
+
+    pub fn entries(&self, kind: &ResourceType) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
+        self.snapshot
+            .list(&kind.prefix(self.request.namespace.filter(|_| kind.is_namespaced())))
+    }
+
+    /// The objects of a resource, except those that are being deleted.
+    pub fn list(&self, resource: &str) -> impl Iterator<Item = &'a Arc<Entry>> {
+        let entries = self
+            .kind(resource)
+            .into_iter()
+            .flat_map(|kind| self.entries(kind));
+        entries.filter(|entry| !self.is_leaving(entry))
+    }
+
+    pub fn objects<T: DeserializeOwned>(
+        &self,
+        resource: &str,
+    ) -> impl Iterator<Item = (&'a Arc<Entry>, T)> {
+        self.list(resource)
+            .filter_map(|entry| Some((entry, self.parse(entry)?)))
+    }
+
+    pub fn covers(&self, namespace: &str) -> bool {
+        self.request.namespace.is_none_or(|own| own == namespace)
+    }
+
+    pub fn get(&self, resource: &str, namespace: &str, name: &str) -> Option<&'a Arc<Entry>> {
+        let kind = self
+            .if_allowed(resource)
+            .filter(|kind| !kind.is_namespaced() || self.covers(namespace))?;
+        self.snapshot
+            .list(&caravel_api::KeyRange::one(&kind.key(namespace, name)))
+            .next()
+    }
+
+    /// The objects in the namespace of `beside` that match. `None` if they are forbidden, or the budget is spent.
+    pub fn select(
+        &self,
+        resource: &str,
+        beside: &'a Entry,
+        selector: &Selector,
+    ) -> Option<Vec<&'a Arc<Entry>>> {
+        let range = self.kind(resource)?.prefix(Some(&beside.meta.namespace));
+        let selected = self.snapshot.select(&range, selector);
+        selected
+            .map(|entry| self.spend(beside, VISIT).then_some(entry))
+            .collect()
+    }
+
+    pub fn search(
+        &self,
+        resource: &str,
+        namespace: Option<&str>,
+        (name, terms): Index,
+        term: &str,
+    ) -> Vec<&'a Arc<Entry>> {
+        let in_scope = self.request.namespace.is_none() || self.request.namespace == namespace;
+        match self.kind(resource) {
+            Some(kind) if in_scope => self
+                .snapshot
+                .search(&kind.prefix(namespace), name, &terms, term)
+                .collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether the object or its namespace is being deleted.
+    pub fn is_leaving(&self, entry: &Entry) -> bool {
+        let namespaces = self.catalog.by_resource("", "v1", "namespaces");
+        let namespace =
+            namespaces.and_then(|kind| self.snapshot.entry(&kind.key("", &entry.meta.namespace)));
+        entry.meta.is_terminating()
+            || namespace.is_some_and(|namespace| namespace.meta.is_terminating())
+    }
+
+    /// Charges work to the object's namespace. Returns false if the work must not be done.
+    pub fn spend(&self, entry: &'a Entry, cost: usize) -> bool {
+        let namespace = entry.meta.namespace.as_str();
+        let mut by_namespace = self.spent_by_namespace.borrow_mut();
+        let spent = by_namespace.entry(namespace).or_default();
+        if self.spent.get() >= BUDGET || (self.request.is_overdue)() {
+            self.incomplete("there are too many objects for one report".to_owned());
+            return false;
+        }
+        if *spent >= NAMESPACE_BUDGET && !namespace.is_empty() {
+            self.incomplete(format!("namespace {namespace} has too many objects"));
+            return false;
+        }
+        *spent += cost;
+        self.spent.set(self.spent.get() + cost);
+        true
+    }
+
+    pub fn parse<T: DeserializeOwned>(&self, entry: &'a Entry) -> Option<T> {
+        if !self.spend(entry, entry.json.len()) {
+            return None;
+        }
+        let parsed = serde_json::from_slice(&entry.json).ok();
+        // A custom resource need not follow the conventions.
+        if parsed.is_none() && caravel_api::kinds::by_key(&entry.key).is_some() {
+            self.incomplete(format!("{} cannot be parsed", entry.key.as_str()));
+        }
+        parsed
+    }
+
+    fn incomplete(&self, why: String) {
+        let incomplete = &mut self.report.borrow_mut().incomplete;
+        if incomplete.len() < MAX_INCOMPLETE {
+            incomplete.insert(why);
+        }
+    }
+
+    pub fn resource_of(&self, api_version: &str, kind: &str) -> Option<String> {
+        Some(
+            self.catalog
+                .by_api_version(api_version, kind)?
+                .group_resource(),
+        )
+    }
+
+    pub fn reference(&self, entry: &Entry) -> Reference {
+        let kind = self.catalog.by_key(&entry.key);
+        Reference {
+            namespace: entry.meta.namespace.clone(),
+            name: entry.meta.name.clone(),
+            kind: kind.map(|kind| kind.kind.to_string()).unwrap_or_default(),
+            resource: kind.map(|kind| kind.group_resource()).unwrap_or_default(),
+        }
+    }
+
+    /// The workload that controls the object, or else the object itself. For a Deployment's pod, it is the Deployment.
+    pub fn workload_of(&self, entry: &Entry) -> Reference {
+        let workload = entry.meta.controller().and_then(|owner| {
+            let hash = entry.meta.labels.get("pod-template-hash");
+            let deployment =
+                hash.and_then(|hash| owner.name.strip_suffix(hash.as_str())?.strip_suffix('-'));
+            let (kind, name) = match (owner.api_version.as_str(), owner.kind.as_str(), deployment) {
+                ("apps/v1", "ReplicaSet", Some(deployment)) => ("Deployment", deployment),
+                ("apps/v1" | "batch/v1", kind, _) | ("v1", kind @ "ReplicationController", _) => {
+                    (kind, owner.name.as_str())
+                }
+                _ => return None,
+            };
+            Some(Reference {
+                resource: self.resource_of(&owner.api_version, kind)?,
+                namespace: entry.meta.namespace.clone(),
+                name: truncated(name, 253),
+                kind: kind.to_owned(),
+            })
+        });
+        workload.unwrap_or_else(|| self.reference(entry))
+    }
+
+    pub fn is_reported(&self, about: &Reference) -> bool {
+        self.reported.borrow().contains(about)
+    }
+
+    pub fn count_in_progress(&self) {
+        self.report.borrow_mut().in_progress += 1;
+    }
+
+    /// Ignores a second finding about the same object.
+    pub fn add(&self, mut finding: Finding) {
+        if !self.reported.borrow_mut().insert(finding.about.clone()) {
+            return;
+        }
+        finding.reason = truncated(&finding.reason, MAX_REASON);
+        finding.cause = truncated(&finding.cause, MAX_CAUSE);
+        let is_own = self.request.namespace == Some(finding.about.namespace.as_str());
+        let mut findings = self.findings.borrow_mut();
+        let of_namespace = findings.entry(finding.about.namespace.clone()).or_default();
+        let position = of_namespace.partition_point(|other| other.severity <= finding.severity);
+        of_namespace.insert(position, finding);
+        of_namespace.truncate(if is_own {
+            MAX_FINDINGS
+        } else {
+            MAX_OF_A_NAMESPACE
+        });
+    }
+
+    pub fn finish(self) -> Report {
+        let mut report = self.report.take();
+        for kind in self.visible_kinds() {
+            report.kinds += 1;
+            report.objects += self.entries(kind).count();
+        }
+        // Namespaces take turns for the places in the report.
+        let mut ranked = Vec::from_iter(
+            self.findings
+                .take()
+                .into_values()
+                .flat_map(|findings| findings.into_iter().enumerate()),
+        );
+        ranked.sort_by_key(|(turn, finding)| (finding.severity, *turn));
+        report.findings = ranked
+            .into_iter()
+            .take(MAX_FINDINGS)
+            .map(|(_, finding)| finding)
+            .collect();
+        report
+            .findings
+            .sort_by(|a, b| (a.severity, &a.about).cmp(&(b.severity, &b.about)));
+        report.omitted = self.reported.borrow().len() - report.findings.len();
+        report
+    }
+}

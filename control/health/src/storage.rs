@@ -1,0 +1,58 @@
+//! Finds claims that are lost or unbound, and volumes that could not be reclaimed.
+
+use crate::events;
+use crate::object::Object;
+use crate::report::Finding;
+use crate::scan::{BRIEF, GRACE, Scan};
+use caravel_store::Entry;
+use serde::Deserialize;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    volume_name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    phase: String,
+    message: String,
+}
+
+pub(crate) fn check(scan: &Scan<'_>) {
+    for resource in ["persistentvolumeclaims", "persistentvolumes"] {
+        for (entry, object) in scan.objects::<Object<Spec, Status>>(resource) {
+            let about = scan.reference(entry);
+            let finding = match object.status.phase.as_str() {
+                "Lost" => Some(Finding::problem(
+                    &about,
+                    "Lost",
+                    format!("Its volume {} no longer exists.", object.spec.volume_name),
+                )),
+                "Failed" => Some(Finding::problem(&about, "Failed", object.status.message)),
+                "Pending" => unbound(scan, entry, scan.age(object.metadata.changed())),
+                _ => None,
+            };
+            if let Some(finding) = finding {
+                scan.add(finding);
+            }
+        }
+    }
+}
+
+fn unbound(scan: &Scan<'_>, entry: &Entry, unchanged: i64) -> Option<Finding> {
+    // Only its events tell whether a claim waits for a pod, which has its own finding if it cannot be scheduled.
+    scan.kind("events")?;
+    let about = scan.reference(entry);
+    match events::of(scan, entry).first() {
+        Some(event) if event.reason.starts_with("WaitFor") => None,
+        Some(event) if event.is_warning() || event.reason == "FailedBinding" => {
+            (unchanged > BRIEF).then(|| Finding::problem(&about, "Unbound", &event.message))
+        }
+        event => {
+            let cause = event.map_or("No volume is bound to it.", |event| &event.message);
+            (unchanged > GRACE).then(|| Finding::warning(&about, "Unbound", cause))
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Runs the cases of `cases.txt`, and tests the rights and the limits of a diagnosis.
+
+use crate::{Certificate, Finding, Report, Request, diagnose};
+use caravel_api::{Encoded, KINDS, Key, ObjectName};
+use caravel_store::Snapshot;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+const NOW: i64 = 1_800_000_000;
+const GROUP: &str = "gateway.networking.k8s.io";
+
+fn ago(seconds: i64) -> String {
+    Timestamp::from_second(NOW - seconds).unwrap().to_string()
+}
+
+/// Parses `KIND [NAMESPACE/]NAME FIELDS`.
+fn object(line: &str) -> (Key, Encoded) {
+    let mut parts = line.split('@');
+    let mut line = parts.next().unwrap().to_owned();
+    for part in parts {
+        let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
+        line += &format!(
+            "{:?}{rest}",
+            ago(part[..part.len() - rest.len()].parse().unwrap())
+        );
+    }
+    let mut words = line.splitn(3, ' ');
+    let kind = words.next().unwrap();
+    let name = words.next().unwrap();
+    let (namespace, name) = name.split_once('/').unwrap_or(("ns", name));
+    let yaml = format!("{{{}}}", words.next().unwrap_or_default());
+    let mut value: Value = caravel_yaml::from_str(&yaml).expect(&line);
+    let built_in = KINDS
+        .iter()
+        .find(|row| row.kind.as_str() == kind && row.is_storage_version());
+    let metadata = &mut value["metadata"];
+    metadata["name"] = json!(name);
+    metadata["uid"] = json!(name);
+    if built_in.is_none_or(|row| row.is_namespaced()) {
+        metadata["namespace"] = json!(namespace);
+    }
+    if metadata["creationTimestamp"].is_null() {
+        metadata["creationTimestamp"] = json!(ago(3600));
+    }
+    let custom = || {
+        Key::from(format!(
+            "/registry/{GROUP}/{}s/{namespace}/{name}",
+            kind.to_lowercase()
+        ))
+    };
+    (
+        built_in.map_or_else(custom, |row| row.key(namespace, name)),
+        Encoded::new(value.to_string()).unwrap(),
+    )
+}
+
+fn report(
+    snapshot: &Snapshot,
+    namespace: Option<&str>,
+    forbidden: &str,
+    certificates: &[Certificate],
+) -> Report {
+    let request = Request {
+        namespace,
+        now: Timestamp::from_second(NOW).unwrap(),
+        may_list: &|kind| forbidden != "*" && kind.group_resource() != forbidden,
+        is_overdue: &|| false,
+        certificates,
+        failing_services: &[ObjectName::new("ns", "failing")].into(),
+    };
+    diagnose(snapshot, &request)
+}
+
+fn line(
+    Finding {
+        severity,
+        about,
+        reason,
+        extent,
+        cause,
+        fix,
+    }: &Finding,
+) -> String {
+    let fix = json!(fix);
+    let fix = format!("{} {}", fix["action"], fix["to"]["name"]).replace('"', "");
+    format!(
+        "{severity:?} {} {} {reason} ({extent}) {cause} > {fix}",
+        about.kind, about.name
+    )
+}
+
+/// Each case's text, with its macros expanded, and its objects.
+fn cases() -> Vec<(String, Snapshot)> {
+    let source = include_str!("cases.txt");
+    let macros = source
+        .lines()
+        .rev()
+        .filter_map(|line| line.strip_prefix("let ")?.split_once(" = "));
+    let text = macros.fold(source.to_owned(), |text, (name, value)| {
+        text.replace(name, value)
+    });
+    let cases = text.split("\n\n").skip(1).map(|case| {
+        let objects = case
+            .lines()
+            .filter(|line| line.starts_with(char::is_uppercase));
+        (case.to_owned(), Snapshot::detached(objects.map(object)))
+    });
+    cases.collect()
+}
+
+#[test]
+fn faults_are_named_and_transients_are_not() {
+    let mut mismatches = String::new();
+    for (case, snapshot) in cases() {
+        let option = |name: &str| case.lines().find_map(|line| line.strip_prefix(name));
+        let report = report(
+            &snapshot,
+            option("in "),
+            option("forbid ").unwrap_or_default(),
+            &[],
+        );
+        let found = Vec::from_iter(report.findings.iter().map(line).chain(report.incomplete));
+        let expected = Vec::from_iter(case.lines().filter_map(|line| line.strip_prefix("= ")));
+        if found.len() != expected.len()
+            || found
+                .iter()
+                .zip(expected)
+                .any(|(found, expected)| !found.starts_with(expected))
+        {
+            mismatches += &format!("{}\n{found:#?}\n", case.lines().next().unwrap());
+        }
+    }
+    assert!(mismatches.is_empty(), "{mismatches}");
+}
+
+#[test]
+fn a_report_does_not_depend_on_objects_that_the_viewer_may_not_list() {
+    let empty = Snapshot::detached([]);
+    for (case, snapshot) in cases() {
+        for (namespace, forbidden) in [(None, "*"), (Some("unrelated"), "nodes")] {
+            let report = report(&snapshot, namespace, forbidden, &[]);
+            assert_eq!(
+                (report.findings.len(), report.objects, report.in_progress),
+                (0, 0, 0),
+                "{case}"
+            );
+        }
+        for resource in [
+            "events",
+            "pods",
+            "services",
+            "secrets",
+            "nodes",
+            "deployments.apps",
+        ] {
+            let is_visible = |key: &Key| {
+                caravel_api::kinds::by_key(key).is_none_or(|kind| kind.group_resource() != resource)
+            };
+            let objects = case
+                .lines()
+                .filter(|line| line.starts_with(char::is_uppercase))
+                .map(object);
+            let visible = Snapshot::detached(objects.filter(|(key, _)| is_visible(key)));
+            assert_eq!(
+                json!(report(&snapshot, None, resource, &[])),
+                json!(report(&visible, None, resource, &[])),
+                "{resource}: {case}"
+            );
+            assert!(
+                report(&empty, None, resource, &[])
+                    .forbidden
+                    .contains(resource)
+            );
+        }
+    }
+}
+
+#[test]
+fn one_namespace_cannot_hide_the_findings_of_others() {
+    let failed = |name: String, bytes: usize| {
+        object(&format!(
+            "Pod {name} status: {{phase: Failed, message: {}}}",
+            "x".repeat(bytes)
+        ))
+    };
+    let many = (0..600).map(|index| failed(format!("many/p{index}"), 1000));
+    let (_, large) = failed("large/p".to_owned(), 1 << 20);
+    let large = (0..33).map(|index| {
+        (
+            Key::from(format!("/registry/core/pods/large/p{index}")),
+            large.clone(),
+        )
+    });
+    let snapshot = Snapshot::detached(many.chain(large).chain([failed("quiet/p".to_owned(), 1)]));
+    let all = report(&snapshot, None, "", &[]);
+    assert_eq!((all.findings.len(), all.omitted), (52, 550));
+    assert_eq!(all.findings[51].about.namespace, "quiet");
+    assert!(all.findings.iter().all(|finding| finding.cause.len() < 700));
+    assert_eq!(
+        Vec::from_iter(all.incomplete),
+        ["namespace large has too many objects"]
+    );
+    assert_eq!(report(&snapshot, Some("many"), "", &[]).omitted, 100);
+}
+
+#[test]
+fn a_certificate_is_reported_when_its_renewal_is_overdue() {
+    let snapshot = Snapshot::detached([object("Secret tls")]);
+    let expiring = Some("CertificateExpiring");
+    for (lifetime, left, expected) in [
+        (90, 29, None),
+        (90, 17, expiring),
+        (3650, 31, None),
+        (3650, 29, expiring),
+        (6, 2, None),
+        (90, -1, Some("CertificateExpired")),
+    ] {
+        let not_after = NOW + left * 86_400;
+        let certificates = [Certificate {
+            secret: ObjectName::new("ns", "tls"),
+            not_before: not_after - lifetime * 86_400,
+            not_after,
+        }];
+        let findings = report(&snapshot, None, "", &certificates).findings;
+        assert_eq!(
+            findings.first().map(|finding| finding.reason.as_str()),
+            expected
+        );
+        assert!(
+            report(&snapshot, None, "secrets", &certificates)
+                .findings
+                .is_empty()
+        );
+    }
+}

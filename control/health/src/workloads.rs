@@ -1,0 +1,201 @@
+//! Compares each workload's replicas with its spec. A difference is a finding once no pod is starting or stopping to close it.
+
+use crate::events;
+use crate::object::{Conditions, Labels, Object};
+use crate::pods::Pods;
+use crate::report::{Finding, Fix, Reference, Severity};
+use crate::scan::{BRIEF, GRACE, Scan};
+use caravel_store::Entry;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+
+const RESOURCES: [&str; 5] = [
+    "deployments.apps",
+    "statefulsets.apps",
+    "daemonsets.apps",
+    "replicasets.apps",
+    "replicationcontrollers",
+];
+
+/// By namespace, the pod labels of the workloads that have no ready pod.
+pub(crate) type IdleTemplates = BTreeMap<String, Vec<Labels>>;
+
+type Workload = Object<Spec, Status>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Spec {
+    replicas: Option<i32>,
+    paused: bool,
+    min_ready_seconds: i32,
+    update_strategy: Strategy,
+    template: Template,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Strategy {
+    r#type: String,
+    rolling_update: RollingUpdate,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RollingUpdate {
+    partition: i32,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Template {
+    metadata: TemplateMetadata,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct TemplateMetadata {
+    labels: Labels,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Status {
+    observed_generation: i64,
+    desired_number_scheduled: i32,
+    #[serde(alias = "numberReady")]
+    ready_replicas: i32,
+    #[serde(alias = "updatedNumberScheduled")]
+    updated_replicas: i32,
+    conditions: Conditions,
+}
+
+pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) -> IdleTemplates {
+    let mut idle = IdleTemplates::new();
+    let entries = RESOURCES.iter().flat_map(|resource| scan.list(resource));
+    for entry in entries.filter(|entry| {
+        entry
+            .meta
+            .controller()
+            .is_none_or(|owner| owner.kind != "Deployment")
+    }) {
+        let Some(workload) = scan.parse::<Workload>(entry) else {
+            continue;
+        };
+        if let Some(finding) = evaluate(scan, pods, entry, &workload) {
+            scan.add(finding);
+        }
+        if workload.status.ready_replicas == 0 {
+            idle.entry(entry.meta.namespace.clone())
+                .or_default()
+                .push(workload.spec.template.metadata.labels);
+        }
+    }
+    idle
+}
+
+fn evaluate<'a>(
+    scan: &Scan<'a>,
+    pods: &Pods<'a>,
+    entry: &Entry,
+    workload: &Workload,
+) -> Option<Finding> {
+    let Workload {
+        metadata,
+        spec,
+        status,
+    } = workload;
+    let about = scan.reference(entry);
+    let desired = spec.replicas.unwrap_or(status.desired_number_scheduled);
+    let ready = status.ready_replicas;
+    let extent = format!("{ready} of {desired} ready");
+    let is_observed = status.observed_generation >= entry.meta.generation;
+    let stalled = status
+        .conditions
+        .iter()
+        .find(|condition| is_observed && condition.reason == "ProgressDeadlineExceeded");
+    if let Some(mut finding) = pods.finding(scan, &about) {
+        let prefix = stalled.map_or("", |_| "rollout stuck, ");
+        finding.extent = format!("{prefix}{extent}, {}", finding.extent);
+        if stalled.is_some() || (ready == 0 && desired > 0) {
+            finding.severity = Severity::Problem;
+        }
+        return Some(finding);
+    }
+    let is_changing = pods.explained.contains(&about);
+    let refused = status.conditions.if_true("ReplicaFailure");
+    if let Some(refused) =
+        refused.filter(|condition| !is_changing && scan.age(condition.last_transition_time) > BRIEF)
+    {
+        return Some(Finding {
+            extent,
+            fix: Fix::Edit(about.clone()),
+            ..Finding::problem(&about, &refused.reason, &refused.message)
+        });
+    }
+    if let Some(stalled) = stalled {
+        return Some(Finding {
+            extent,
+            ..Finding::problem(&about, "RolloutStuck", &stalled.message)
+        });
+    }
+    let rolls = !spec.paused
+        && spec.update_strategy.r#type != "OnDelete"
+        && !about.kind.starts_with("Replica");
+    let (reason, cause) = if is_changing {
+        return None;
+    } else if ready < desired && spec.paused {
+        ("Unavailable", "It is paused, and lacks pods.")
+    } else if ready < desired {
+        ("Unavailable", "It lacks pods, and none is starting.")
+    } else if !is_observed {
+        (
+            "NotReconciled",
+            "Its controller has not acted on its latest change.",
+        )
+    } else if rolls
+        && status.updated_replicas
+            < desired.saturating_sub(spec.update_strategy.rolling_update.partition)
+    {
+        ("RolloutStuck", "Its outdated pods are not being replaced.")
+    } else if ready > desired && !spec.paused {
+        ("ScaleDownStuck", "Its surplus pods are not being deleted.")
+    } else {
+        return None;
+    };
+    let unchanged = scan.age(metadata.changed().max(status.conditions.changed()));
+    let finding = stuck(
+        scan,
+        entry,
+        &about,
+        unchanged,
+        GRACE + i64::from(spec.min_ready_seconds),
+        (reason, cause),
+    )?;
+    Some(Finding { extent, ..finding })
+}
+
+/// The finding about a workload that differs from its spec and has been `unchanged` for some seconds.
+/// Unless its controller has warned since, it is `allowed` some seconds more, and then gets the given reason and cause.
+pub(crate) fn stuck(
+    scan: &Scan<'_>,
+    entry: &Entry,
+    about: &Reference,
+    unchanged: i64,
+    allowed: i64,
+    (reason, cause): (&str, &str),
+) -> Option<Finding> {
+    let warnings = events::of(scan, entry);
+    let warning = warnings
+        .first()
+        .filter(|event| scan.age(event.last_seen()) <= unchanged + events::DELAY);
+    match warning {
+        Some(event) if unchanged > BRIEF => {
+            Some(Finding::problem(about, &event.reason, &event.message))
+        }
+        None if unchanged > allowed => Some(Finding::problem(about, reason, cause)),
+        _ => {
+            scan.count_in_progress();
+            None
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Tells whether encoding an object and decoding it again would change it, without doing so.
+//!
+//! Encoding truncates times. Decoding a request also drops empty lists and maps. When in doubt, the answer is that it changes.
+
+use caravel_schema::tree::{Shape, TypeRef};
+use jiff::Timestamp;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{
+    ContainerStatus, Endpoints, Event, Node, Pod, PodSpec, PodStatus, PodTemplateSpec,
+};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time};
+
+use crate::object::Object;
+
+/// Whether the codec decodes this object's JSON into an equal object. Only the kinds that are written most often are known.
+pub fn is_exact(object: &dyn Object) -> bool {
+    fn check<K: 'static>(object: &dyn Object, is_exact: fn(&K) -> bool) -> bool {
+        object.typed().is_some_and(is_exact)
+    }
+    metadata(object.meta())
+        && (check(object, pod)
+            || check(object, lease)
+            || check(object, event)
+            || check(object, node)
+            || check(object, replica_set)
+            || check(object, deployment)
+            || check(object, daemon_set)
+            || check(object, job)
+            || check::<EndpointSlice>(object, |_| true)
+            || check::<Endpoints>(object, |_| true))
+}
+
+fn is_multiple(at: Timestamp, nanoseconds: i32) -> bool {
+    at >= Timestamp::UNIX_EPOCH && at.subsec_nanosecond() % nanoseconds == 0
+}
+
+fn seconds(time: &Option<Time>) -> bool {
+    time.iter().all(|time| is_multiple(time.0, 1_000_000_000))
+}
+
+fn microseconds(time: &Option<MicroTime>) -> bool {
+    time.iter().all(|time| is_multiple(time.0, 1000))
+}
+
+fn all<T>(list: &Option<Vec<T>>, is_exact: impl Fn(&T) -> bool) -> bool {
+    list.iter().flatten().all(is_exact)
+}
+
+fn metadata(meta: &ObjectMeta) -> bool {
+    meta.managed_fields.is_none()
+        && seconds(&meta.creation_timestamp)
+        && seconds(&meta.deletion_timestamp)
+}
+
+fn pod(pod: &Pod) -> bool {
+    pod.spec.iter().all(pod_spec) && pod.status.iter().all(pod_status)
+}
+
+fn template(template: &PodTemplateSpec) -> bool {
+    template.metadata.iter().all(metadata) && template.spec.iter().all(pod_spec)
+}
+
+fn pod_spec(spec: &PodSpec) -> bool {
+    all(&spec.volumes, |volume| volume.ephemeral.is_none())
+}
+
+fn pod_status(status: &PodStatus) -> bool {
+    seconds(&status.start_time)
+        && status.volume_health.is_none()
+        && all(&status.conditions, |condition| {
+            seconds(&condition.last_probe_time) && seconds(&condition.last_transition_time)
+        })
+        && all(&status.container_statuses, container)
+        && all(&status.init_container_statuses, container)
+        && all(&status.ephemeral_container_statuses, container)
+}
+
+fn container(status: &ContainerStatus) -> bool {
+    status.state.iter().chain(&status.last_state).all(|state| {
+        let mut terminated = state.terminated.iter();
+        state.running.iter().all(|run| seconds(&run.started_at))
+            && terminated.all(|run| seconds(&run.started_at) && seconds(&run.finished_at))
+    })
+}
+
+fn lease(lease: &Lease) -> bool {
+    lease
+        .spec
+        .iter()
+        .all(|spec| microseconds(&spec.acquire_time) && microseconds(&spec.renew_time))
+}
+
+fn event(event: &Event) -> bool {
+    let mut series = event.series.iter();
+    seconds(&event.first_timestamp)
+        && seconds(&event.last_timestamp)
+        && microseconds(&event.event_time)
+        && series.all(|series| microseconds(&series.last_observed_time))
+}
+
+fn node(node: &Node) -> bool {
+    let mut spec = node.spec.iter();
+    spec.all(|spec| all(&spec.taints, |taint| seconds(&taint.time_added)))
+        && node.status.iter().all(|status| {
+            all(&status.conditions, |condition| {
+                seconds(&condition.last_heartbeat_time) && seconds(&condition.last_transition_time)
+            })
+        })
+}
+
+fn replica_set(set: &ReplicaSet) -> bool {
+    set.spec.template.iter().all(template)
+        && set.status.iter().all(|status| {
+            all(&status.conditions, |condition| {
+                seconds(&condition.last_transition_time)
+            })
+        })
+}
+
+fn deployment(deployment: &Deployment) -> bool {
+    template(&deployment.spec.template)
+        && deployment.status.iter().all(|status| {
+            all(&status.conditions, |condition| {
+                seconds(&condition.last_update_time) && seconds(&condition.last_transition_time)
+            })
+        })
+}
+
+fn daemon_set(set: &DaemonSet) -> bool {
+    template(&set.spec.template) && set.status.iter().all(|status| status.conditions.is_none())
+}
+
+fn job(job: &Job) -> bool {
+    job.spec.iter().all(|spec| template(&spec.template))
+        && job.status.iter().all(|status| {
+            seconds(&status.start_time)
+                && seconds(&status.completion_time)
+                && all(&status.conditions, |condition| {
+                    seconds(&condition.last_probe_time) && seconds(&condition.last_transition_time)
+                })
+        })
+}
+
+/// Whether the codec's JSON has an empty list or an empty map. An empty struct is neither.
+pub(crate) fn has_empty_collection(json: &[u8], ty: TypeRef<'_>) -> bool {
+    // The last string before each open container, which is its key unless its parent is a list.
+    let mut path: Vec<&[u8]> = Vec::with_capacity(16);
+    let mut string: &[u8] = b"";
+    let mut rest = json;
+    while let [byte, tail @ ..] = rest {
+        rest = tail;
+        match (*byte, tail.first()) {
+            (b'"', _) => {
+                let mut is_escaped = false;
+                let end = tail.iter().position(|byte| {
+                    let is_end = !is_escaped && *byte == b'"';
+                    is_escaped = !is_escaped && *byte == b'\\';
+                    is_end
+                });
+                let Some(end) = end else { return true };
+                (string, rest) = (&tail[..end], &tail[end + 1..]);
+            }
+            (b'[', Some(b']')) => return true,
+            (b'{' | b'[', next) => {
+                path.push(string);
+                if next == Some(&b'}') && !is_struct(ty, &path[1..]) {
+                    return true;
+                }
+            }
+            (b'}' | b']', _) => _ = path.pop(),
+            _ => {}
+        }
+    }
+    false
+}
+
+fn is_struct(ty: TypeRef<'_>, path: &[&[u8]]) -> bool {
+    let found = path.iter().try_fold(ty, |ty, key| match ty.shape() {
+        Shape::List { .. } => Some(ty.item()),
+        _ => ty.child(str::from_utf8(key).ok()?),
+    });
+    matches!(found.map(TypeRef::shape), Some(Shape::Struct { .. }))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,83 @@
+//! Puts an inexact time or an empty value into every place that the schema has for one.
+
+use caravel_schema::tree::{Scalar, Schema};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::decoding::lenient;
+
+fn samples(ty: TypeRef<'_>) -> Vec<Value> {
+    let is = |name: &str| {
+        let definition = format!("io.k8s.apimachinery.pkg.apis.meta.v1.{name}");
+        std::ptr::eq(ty.shape(), Schema::get().of(&definition).shape())
+    };
+    let member = |name: &str| -> Vec<Value> {
+        let values = samples(ty.child(name).unwrap());
+        values.iter().map(|value| json!({name: value})).collect()
+    };
+    match ty.shape() {
+        Shape::List { .. } => {
+            let items = samples(ty.item()).into_iter().map(|item| json!([item]));
+            items.chain([json!([])]).collect()
+        }
+        Shape::Map { .. } => [member("k\"\\"), vec![json!({})]].concat(),
+        Shape::Struct { fields, .. } => {
+            let members = fields.iter().flat_map(|field| member(&field.name));
+            members.chain([json!({})]).collect()
+        }
+        Shape::Scalar(Scalar::Quantity) => vec![json!("1024Ki"), json!("much")],
+        _ if is("Time") || is("MicroTime") => ["", ".000001", ".000000001"]
+            .map(|fraction| json!(format!("2026-01-02T03:04:05{fraction}Z")))
+            .into(),
+        _ => Vec::new(),
+    }
+}
+
+/// Fills the required lists that would be empty in most samples.
+fn add_container(value: &mut Value, path: &str) {
+    let spec = path
+        .split('/')
+        .skip(1)
+        .fold(value, |value, key| &mut value[key]);
+    if spec["spec"]["containers"].is_null() {
+        spec["spec"]["containers"] = json!([{"name": "a"}]);
+    }
+}
+
+#[test]
+fn skipping_the_round_trip_changes_nothing() {
+    let mut wrong = Vec::new();
+    let mut skipped = 0;
+    for kind in caravel_api::KINDS {
+        let Some(resource) = crate::resource_for(kind).filter(|_| kind.is_storage_version()) else {
+            continue;
+        };
+        let decode = |json: &[u8]| resource.cached_or_decoded(None, json);
+        if !decode(b"{}").is_ok_and(|empty| is_exact(&*empty)) {
+            continue;
+        }
+        let ty = crate::types(kind);
+        for mut value in samples(ty) {
+            if let Some(path) = crate::support::pod_in(kind) {
+                add_container(&mut value, path);
+            }
+            lenient::fill(&mut value, ty);
+            let object = decode(value.to_string().as_bytes()).unwrap();
+            let json = object.to_vec();
+            if is_exact(&*object) && !resource.same(&*object, &*decode(&json).unwrap()) {
+                wrong.push(format!("{} is not exact: {value}", kind.kind));
+            }
+            skipped += usize::from(is_exact(&*object) && !has_empty_collection(&json, ty));
+            let expected = resource.from_value(object.to_value());
+            let agrees = match (resource.adopt(object.clone_object(), &json), expected) {
+                (Ok(adopted), Ok(expected)) => resource.same(&*adopted, &*expected),
+                (adopted, expected) => adopted.err() == expected.err(),
+            };
+            if !agrees {
+                wrong.push(format!("{} is adopted differently: {value}", kind.kind));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(skipped > 500, "{skipped}");
+}

@@ -1,0 +1,106 @@
+//! Handles the `spec` and the `status` of an object separately, for the kinds that are written most often.
+//!
+//! A kind may be listed here if its status is normalised without regard to the rest of the object.
+
+use caravel_codec::Codec;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Node, Pod};
+
+use crate::object::Object;
+
+/// Repeats a block, with `$K` as each kind that has a separable status.
+macro_rules! for_each_kind {
+    ($K:ident => $body:block) => {
+        for_each_kind!($K in Pod Node ReplicaSet Deployment StatefulSet DaemonSet Job => $body)
+    };
+    ($K:ident in $($Kind:ident)+ => $body:block) => {
+        $({ type $K = $Kind; $body })+
+    };
+}
+
+/// The top-level members in which two objects differ, as two JSON objects.
+pub struct Changed {
+    pub old: Vec<u8>,
+    pub new: Vec<u8>,
+    needs_old_values: bool,
+}
+
+impl Changed {
+    fn with<T: Codec + PartialEq>(mut self, name: &str, new: &Option<T>, old: &Option<T>) -> Self {
+        if new == old {
+            return self;
+        }
+        if let Some(new) = new {
+            append(&mut self.new, name, &caravel_codec::to_vec(new));
+        }
+        match old {
+            Some(old) if self.needs_old_values => {
+                append(&mut self.old, name, &caravel_codec::to_vec(old))
+            }
+            Some(_) => append(&mut self.old, name, b"null"),
+            None => {}
+        }
+        self
+    }
+}
+
+/// Adds a member to a JSON object. `name` must need no escaping.
+fn append(object: &mut Vec<u8>, name: &str, value: &[u8]) {
+    object.reserve(name.len() + value.len() + 4);
+    object.pop();
+    if object.len() > 1 {
+        object.push(b',');
+    }
+    for piece in [b"\"", name.as_bytes(), b"\":", value, b"}"] {
+        object.extend_from_slice(piece);
+    }
+}
+
+/// `None` if the objects differ in their metadata, or in a member that cannot be encoded on its own.
+/// Only field management needs the old values; without `needs_old_values` they are null.
+pub fn changed(new: &dyn Object, old: &dyn Object, needs_old_values: bool) -> Option<Changed> {
+    if new.meta() != old.meta() {
+        return None;
+    }
+    let changed = Changed {
+        old: b"{}".into(),
+        new: b"{}".into(),
+        needs_old_values,
+    };
+    if let Some((new, old)) = new.typed::<Pod>().zip(old.typed::<Pod>()) {
+        return Some(changed.with("spec", &new.spec, &old.spec).with(
+            "status",
+            &new.status,
+            &old.status,
+        ));
+    }
+    if let Some((new, old)) = new.typed::<Lease>().zip(old.typed::<Lease>()) {
+        return Some(changed.with("spec", &new.spec, &old.spec));
+    }
+    for_each_kind!(K => {
+        if let Some((new, old)) = new.typed::<K>().zip(old.typed::<K>()) {
+            return (new.spec == old.spec).then(|| changed.with("status", &new.status, &old.status));
+        }
+    });
+    None
+}
+
+/// Whether [`move_status`] works for this kind.
+pub fn has_separable_status(object: &dyn Object) -> bool {
+    for_each_kind!(K => {
+        if object.typed::<K>().is_some() {
+            return true;
+        }
+    });
+    false
+}
+
+pub fn move_status(from: &mut dyn Object, to: &mut dyn Object) {
+    for_each_kind!(K => {
+        if let Some((from, to)) = from.typed_mut::<K>().zip(to.typed_mut::<K>()) {
+            to.status = from.status.take();
+        }
+    });
+}

@@ -1,0 +1,54 @@
+//! The cache against a plain model, under random changes.
+
+use std::collections::BTreeSet;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use serde_json::json;
+
+use super::*;
+
+#[test]
+fn nodes_and_priorities_stay_exact_and_replicas_share_their_labels() {
+    let random = &mut StdRng::seed_from_u64(1);
+    let mut cluster = Cluster::default();
+    let mut nodes = BTreeSet::new();
+    for _ in 0..2000 {
+        let [node, pod] = [6, 10].map(|count| format!("x{}", random.random_range(0..count)));
+        let object = json!({
+            "metadata": {"name": pod, "namespace": "a", "labels": {"app": "web"}},
+            "spec": {"containers": [], "nodeName": node, "priority": random.random_range(0..3)},
+        });
+        match random.random_range(0..4) {
+            0 => cluster.set_pod(PodView::read(&caravel_codec::from_value(&object).unwrap()).info),
+            1 => cluster.remove_pod(&ObjectName::new("a", pod)),
+            2 => {
+                cluster.set_node(
+                    &caravel_codec::from_value(&json!({"metadata": {"name": node}})).unwrap(),
+                );
+                nodes.insert(node);
+            }
+            _ => {
+                cluster.remove_node(&node);
+                nodes.remove(&node);
+            }
+        }
+        assert_eq!(
+            BTreeSet::from_iter(cluster.nodes().map(|node| node.name.clone())),
+            nodes
+        );
+        for node in cluster.nodes.values() {
+            assert_eq!(node.known, nodes.contains(&node.name));
+            assert!(node.known || !node.pods.is_empty());
+            let priorities = BTreeSet::from_iter(node.pods.values().map(|pod| pod.priority));
+            assert!(node.priorities.keys().eq(&priorities));
+        }
+        let copies =
+            BTreeSet::from_iter(cluster.places.values().map(|pod| Arc::as_ptr(&pod.labels)));
+        assert!(copies.len() <= 1);
+    }
+    assert!(
+        size_of::<PodInfo>() <= 304,
+        "the cache has one for each pod"
+    );
+}

@@ -1,0 +1,97 @@
+//! Runs diagnoses of the cluster's objects, one at a time and on at most a quarter of a core (ADR 88).
+
+use super::spawn;
+use crate::tls_secrets;
+use caravel_api::{ApiError, ObjectName};
+use caravel_apiserver::ui::MayList;
+use caravel_health::{Certificate, Request};
+use caravel_host::fair::FairSemaphore;
+use caravel_store::{Snapshot, Store};
+use parking_lot::Mutex;
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until, timeout};
+
+/// The pause after a diagnosis, as a multiple of its duration.
+const PAUSE: u32 = 3;
+const MAX_DURATION: Duration = Duration::from_secs(5);
+const RATES_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(super) struct Problems {
+    /// Namespaces take turns.
+    turns: FairSemaphore<Option<String>>,
+    next_start: Arc<Mutex<Instant>>,
+}
+
+impl Problems {
+    pub fn new() -> Self {
+        Problems {
+            turns: FairSemaphore::new(1),
+            next_start: Arc::new(Mutex::new(Instant::now())),
+        }
+    }
+
+    pub async fn report(
+        &self,
+        store: &Store,
+        namespace: Option<String>,
+        may_list: MayList,
+        failing_services: impl Future<Output = Result<BTreeSet<ObjectName>, ApiError>>,
+    ) -> Result<Value, ApiError> {
+        let failing = if has_routes(&store.snapshot(), namespace.as_deref(), &may_list) {
+            timeout(RATES_TIMEOUT, failing_services)
+                .await
+                .ok()
+                .and_then(Result::ok)
+        } else {
+            Some(BTreeSet::new())
+        };
+        let turn = self.turns.acquire(&namespace).await;
+        let next_start = self.next_start.clone();
+        let start = *next_start.lock();
+        sleep_until(start).await;
+        let snapshot = store.snapshot();
+        let report = spawn::blocking(move || {
+            let _turn = turn;
+            let started = Instant::now();
+            let certificates = tls_secrets::report(&snapshot, namespace.as_deref())
+                .into_iter()
+                .map(|certificate| Certificate {
+                    secret: ObjectName::new(certificate.namespace, certificate.name),
+                    not_before: certificate.not_before,
+                    not_after: certificate.not_after,
+                });
+            let lacks_rates = failing.is_none();
+            let request = Request {
+                namespace: namespace.as_deref(),
+                now: caravel_api::time::now(),
+                may_list: &*may_list,
+                is_overdue: &|| started.elapsed() > MAX_DURATION,
+                certificates: &Vec::from_iter(certificates),
+                failing_services: &failing.unwrap_or_default(),
+            };
+            let mut report = caravel_health::diagnose(&snapshot, &request);
+            if lacks_rates {
+                report
+                    .incomplete
+                    .insert("the Ingress proxy's error rates are not available".to_owned());
+            }
+            *next_start.lock() = Instant::now() + PAUSE * started.elapsed();
+            serde_json::to_value(report)
+        });
+        report
+            .await
+            .map_err(ApiError::internal)?
+            .map_err(ApiError::internal)
+    }
+}
+
+fn has_routes(snapshot: &Snapshot, namespace: Option<&str>, may_list: &MayList) -> bool {
+    let catalog = snapshot.catalog();
+    let mut routes = catalog
+        .stored()
+        .filter(|kind| matches!(kind.kind.as_str(), "Ingress" | "HTTPRoute" | "GRPCRoute"));
+    routes.any(|kind| snapshot.list(&kind.prefix(namespace)).next().is_some() && may_list(kind))
+}

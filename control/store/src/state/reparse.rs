@@ -1,0 +1,79 @@
+//! Reads an update that another replica proposed. If the metadata's text is unchanged, the previous `Meta` is reused.
+//!
+//! A status write or a bind then costs one pass that only checks the syntax. Any doubt leads to the full parse.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use caravel_api::Encoded;
+use caravel_api::meta::MetaError;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
+
+use crate::entry::Entry;
+
+/// Metadata that begins later follows the object's content, as in a ConfigMap, and that has probably changed.
+const TYPE_META: usize = 160;
+
+#[derive(Deserialize)]
+struct Outline<'a> {
+    #[serde(borrow)]
+    metadata: BTreeMap<&'a str, &'a RawValue>,
+    #[serde(borrow, default)]
+    spec: BTreeMap<&'a str, &'a RawValue>,
+}
+
+/// The same as `Encoded::new(json)`, for the next version of `old`.
+pub(super) fn updated(old: &Entry, json: Vec<u8>) -> Result<Encoded, MetaError> {
+    let Some((slot, node)) = with_same_metadata(&old.json, &json) else {
+        return Encoded::new(json);
+    };
+    let mut meta = old.meta.clone();
+    if meta.node != node {
+        Arc::make_mut(&mut meta).node = node;
+    }
+    Ok(Encoded {
+        json: json.into(),
+        slot,
+        meta,
+    })
+}
+
+/// The revision's slot and the node of `new`, if only `managedFields` and `resourceVersion` differ up to the metadata's end.
+fn with_same_metadata(old: &[u8], new: &[u8]) -> Option<(Range<usize>, Option<String>)> {
+    memchr::memmem::find(&new[..new.len().min(TYPE_META)], br#""metadata":"#)?;
+    let Outline { metadata, spec } = serde_json::from_str(std::str::from_utf8(new).ok()?).ok()?;
+    let span = |raw: &&RawValue| {
+        let start = raw.get().as_ptr().addr() - new.as_ptr().addr();
+        start..start + raw.get().len()
+    };
+    let version = span(metadata.get("resourceVersion")?);
+    let close = metadata.values().map(|raw| span(raw).end).max()?;
+    if new[version.start] != b'"' || new[close] != b'}' {
+        return None;
+    }
+    let mut ignored = [
+        Some(version.clone()),
+        metadata.get("managedFields").map(span),
+    ];
+    ignored.sort_by_key(|value| value.as_ref().map(|value| value.start));
+    let mut rest = old;
+    let mut compared = 0;
+    for value in ignored.into_iter().flatten() {
+        rest = after_value(rest.strip_prefix(&new[compared..value.start])?)?;
+        compared = value.end;
+    }
+    let node = spec
+        .get("nodeName")
+        .and_then(|raw| serde_json::from_str(raw.get()).ok());
+    rest.starts_with(&new[compared..=close])
+        .then_some((version.start + 1..version.end - 1, node))
+}
+
+fn after_value(json: &[u8]) -> Option<&[u8]> {
+    let mut values = serde_json::Deserializer::from_slice(json).into_iter::<IgnoredAny>();
+    values.next()?.ok()?;
+    json.get(values.byte_offset()..)
+}

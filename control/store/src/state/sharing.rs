@@ -1,0 +1,39 @@
+//! Lets a new entry share its key and its parsed metadata with the entries that already have the same.
+//!
+//! The replicas of a workload have a common name prefix, so they are neighbours in key order. No table of shared values is needed.
+
+use std::sync::Arc;
+
+use crate::entry::{Entry, Objects};
+
+/// Compares `entry` with its previous version among `objects`, or else with its two neighbours.
+pub(super) fn share(entry: &mut Entry, objects: &Objects) {
+    if let Some((key, before)) = objects.get_prev(&entry.key) {
+        if *key == entry.key {
+            entry.key = key.clone();
+        }
+        if share_with(entry, before) {
+            return;
+        }
+    }
+    if let Some((_, after)) = objects.get_next(&entry.key) {
+        share_with(entry, after);
+    }
+}
+
+/// Returns whether both the labels and the owners are shared.
+fn share_with(entry: &mut Entry, other: &Entry) -> bool {
+    if entry.meta == other.meta {
+        entry.meta = other.meta.clone();
+        return true;
+    }
+    let same_labels = entry.meta.labels == other.meta.labels;
+    if same_labels {
+        Arc::make_mut(&mut entry.meta).labels = other.meta.labels.clone();
+    }
+    let same_owners = entry.meta.owners == other.meta.owners;
+    if same_owners {
+        Arc::make_mut(&mut entry.meta).owners = other.meta.owners.clone();
+    }
+    same_labels && same_owners
+}

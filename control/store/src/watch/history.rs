@@ -1,0 +1,144 @@
+//! The recent events of one kind, in the order of their revisions.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::{KeyRange, Revision};
+use tokio::time::Instant;
+
+use super::Gone;
+use crate::event::Event;
+
+/// What an event outside the range counts towards a read's limit.
+const SKIPPED_COST: usize = 512;
+/// Watchers that keep up have sent an event by this age, so its frames are freed.
+const FRAME_AGE: Duration = Duration::from_secs(5);
+
+pub(super) struct History {
+    /// With their revisions, so that a search does not visit the events.
+    events: VecDeque<(Revision, Arc<Event>)>,
+    pub bytes: usize,
+    /// Everything up to here may be missing.
+    pub floor: Revision,
+    /// The frames up to here were freed.
+    released: Revision,
+}
+
+impl History {
+    pub fn new(floor: Revision) -> Self {
+        History {
+            events: VecDeque::new(),
+            bytes: 0,
+            floor,
+            released: floor,
+        }
+    }
+
+    pub fn newest(&self) -> Revision {
+        self.events
+            .back()
+            .map_or(self.floor, |(revision, _)| *revision)
+    }
+
+    pub fn get(&self, revision: Revision) -> Option<&Arc<Event>> {
+        let place = self.events.binary_search_by_key(&revision, |(of, _)| *of);
+        Some(&self.events[place.ok()?].1)
+    }
+
+    fn after(&self, revision: Revision) -> impl Iterator<Item = &Arc<Event>> {
+        let first = self.events.partition_point(|(of, _)| *of <= revision);
+        self.events.range(first..).map(|(_, event)| event)
+    }
+
+    pub fn push(&mut self, event: Arc<Event>) {
+        debug_assert!(
+            event.revision > self.newest(),
+            "a ring's revisions rise from its floor"
+        );
+        self.bytes += event.cost();
+        self.events.push_back((event.revision, event));
+    }
+
+    /// Evicts up to `most` of the oldest events beyond `limit` bytes, and returns them. The newest always stays, however large, and
+    /// so do those younger than `min_age`.
+    pub fn trim(
+        &mut self,
+        limit: usize,
+        min_age: Duration,
+        now: Instant,
+        most: usize,
+    ) -> Vec<Arc<Event>> {
+        let mut evicted = Vec::new();
+        while self.bytes > limit
+            && self.events.len() > 1
+            && evicted.len() < most
+            && now - self.events[0].1.seen >= min_age
+        {
+            evicted.extend(self.pop());
+        }
+        evicted
+    }
+
+    pub fn expire(&mut self, now: Instant, age: Duration) {
+        while self
+            .events
+            .front()
+            .is_some_and(|(_, oldest)| now - oldest.seen > age)
+        {
+            self.pop();
+        }
+        self.events.shrink_to(2 * self.events.len());
+    }
+
+    pub fn release_frames(&mut self, now: Instant) {
+        let mut released = self.released;
+        for event in self
+            .after(released)
+            .take_while(|event| now - event.seen >= FRAME_AGE)
+        {
+            event.release_frames();
+            released = event.revision;
+        }
+        self.released = released;
+    }
+
+    fn pop(&mut self) -> Option<Arc<Event>> {
+        let (revision, event) = self.events.pop_front()?;
+        self.bytes -= event.cost();
+        self.floor = revision;
+        Some(event)
+    }
+
+    /// Collects the events after `after` and up to `until`, and stops where they cost `most` bytes. Returns how far it came.
+    pub fn read(
+        &self,
+        range: &KeyRange,
+        after: Revision,
+        until: Revision,
+        most: usize,
+        into: &mut impl Extend<Arc<Event>>,
+    ) -> Result<Revision, Gone> {
+        if after < self.floor {
+            return Err(Gone);
+        }
+        let mut last = after;
+        let mut cost = 0usize;
+        for event in self.after(after) {
+            if event.revision > until {
+                break;
+            }
+            if cost >= most {
+                return Ok(last);
+            }
+            last = event.revision;
+            if range.contains(&event.entry.key) {
+                cost = cost.saturating_add(event.cost());
+                into.extend([event.clone()]);
+            } else {
+                cost = cost.saturating_add(SKIPPED_COST);
+            }
+        }
+        Ok(until.max(after))
+    }
+}

@@ -1,0 +1,194 @@
+//! Requests the servers' diagnosis of the cluster's objects, which the web UI's Overview also shows (ADR 88).
+
+use super::findings::{Finding, Severity};
+use anyhow::Context as _;
+use caravel_client::{Kubeconfig, connect, describe};
+use caravel_health::{Fix, Reference, Report};
+use std::time::Duration;
+
+/// A server without this report would list the pods, so the selector matches none.
+const PATH: &str = "/api/v1/pods?report=problems&fieldSelector=spec.nodeName%3Dcaravel.io%2Fnone";
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The kinds about which doctor's own findings have better remedies, and their codes.
+const COVERED: [(&str, &str); 4] = [
+    ("Node", "node-not-ready"),
+    ("Node", "node-pressure"),
+    ("APIService", "api-unavailable"),
+    ("Secret", "site-certificate"),
+];
+
+/// Adds to `findings`, and returns what was checked.
+pub async fn check(kubeconfig: &Kubeconfig, findings: &mut Vec<Finding>) -> Option<String> {
+    match tokio::time::timeout(TIMEOUT, request(kubeconfig)).await {
+        Ok(Ok(report)) => return Some(merge(report, findings)),
+        Ok(Err(error)) => findings.push(unchecked(&describe(&error))),
+        Err(_) => findings.push(unchecked(&format!(
+            "no response within {} s",
+            TIMEOUT.as_secs()
+        ))),
+    }
+    None
+}
+
+async fn request(kubeconfig: &Kubeconfig) -> anyhow::Result<Report> {
+    let client = connect::connect(&kubeconfig.config()).await?;
+    let body = client
+        .request_text(http::Request::get(PATH).body(Vec::new())?)
+        .await?;
+    serde_json::from_str(&body)
+        .ok()
+        .context("a server runs a release without this check")
+}
+
+fn unchecked(why: &str) -> Finding {
+    Finding {
+        severity: Severity::Warning,
+        code: "objects-unchecked",
+        subject: String::new(),
+        message: format!("not all objects were checked: {why}"),
+        remedy: "kubectl events --all-namespaces --types=Warning".to_owned(),
+    }
+}
+
+fn merge(report: Report, findings: &mut Vec<Finding>) -> String {
+    for finding in report.findings {
+        let name = qualified(&finding.about);
+        let kind = finding.about.kind.as_str();
+        if findings
+            .iter()
+            .any(|own| own.subject == name && COVERED.contains(&(kind, own.code)))
+        {
+            continue;
+        }
+        let extent = if finding.extent.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", finding.extent)
+        };
+        findings.push(Finding {
+            severity: match finding.severity {
+                caravel_health::Severity::Problem => Severity::Problem,
+                caravel_health::Severity::Warning => Severity::Warning,
+            },
+            code: "object-unhealthy",
+            subject: format!("{kind} {name}"),
+            message: format!(
+                "{kind} {name}: {}{extent}: {}",
+                finding.reason, finding.cause
+            ),
+            remedy: command(&finding.fix),
+        });
+    }
+    if report.omitted > 0 {
+        findings.push(Finding {
+            severity: Severity::Notice,
+            code: "objects-omitted",
+            subject: String::new(),
+            message: format!("{} more unhealthy object(s) are not shown", report.omitted),
+            remedy: "choose a namespace in the Overview of `caravel ui`".to_owned(),
+        });
+    }
+    findings.extend(report.incomplete.iter().map(|why| unchecked(why)));
+    if !report.forbidden.is_empty() {
+        findings.push(unchecked(&format!(
+            "you may not list {}",
+            Vec::from_iter(report.forbidden).join(", ")
+        )));
+    }
+    let mut checked = format!(
+        "the desired state and the repeating warnings of {} objects of {} kinds",
+        report.objects, report.kinds
+    );
+    if report.in_progress > 0 {
+        checked += &format!(
+            "; {} workload(s) are still starting or stopping",
+            report.in_progress
+        );
+    }
+    checked
+}
+
+fn qualified(
+    Reference {
+        namespace, name, ..
+    }: &Reference,
+) -> String {
+    if namespace.is_empty() {
+        name.clone()
+    } else {
+        format!("{namespace}/{name}")
+    }
+}
+
+fn command(fix: &Fix) -> String {
+    let (verb, object) = match fix {
+        Fix::Describe(object) | Fix::Follow(object) => {
+            (format!("kubectl describe {}", object.resource), object)
+        }
+        Fix::Edit(object) => (format!("kubectl edit {}", object.resource), object),
+        Fix::Logs(pod) => ("kubectl logs --all-containers".to_owned(), pod),
+        Fix::Explain(pod) => ("caravel explain-pending".to_owned(), pod),
+    };
+    // An administrator pastes this into a shell, and a tenant can give a Role or an owner any name.
+    let is_safe = !object.name.starts_with('-')
+        && object
+            .name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-.:".contains(c));
+    let name = if is_safe { &object.name } else { "NAME" };
+    match object.namespace.as_str() {
+        "" => format!("{verb} {name}"),
+        namespace => format!("{verb} {name} -n {namespace}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn finding(kind: &str, namespace: &str, name: &str) -> caravel_health::Finding {
+        let about = Reference {
+            namespace: namespace.into(),
+            name: name.into(),
+            kind: kind.into(),
+            resource: kind.to_lowercase(),
+        };
+        caravel_health::Finding {
+            severity: caravel_health::Severity::Problem,
+            fix: Fix::Describe(about.clone()),
+            about,
+            reason: String::new(),
+            extent: String::new(),
+            cause: String::new(),
+        }
+    }
+
+    #[test]
+    fn each_object_is_named_once_with_a_command_that_is_safe_to_paste() {
+        let mut findings = vec![Finding {
+            code: "node-not-ready",
+            subject: "a".into(),
+            ..unchecked("")
+        }];
+        let found = vec![
+            finding("Node", "", "a"),
+            finding("Node", "", "b"),
+            finding("Role", "shop", "$(id)"),
+        ];
+        merge(
+            Report {
+                findings: found,
+                ..Report::default()
+            },
+            &mut findings,
+        );
+        let remedies = Vec::from_iter(findings[1..].iter().map(|finding| finding.remedy.as_str()));
+        assert_eq!(
+            remedies,
+            [
+                "kubectl describe node b",
+                "kubectl describe role NAME -n shop"
+            ]
+        );
+    }
+}

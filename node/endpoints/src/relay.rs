@@ -1,0 +1,136 @@
+//! Passes the agent's feed on to one of the node's unprivileged processes, through a Unix socket.
+//!
+//! A client gets the whole table, and then the differences from the last table that it got. Nothing is queued for a slow one.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use caravel_feed::{Kind, Table};
+use caravel_host::blocking;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::message::{Message, SOCKET};
+use crate::update::events_between;
+
+const HEARTBEAT: Duration = Duration::from_secs(2);
+/// A process and its successor need two each.
+const MAX_CLIENTS: usize = 8;
+/// A client that takes longer for one table is disconnected.
+const SEND_TIMEOUT: Duration = Duration::from_secs(120);
+/// The wait for a revision that a client's watch showed. It expires if that write changed nothing in the feed.
+const CATCH_UP: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Default)]
+pub enum FeedState {
+    #[default]
+    Stopped,
+    /// The agent waits for its first batch.
+    Connecting,
+    /// The agent uses watches.
+    Unavailable,
+    Synced(Table),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("listen on {}: {source}", directory.join(SOCKET).display())]
+pub struct RelayError {
+    directory: PathBuf,
+    source: io::Error,
+}
+
+#[derive(Clone)]
+pub struct Relay {
+    /// The process's working directory, which keeps other users out.
+    pub directory: PathBuf,
+    /// The kinds that the process may watch on a server.
+    pub kinds: &'static [Kind],
+    pub state: watch::Receiver<FeedState>,
+}
+
+impl Relay {
+    /// Returns only an error.
+    pub async fn run(self) -> Result<(), RelayError> {
+        let failed = |source| RelayError {
+            directory: self.directory.clone(),
+            source,
+        };
+        let listener = blocking(|| self.bind()).map_err(failed)?;
+        let mut clients = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                accepted = listener.accept(), if clients.len() < MAX_CLIENTS => {
+                    clients.push(self.clone().serve(accepted.map_err(failed)?.0));
+                }
+                Some(result) = clients.next() => tracing::debug!(?result, "a client of the feed socket disconnected"),
+            }
+        }
+    }
+
+    fn bind(&self) -> io::Result<UnixListener> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o750)
+            .create(&self.directory)?;
+        // The directory's own path may be too long for a socket address.
+        let directory = File::open(&self.directory)?;
+        let path = format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd());
+        // An earlier agent may have left one.
+        drop(fs::remove_file(&path));
+        let listener = UnixListener::bind(&path)?;
+        fs::set_permissions(&path, Permissions::from_mode(0o666))?;
+        Ok(listener)
+    }
+
+    async fn serve(mut self, socket: UnixStream) -> io::Result<()> {
+        let mut socket = BufWriter::new(socket);
+        let mut sent = None;
+        loop {
+            sent = timeout(SEND_TIMEOUT, self.send(&mut socket, sent)).await??;
+            if let Ok(changed) = timeout(HEARTBEAT, self.state.changed()).await {
+                changed.map_err(io::Error::other)?;
+            }
+        }
+    }
+
+    /// Sends the current state to a client that has the table `sent`, and returns the table that it has then.
+    async fn send(
+        &mut self,
+        socket: &mut BufWriter<UnixStream>,
+        sent: Option<Table>,
+    ) -> io::Result<Option<Table>> {
+        let mut state = self.state.borrow_and_update().clone();
+        if sent.is_none() && matches!(state, FeedState::Synced(_)) {
+            Message::Ready.write(socket).await?;
+            socket.flush().await?;
+            let seen = socket.read_u64().await?;
+            let is_caught_up = |state: &FeedState| !matches!(state, FeedState::Synced(table) if table.revision < seen);
+            drop(timeout(CATCH_UP, self.state.wait_for(is_caught_up)).await);
+            state = self.state.borrow_and_update().clone();
+        }
+        let (last, table) = match state {
+            FeedState::Stopped => return Err(io::ErrorKind::NotConnected.into()),
+            FeedState::Connecting => (Message::Heartbeat, None),
+            FeedState::Unavailable => (Message::Unavailable, None),
+            FeedState::Synced(table) => {
+                for &kind in self.kinds {
+                    for event in events_between(sent.as_ref(), &table, kind) {
+                        Message::Event(kind, event).write(socket).await?;
+                    }
+                }
+                (Message::Heartbeat, Some(table))
+            }
+        };
+        last.write(socket).await?;
+        socket.flush().await?;
+        Ok(table)
+    }
+}

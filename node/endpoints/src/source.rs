@@ -1,0 +1,190 @@
+//! Reads updates from the agent's feed socket, and from watches while the agent is down or has no feed.
+//!
+//! Only one of the two is read at a time, and each begins with lists.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use caravel_client::Api;
+use caravel_codec::Codec;
+use caravel_feed::Kind;
+use futures::StreamExt as _;
+use futures::stream::{self, BoxStream};
+use kube::runtime::watcher::{Config, Event};
+use tokio::io::{AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::time::{sleep, timeout};
+
+use crate::cache::events;
+use crate::message::Message;
+use crate::update::Update;
+
+/// A page is held in memory, and each object on it may have a megabyte.
+const PAGE_SIZE: u32 = 100;
+/// The watches start when the agent has been silent for one to two times this long. A restart takes less.
+const GRACE: Duration = Duration::from_secs(5);
+const RECONNECT: Duration = Duration::from_millis(200);
+
+#[derive(Clone)]
+pub struct Source {
+    /// The agent's [`SOCKET`](crate::SOCKET).
+    pub socket: PathBuf,
+    pub client: kube::Client,
+}
+
+impl Source {
+    /// Never ends.
+    pub fn updates(&self, kinds: &'static [Kind]) -> BoxStream<'static, Update> {
+        let reader = Reader {
+            source: self.clone(),
+            kinds,
+            seen: Arc::default(),
+        };
+        let switch = Switch {
+            agent: reader.clone().agent(),
+            watches: None,
+            grace: caravel_host::random::range(GRACE..=GRACE * 2),
+            reader,
+        };
+        stream::unfold(switch, Switch::next).boxed()
+    }
+}
+
+enum Signal {
+    Alive,
+    Unavailable,
+    Ready,
+    Update(Update),
+}
+
+struct Switch {
+    reader: Reader,
+    agent: BoxStream<'static, Signal>,
+    watches: Option<BoxStream<'static, Update>>,
+    grace: Duration,
+}
+
+impl Switch {
+    async fn next(mut self) -> Option<(Update, Self)> {
+        loop {
+            let signal = match &mut self.watches {
+                None => timeout(self.grace, self.agent.next())
+                    .await
+                    .unwrap_or(Some(Signal::Unavailable)),
+                Some(watches) => tokio::select! {
+                    signal = self.agent.next() => signal,
+                    update = watches.next() => update.map(Signal::Update),
+                },
+            };
+            match signal? {
+                Signal::Update(update) => return Some((update, self)),
+                Signal::Ready => {
+                    tracing::info!("reading Services from the node daemon");
+                    self.watches = None;
+                }
+                Signal::Unavailable if self.watches.is_none() => {
+                    tracing::info!(
+                        "the node daemon is down or has no feed: watching Services on the API server"
+                    );
+                    // An agent that was only paused must not continue where it stopped.
+                    self.agent = self.reader.clone().agent();
+                    self.watches = Some(self.reader.watches());
+                }
+                Signal::Unavailable | Signal::Alive => {}
+            }
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Reader {
+    source: Source,
+    kinds: &'static [Kind],
+    /// The highest resource version from the watches.
+    seen: Arc<AtomicU64>,
+}
+
+struct Connection {
+    socket: BufReader<UnixStream>,
+    /// The reply to `Ready` waits for the next read, by when the watches have stopped.
+    owes_revision: bool,
+}
+
+impl Reader {
+    fn agent(self) -> BoxStream<'static, Signal> {
+        let signals = stream::unfold((self, None), |(reader, mut connection)| async move {
+            loop {
+                match reader.read(connection.take()).await {
+                    Ok((signal, connection)) => return Some((signal, (reader, Some(connection)))),
+                    Err(_) => sleep(RECONNECT).await,
+                }
+            }
+        });
+        signals.boxed()
+    }
+
+    async fn read(&self, connection: Option<Connection>) -> io::Result<(Signal, Connection)> {
+        let mut connection = match connection {
+            Some(connection) => connection,
+            None => Connection {
+                socket: BufReader::new(UnixStream::connect(&self.source.socket).await?),
+                owes_revision: false,
+            },
+        };
+        if connection.owes_revision {
+            connection
+                .socket
+                .write_u64(self.seen.swap(0, Relaxed))
+                .await?;
+        }
+        // A list arrives faster than it is decoded, and the same task may serve queries.
+        tokio::task::yield_now().await;
+        let mut buffer = Vec::new();
+        let signal = match Message::read(&mut connection.socket, &mut buffer).await? {
+            Message::Unavailable => Signal::Unavailable,
+            Message::Ready => Signal::Ready,
+            Message::Event(kind, event) if self.kinds.contains(&kind) => {
+                Update::decode(kind, event).map_or(Signal::Alive, Signal::Update)
+            }
+            Message::Event(..) | Message::Heartbeat => Signal::Alive,
+        };
+        connection.owes_revision = matches!(signal, Signal::Ready);
+        Ok((signal, connection))
+    }
+
+    fn watches(&self) -> BoxStream<'static, Update> {
+        let each = self.kinds.iter().map(|kind| match kind {
+            Kind::Service => self.watch(Update::Service),
+            Kind::EndpointSlice => self.watch(Update::Slice),
+            Kind::Node => self.watch(Update::Node),
+        });
+        stream::select_all(each).boxed()
+    }
+
+    fn watch<K>(&self, update: fn(Box<Event<K>>) -> Update) -> BoxStream<'static, Update>
+    where
+        K: k8s_openapi::Resource + kube::Resource + Codec + Send + 'static,
+    {
+        let seen = self.seen.clone();
+        let watcher = Api::<K>::all(self.source.client.clone())
+            .watcher(Config::default().page_size(PAGE_SIZE));
+        let updates = events(watcher).map(move |event| {
+            if let Event::InitApply(object) | Event::Apply(object) | Event::Delete(object) = &event
+            {
+                let version = object.meta().resource_version.as_deref();
+                seen.fetch_max(
+                    version.and_then(|text| text.parse().ok()).unwrap_or(0),
+                    Relaxed,
+                );
+            }
+            update(Box::new(event))
+        });
+        updates.boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests;

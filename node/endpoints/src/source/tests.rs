@@ -1,0 +1,105 @@
+//! Tests a client against a relay and a mock API server.
+
+use std::convert::Infallible;
+
+use caravel_feed::Table;
+use kube::client::Body;
+use serde_json::json;
+use tokio::sync::watch;
+
+use super::*;
+use crate::{FeedState, Relay, SOCKET};
+
+/// It lists the Service `listed` at revision 50, and its watches stay silent.
+fn api_server() -> kube::Client {
+    let service = tower::service_fn(|request: http::Request<Body>| async move {
+        if request.uri().to_string().contains("watch=") {
+            std::future::pending::<()>().await;
+        }
+        let item = json!({"metadata": {"name": "listed", "resourceVersion": "50"}});
+        let list = json!({"metadata": {"resourceVersion": "50"}, "items": [item]});
+        Ok::<_, Infallible>(http::Response::new(Body::from(
+            list.to_string().into_bytes(),
+        )))
+    });
+    kube::Client::new(service, "default")
+}
+
+fn synced(revision: u64, name: &str) -> FeedState {
+    let mut table = Table::default();
+    table.revision = revision;
+    let json = json!({"metadata": {"name": name}}).to_string();
+    for kind in Kind::ALL {
+        table.section_mut(kind).put(name, 0, json.as_bytes());
+    }
+    FeedState::Synced(table)
+}
+
+/// Short steps keep the paused clock from jumping ahead of the socket.
+async fn read_for(seconds: u64, updates: &mut BoxStream<'static, Update>) -> String {
+    let mut text = String::new();
+    for _ in 0..seconds * 50 {
+        while let Ok(update) = timeout(Duration::from_millis(20), updates.next()).await {
+            let Some(Update::Service(event)) = update else {
+                panic!("only Services are expected");
+            };
+            text += &match *event {
+                Event::Init => "[".into(),
+                Event::InitApply(service) => service.metadata.name.unwrap(),
+                Event::InitDone => "]".into(),
+                Event::Apply(service) => format!("+{}", service.metadata.name.unwrap()),
+                Event::Delete(service) => format!("-{}", service.metadata.name.unwrap()),
+            };
+        }
+    }
+    text
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_watches_only_while_the_agent_has_no_feed() {
+    let directory = tempfile::tempdir().unwrap();
+    let state = watch::Sender::default();
+    let relay = Relay {
+        directory: directory.path().to_owned(),
+        kinds: &[Kind::Service],
+        state: state.subscribe(),
+    };
+    caravel_host::spawn(relay.run());
+    let source = Source {
+        socket: directory.path().join(SOCKET),
+        client: api_server(),
+    };
+    let mut updates = source.updates(&[Kind::Service]);
+    for (story, next, seconds, expected) in [
+        (
+            "the agent waits for a server",
+            FeedState::Connecting,
+            30,
+            "",
+        ),
+        ("the snapshot, and a quiet time", synced(1, "b"), 30, "[b]"),
+        ("a change", synced(2, "a"), 1, "-b+a"),
+        ("the agent restarts", FeedState::Stopped, 3, ""),
+        ("it is back", synced(3, "c"), 1, "[c]"),
+        ("it stays down", FeedState::Stopped, 11, "[listed]"),
+        ("it is back, but behind the watch", synced(49, "old"), 2, ""),
+        ("it catches up", synced(50, "d"), 1, "[d]"),
+        (
+            "an earlier release's server",
+            FeedState::Unavailable,
+            1,
+            "[listed]",
+        ),
+        (
+            "the watch saw a write that the feed omits",
+            synced(49, "e"),
+            5,
+            "[e]",
+        ),
+    ] {
+        state.send_replace(next);
+        assert_eq!(read_for(seconds, &mut updates).await, expected, "{story}");
+    }
+    let mut greedy = source.updates(&Kind::ALL);
+    assert_eq!(read_for(1, &mut greedy).await, "[e]");
+}

@@ -1,0 +1,27 @@
+//! jemalloc's settings in a shim, which must be small, and in its launcher, which must be fast.
+#![allow(unsafe_code)]
+
+use std::ptr::null_mut;
+
+/// A shim allocates little, so jemalloc's caches and spare pages would be a quarter of its memory.
+pub const SHIM_SETTINGS: &str = "tcache:false,narenas:1,dirty_decay_ms:0";
+
+/// Makes this process and its forks reuse freed pages. Returns whether jemalloc accepted that.
+///
+/// With a shim's settings, each line of the mount table that libcontainer parses costs an `madvise` and a page fault.
+pub fn keep_freed_pages() -> bool {
+    let name = c"arena.0.dirty_decay_ms";
+    let mut never: libc::ssize_t = -1;
+    let size = size_of_val(&never);
+    let value = (&raw mut never).cast();
+    // SAFETY: the name ends with a null byte, and this control reads one `ssize_t`.
+    unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), null_mut(), null_mut(), value, size) == 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn jemalloc_has_the_control() {
+        assert!(super::keep_freed_pages());
+    }
+}

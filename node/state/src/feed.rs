@@ -1,0 +1,150 @@
+//! Fills the stores of Services, EndpointSlices and Nodes from the node feed (ADR 87), or from watches where there is no feed.
+//!
+//! The objects have only the fields that `caravel_feed::project` keeps.
+
+use std::convert::Infallible;
+use std::path::Path;
+use std::time::Duration;
+
+use caravel_endpoints::{FeedState, Relay, Update, events_between};
+use caravel_feed::{Batch, FeedError, Follower, Kind, Table};
+use caravel_supervisor::Component;
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::api::Api;
+use crate::reflector::Reflector;
+
+/// A node that uses watches tries the feed again after one to two times this long.
+const PROBE_PERIOD: Duration = Duration::from_secs(30);
+
+#[derive(Clone)]
+pub struct NodeFeed {
+    pub services: Reflector<Service>,
+    pub slices: Reflector<EndpointSlice>,
+    pub nodes: Reflector<Node>,
+    api: Api,
+    /// The offline cache serves only lists and watches.
+    is_offline: bool,
+    state: watch::Sender<FeedState>,
+}
+
+/// Keeps the relays from serving the last table of a component that has panicked.
+struct StopOnDrop<'a>(&'a watch::Sender<FeedState>);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.send_replace(FeedState::Stopped);
+    }
+}
+
+impl NodeFeed {
+    pub fn new(api: Api, is_offline: bool) -> Self {
+        Self {
+            services: Reflector::new(api.clone()),
+            slices: Reflector::new(api.clone()),
+            nodes: Reflector::new(api.clone()),
+            api,
+            is_offline,
+            state: watch::Sender::default(),
+        }
+    }
+
+    pub fn component(&self) -> Component {
+        Component::restarting("node-feed", self.clone(), Self::run)
+    }
+
+    /// It is auxiliary, because DNS and the proxy watch by themselves without it.
+    pub fn relay_component(&self, run_dir: &Path) -> Component {
+        let relay = |directory: &str, kinds: &'static [Kind]| Relay {
+            directory: run_dir.join(directory),
+            kinds,
+            state: self.state.subscribe(),
+        };
+        let dns = relay("dns.d", &Kind::ALL);
+        let ingress = relay("ingress.d", &[Kind::EndpointSlice, Kind::Service]);
+        Component::restarting("feed-relay", (dns, ingress), |(dns, ingress)| async {
+            tokio::try_join!(dns.run(), ingress.run()).map(drop)
+        })
+        .auxiliary()
+    }
+
+    async fn run(self) -> Infallible {
+        let _stop = StopOnDrop(&self.state);
+        loop {
+            if !self.is_offline {
+                self.state.send_replace(FeedState::Connecting);
+                let error = Box::pin(self.follow()).await;
+                tracing::info!(%error, "the node feed is unavailable: watching Services, EndpointSlices and Nodes");
+            }
+            self.state.send_replace(FeedState::Unavailable);
+            // The watches stop before the feed is requested, so its snapshot is not older than their last event.
+            tokio::select! {
+                biased;
+                () = self.until_offered(), if !self.is_offline => {}
+                never = Box::pin(self.services.clone().run()) => match never {},
+                never = Box::pin(self.slices.clone().run()) => match never {},
+                never = Box::pin(self.nodes.clone().run()) => match never {},
+            }
+        }
+    }
+
+    async fn until_offered(&self) {
+        loop {
+            sleep(caravel_host::random::range(PROBE_PERIOD..=PROBE_PERIOD * 2)).await;
+            if caravel_feed::is_offered(&self.api.client()).await {
+                return;
+            }
+        }
+    }
+
+    /// Returns an error that a retry would not cure.
+    async fn follow(&self) -> FeedError {
+        let mut follower = Follower::default();
+        let mut table = None;
+        loop {
+            let batch = match follower.next(&self.api.client()).await {
+                Ok(batch) => batch,
+                Err(error) if error.is_refusal() || matches!(error, FeedError::Malformed) => {
+                    return error;
+                }
+                Err(FeedError::Closed) => continue,
+                Err(error) => {
+                    tracing::warn!(%error, "node feed interrupted");
+                    self.api.check_server().await;
+                    continue;
+                }
+            };
+            match caravel_host::blocking(|| self.apply(table.as_ref(), &batch)) {
+                Ok(next) => table = Some(next),
+                Err(error) if table.is_none() => return error,
+                Err(error) => {
+                    tracing::info!(%error, "requesting a snapshot of the node feed");
+                    follower.reset();
+                    table = None;
+                }
+            }
+        }
+    }
+
+    fn apply(&self, earlier: Option<&Table>, batch: &Batch) -> Result<Table, FeedError> {
+        let table = earlier.cloned().unwrap_or_default().apply(batch)?;
+        self.state.send_replace(FeedState::Synced(table.clone()));
+        for kind in Kind::ALL {
+            for event in events_between(earlier, &table, kind) {
+                match Update::decode(kind, event) {
+                    Some(Update::Service(event)) => self.services.apply(&event),
+                    Some(Update::Slice(event)) => self.slices.apply(&event),
+                    Some(Update::Node(event)) => self.nodes.apply(&event),
+                    None => {}
+                }
+            }
+        }
+        Ok(table)
+    }
+}
+
+#[cfg(test)]
+mod tests;

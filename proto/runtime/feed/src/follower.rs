@@ -1,0 +1,69 @@
+//! Follows the stream across connections: keeps the position, and spaces the retries. It decodes nothing.
+
+use std::time::Duration;
+
+use caravel_host::Backoff;
+use futures::AsyncBufRead;
+use tokio::time::{sleep, timeout};
+
+use crate::error::FeedError;
+use crate::frame::{Batch, PATH, SILENCE, SINCE};
+
+/// The maximum is far below client-go's 30 s, because Services are stale meanwhile and a reconnect is cheap.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(3)).jittered();
+
+type Body = Box<dyn AsyncBufRead + Send + Unpin>;
+
+#[derive(Default)]
+pub struct Follower {
+    /// That of the last batch.
+    revision: u64,
+    body: Option<Body>,
+    /// The connections that were tried since one delivered more than its first batch.
+    attempts: u32,
+}
+
+impl Follower {
+    /// Waits for the next batch. After an error or a cancellation, the next call backs off and reconnects.
+    ///
+    /// The first batch of a connection includes every write that was acknowledged before the request.
+    pub async fn next(&mut self, client: &kube::Client) -> Result<Batch, FeedError> {
+        let mut body = match self.body.take() {
+            Some(body) => body,
+            None => self.connect(client).await?,
+        };
+        let batch = Batch::read(&mut body).await?;
+        if !batch.replaces {
+            self.attempts = 1;
+        }
+        self.revision = batch.revision;
+        self.body = Some(body);
+        Ok(batch)
+    }
+
+    /// Forgets the position, so that the next batch is a snapshot.
+    pub fn reset(&mut self) {
+        self.revision = 0;
+        self.body = None;
+    }
+
+    async fn connect(&mut self, client: &kube::Client) -> Result<Body, FeedError> {
+        if self.attempts > 0 {
+            sleep(RETRY.delay(self.attempts)).await;
+        }
+        self.attempts = self.attempts.saturating_add(1);
+        request(client, self.revision).await
+    }
+}
+
+/// Whether a server accepts a request for the feed now.
+pub async fn is_offered(client: &kube::Client) -> bool {
+    request(client, 0).await.is_ok()
+}
+
+async fn request(client: &kube::Client, since: u64) -> Result<Body, FeedError> {
+    let request = http::Request::get(format!("{PATH}?{SINCE}={since}")).body(Vec::new());
+    let response = client.request_stream(request.map_err(kube::Error::HttpError)?);
+    let body = timeout(SILENCE, Box::pin(response)).await??;
+    Ok(Box::new(Box::pin(body)))
+}

@@ -1,0 +1,116 @@
+//! The request and the framing of the stream. A batch is any number of chunks, followed by a commit.
+//!
+//! A frame is a type byte, a 32-bit length and a payload. All integers are big-endian.
+
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::{AsyncBufRead, AsyncBufReadExt as _};
+use tokio::time::timeout;
+
+use crate::error::FeedError;
+
+pub const PATH: &str = "/caravel/v1/node-feed";
+/// The query parameter with the revision of the last batch that the node has.
+pub const SINCE: &str = "since";
+pub const MEDIA_TYPE: &str = "application/vnd.caravel.node-feed";
+/// An idle stream gets an empty batch this often.
+pub const HEARTBEAT: Duration = Duration::from_secs(10);
+
+/// A node reconnects after this long without a byte.
+pub(crate) const SILENCE: Duration = HEARTBEAT.saturating_mul(3);
+/// The limit on a chunk, both compressed and decompressed.
+pub(crate) const MAX_CHUNK: usize = 8 << 20;
+const MAX_BATCH: usize = 1 << 30;
+const HEADER: usize = 5;
+const COMMIT_PAYLOAD: usize = 24;
+
+/// Operations, compressed with Zstandard.
+const CHUNK: u8 = 1;
+/// Commits a batch that changes the previous table. The payload is the revision and the checksum.
+pub(crate) const UPDATE: u8 = 2;
+/// Commits a batch that names every object of the new table.
+pub(crate) const REPLACE: u8 = 3;
+
+fn encode(frame_type: u8, payload: &[u8]) -> Bytes {
+    let mut frame = Vec::with_capacity(HEADER + payload.len());
+    frame.put_u8(frame_type);
+    frame.put_u32(payload.len() as u32);
+    frame.put_slice(payload);
+    frame.into()
+}
+
+pub(crate) fn chunk(operations: &[u8]) -> Bytes {
+    let compressed = zstd::bulk::compress(operations, zstd::DEFAULT_COMPRESSION_LEVEL);
+    encode(CHUNK, &compressed.expect("the buffer fits any output"))
+}
+
+pub(crate) fn commit(frame_type: u8, revision: u64, checksum: u128) -> Bytes {
+    let payload = [&revision.to_be_bytes()[..], &checksum.to_be_bytes()];
+    encode(frame_type, &payload.concat())
+}
+
+/// The step from one state of the cluster to a later one, still compressed.
+pub struct Batch {
+    /// The batch includes every change up to this revision of the store.
+    pub revision: u64,
+    pub(crate) checksum: u128,
+    pub(crate) replaces: bool,
+    pub(crate) chunks: Vec<Vec<u8>>,
+}
+
+impl Batch {
+    /// The compressed size in bytes.
+    pub fn size(&self) -> usize {
+        self.chunks.iter().map(Vec::len).sum()
+    }
+
+    /// Whether this is only a heartbeat.
+    pub fn is_empty(&self) -> bool {
+        self.chunks.is_empty() && !self.replaces
+    }
+
+    /// Not cancel-safe.
+    pub async fn read(body: &mut (dyn AsyncBufRead + Send + Unpin)) -> Result<Self, FeedError> {
+        let mut chunks = Vec::new();
+        let mut size = 0;
+        loop {
+            let header = read_exact(body, HEADER).await?;
+            let length = (&header[1..]).get_u32() as usize;
+            size += length + size_of::<Vec<u8>>();
+            match header[0] {
+                CHUNK if length <= MAX_CHUNK && size <= MAX_BATCH => {
+                    chunks.push(read_exact(body, length).await?);
+                }
+                UPDATE | REPLACE if length == COMMIT_PAYLOAD => {
+                    let mut payload = Bytes::from(read_exact(body, length).await?);
+                    return Ok(Self {
+                        revision: payload.get_u64(),
+                        checksum: payload.get_u128(),
+                        replaces: header[0] == REPLACE,
+                        chunks,
+                    });
+                }
+                _ => return Err(FeedError::Malformed),
+            }
+        }
+    }
+}
+
+/// The timeout applies to each read, so that a slow link can finish a large frame.
+async fn read_exact(
+    body: &mut (dyn AsyncBufRead + Send + Unpin),
+    length: usize,
+) -> Result<Vec<u8>, FeedError> {
+    let mut bytes = Vec::with_capacity(length);
+    while bytes.len() < length {
+        let available = timeout(SILENCE, body.fill_buf()).await??;
+        if available.is_empty() {
+            return Err(FeedError::Closed);
+        }
+        let taken = available.len().min(length - bytes.len());
+        bytes.extend_from_slice(&available[..taken]);
+        body.consume_unpin(taken);
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,27 @@
+//! The kinds that the feed carries.
+
+/// The discriminants are sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    Node = 0,
+    EndpointSlice = 1,
+    Service = 2,
+}
+
+impl Kind {
+    /// In the order in which changes are applied, so that a new Service finds its endpoints.
+    pub const ALL: [Self; 3] = [Self::Node, Self::EndpointSlice, Self::Service];
+
+    pub fn from_byte(byte: u8) -> Option<Self> {
+        Self::ALL.get(usize::from(byte)).copied()
+    }
+
+    /// The API group and the resource.
+    pub fn resource(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Node => ("", "nodes"),
+            Self::EndpointSlice => ("discovery.k8s.io", "endpointslices"),
+            Self::Service => ("", "services"),
+        }
+    }
+}

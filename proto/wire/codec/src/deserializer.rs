@@ -1,0 +1,163 @@
+//! The only deserializer that the Kubernetes types are compiled for. Its generic methods stay small, since each type has a copy.
+
+use std::borrow::Cow;
+
+use serde::de::value::StrDeserializer;
+use serde::de::{
+    self, DeserializeSeed, Error as _, Expected, MapAccess, SeqAccess, Unexpected, Visitor,
+};
+use serde_json::{Error, Result};
+
+use crate::source::{Peeked, Source, Token};
+
+pub(crate) struct Deserializer<'s, 'de> {
+    source: &'s mut dyn Source<'de>,
+    /// Whether the last thing read was the end of an object.
+    has_closed: bool,
+}
+
+impl<'s, 'de> Deserializer<'s, 'de> {
+    pub(crate) fn new(source: &'s mut dyn Source<'de>) -> Self {
+        Self {
+            source,
+            has_closed: false,
+        }
+    }
+
+    #[inline(never)]
+    fn open(&mut self, wanted: Unexpected<'_>, expected: &dyn Expected) -> Result<()> {
+        match (self.source.value()?, wanted) {
+            (Token::Object, Unexpected::Map) | (Token::List, Unexpected::Seq) => Ok(()),
+            (other, _) => Err(invalid_type(&other, expected)),
+        }
+    }
+
+    #[inline(never)]
+    fn skip_null(&mut self) -> Result<bool> {
+        if self.source.peek() != Peeked::Null {
+            return Ok(false);
+        }
+        self.source.skip().map(|()| true)
+    }
+}
+
+#[cold]
+fn invalid_type(token: &Token<'_>, expected: &dyn Expected) -> Error {
+    let found = match token {
+        Token::Null => Unexpected::Unit,
+        Token::Bool(value) => Unexpected::Bool(*value),
+        Token::Unsigned(value) => Unexpected::Unsigned(*value),
+        Token::Signed(value) => Unexpected::Signed(*value),
+        Token::Float(value) => Unexpected::Float(*value),
+        Token::String(text) => Unexpected::Str(text),
+        Token::List => Unexpected::Seq,
+        Token::Object => Unexpected::Map,
+    };
+    Error::invalid_type(found, expected)
+}
+
+impl<'de> de::Deserializer<'de> for &mut Deserializer<'_, 'de> {
+    type Error = Error;
+
+    #[inline(never)]
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        match self.source.value()? {
+            Token::Null => visitor.visit_unit(),
+            Token::Bool(value) => visitor.visit_bool(value),
+            Token::Unsigned(value) => visitor.visit_u64(value),
+            Token::Signed(value) => visitor.visit_i64(value),
+            Token::Float(value) => visitor.visit_f64(value),
+            Token::String(Cow::Borrowed(text)) => visitor.visit_str(text),
+            Token::String(Cow::Owned(text)) => visitor.visit_string(text),
+            Token::List => visitor.visit_seq(self),
+            Token::Object => {
+                let value = visitor.visit_map(&mut *self)?;
+                // The visitor of `Value` stops after the key that marks a raw value.
+                if !self.has_closed && self.source.key()?.is_some() {
+                    return Err(Error::custom("trailing comma"));
+                }
+                Ok(value)
+            }
+        }
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if self.skip_null()? {
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(self)
+        }
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.open(Unexpected::Seq, &visitor)?;
+        visitor.visit_seq(self)
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.open(Unexpected::Map, &visitor)?;
+        visitor.visit_map(self)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        _: &[&str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.deserialize_map(visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &str,
+        _: &[&str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        match self.source.value()? {
+            Token::String(name) => visitor.visit_enum(StrDeserializer::new(&name)),
+            other => Err(invalid_type(&other, &"a string")),
+        }
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.source.skip()?;
+        visitor.visit_unit()
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct tuple tuple_struct identifier
+    }
+}
+
+impl<'de> MapAccess<'de> for &mut Deserializer<'_, 'de> {
+    type Error = Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>> {
+        let key = self.source.key()?;
+        self.has_closed = key.is_none();
+        match key {
+            Some(key) => seed.deserialize(StrDeserializer::new(&key)).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value> {
+        seed.deserialize(&mut **self)
+    }
+}
+
+impl<'de> SeqAccess<'de> for &mut Deserializer<'_, 'de> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
+        if !self.source.item()? {
+            return Ok(None);
+        }
+        seed.deserialize(&mut **self).map(Some)
+    }
+}

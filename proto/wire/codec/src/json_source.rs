@@ -1,0 +1,225 @@
+//! Reads JSON as a [`Source`]. Escapes, long strings, unusual numbers and the wording of syntax errors are left to serde_json.
+
+use std::borrow::Cow;
+
+use serde::de::{Deserialize, Error as _, IgnoredAny};
+use serde_json::{Error, Number, Result};
+
+use crate::source::{Peeked, Source, Token};
+
+mod syntax;
+#[cfg(test)]
+mod tests;
+
+/// The same as serde_json's.
+const MAX_DEPTH: usize = 127;
+/// serde_json scans longer strings faster.
+const SHORT_STRING: usize = 96;
+/// So many digits cannot overflow.
+const SHORT_NUMBER: usize = 18;
+
+#[derive(Default)]
+pub struct JsonSource<'a> {
+    json: &'a [u8],
+    /// The same bytes, or empty if they are not UTF-8.
+    text: &'a str,
+    at: usize,
+    depth: usize,
+    /// Whether a container was just opened, so that no comma is due.
+    is_first: bool,
+    is_malformed: bool,
+}
+
+impl<'a> JsonSource<'a> {
+    pub fn new(json: &'a [u8]) -> Self {
+        Self {
+            json,
+            text: str::from_utf8(json).unwrap_or_default(),
+            ..Self::default()
+        }
+    }
+
+    /// Whether a container is open.
+    pub fn is_nested(&self) -> bool {
+        self.depth > 0
+    }
+
+    /// Adds the line and the column to the error that stopped decoding.
+    pub(crate) fn locate(&self, error: Error) -> Error {
+        if self.is_malformed {
+            return syntax::check(self.json).err().unwrap_or(error);
+        }
+        if error.line() > 0 {
+            return error;
+        }
+        let mut lines = self.json[..self.at].rsplit(|byte| *byte == b'\n');
+        let column = lines.next().map_or(0, <[u8]>::len);
+        // serde_json takes the position from the message.
+        Error::custom(format_args!(
+            "{error} at line {} column {column}",
+            lines.count() + 1
+        ))
+    }
+
+    #[cold]
+    fn malformed(&mut self) -> Error {
+        self.is_malformed = true;
+        Error::custom("malformed JSON")
+    }
+
+    /// Consumes white space.
+    fn rest(&mut self) -> &'a [u8] {
+        let rest = trim(&self.json[self.at..]);
+        self.at = self.json.len() - rest.len();
+        rest
+    }
+
+    fn eat(&mut self, byte: u8) -> bool {
+        let is_next = matches!(self.rest(), [next, ..] if *next == byte);
+        self.at += usize::from(is_next);
+        is_next
+    }
+
+    fn require(&mut self, byte: u8) -> Result<()> {
+        if self.eat(byte) {
+            Ok(())
+        } else {
+            Err(self.malformed())
+        }
+    }
+
+    fn has_more(&mut self, closing: u8) -> Result<bool> {
+        let is_first = std::mem::take(&mut self.is_first);
+        if self.eat(closing) {
+            self.depth -= 1;
+            return Ok(false);
+        }
+        if !is_first {
+            self.require(b',')?;
+        }
+        Ok(true)
+    }
+
+    fn delegate<T: Deserialize<'a>>(&mut self) -> Result<T> {
+        let mut values = serde_json::Deserializer::from_slice(self.rest()).into_iter();
+        let Some(Ok(value)) = values.next() else {
+            return Err(self.malformed());
+        };
+        self.at += values.byte_offset();
+        Ok(value)
+    }
+
+    fn string(&mut self) -> Result<Cow<'a, str>> {
+        self.require(b'"')?;
+        let scanned = &self.json[..self.json.len().min(self.at + SHORT_STRING)];
+        let mut rest = &scanned[self.at..];
+        while let [byte, tail @ ..] = rest
+            && !matches!(byte, b'"' | b'\\' | ..b' ')
+        {
+            rest = tail;
+        }
+        let end = scanned.len() - rest.len();
+        if let ([b'"', ..], Some(text)) = (rest, self.text.get(self.at..end)) {
+            self.at = end + 1;
+            return Ok(Cow::Borrowed(text));
+        }
+        self.at -= 1;
+        self.delegate().map(Cow::Owned)
+    }
+
+    fn number(&mut self) -> Result<Token<'a>> {
+        let rest = self.rest();
+        let length = rest
+            .iter()
+            .take(SHORT_NUMBER)
+            .take_while(|byte| byte.is_ascii_digit())
+            .count();
+        if let (digits @ ([b'0'] | [b'1'..=b'9', ..]), [b',' | b'}' | b']', ..]) =
+            rest.split_at(length)
+        {
+            self.at += length;
+            return Ok(Token::Unsigned(
+                digits
+                    .iter()
+                    .fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0')),
+            ));
+        }
+        let number: Number = self.delegate()?;
+        let integer = number
+            .as_u64()
+            .map(Token::Unsigned)
+            .or(number.as_i64().map(Token::Signed));
+        integer
+            .or(number.as_f64().map(Token::Float))
+            .ok_or_else(|| self.malformed())
+    }
+}
+
+/// `trim_ascii_start` would also accept a form feed.
+fn trim(mut json: &[u8]) -> &[u8] {
+    while let [b' ' | b'\n' | b'\t' | b'\r', rest @ ..] = json {
+        json = rest;
+    }
+    json
+}
+
+impl<'a> Source<'a> for JsonSource<'a> {
+    fn peek(&mut self) -> Peeked {
+        match self.rest() {
+            [b'n', ..] => Peeked::Null,
+            [b'[', rest @ ..] if matches!(trim(rest), [b']', ..]) => Peeked::EmptyList,
+            [b'{', rest @ ..] if matches!(trim(rest), [b'}', ..]) => Peeked::EmptyObject,
+            _ => Peeked::Other,
+        }
+    }
+
+    fn value(&mut self) -> Result<Token<'a>> {
+        let (token, length) = match self.rest() {
+            [b'"', ..] => return self.string().map(Token::String),
+            [b'-' | b'0'..=b'9', ..] => return self.number(),
+            [opening @ (b'{' | b'['), ..] if self.depth < MAX_DEPTH => {
+                self.depth += 1;
+                self.is_first = true;
+                (
+                    if *opening == b'{' {
+                        Token::Object
+                    } else {
+                        Token::List
+                    },
+                    1,
+                )
+            }
+            rest if rest.starts_with(b"true") => (Token::Bool(true), 4),
+            rest if rest.starts_with(b"false") => (Token::Bool(false), 5),
+            rest if rest.starts_with(b"null") => (Token::Null, 4),
+            _ => return Err(self.malformed()),
+        };
+        self.at += length;
+        Ok(token)
+    }
+
+    fn skip(&mut self) -> Result<()> {
+        self.delegate().map(|IgnoredAny| ())
+    }
+
+    fn key(&mut self) -> Result<Option<Cow<'a, str>>> {
+        if !self.has_more(b'}')? {
+            return Ok(None);
+        }
+        let key = self.string()?;
+        self.require(b':')?;
+        Ok(Some(key))
+    }
+
+    fn item(&mut self) -> Result<bool> {
+        self.has_more(b']')
+    }
+
+    fn end(&mut self) -> Result<()> {
+        if self.rest().is_empty() {
+            Ok(())
+        } else {
+            Err(self.malformed())
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! A flat index over compact JSON, for walking and comparing values without building a tree.
+//!
+//! Made for JSON that this program wrote, in which equal values have equal text. It is not a validator, but it never panics.
+
+use std::cmp::Ordering;
+
+/// Far enough below serde_json's 128 that the document still parses once its managedFields repeat its nesting.
+const MAX_DEPTH: usize = 100;
+
+/// The values of a document, each before its children.
+pub struct Tape<'a> {
+    json: &'a str,
+    tokens: Vec<Token>,
+}
+
+#[derive(Clone, Copy)]
+struct Token {
+    /// The offset of the key's opening quote, or `start` for a value without a key.
+    key: u32,
+    start: u32,
+    end: u32,
+    /// The index of the first token that is not a descendant.
+    next: u32,
+}
+
+impl<'a> Tape<'a> {
+    /// `None` for white space, for deep nesting, and for floating-point numbers, since `1.0` equals `1`.
+    pub fn new(json: &'a [u8]) -> Option<Self> {
+        u32::try_from(json.len()).ok()?;
+        let mut tape = Self {
+            json: std::str::from_utf8(json).ok()?,
+            tokens: Vec::with_capacity((json.len() / 12).min(1024)),
+        };
+        (tape.value(0, 0, 0)? == json.len()).then_some(tape)
+    }
+
+    pub fn root(&self) -> Node<'_> {
+        Node {
+            tape: self,
+            index: 0,
+        }
+    }
+
+    /// Indexes the value at `start`, and returns its end.
+    fn value(&mut self, key: usize, start: usize, depth: usize) -> Option<usize> {
+        let json = self.json.as_bytes();
+        let index = self.tokens.len();
+        self.tokens.push(Token {
+            key: key as u32,
+            start: start as u32,
+            end: 0,
+            next: 0,
+        });
+        let end = match json.get(start..)? {
+            [b'"', ..] => string_end(json, start)?,
+            [b'{', b'}', ..] | [b'[', b']', ..] => start + 2,
+            [b'{', ..] if depth < MAX_DEPTH => self.children(start + 1, b'}', depth + 1)?,
+            [b'[', ..] if depth < MAX_DEPTH => self.children(start + 1, b']', depth + 1)?,
+            [b'-' | b'0'..=b'9', rest @ ..] => {
+                start + 1 + rest.iter().take_while(|byte| byte.is_ascii_digit()).count()
+            }
+            rest if rest.starts_with(b"true") || rest.starts_with(b"null") => start + 4,
+            rest if rest.starts_with(b"false") => start + 5,
+            _ => return None,
+        };
+        self.tokens[index].end = end as u32;
+        self.tokens[index].next = self.tokens.len() as u32;
+        Some(end)
+    }
+
+    fn children(&mut self, mut at: usize, close: u8, depth: usize) -> Option<usize> {
+        let json = self.json.as_bytes();
+        loop {
+            let key = at;
+            if close == b'}' {
+                let colon = string_end(json, key)?;
+                if json[key] != b'"' || *json.get(colon)? != b':' {
+                    return None;
+                }
+                at = colon + 1;
+            }
+            at = self.value(key, at, depth)?;
+            match *json.get(at)? {
+                b',' => at += 1,
+                byte => return (byte == close).then_some(at + 1),
+            }
+        }
+    }
+}
+
+fn string_end(json: &[u8], quote: usize) -> Option<usize> {
+    let mut at = quote + 1;
+    loop {
+        at += memchr::memchr2(b'"', b'\\', json.get(at..)?)?;
+        if json[at] == b'"' {
+            return Some(at + 1);
+        }
+        at += 2;
+    }
+}
+
+/// One value of a [`Tape`]. Keys and strings are returned as they are spelled, with their escapes.
+#[derive(Clone, Copy)]
+pub struct Node<'a> {
+    tape: &'a Tape<'a>,
+    index: u32,
+}
+
+impl<'a> Node<'a> {
+    #[inline]
+    fn token(self) -> Token {
+        self.tape.tokens[self.index as usize]
+    }
+
+    /// The value's JSON.
+    #[inline]
+    pub fn text(self) -> &'a str {
+        let Token { start, end, .. } = self.token();
+        &self.tape.json[start as usize..end as usize]
+    }
+
+    /// Empty for the root and for the items of an array.
+    #[inline]
+    pub fn key(self) -> &'a str {
+        let Token { key, start, .. } = self.token();
+        if key == start {
+            return "";
+        }
+        &self.tape.json[key as usize + 1..start as usize - 2]
+    }
+
+    /// The text between the quotes of a string.
+    #[inline]
+    pub fn string(self) -> Option<&'a str> {
+        self.text().strip_prefix('"')?.strip_suffix('"')
+    }
+
+    #[inline]
+    pub fn is_object(self) -> bool {
+        self.text().starts_with('{')
+    }
+
+    #[inline]
+    pub fn is_array(self) -> bool {
+        self.text().starts_with('[')
+    }
+
+    /// The members of an object, or the items of an array.
+    #[inline]
+    pub fn children(self) -> impl Iterator<Item = Node<'a>> {
+        let end = self.token().next;
+        let at = move |index| (index < end).then_some(Node { index, ..self });
+        std::iter::successors(at(self.index + 1), move |child| at(child.token().next))
+    }
+
+    /// Finds a member by a linear search.
+    pub fn get(self, key: &str) -> Option<Node<'a>> {
+        self.children().find(|child| child.key() == key)
+    }
+
+    /// Appends this member, with its key, to the object that is open in `out`.
+    #[inline]
+    pub fn copy_member(self, out: &mut String) {
+        let Token { key, end, .. } = self.token();
+        separate(out);
+        out.push_str(&self.tape.json[key as usize..end as usize]);
+    }
+}
+
+/// Appends a comma, unless an object or an array was just opened.
+#[inline]
+pub fn separate(out: &mut String) {
+    if !matches!(out.as_bytes().last(), Some(b'{' | b'[')) {
+        out.push(',');
+    }
+}
+
+/// Begins a member of the object that is open in `out`. The key is already escaped.
+#[inline]
+pub fn begin_member(out: &mut String, key: &str) {
+    separate(out);
+    out.push('"');
+    out.push_str(key);
+    out.push_str("\":");
+}
+
+/// Compares two strings that serde_json escaped, as a `BTreeMap` would compare the originals.
+pub fn order(a: &str, b: &str) -> Ordering {
+    if a == b {
+        return Ordering::Equal;
+    }
+    unescaped(a).cmp(unescaped(b))
+}
+
+fn unescaped(text: &str) -> impl Iterator<Item = u32> {
+    let mut bytes = text.bytes();
+    std::iter::from_fn(move || {
+        let byte = bytes.next()?;
+        if byte != b'\\' {
+            return Some(byte.into());
+        }
+        Some(match bytes.next()? {
+            b'b' => 8,
+            b't' => 9,
+            b'n' => 10,
+            b'f' => 12,
+            b'r' => 13,
+            b'u' => bytes.by_ref().take(4).try_fold(0, |code, digit| {
+                Some(code * 16 + char::from(digit).to_digit(16)?)
+            })?,
+            literal => literal.into(),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_found_and_truncated_documents_are_refused() {
+        let json = r#"{"a\"":[-1,{},"]é\\"],"":null,"b":{"c":false}}"#.as_bytes();
+        let tape = Tape::new(json).unwrap();
+        let keys: Vec<_> = tape.root().children().map(Node::key).collect();
+        assert_eq!(keys, [r#"a\""#, "", "b"]);
+        let items: Vec<_> = tape
+            .root()
+            .get(keys[0])
+            .unwrap()
+            .children()
+            .map(Node::text)
+            .collect();
+        assert_eq!(items, ["-1", "{}", r#""]é\\""#]);
+        assert!(tape.root().get("c").is_none());
+        for end in 0..json.len() {
+            assert!(Tape::new(&json[..end]).is_none(), "{end}");
+        }
+    }
+
+    #[test]
+    fn other_spellings_and_deep_nesting_are_refused() {
+        let deep = "[".repeat(110) + &"]".repeat(110);
+        for json in [
+            "[1.0]",
+            "[1e21]",
+            "[1, 2]",
+            "[1}",
+            "{}{}",
+            r#"{é":1}"#,
+            &deep,
+        ] {
+            assert!(Tape::new(json.as_bytes()).is_none(), "{json}");
+        }
+    }
+
+    #[test]
+    fn escaping_does_not_change_the_order() {
+        let texts: Vec<String> = ('\0'..='é').map(|letter| format!("a{letter}b")).collect();
+        for pair in texts.windows(2) {
+            let [a, b] = [0, 1].map(|side| serde_json::to_string(&pair[side]).unwrap());
+            assert_eq!(order(&a, &b), Ordering::Less, "{a} {b}");
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Copies indexed JSON and adds the nulls that Go writes, with the result of `complete_for_storage` but without parsing.
+
+use caravel_codec::tape::{Node, begin_member, separate};
+
+use crate::complete::field;
+use crate::descriptor::{Form, Message, Type, Unset};
+
+/// Writes the members of one message. Each method returns `None`, and leaves `out` unusable, if more than nulls is missing.
+#[derive(Clone, Copy)]
+pub struct NullWriter(Message);
+
+impl NullWriter {
+    /// `None` for a kind without a descriptor.
+    pub fn of(api_version: &str, kind: &str) -> Option<Self> {
+        Message::of(api_version, kind).map(Self)
+    }
+
+    /// Appends a member to the object that is open in `out`.
+    pub fn copy_member(self, member: Node<'_>, out: &mut String) -> Option<()> {
+        if (member.is_object() || member.is_array())
+            && let Some(field) = field(self.0, member.key())
+            && let Type::Message(inner) = field.ty
+        {
+            begin_member(out, member.key());
+            return Self(inner).copy_value(member, field.form == Form::Map, out);
+        }
+        member.copy_member(out);
+        Some(())
+    }
+
+    /// Appends the nulls that the open object lacks.
+    pub fn add_missing(self, is_present: &dyn Fn(&str) -> bool, out: &mut String) -> Option<()> {
+        for field in self.0.fields() {
+            match (field.form, field.ty, field.unset) {
+                (Form::Inline, Type::Message(inner), _) => {
+                    Self(inner).add_missing(is_present, out)?
+                }
+                (_, _, Unset::Omitted) => {}
+                _ if is_present(field.name) => {}
+                (_, _, Unset::Null) => {
+                    begin_member(out, field.name);
+                    out.push_str("null");
+                }
+                (_, _, Unset::Zero) => return None,
+            }
+        }
+        Some(())
+    }
+
+    /// Copies a message, or a list or a map of messages.
+    fn copy_value(self, value: Node<'_>, is_map: bool, out: &mut String) -> Option<()> {
+        if value.is_array() {
+            out.push('[');
+            for item in value.children() {
+                separate(out);
+                self.copy_value(item, false, out)?;
+            }
+            out.push(']');
+        } else if !value.is_object() {
+            out.push_str(value.text());
+        } else if is_map {
+            out.push('{');
+            for entry in value.children() {
+                begin_member(out, entry.key());
+                self.copy_value(entry, false, out)?;
+            }
+            out.push('}');
+        } else {
+            out.push('{');
+            for member in value.children() {
+                self.copy_member(member, out)?;
+            }
+            self.add_missing(&|name| value.get(name).is_some(), out)?;
+            out.push('}');
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,236 @@
+//! Reads a protobuf message as the tokens of its JSON, so that it is decoded without being transcoded.
+//!
+//! It fails on what Go's encoder never writes, such as a field in two places, and on the types of CRDs and reviews. The caller
+//! then transcodes, which also explains errors. Depth and size are the caller's to limit.
+
+use std::borrow::Cow;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use caravel_codec::JsonSource;
+use caravel_codec::source::{Peeked, Source, Token};
+
+use crate::Error;
+use crate::decode::{is_omitted, timestamp, zero};
+use crate::descriptor::{Field, Form, Message, Type};
+use crate::wire::{Reader, Wire};
+
+pub(crate) struct ProtobufSource<'a> {
+    /// The members that come from the envelope.
+    type_meta: std::array::IntoIter<(&'static str, &'a str), 2>,
+    open: Vec<(Container, Reader<'a>)>,
+    /// `None` while `raw` has the next value.
+    next: Option<Next<'a>>,
+    /// JSON inside the message, such as `fieldsV1`.
+    raw: JsonSource<'a>,
+}
+
+enum Container {
+    Message {
+        fields: &'static [Field],
+        seen: u128,
+        is_inline: bool,
+    },
+    List(Type),
+    Map(Type),
+}
+
+enum Next<'a> {
+    Value(Type, Wire<'a>),
+    List(Type, Reader<'a>),
+    Map(Type, Reader<'a>),
+}
+
+impl<'a> ProtobufSource<'a> {
+    pub(crate) fn new(
+        type_meta: [(&'static str, &'a str); 2],
+        message: Message,
+        bytes: &'a [u8],
+    ) -> Self {
+        Self {
+            type_meta: type_meta.into_iter(),
+            open: Vec::with_capacity(12),
+            next: Some(Next::Value(Type::Message(message), Wire::Bytes(bytes))),
+            raw: JsonSource::default(),
+        }
+    }
+
+    fn set_next(&mut self, ty: Type, value: Wire<'a>) -> Result<(), Error> {
+        if matches!(ty, Type::Raw) {
+            self.raw.end()?;
+            self.raw = JsonSource::new(value.text_field(1)?.as_bytes());
+        } else {
+            self.next = Some(Next::Value(ty, value));
+        }
+        Ok(())
+    }
+
+    fn open_message(
+        &mut self,
+        message: Message,
+        value: Wire<'a>,
+        is_inline: bool,
+    ) -> Result<(), Error> {
+        let container = Container::Message {
+            fields: message.fields(),
+            seen: 0,
+            is_inline,
+        };
+        self.open.push((container, Reader(value.bytes()?)));
+        Ok(())
+    }
+
+    fn token(&mut self, next: Next<'a>) -> Result<Token<'a>, Error> {
+        match next {
+            Next::Value(Type::Message(message), value) => {
+                self.open_message(message, value, false)?
+            }
+            Next::Value(ty, value) => return scalar(ty, value),
+            Next::Map(ty, entries) => self.open.push((Container::Map(ty), entries)),
+            Next::List(ty, items) => {
+                self.open.push((Container::List(ty), items));
+                return Ok(Token::List);
+            }
+        }
+        Ok(Token::Object)
+    }
+
+    fn next_key(&mut self) -> Result<Option<&'a str>, Error> {
+        if let Some((name, text)) = self.type_meta.next() {
+            self.set_next(Type::String, Wire::Bytes(text.as_bytes()))?;
+            return Ok(Some(name));
+        }
+        loop {
+            let (container, reader) = self.open.last_mut().ok_or(Error::Truncated)?;
+            let from = reader.0;
+            let Some((number, value)) = reader.next()? else {
+                match self.open.pop() {
+                    Some((
+                        Container::Message {
+                            is_inline: true, ..
+                        },
+                        _,
+                    )) => continue,
+                    _ => return Ok(None),
+                }
+            };
+            let field = match *container {
+                Container::List(_) => return Err(Error::WireType),
+                Container::Map(ty) => {
+                    self.set_next(ty, value.field(2)?.unwrap_or(zero(ty)))?;
+                    return value.text_field(1).map(Some);
+                }
+                Container::Message {
+                    fields,
+                    ref mut seen,
+                    ..
+                } => {
+                    let Ok(at) = fields.binary_search_by_key(&number, |field| field.number) else {
+                        continue;
+                    };
+                    let bit = 1 << at.min(127);
+                    if *seen & bit != 0 {
+                        return Err(Error::WireType);
+                    }
+                    *seen |= bit;
+                    &fields[at]
+                }
+            };
+            match (field.form, field.ty) {
+                (Form::Inline, Type::Message(inner)) => {
+                    self.open_message(inner, value, true)?;
+                    continue;
+                }
+                (Form::Repeated, ty) => {
+                    self.next = Some(Next::List(ty, run(from, reader, number)?))
+                }
+                (Form::Map, ty) => self.next = Some(Next::Map(ty, run(from, reader, number)?)),
+                _ if is_omitted(field, value) => continue,
+                (_, ty) => self.set_next(ty, value)?,
+            }
+            return Ok(Some(field.name));
+        }
+    }
+
+    fn next_item(&mut self) -> Result<bool, Error> {
+        let Some(&mut (Container::List(ty), ref mut reader)) = self.open.last_mut() else {
+            return Err(Error::WireType);
+        };
+        let Some((_, value)) = reader.next()? else {
+            self.open.pop();
+            return Ok(false);
+        };
+        self.set_next(ty, value).map(|()| true)
+    }
+}
+
+/// The adjacent occurrences of a field at the start of `from`. `reader` has read the first, and moves past the last.
+fn run<'a>(from: &'a [u8], reader: &mut Reader<'a>, number: u32) -> Result<Reader<'a>, Error> {
+    let mut ahead = Reader(reader.0);
+    while ahead.next()?.is_some_and(|(next, _)| next == number) {
+        reader.0 = ahead.0;
+    }
+    Ok(Reader(&from[..from.len() - reader.0.len()]))
+}
+
+fn scalar(ty: Type, value: Wire<'_>) -> Result<Token<'_>, Error> {
+    Ok(match ty {
+        Type::String => Token::String(value.text()?.into()),
+        Type::Bool => Token::Bool(value.integer()? != 0),
+        Type::Integer => Token::Signed(value.integer()?),
+        Type::Bytes => Token::String(STANDARD.encode(value.bytes()?).into()),
+        Type::Quantity => Token::String(value.text_field(1)?.into()),
+        Type::IntOrString if value.integer_field(1)? == 1 => {
+            Token::String(value.text_field(3)?.into())
+        }
+        Type::IntOrString => Token::Signed(value.integer_field(2)?),
+        Type::Time => Token::String(format!("{:.0}", timestamp(value)?).into()),
+        Type::MicroTime => Token::String(format!("{:.6}", timestamp(value)?).into()),
+        _ => return Err(Error::WireType),
+    })
+}
+
+fn failed(error: Error) -> serde_json::Error {
+    serde::de::Error::custom(error)
+}
+
+impl<'a> Source<'a> for ProtobufSource<'a> {
+    fn peek(&mut self) -> Peeked {
+        match self.next {
+            Some(_) => Peeked::Other,
+            None => self.raw.peek(),
+        }
+    }
+
+    fn value(&mut self) -> serde_json::Result<Token<'a>> {
+        match self.next.take() {
+            Some(next) => self.token(next).map_err(failed),
+            None => self.raw.value(),
+        }
+    }
+
+    fn skip(&mut self) -> serde_json::Result<()> {
+        match self.next.take() {
+            Some(_) => Ok(()),
+            None => self.raw.skip(),
+        }
+    }
+
+    fn key(&mut self) -> serde_json::Result<Option<Cow<'a, str>>> {
+        if self.raw.is_nested() {
+            return self.raw.key();
+        }
+        Ok(self.next_key().map_err(failed)?.map(Cow::Borrowed))
+    }
+
+    fn item(&mut self) -> serde_json::Result<bool> {
+        if self.raw.is_nested() {
+            return self.raw.item();
+        }
+        self.next_item().map_err(failed)
+    }
+
+    fn end(&mut self) -> serde_json::Result<()> {
+        self.raw.end()
+    }
+}
