@@ -32,6 +32,16 @@ impl<'s, 'de> Deserializer<'s, 'de> {
         }
     }
 
+    /// Returns whether the fields have names. Releases up to 0.4.0 accepted those of a PodPreset as a list.
+    #[inline(never)]
+    fn open_struct(&mut self, name: &str, expected: &dyn Expected) -> Result<bool> {
+        match (self.source.value()?, name) {
+            (Token::Object, _) => Ok(true),
+            (Token::List, "PodPreset" | "PodPresetSpec") => Ok(false),
+            (other, _) => Err(invalid_type(&other, expected)),
+        }
+    }
+
     #[inline(never)]
     fn skip_null(&mut self) -> Result<bool> {
         if self.source.peek() != Peeked::Null {
@@ -101,15 +111,33 @@ impl<'de> de::Deserializer<'de> for &mut Deserializer<'_, 'de> {
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
-        _: &str,
+        name: &str,
         _: &[&str],
         visitor: V,
     ) -> Result<V::Value> {
-        self.deserialize_map(visitor)
+        if self.open_struct(name, &visitor)? {
+            return visitor.visit_map(self);
+        }
+        let mut fields = Positional(Some(self));
+        let value = visitor.visit_seq(&mut fields)?;
+        fields.end()?;
+        Ok(value)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value> {
-        visitor.visit_newtype_struct(self)
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: &str,
+        visitor: V,
+    ) -> Result<V::Value> {
+        if !matches!(name, "Time" | "MicroTime") {
+            return visitor.visit_newtype_struct(self);
+        }
+        match self.source.value()? {
+            Token::String(text) => {
+                visitor.visit_newtype_struct(StrDeserializer::new(crate::time::clamp(&text)))
+            }
+            other => Err(invalid_type(&other, &"a timestamp string")),
+        }
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -159,5 +187,32 @@ impl<'de> SeqAccess<'de> for &mut Deserializer<'_, 'de> {
             return Ok(None);
         }
         seed.deserialize(&mut **self).map(Some)
+    }
+}
+
+/// A struct's fields as a list, or `None` once that is closed. A derived visitor requests each field, however long the list is.
+struct Positional<'d, 's, 'de>(Option<&'d mut Deserializer<'s, 'de>>);
+
+impl Positional<'_, '_, '_> {
+    fn end(mut self) -> Result<()> {
+        match self.next_element::<de::IgnoredAny>()? {
+            Some(_) => Err(Error::custom("trailing characters")),
+            None => Ok(()),
+        }
+    }
+}
+
+impl<'de> SeqAccess<'de> for Positional<'_, '_, 'de> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
+        let Some(list) = &mut self.0 else {
+            return Ok(None);
+        };
+        let field = list.next_element_seed(seed)?;
+        if field.is_none() {
+            self.0 = None;
+        }
+        Ok(field)
     }
 }

@@ -13,6 +13,7 @@ pub mod pod_preset;
 pub mod source;
 pub mod splice;
 pub mod tape;
+pub mod time;
 
 pub use json::{Codec, clone, from_slice, from_source, from_value, to_value, to_vec};
 pub use json_source::JsonSource;

@@ -62,3 +62,23 @@ impl Metadata for PodPreset {
         &mut self.metadata
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::PodPreset;
+
+    #[test]
+    fn fields_may_be_positional() {
+        let decode = |json: &str| crate::from_slice::<PodPreset>(json.as_bytes()).ok();
+        let named = decode(r#"{"spec":{"env":[{"name":"A"}]}}"#).unwrap();
+        for json in [
+            r#"{"spec":[{},[{"name":"A"}]],"metadata":{}}"#,
+            r#"{"spec":[{},[{"name":"A"}],[],[],[]]}"#,
+            r#"["settings.k8s.io/v1alpha1","PodPreset",{},[{},[{"name":"A"}]]]"#,
+        ] {
+            assert_eq!(decode(json).as_ref(), Some(&named), "{json}");
+        }
+        assert_eq!(decode(r#"{"spec":[{},[],[],[],[],[]]}"#), None);
+        assert_eq!(decode(r#"{"metadata":[]}"#), None);
+    }
+}

@@ -181,7 +181,7 @@ impl<'de> Visitor<'de> for Slot<'_> {
                 out.bytes(3, value.as_bytes());
             }),
             Type::Time | Type::MicroTime => {
-                let nanos = value
+                let nanos = caravel_codec::time::clamp(value)
                     .parse::<jiff::Timestamp>()
                     .map_err(E::custom)?
                     .as_nanosecond();
