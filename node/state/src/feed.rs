@@ -7,18 +7,28 @@ use std::path::Path;
 use std::time::Duration;
 
 use caravel_endpoints::{FeedState, Relay, Update, events_between};
-use caravel_feed::{Batch, FeedError, Follower, Kind, Table};
+use caravel_feed::{FeedError, Follower, Kind, Table};
 use caravel_supervisor::Component;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::api::Api;
 use crate::reflector::Reflector;
 
+mod grace;
+mod outage;
+
+use grace::Grace;
+use outage::Outage;
+
 /// A node that uses watches tries the feed again after one to two times this long.
 const PROBE_PERIOD: Duration = Duration::from_secs(30);
+
+fn probe_delay() -> Duration {
+    caravel_host::random::range(PROBE_PERIOD..=PROBE_PERIOD * 2)
+}
 
 #[derive(Clone)]
 pub struct NodeFeed {
@@ -73,17 +83,18 @@ impl NodeFeed {
 
     async fn run(self) -> Infallible {
         let _stop = StopOnDrop(&self.state);
+        let mut probed = None;
         loop {
             if !self.is_offline {
                 self.state.send_replace(FeedState::Connecting);
-                let error = Box::pin(self.follow()).await;
+                let error = Box::pin(self.follow(probed.take())).await;
                 tracing::info!(%error, "the node feed is unavailable: watching Services, EndpointSlices and Nodes");
             }
             self.state.send_replace(FeedState::Unavailable);
-            // The watches stop before the feed is requested, so its snapshot is not older than their last event.
+            // The watches stop before the feed is resumed, so its first table is not older than their last event.
             tokio::select! {
                 biased;
-                () = self.until_offered(), if !self.is_offline => {}
+                table = Box::pin(self.probe()), if !self.is_offline => probed = Some(table),
                 never = Box::pin(self.services.clone().run()) => match never {},
                 never = Box::pin(self.slices.clone().run()) => match never {},
                 never = Box::pin(self.nodes.clone().run()) => match never {},
@@ -91,25 +102,31 @@ impl NodeFeed {
         }
     }
 
-    async fn until_offered(&self) {
+    /// Returns the first snapshot that arrives whole.
+    async fn probe(&self) -> Table {
         loop {
-            sleep(caravel_host::random::range(PROBE_PERIOD..=PROBE_PERIOD * 2)).await;
-            if caravel_feed::is_offered(&self.api.client()).await {
-                return;
+            sleep(probe_delay()).await;
+            if let Ok(batch) = Follower::default().next(&self.api.client()).await
+                && let Ok(table) = caravel_host::blocking(|| Table::default().apply(&batch))
+            {
+                return table;
             }
         }
     }
 
-    /// Returns an error that a retry would not cure.
-    async fn follow(&self) -> FeedError {
-        let mut follower = Follower::default();
-        let mut table = None;
+    /// Resumes from a `table` that the stores do not have. Returns an error that retries do not cure.
+    async fn follow(&self, mut table: Option<Table>) -> FeedError {
+        let mut follower = Follower::since(table.as_ref().map_or(0, |table| table.revision));
+        let mut stored = None;
+        let mut grace = Grace::default();
+        let mut outage = Outage::default();
         loop {
             let batch = match follower.next(&self.api.client()).await {
                 Ok(batch) => batch,
                 Err(error) if error.is_refusal() || matches!(error, FeedError::Malformed) => {
                     return error;
                 }
+                Err(error) if outage.affects_only_feed(&self.api).await => return error,
                 Err(FeedError::Closed) => continue,
                 Err(error) => {
                     tracing::warn!(%error, "node feed interrupted");
@@ -117,7 +134,16 @@ impl NodeFeed {
                     continue;
                 }
             };
-            match caravel_host::blocking(|| self.apply(table.as_ref(), &batch)) {
+            outage = Outage::default();
+            let apply = || {
+                let next = table.clone().unwrap_or_default().apply(&batch);
+                next.inspect(|next| {
+                    let amended = grace.amend(stored.as_ref(), next, Instant::now());
+                    self.store(stored.as_ref(), &amended);
+                    stored = Some(amended);
+                })
+            };
+            match caravel_host::blocking(apply) {
                 Ok(next) => table = Some(next),
                 Err(error) if table.is_none() => return error,
                 Err(error) => {
@@ -129,11 +155,10 @@ impl NodeFeed {
         }
     }
 
-    fn apply(&self, earlier: Option<&Table>, batch: &Batch) -> Result<Table, FeedError> {
-        let table = earlier.cloned().unwrap_or_default().apply(batch)?;
+    fn store(&self, earlier: Option<&Table>, table: &Table) {
         self.state.send_replace(FeedState::Synced(table.clone()));
         for kind in Kind::ALL {
-            for event in events_between(earlier, &table, kind) {
+            for event in events_between(earlier, table, kind) {
                 match Update::decode(kind, event) {
                     Some(Update::Service(event)) => self.services.apply(&event),
                     Some(Update::Slice(event)) => self.slices.apply(&event),
@@ -142,7 +167,6 @@ impl NodeFeed {
                 }
             }
         }
-        Ok(table)
     }
 }
 

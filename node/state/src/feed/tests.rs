@@ -12,13 +12,24 @@ use crate::api::{Connector, Transport};
 
 /// Without a table, it is of a release that has no feed. A stream ends after its first batch.
 #[derive(Clone, Default)]
-struct Server(Arc<Mutex<Option<Table>>>);
+struct Server {
+    table: Arc<Mutex<Option<Table>>>,
+    /// Requests below this path get 503.
+    failing: Arc<Mutex<Option<&'static str>>>,
+    snapshots: Arc<Mutex<usize>>,
+}
 
 impl Server {
     async fn respond(self, uri: String) -> http::Result<http::Response<Body>> {
-        let table = self.0.lock().clone();
+        let table = self.table.lock().clone();
+        let fails = self
+            .failing
+            .lock()
+            .is_some_and(|path| uri.starts_with(path));
         let (status, body): (u16, _) = match (uri.strip_prefix(&format!("{PATH}?since=")), table) {
+            _ if fails => (503, Vec::new()),
             (Some(since), Some(table)) => {
+                *self.snapshots.lock() += usize::from(since == "0");
                 let mut publisher = Publisher::default();
                 publisher.publish(table);
                 let mut delivery = publisher.open(since.parse().unwrap());
@@ -78,7 +89,7 @@ async fn the_stores_follow_any_release_and_a_restore() {
         (None, 4, "listed"),
     ] {
         let has_feed = table.is_some();
-        *server.0.lock() = table;
+        *server.table.lock() = table;
         sleep(Duration::from_secs(seconds)).await;
         let services = feed.services.store().state();
         let names = services
@@ -93,4 +104,55 @@ async fn the_stores_follow_any_release_and_a_restore() {
     running.abort();
     assert!(running.await.is_err());
     assert!(matches!(*feed.state.borrow(), FeedState::Stopped));
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_replace_a_failing_feed_unless_the_server_fails_too() {
+    let server = Server::default();
+    *server.table.lock() = Some(table(5, "fed", 5));
+    let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
+    let feed = NodeFeed::new(api, false);
+    let running = caravel_host::spawn(feed.clone().run());
+    for (failing, seconds, expected, snapshots) in [
+        (None, 1, "fed", 1),
+        (Some("/"), 600, "fed", 1),
+        (Some(PATH), 59, "fed", 1),
+        (Some(PATH), 140, "listed", 1),
+        (None, 61, "fed", 2),
+    ] {
+        *server.failing.lock() = failing;
+        sleep(Duration::from_secs(seconds)).await;
+        let services = feed.services.store().state();
+        assert_eq!(services[0].metadata.name.as_deref(), Some(expected));
+        let is_unavailable = matches!(*feed.state.borrow(), FeedState::Unavailable);
+        assert_eq!(is_unavailable, expected == "listed");
+        assert_eq!(*server.snapshots.lock(), snapshots);
+    }
+    running.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_that_became_unready_during_an_outage_has_a_grace_period() {
+    let server = Server::default();
+    let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
+    let feed = NodeFeed::new(api, false);
+    let running = caravel_host::spawn(feed.clone().run());
+    for (revision, failing, seconds, expected) in [
+        (1, None, 1, true),
+        (2, Some("/"), 50, true),
+        (2, None, 20, true),
+        (2, None, 20, false),
+    ] {
+        let mut table = table(revision, "web", 1);
+        let slice = json!({"metadata": {"name": "web"}, "endpoints": [{"addresses": ["a"], "conditions": {"ready": revision == 1}}]});
+        table
+            .section_mut(Kind::EndpointSlice)
+            .put("web", revision, slice.to_string().as_bytes());
+        *server.table.lock() = Some(table);
+        *server.failing.lock() = failing;
+        sleep(Duration::from_secs(seconds)).await;
+        let slice = caravel_codec::to_value(&*feed.slices.store().state()[0]);
+        assert_eq!(slice["endpoints"][0]["conditions"]["ready"], expected);
+    }
+    running.abort();
 }

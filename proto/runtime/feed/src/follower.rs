@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use caravel_host::Backoff;
 use futures::AsyncBufRead;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::FeedError;
-use crate::frame::{Batch, PATH, SILENCE, SINCE};
+use crate::frame::{Batch, HEARTBEAT, PATH, SILENCE, SINCE};
 
 /// The maximum is far below client-go's 30 s, because Services are stale meanwhile and a reconnect is cheap.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(3)).jittered();
@@ -21,10 +21,21 @@ pub struct Follower {
     body: Option<Body>,
     /// The connections that were tried since one delivered more than its first batch.
     attempts: u32,
+    /// When the last connection delivered its first batch.
+    synced_at: Option<Instant>,
 }
 
 impl Follower {
-    /// Waits for the next batch. After an error or a cancellation, the next call backs off and reconnects.
+    /// For a node that has every change up to `revision`.
+    pub fn since(revision: u64) -> Self {
+        Self {
+            revision,
+            ..Self::default()
+        }
+    }
+
+    /// Waits for the next batch. After an error or a cancellation, the next call backs off and reconnects. It does not back off
+    /// if the server closed a stream that had lasted, as it does routinely.
     ///
     /// The first batch of a connection includes every write that was acknowledged before the request.
     pub async fn next(&mut self, client: &kube::Client) -> Result<Batch, FeedError> {
@@ -32,8 +43,15 @@ impl Follower {
             Some(body) => body,
             None => self.connect(client).await?,
         };
-        let batch = Batch::read(&mut body).await?;
-        if !batch.replaces {
+        let batch = Batch::read(&mut body).await.inspect_err(|error| {
+            let has_lasted = self.synced_at.is_some_and(|at| at.elapsed() >= HEARTBEAT);
+            if has_lasted && matches!(error, FeedError::Closed) {
+                self.attempts = 0;
+            }
+        })?;
+        if batch.replaces {
+            self.synced_at = Some(Instant::now());
+        } else {
             self.attempts = 1;
         }
         self.revision = batch.revision;
@@ -48,17 +66,13 @@ impl Follower {
     }
 
     async fn connect(&mut self, client: &kube::Client) -> Result<Body, FeedError> {
+        self.synced_at = None;
         if self.attempts > 0 {
             sleep(RETRY.delay(self.attempts)).await;
         }
         self.attempts = self.attempts.saturating_add(1);
         request(client, self.revision).await
     }
-}
-
-/// Whether a server accepts a request for the feed now.
-pub async fn is_offered(client: &kube::Client) -> bool {
-    request(client, 0).await.is_ok()
 }
 
 async fn request(client: &kube::Client, since: u64) -> Result<Body, FeedError> {

@@ -16,7 +16,7 @@ mod table;
 mod tests;
 
 pub use error::FeedError;
-pub use follower::{Follower, is_offered};
+pub use follower::Follower;
 pub use frame::{Batch, HEARTBEAT, MEDIA_TYPE, PATH, SINCE};
 pub use kind::Kind;
 pub use projection::project;

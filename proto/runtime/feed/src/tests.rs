@@ -248,3 +248,22 @@ async fn a_follower_backs_off_and_resumes_after_its_last_whole_batch() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_reconnects_at_once_only_after_a_stream_that_lasted() {
+    let whole = frames(&mut started(&filled(3)).open(0)).concat();
+    let service = tower::service_fn(move |_: http::Request<kube::client::Body>| {
+        let body = kube::client::Body::from(whole.clone());
+        std::future::ready(Ok::<_, Infallible>(http::Response::new(body)))
+    });
+    let client = kube::Client::new(service, "default");
+    let mut follower = Follower::default();
+    follower.next(&client).await.unwrap();
+    for (lasted, is_immediate) in [(frame::HEARTBEAT, true), (frame::HEARTBEAT / 2, false)] {
+        tokio::time::sleep(lasted).await;
+        let closed = Instant::now();
+        assert!(follower.next(&client).await.is_err());
+        follower.next(&client).await.unwrap();
+        assert_eq!(closed.elapsed().is_zero(), is_immediate);
+    }
+}

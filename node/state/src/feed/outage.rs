@@ -1,0 +1,37 @@
+//! Decides when a node gives up a failing feed for watches: only if the server keeps serving lists meanwhile.
+//!
+//! After an outage of the servers, all nodes must resume the feed, because their lists would overload the first server to return.
+
+use tokio::time::Instant;
+
+use super::probe_delay;
+use crate::api::Api;
+
+/// This many lists in a row must succeed.
+const CHECKS: u32 = 3;
+
+#[derive(Default)]
+pub(super) struct Outage {
+    next_check: Option<Instant>,
+    passed: u32,
+}
+
+impl Outage {
+    /// Call it after each failure of the feed.
+    pub(super) async fn affects_only_feed(&mut self, api: &Api) -> bool {
+        let now = Instant::now();
+        if now >= *self.next_check.get_or_insert_with(|| now + probe_delay()) {
+            self.next_check = Some(now + probe_delay());
+            let listed = Box::pin(api.request(list_one(api.client()))).await;
+            self.passed = listed.map_or(0, |_| self.passed + 1);
+        }
+        self.passed >= CHECKS
+    }
+}
+
+async fn list_one(client: kube::Client) -> kube::Result<String> {
+    let request = http::Request::get("/api/v1/services?limit=1").body(Vec::new());
+    client
+        .request_text(request.map_err(kube::Error::HttpError)?)
+        .await
+}
