@@ -7,11 +7,13 @@ use std::borrow::Cow;
 
 use crate::cache::cluster::{Change, Cluster, NodeView};
 use crate::cache::pod::PodView;
+use hint_input::HintInput;
 
 mod advice;
 mod allocation;
 mod balanced_allocation;
 mod dynamic_resources;
+pub mod hint_input;
 mod hints;
 mod inter_pod_affinity;
 mod node_affinity;
@@ -68,6 +70,8 @@ pub struct Plugin {
     pub score: Option<Scoring>,
     /// Can this change help a pod that the filter refused?
     pub helps: fn(&PodView, Change<'_>) -> bool,
+    /// Pods with equal inputs must get the same result from `helps` for any [`Change::Pod`].
+    pub hint_input: fn(&PodView) -> HintInput,
     /// What a person can do about a node that the filter refused.
     pub advice: fn(&PodView, &NodeView) -> Vec<String>,
 }
@@ -86,6 +90,7 @@ const fn plugin(name: &'static str) -> Plugin {
         filter: None,
         score: None,
         helps: |_, _| false,
+        hint_input: |_| HintInput::Nothing,
         advice: |_, _| Vec::new(),
     }
 }
@@ -126,6 +131,7 @@ pub static PLUGINS: &[Plugin] = &[
     Plugin {
         filter: Some(node_ports::filter),
         helps: hints::ports,
+        hint_input: |pod| HintInput::Ports(pod.ports.clone()),
         advice: advice::ports,
         ..plugin("NodePorts")
     },
@@ -137,12 +143,14 @@ pub static PLUGINS: &[Plugin] = &[
             normalise: as_it_is,
         }),
         helps: hints::resources,
+        hint_input: HintInput::resources,
         advice: advice::resources,
         ..plugin("NodeResourcesFit")
     },
     Plugin {
         filter: Some(volume_restrictions::filter),
         helps: hints::claims,
+        hint_input: |pod| HintInput::Pod(pod.name.clone()),
         advice: advice::claims,
         ..plugin("VolumeRestrictions")
     },
@@ -165,6 +173,7 @@ pub static PLUGINS: &[Plugin] = &[
             normalise: topology_spread::normalise,
         }),
         helps: hints::spread,
+        hint_input: HintInput::spread,
         advice: advice::spread,
         ..plugin("PodTopologySpread")
     },
@@ -176,6 +185,7 @@ pub static PLUGINS: &[Plugin] = &[
             normalise: inter_pod_affinity::normalise,
         }),
         helps: hints::affinity,
+        hint_input: |pod| HintInput::Affinity(pod.group()),
         advice: advice::affinity,
         ..plugin("InterPodAffinity")
     },

@@ -458,3 +458,19 @@ async fn a_bound_pod_of_the_first_generation_is_followed_without_its_spec() {
         = web on a";
     play("", scripts).await;
 }
+
+#[tokio::test]
+async fn a_bound_pod_is_checked_against_one_of_equivalent_pods() {
+    use crate::engine::parked::CHECKS;
+    let mut rig = Rig::new("").await;
+    rig.play("node a 2\npod x 2 nodeName: a\npod p1 1\npod p2 1")
+        .await;
+    for number in 0..20 {
+        rig.play(&format!("pod huge{number} 5 labels: {{id: i{number}}}"))
+            .await;
+    }
+    assert_eq!(rig.steps().matches("waits").count(), 22);
+    CHECKS.set(0);
+    rig.play("delete x\n= p1 on a, p2 on a").await;
+    assert_eq!(CHECKS.get(), 2);
+}
