@@ -3,10 +3,12 @@
 //! Follows upstream's watch frames: `{"type":"ADDED","object":{..}}`, one per line; a deletion shows the last
 //! object with the revision of the deletion.
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use caravel_api::Revision;
+use caravel_host::PerHost;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -31,6 +33,35 @@ impl EventKind {
     }
 }
 
+static CACHED_FRAMES: PerHost<AtomicUsize> = PerHost::new(AtomicUsize::default);
+
+/// The bytes of the frames that events keep for later watchers.
+pub(crate) fn cached_frame_bytes() -> usize {
+    CACHED_FRAMES.load(Relaxed)
+}
+
+#[derive(Debug)]
+struct CachedFrame {
+    bytes: Bytes,
+    counter: &'static AtomicUsize,
+}
+
+impl CachedFrame {
+    fn new(bytes: Bytes) -> Self {
+        CACHED_FRAMES.fetch_add(bytes.len(), Relaxed);
+        Self {
+            bytes: Held::bytes(bytes),
+            counter: &CACHED_FRAMES,
+        }
+    }
+}
+
+impl Drop for CachedFrame {
+    fn drop(&mut self) {
+        self.counter.fetch_sub(self.bytes.len(), Relaxed);
+    }
+}
+
 /// One change.
 #[derive(Debug)]
 pub struct Event {
@@ -42,8 +73,8 @@ pub struct Event {
     pub previous: Option<Arc<Entry>>,
     /// When this replica saw it; only for letting old events go.
     pub(crate) seen: Instant,
-    frame: Mutex<Option<Bytes>>,
-    protobuf_frame: Mutex<Option<Bytes>>,
+    frame: Mutex<Option<CachedFrame>>,
+    protobuf_frame: Mutex<Option<CachedFrame>>,
     feed_line: OnceLock<Option<Bytes>>,
 }
 
@@ -70,7 +101,8 @@ impl Event {
     pub fn frame(&self, object: impl FnOnce() -> Bytes) -> Bytes {
         self.frame
             .lock()
-            .get_or_insert_with(|| Held::bytes(frame(self.kind.as_str(), &object())))
+            .get_or_insert_with(|| CachedFrame::new(frame(self.kind.as_str(), &object())))
+            .bytes
             .clone()
     }
 
@@ -83,9 +115,9 @@ impl Event {
     pub fn protobuf_frame(&self, encode: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
         let mut frame = self.protobuf_frame.lock();
         if frame.is_none() {
-            *frame = encode().map(Held::bytes);
+            *frame = encode().map(CachedFrame::new);
         }
-        frame.clone()
+        frame.as_ref().map(|frame| frame.bytes.clone())
     }
 
     pub fn has_protobuf_frame(&self) -> bool {
@@ -106,6 +138,15 @@ impl Event {
                 *frame = None;
             }
         }
+    }
+
+    /// The bytes of its objects that are neither current nor a later event's `previous`.
+    pub(crate) fn retained(&self) -> usize {
+        let deleted = (self.kind == EventKind::Deleted).then_some(&self.entry);
+        let entries = self.previous.iter().chain(deleted);
+        entries
+            .map(|entry| entry.json.len() + meta_size(&entry.meta))
+            .sum()
     }
 
     /// Memory that keeping this event may cost.

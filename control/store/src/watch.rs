@@ -261,6 +261,13 @@ impl Hub {
         each.map(|ring| ring.state.read().history.bytes).sum()
     }
 
+    /// The exact bytes of past objects in all rings, whereas [`Hub::bytes`] is an estimate that includes current ones.
+    pub fn retained(&self) -> usize {
+        let rings = self.rings.read();
+        let each = rings.by_kind.values();
+        each.map(|ring| ring.state.read().history.retained).sum()
+    }
+
     fn ring(&self, prefix: &str) -> Arc<Ring> {
         if let Some(ring) = self.rings.read().by_kind.get(prefix) {
             return ring.clone();

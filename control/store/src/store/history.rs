@@ -4,10 +4,12 @@
 //! list at an exact revision needs no retained snapshot. Upstream reads etcd's history instead.
 
 use super::Store;
+use crate::event::Event;
 use crate::snapshot::Snapshot;
 use crate::state::State;
 use crate::watch::Gone;
 use caravel_api::Revision;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 impl Store {
@@ -24,12 +26,20 @@ impl Store {
         let hub = &self.inner.served.hub;
         let changes = hub.changes(kind, revision, now.revision())?;
         let mut state = State::clone(now.state());
-        for change in changes.iter().rev() {
+        for change in first_of_each_key(&changes) {
             state.undo(change);
         }
         state.set_revision(revision);
         Ok(Snapshot::new(Arc::new(state)))
     }
+}
+
+/// Undoing an object's first change also undoes its later ones.
+fn first_of_each_key(changes: &[Arc<Event>]) -> impl Iterator<Item = &Arc<Event>> {
+    let mut seen = HashSet::new();
+    changes
+        .iter()
+        .filter(move |&change| seen.insert(&change.entry.key))
 }
 
 #[cfg(test)]
@@ -93,6 +103,9 @@ mod tests {
                     continue;
                 };
                 found += 1;
+                let hub = &store.inner.served.hub;
+                let changes = hub.changes(kind, then.revision(), store.snapshot().revision());
+                assert!(first_of_each_key(&changes.unwrap()).count() <= 8);
                 assert_eq!(past.revision(), then.revision());
                 let (past, then) = (listed(&past, kind), listed(then, kind));
                 assert_eq!(past.len(), then.len());

@@ -65,7 +65,9 @@ impl Store {
     /// Bytes of the past that only readers keep in memory: snapshots, answers under way, watchers that are behind. The present
     /// objects, their cached serializations and the rings' events are not among them.
     pub fn superseded(&self) -> u64 {
-        let cached = self.inner.served.hub.bytes() + entry::cache::serialized_bytes();
+        let cached = self.inner.served.hub.retained()
+            + crate::event::cached_frame_bytes()
+            + entry::cache::serialized_bytes();
         let known = self.snapshot().state().memory() + cached as u64;
         entry::held().saturating_sub(known)
     }

@@ -19,6 +19,8 @@ pub(super) struct History {
     /// With their revisions, so that a search does not visit the events.
     events: VecDeque<(Revision, Arc<Event>)>,
     pub bytes: usize,
+    /// The sum of [`Event::retained`].
+    pub retained: usize,
     /// Everything up to here may be missing.
     pub floor: Revision,
     /// The frames up to here were freed.
@@ -30,6 +32,7 @@ impl History {
         History {
             events: VecDeque::new(),
             bytes: 0,
+            retained: 0,
             floor,
             released: floor,
         }
@@ -57,6 +60,7 @@ impl History {
             "a ring's revisions rise from its floor"
         );
         self.bytes += event.cost();
+        self.retained += event.retained();
         self.events.push_back((event.revision, event));
     }
 
@@ -106,6 +110,7 @@ impl History {
     fn pop(&mut self) -> Option<Arc<Event>> {
         let (revision, event) = self.events.pop_front()?;
         self.bytes -= event.cost();
+        self.retained -= event.retained();
         self.floor = revision;
         Some(event)
     }

@@ -1,0 +1,42 @@
+//! Tests the count of memory that readers pin. Its counters are those of the process, so this program has only one test.
+
+use std::time::Duration;
+
+use caravel_api::{Encoded, Key, KeyRange};
+use caravel_store::{RingLimits, Store, StoreConfig, Txn};
+
+const SIZE: usize = 10_000;
+
+#[tokio::test]
+async fn the_watch_history_hides_no_pinned_object() {
+    let rings = RingLimits {
+        bytes: 10 * SIZE,
+        burst: Duration::ZERO,
+        ..RingLimits::default()
+    };
+    let config = StoreConfig {
+        rings,
+        ..StoreConfig::memory()
+    };
+    let store = Store::open(config).await.unwrap();
+    let key = Key::from("/registry/core/pods/a/b".to_owned());
+    let json = format!(r#"{{"metadata":{{}},"x":"{}"}}"#, "x".repeat(SIZE));
+    let object = Encoded::new(json).unwrap();
+    let mut pinned = None;
+    let mut revision = store.snapshot().revision();
+    for _ in 0..10 {
+        let create = Txn::create(key.clone(), object.clone());
+        revision = store.commit(create).await.unwrap().revision;
+        pinned.get_or_insert_with(|| store.snapshot());
+        store
+            .commit(Txn::delete(key.clone(), revision))
+            .await
+            .unwrap();
+    }
+    let mut watch = store.watch(KeyRange::one(&key), revision).await.unwrap();
+    let event = watch.try_next().unwrap().unwrap();
+    event.frame(|| event.entry.json.clone());
+    assert_eq!(store.superseded() / SIZE as u64, 1);
+    drop(pinned);
+    assert_eq!(store.superseded() / SIZE as u64, 0);
+}
