@@ -7,7 +7,7 @@ pub(crate) mod ledger;
 
 use crate::request::keyed::Keyed;
 use crate::request::{offload, write_queue};
-use caravel_api::{ApiError, Revision};
+use caravel_api::{ApiError, Key, Revision};
 use caravel_store::{CommitError, Committed, Epoch, Snapshot, Store, Txn};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -15,6 +15,7 @@ use ledger::{Charge, Exclusion, Ledger};
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// Of one batch. A write that exceeds either is alone in its batch.
@@ -33,6 +34,8 @@ pub(crate) struct QuotaBatches {
     turns: Keyed<String, tokio::sync::Mutex<Revision>>,
     /// The newest batch. The writes of controllers and of clients are apart, since a transaction has one epoch.
     newest: Keyed<(String, Option<Epoch>), Mutex<Weak<Batch>>>,
+    /// The bytes of large writes that a namespace may have in batches.
+    windows: Keyed<String, Semaphore>,
 }
 
 struct Batch {
@@ -58,6 +61,25 @@ struct Write {
 }
 
 impl QuotaBatches {
+    /// Admits two batches of a namespace's large writes. The others wait here, so that they hold no permit of the write queue.
+    pub(crate) async fn enter(
+        &self,
+        size: usize,
+        quota: Option<&Key>,
+    ) -> Option<OwnedSemaphorePermit> {
+        let namespace = quota
+            .filter(|_| size >= write_queue::MEDIUM)?
+            .object()
+            .namespace;
+        let window = self
+            .windows
+            .get(&namespace, || Semaphore::new(2 * MAX_BYTES));
+        window
+            .acquire_many_owned(size.min(MAX_BYTES) as u32)
+            .await
+            .ok()
+    }
+
     /// Commits `txn` with its charges, if it has any. One that no longer fits its quotas gets a conflict on the first of them.
     pub(crate) async fn commit(
         &self,
@@ -184,7 +206,7 @@ fn merge(snapshot: &Snapshot, writes: &[Weak<Write>]) -> Result<(Txn, Vec<Arc<Wr
     let txn = writes
         .iter()
         .map(|write| write.txn.clone())
-        .reduce(|all, next| all.with_all(next.changes));
+        .reduce(Txn::followed_by);
     Ok((txn.unwrap_or_default().with_all(updates), writes))
 }
 
@@ -210,5 +232,23 @@ async fn propose(store: &Store, epoch: Option<Epoch>, txn: Txn) -> Outcome {
     match epoch {
         Some(epoch) => store.commit_under(epoch, txn).await,
         None => store.commit(txn).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_writes_wait_in_their_own_namespace() {
+        let batches = QuotaBatches::default();
+        let enter = |size, namespace: &str| {
+            let quota = Key::from(format!("/registry/core/resourcequotas/{namespace}/q"));
+            batches.enter(size, Some(&quota)).now_or_never()
+        };
+        let admitted = Vec::from_iter((0..16).filter_map(|_| enter(1 << 20, "greedy")));
+        assert_eq!(admitted.len(), 2);
+        assert!(enter(1 << 10, "greedy").is_some());
+        assert!(enter(1 << 20, "other").is_some());
     }
 }

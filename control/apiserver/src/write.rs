@@ -108,11 +108,10 @@ impl Writer<'_> {
             });
         }
         let holder = || Holder::of(self.user, None);
-        let turn = self
-            .api
-            .write_queue
-            .enter(write_queue::size(&txn), holder)
-            .await;
+        let size = write_queue::size(&txn);
+        let charged = charges.first().map(|charge| &charge.key);
+        let _window = self.api.quota_batches.enter(size, charged).await;
+        let turn = self.api.write_queue.enter(size, holder).await;
         let reservation = match quota.reserve(&txn, author, || store.snapshot()) {
             Ok(reservation) => reservation,
             // A client that creates an existing object must still get AlreadyExists.

@@ -223,11 +223,12 @@ impl State {
                 },
             });
         }
-        if let (Some(make), Some(Change::Put { .. } | Change::Splice { .. })) =
-            (hints.decoded, txn.changes.first())
-        {
-            let entry = &changed[changed_before].entry;
-            entry.set_decoded(make(entry.revision));
+        for (number, make) in hints.decoded {
+            if let Some(Change::Put { .. } | Change::Splice { .. }) = txn.changes.get(number) {
+                let earlier = (revisions[number].0 - revision_before - 1) as usize;
+                let entry = &changed[changed_before + earlier].entry;
+                entry.set_decoded(make(entry.revision));
+            }
         }
         debug_assert_eq!(
             self.revision.0 - revision_before,

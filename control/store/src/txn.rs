@@ -107,10 +107,21 @@ impl Txn {
     #[must_use]
     pub fn with_decoded(mut self, make: impl FnOnce(Revision) -> Decoded + Send + 'static) -> Self {
         self.hints = SharedHints::new(Hints {
-            decoded: Some(Box::new(make)),
+            decoded: vec![(0, Box::new(make))],
             ..Hints::default()
         });
         self
+    }
+
+    /// Appends the changes of `next`, with their typed objects.
+    #[must_use]
+    pub fn followed_by(mut self, next: Txn) -> Self {
+        let mut hints = self.hints.take();
+        for (number, make) in next.hints.take().decoded {
+            hints.decoded.push((self.changes.len() + number, make));
+        }
+        self.hints = SharedHints::new(hints);
+        self.with_all(next.changes)
     }
 
     /// Bytes that this transaction takes in the log, about.

@@ -72,6 +72,7 @@ async fn stream_permit(pool: &Pool<Holder>, holder: Holder) -> Permit<Holder> {
 #[derive(Default)]
 struct State {
     is_offloaded: Cell<bool>,
+    largest_cost: Cell<usize>,
     holder: RefCell<Holder>,
     permit: RefCell<Option<(Size, FairPermit<Holder>)>>,
 }
@@ -101,7 +102,7 @@ pub(crate) fn charge_to(holder: Holder) {
     let _ = STATE.try_with(|state| state.holder.replace(holder));
 }
 
-/// Announces work of `cost`. It may wait for a permit, so the caller must hold no lock.
+/// Announces work of `cost`. It may wait for a permit, so the caller must hold no blocking lock.
 pub(crate) async fn reserve(cost: usize) {
     let size = Size::of(cost);
     if size == Size::Small {
@@ -110,6 +111,7 @@ pub(crate) async fn reserve(cost: usize) {
     let Ok(was_offloaded) = STATE.try_with(|state| state.is_offloaded.replace(true)) else {
         return;
     };
+    STATE.with(|state| state.largest_cost.update(|largest| largest.max(cost)));
     if !was_offloaded {
         tokio::task::yield_now().await;
     }
@@ -127,6 +129,12 @@ pub(crate) async fn reserve(cost: usize) {
         }
     };
     STATE.with(|state| state.permit.replace(permit));
+}
+
+/// Announces that the request repeats its work. It has given up its permit if it has waited since.
+pub(crate) async fn reserve_again() {
+    let cost = STATE.try_with(|state| state.largest_cost.get());
+    reserve(cost.unwrap_or(0)).await;
 }
 
 /// Runs one piece of the server's own work outside a request's scope.
@@ -225,5 +233,19 @@ mod tests {
             })
         };
         futures::future::join_all((0..1000).map(request)).await;
+    }
+
+    #[tokio::test]
+    async fn a_retry_takes_the_largest_permit_again() {
+        let held = || STATE.with(|state| state.permit.borrow().as_ref().map(|(size, _)| *size));
+        scope(async {
+            reserve(LARGE).await;
+            reserve(MEDIUM).await;
+            tokio::task::yield_now().await;
+            assert_eq!(held(), None);
+            reserve_again().await;
+            assert_eq!(held(), Some(Size::Large));
+        })
+        .await;
     }
 }

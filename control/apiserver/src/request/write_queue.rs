@@ -7,7 +7,7 @@ use crate::request::holder::Holder;
 use caravel_host::fair::{FairPermit, FairSemaphore};
 use caravel_store::{Change, Txn};
 
-const MEDIUM: usize = 32 << 10;
+pub(crate) const MEDIUM: usize = 32 << 10;
 const MEDIUM_AT_ONCE: usize = 64;
 const LARGE: usize = 256 << 10;
 const LARGE_AT_ONCE: usize = 16;

@@ -6,6 +6,7 @@ use super::{ATTEMPTS, Target, Writer, Written, place};
 use crate::admission::dynamic::Review;
 use crate::admission::{Admission, Operation, lists};
 use crate::conversion;
+use crate::request::offload;
 use caravel_api::{ApiError, Encoded, ObjectMetaExt, generate, time};
 use caravel_registry::Object;
 use caravel_store::{Change, Expect, Snapshot};
@@ -81,6 +82,7 @@ impl Writer<'_> {
             } else {
                 return Err(refusal);
             }
+            offload::reserve_again().await;
             object = source()?;
             let meta = object.meta_mut();
             stamp(meta, target)?;

@@ -1,6 +1,7 @@
 //! Decides whether an update or a deletion is tried again, and on which snapshot.
 
 use super::{Target, Writer, Written, attempts};
+use crate::request::offload;
 use caravel_api::{ApiError, Revision};
 use caravel_store::Snapshot;
 
@@ -51,6 +52,7 @@ impl<'a> Retry<'a> {
                 &self.target.name,
             ));
         }
+        offload::reserve_again().await;
         Ok(None)
     }
 }

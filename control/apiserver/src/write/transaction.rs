@@ -4,6 +4,7 @@ use super::{Proposed, Writer, stored};
 use crate::admission::dynamic::Review;
 use crate::admission::{Admission, Operation};
 use crate::conversion;
+use crate::request::offload;
 use crate::request::target::Target;
 use caravel_api::{ApiError, Encoded, Revision};
 use caravel_registry::Object;
@@ -107,6 +108,7 @@ impl Writer<'_> {
                 turn = Some(lock.lock_owned().await);
             }
             admission.snapshot = self.newer(found).await?;
+            offload::reserve_again().await;
         }
         Err(ApiError::stale(&target.resource_type, &target.name))
     }

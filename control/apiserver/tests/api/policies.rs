@@ -50,15 +50,7 @@ fn count(answers: &[(u16, Value)], code: u16) -> usize {
 
 #[tokio::test]
 async fn charging_a_quota_keeps_its_managed_fields() {
-    let [api, _] = servers().await;
-    let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "2"}}});
-    with_status(
-        &api,
-        format!("{CORE}/resourcequotas"),
-        quota,
-        json!({"used": {"pods": "0"}}),
-    )
-    .await;
+    let api = under_quota().await;
     let path = format!("{CORE}/resourcequotas/q");
     let (_, before) = ask(&api, "GET", &path, "").await;
     assert_eq!(post(&api, format!("{CORE}/pods"), pod(1)).await.0, 201);
@@ -74,14 +66,7 @@ async fn charging_a_quota_keeps_its_managed_fields() {
 #[tokio::test]
 async fn concurrent_writers_fill_a_quota_exactly() {
     let apis = servers().await;
-    let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "20"}}});
-    with_status(
-        &apis[0],
-        format!("{CORE}/resourcequotas"),
-        quota,
-        json!({"used": {"pods": "0"}}),
-    )
-    .await;
+    limit_pods(&apis[0], "20").await;
     assert_eq!(
         post(&apis[0], format!("{CORE}/pods?dryRun=All"), pod(99))
             .await
@@ -99,16 +84,15 @@ async fn concurrent_writers_fill_a_quota_exactly() {
     assert_eq!(post(&apis[0], format!("{CORE}/pods"), invalid).await.0, 422);
 }
 
+async fn limit_pods(api: &Arc<ApiServer>, pods: &str) {
+    let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": pods}}});
+    let status = json!({"used": {"pods": "0"}});
+    with_status(api, format!("{CORE}/resourcequotas"), quota, status).await;
+}
+
 async fn under_quota() -> Arc<ApiServer> {
     let [api, _] = servers().await;
-    let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "999"}}});
-    with_status(
-        &api,
-        format!("{CORE}/resourcequotas"),
-        quota,
-        json!({"used": {"pods": "0"}}),
-    )
-    .await;
+    limit_pods(&api, "999").await;
     api
 }
 

@@ -108,3 +108,26 @@ fn a_reused_meta_equals_the_parsed_one() {
     }
     assert!(reused > 50, "{reused}");
 }
+
+#[test]
+fn each_object_of_a_batch_is_cached() {
+    let create = |name: &'static str| {
+        let check = Change::Check {
+            key: key(&format!("{name}-absent")),
+            expect: crate::Expect::Absent,
+        };
+        let txn = Txn::create(key(name), pod(name, 1, "")).with(check);
+        txn.with_decoded(move |_| Arc::new(name))
+    };
+    let mut state = State::default();
+    commit(
+        &mut state,
+        &create("a")
+            .followed_by(create("b"))
+            .followed_by(create("c")),
+    );
+    for name in ["a", "b", "c"] {
+        let decoded = state.get(&key(name)).unwrap().decoded();
+        assert_eq!(decoded.unwrap().downcast_ref(), Some(&name));
+    }
+}

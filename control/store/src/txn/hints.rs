@@ -10,12 +10,15 @@ use parking_lot::Mutex;
 
 use crate::entry::cache::Decoded;
 
+/// Gives a typed object at its new revision.
+type MakeDecoded = Box<dyn FnOnce(Revision) -> Decoded + Send>;
+
 #[derive(Default)]
 pub(crate) struct Hints {
     /// The results of the splices, by the number of their change, in order.
     pub spliced: Vec<(usize, Encoded)>,
-    /// Gives the typed object of the first change, at its new revision.
-    pub decoded: Option<Box<dyn FnOnce(Revision) -> Decoded + Send>>,
+    /// The typed objects, by the number of their change.
+    pub decoded: Vec<(usize, MakeDecoded)>,
 }
 
 /// Shared by the copies of a transaction. The hints are taken once, so the log does not keep them in memory.
@@ -24,7 +27,7 @@ pub(crate) struct SharedHints(Option<Arc<Mutex<Hints>>>);
 
 impl SharedHints {
     pub fn new(hints: Hints) -> Self {
-        let has_any = hints.decoded.is_some() || !hints.spliced.is_empty();
+        let has_any = !hints.decoded.is_empty() || !hints.spliced.is_empty();
         SharedHints(has_any.then(|| Arc::new(Mutex::new(hints))))
     }
 
