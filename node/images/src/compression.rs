@@ -2,6 +2,8 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 
+use zstd::zstd_safe::{get_error_name, zstd_sys::ZSTD_ErrorCode};
+
 pub(crate) const BUFFER: usize = 256 << 10;
 
 /// The memory that a zstd stream may ask for.
@@ -30,7 +32,10 @@ pub(crate) fn decompressed<'a>(
     })
 }
 
-/// The zstd crate reports errors only as text.
+/// The zstd crate reports errors only as text, so this asks the library for the text of the code.
 pub(crate) fn needs_larger_window(error: &io::Error) -> bool {
-    error.to_string().contains("too much memory")
+    let code = ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge as usize;
+    error
+        .to_string()
+        .contains(get_error_name(code.wrapping_neg()))
 }
