@@ -7,6 +7,7 @@ use anyhow::Result;
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde_json::{Value, json};
 
+use crate::cpu::ControlPlane;
 use crate::simulated::{Api, PODS, ZONE, pod_spec};
 
 /// Pods that share a label, as those of one Deployment do.
@@ -22,6 +23,8 @@ pub struct Args {
     pods: usize,
     #[arg(long, value_enum)]
     case: Case,
+    #[command(flatten)]
+    control_plane: ControlPlane,
 }
 
 #[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
@@ -55,6 +58,7 @@ pub async fn run(mut args: Args) -> Result<()> {
         api.create(PODS, 2 * args.nodes, victim).await?;
     }
     let bound = api.bound().await?.take(args.pods).map_ok(drop);
+    let meter = args.control_plane.meter()?;
     let begun = Instant::now();
     let rate = || (args.pods as f64 / begun.elapsed().as_secs_f64()).round();
     let create = async {
@@ -65,7 +69,7 @@ pub async fn run(mut args: Args) -> Result<()> {
     let (created, ()) = tokio::try_join!(create, bound.try_collect())?;
     println!(
         "{}",
-        json!({"bound_per_s": rate(), "created_per_s": created})
+        json!({"bound_per_s": rate(), "created_per_s": created, "cpu": meter.per_operation(args.pods)?})
     );
     Ok(())
 }

@@ -13,6 +13,7 @@ use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
+use crate::cpu::ControlPlane;
 use crate::figures::summary;
 use crate::kv::{PUT, PutRequest, PutResponse, RANGE, RangeRequest, RangeResponse};
 
@@ -40,6 +41,8 @@ pub struct Args {
     /// Write so many times, key after key and from the first again, instead of for a time
     #[arg(long)]
     fill: Option<u64>,
+    #[command(flatten)]
+    control_plane: ControlPlane,
 }
 
 pub async fn run(args: Args) -> anyhow::Result<()> {
@@ -51,6 +54,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let measuring = Arc::new(AtomicBool::new(args.fill.is_some()));
     let end = Arc::new(AtomicBool::new(false));
     let next = Arc::new(AtomicU64::new(0));
+    let mut meter = args.control_plane.meter()?;
     let filling = Instant::now();
     let mut clients = tokio::task::JoinSet::new();
     for n in 0..args.clients {
@@ -67,6 +71,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let mut elapsed = None;
     if args.fill.is_none() {
         tokio::time::sleep(Duration::from_secs(1)).await;
+        meter = args.control_plane.meter()?;
         measuring.store(true, Ordering::Relaxed);
         let begun = Instant::now();
         tokio::time::sleep(Duration::from_secs(args.seconds)).await;
@@ -82,6 +87,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let n = figures["n"].as_u64().unwrap_or(0);
     figures["per_s"] = json!((n as f64 / elapsed.as_secs_f64()).round());
     figures["clients"] = json!(args.clients);
+    figures["cpu"] = meter.per_operation(n as usize)?;
     println!("{figures}");
     Ok(())
 }

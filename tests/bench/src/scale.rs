@@ -91,7 +91,8 @@ pub async fn run(args: Args) -> Result<()> {
     let nodes =
         stream::iter(0..args.nodes).map(|index| Box::pin(node::start(cluster.clone(), index)));
     let mut nodes: Vec<_> = nodes.buffered(4 * CLIENTS).try_collect().await?;
-    phases.end("join", json!({}))?;
+    let are_light = args.nodes > node::MAX_WITH_ALL_CONNECTIONS;
+    phases.end("join", json!({"light_nodes": are_light}))?;
 
     fill(&admin, &workloads).await?;
     phases.end("fill", json!({}))?;

@@ -116,6 +116,13 @@ impl Client {
             .inspect_err(|error| STATS.fail(error))
     }
 
+    /// Requests `/readyz`. It is not recorded, since so many cheap requests would lower the percentiles.
+    pub async fn probe(&self) -> Result<()> {
+        let request = Request::get("/readyz").body(Bytes::new())?;
+        self.send(request).await?.into_body().collect().await?;
+        Ok(())
+    }
+
     /// This connection, for the code of a real node.
     pub fn kube(self: &Arc<Self>) -> kube::Client {
         let client = self.clone();

@@ -18,15 +18,17 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::client::{self, Client, MERGE, STRATEGIC, Target};
-use super::stats::Class;
+use super::stats::{Class, STATS};
 use super::{pods, watches};
 use crate::simulated::ZONE;
 
 const ZONES: usize = 10;
 /// One machine cannot decode the feed for all nodes. This one is not in the zone that fails.
 const DECODING_NODE: usize = 1;
-/// A server with two cores accepts 16,384 connections. In a larger cluster than this, a node therefore has three instead of six.
-const MAX_WITH_ALL_CONNECTIONS: usize = 2_500;
+/// A server with two cores accepts 16,384 connections, and a real node has seven. In a larger cluster than this, nodes are light:
+/// they have three, and do not probe `/readyz`.
+pub const MAX_WITH_ALL_CONNECTIONS: usize = 2_300;
+const PROBE: Duration = Duration::from_secs(1);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const RENEWAL: Duration = Duration::from_secs(10);
 const REPORT: Duration = Duration::from_secs(300);
@@ -72,6 +74,9 @@ pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     let renewals = renew(Client::new(&target), name.clone(), offset);
     tasks.spawn_on(renewals, cluster.leases.handle());
     tasks.spawn(report(agent.clone(), name.clone(), offset));
+    if !shares_connections {
+        tasks.spawn(probe(Client::new(&target)));
+    }
     tasks.spawn(pods::run(agent, subnet, events));
     let revision = Arc::<AtomicU64>::default();
     let feed = watches::feed(kube, revision.clone(), index == DECODING_NODE);
@@ -136,6 +141,15 @@ async fn renew(client: Arc<Client>, name: String, offset: f64) {
                 .await,
         );
         sleep(RENEWAL).await;
+    }
+}
+
+async fn probe(client: Arc<Client>) {
+    loop {
+        STATS
+            .retries
+            .add(usize::from(client.probe().await.is_err()));
+        sleep(PROBE).await;
     }
 }
 
