@@ -79,6 +79,7 @@ pub static CONTROLLERS: &[Controller] = &[
     network::ingress_problems::CONTROLLER,
     node::cidr::CONTROLLER,
     node::health::CONTROLLER,
+    node::fencing::CONTROLLER,
     node::taint_eviction::CONTROLLER,
     node::pod_gc::CONTROLLER,
     node::terminated_pods::CONTROLLER,

@@ -1,6 +1,7 @@
 //! Node controllers: health, taint eviction, pod garbage collection and pod CIDR allocation.
 
 pub mod cidr;
+pub mod fencing;
 pub(crate) mod fields;
 pub mod health;
 mod heartbeat;
@@ -8,6 +9,7 @@ mod heartbeat;
 mod lifecycle_tests;
 pub mod pod_gc;
 mod pod_status;
+pub(crate) mod revocation;
 pub mod taint_eviction;
 pub mod terminated_pods;
 mod unready_pods;

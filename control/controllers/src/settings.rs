@@ -71,7 +71,10 @@ pub struct LoadBalancer {
 impl Settings {
     /// How far back it must be known when something was seen.
     pub(crate) fn sight(&self) -> Duration {
-        Duration::from_secs(self.node_grace_seconds.unsigned_abs().saturating_add(10))
+        let longest = self
+            .node_grace_seconds
+            .max(caravel_pod::fencing::MAX_SECONDS.into());
+        Duration::from_secs(longest.unsigned_abs().saturating_add(10))
     }
 }
 

@@ -52,6 +52,10 @@ const ROWS: &[(&str, &[RuleSpec])] = &[
     ("expand-controller", &[
         ("R patch update", "core", "persistentvolumes"), ("patch update", "core", "persistentvolumeclaims/status"), ("R", "core", "persistentvolumeclaims"), EVENTS, ("get", "core", "services"),
     ]),
+    ("fencing-controller", &[
+        ("R update", "coordination.k8s.io", "leases"), ("R update", "core", "nodes"), ("R delete", "core", "pods"), ("update", "core", "pods/status"),
+        ("R", "core", "persistentvolumeclaims"), EVENTS,
+    ]),
     ("generic-garbage-collector", &[("R patch update delete", "*", "*"), EVENTS]),
     ("horizontal-pod-autoscaler", &[
         ("R", "autoscaling", "horizontalpodautoscalers"), ("update", "autoscaling", "horizontalpodautoscalers/status"), ("get update", "*", "*/scale"), ("list watch", "core", "pods"),

@@ -47,9 +47,11 @@ impl Leadership {
     /// No node is silent while none can write: without a majority, or with full disks. Afterwards each has its whole time again.
     pub async fn watch_clocks(self: Arc<Self>) {
         loop {
+            // Read before the clock, so that no revision counts as seen before it existed.
+            let revision = self.store.snapshot().revision();
             let now = Instant::now();
             if self.store.takes_writes() {
-                self.sightings.note(self.store.snapshot().revision(), now);
+                self.sightings.note(revision, now);
             } else {
                 self.sightings.forgive(now);
             }

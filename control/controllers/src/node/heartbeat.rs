@@ -11,6 +11,7 @@ use crate::cluster::Cluster;
 use crate::engine::action::Plan;
 use crate::engine::controller::ReconcileContext;
 use crate::node::fields::{LEASES, condition};
+use crate::node::revocation;
 
 const HAS_LEASE: &str = "has a Lease";
 const LOST_LEASE: &str = "lost its Lease";
@@ -39,7 +40,11 @@ pub(super) fn deadline(
     let renewed = match seen(Lease::resource_type().key(LEASES, name)) {
         Some(renewed) => {
             started(HAS_LEASE);
-            renewed
+            // A revocation is the leader's own write, after so long a silence.
+            let silence = revocation::of_silent_node(cluster, name)
+                .unwrap_or_default()
+                .seconds;
+            time::after(renewed, -i64::from(silence)).max(writable.min(renewed))
         }
         // The node creates it again with its next heartbeat.
         None if waited.contains_key(HAS_LEASE) || waited.contains_key(LOST_LEASE) => {

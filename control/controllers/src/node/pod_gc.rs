@@ -104,7 +104,7 @@ fn reconcile(
 }
 
 /// No node will set the pod's final phase, and a Job keeps its finalizer on the pod until it has one.
-fn fail_and_delete(pod: &Pod, plan: &mut Plan) {
+pub(super) fn fail_and_delete(pod: &Pod, plan: &mut Plan) {
     if !pods::is_terminal(pod) {
         let mut failed = pod.clone();
         failed.status.get_or_insert_default().phase = Some("Failed".to_owned());

@@ -74,3 +74,12 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {name: httproute.a.gone, namespace: kube-system, labels: {gateway.caravel.io/config: route}}
 data: {source: a/HTTPRoute/gone}
+---
+{apiVersion: v1, kind: Node, metadata: {name: fenced}, spec: {}, status: {conditions: [{type: Ready, status: "False"}]}}
+---
+apiVersion: coordination.k8s.io/v1
+kind: Lease
+metadata: {name: fenced, namespace: kube-node-lease, annotations: {caravel.io/fencing-coverage: '{"pods": ["Pod-fenced"], "seconds": 20, "renewal": 1000000}'}}
+spec: {holderIdentity: fenced, renewTime: "1970-01-01T00:00:01.000000Z"}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: fenced, namespace: a}, spec: {nodeName: fenced, containers: [{name: c, image: v1}]}}

@@ -108,6 +108,7 @@ fn reconcile(
         listed.push(AttachedVolume { name, device_path });
     };
 
+    let fenced = crate::node::revocation::of_silent_node(cluster, name).unwrap_or_default();
     let (mut writes, mut events) = (Vec::new(), Vec::new());
     for (id, attachment) in here.iter().filter(|it| !wanted.contains_key(it.0)) {
         if attachment.metadata.deletion_timestamp.is_some() || !is_ours(id, attachment) {
@@ -122,8 +123,11 @@ fn reconcile(
             }
             continue;
         }
+        let volume = attachment.spec.source.persistent_volume_name.as_ref();
+        let is_fenced = volume.is_some_and(|volume| fenced.volumes.contains(volume));
         // What a deleted node had mounted is not known.
         let is_held = (node.is_none() || in_use.contains_key(id))
+            && !is_fenced
             && !node.as_deref().is_some_and(is_out_of_service);
         if is_held && !node.as_deref().is_some_and(caravel_net::node::is_ready) {
             plan.waits.insert(id.clone());

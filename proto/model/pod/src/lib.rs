@@ -3,6 +3,7 @@
 //! Pure functions of a Pod or its spec.
 
 pub mod apparmor;
+pub mod fencing;
 pub mod placement;
 pub mod policy_feed;
 pub mod qos;

@@ -44,6 +44,12 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
     let tainted = "taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]";
     let unattachable = "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: d}, spec: {attachRequired: false}}";
     let undecodable = "{apiVersion: v1, kind: Pod, metadata: {name: b, namespace: a}, spec: {nodeName: n1}, status: undecodable}";
+    let revoked = |volume: &str, spec: &str| {
+        format!(
+            r#"{{apiVersion: coordination.k8s.io/v1, kind: Lease, spec: {{{spec}}}, metadata: {{name: n1, namespace: kube-node-lease,
+              annotations: {{caravel.io/fencing-revocation: '{{"volumes": ["{volume}"]}}'}}}}}}"#
+        )
+    };
     #[rustfmt::skip] // a table
     let cases = [
         (0, vec![idle(), once()], "create"),
@@ -55,6 +61,9 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
         (0, vec![idle(), pod("ReadWriteMany"), attachment("n2", true)], "create"),
         (0, vec![node(true, false, true, ""), own()], "status delete"),
         (999, vec![node(true, true, true, ""), own()], ""),
+        (0, vec![node(true, true, true, ""), own(), revoked("v", "leaseDurationSeconds: 40")], "status delete"),
+        (0, vec![node(true, true, true, ""), own(), revoked("w", "leaseDurationSeconds: 40")], ""),
+        (0, vec![node(true, true, true, ""), own(), revoked("v", "holderIdentity: n1")], ""),
         (350, vec![node(false, true, true, ""), own()], "again"),
         (360, vec![node(false, true, true, ""), own()], "status delete again"),
         (999, vec![node(false, true, true, ""), once(), own()], ""),

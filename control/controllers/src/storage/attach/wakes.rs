@@ -3,6 +3,7 @@
 use caravel_api::ObjectName;
 use caravel_api::storage::claims_of;
 use caravel_store::Index;
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
@@ -16,6 +17,7 @@ use crate::storage::indexes::{claim_name, pods_of};
 pub(super) const ALL: &[Wake] = &[
     on::<Pod>(of_pod),
     on::<Node>(of_node),
+    on::<Lease>(crate::node::revocation::changed_node),
     on::<VolumeAttachment>(of_attachment),
     on::<PersistentVolumeClaim>(of_claim),
     on::<PersistentVolume>(of_volume),

@@ -1,0 +1,197 @@
+//! Frees the pods that a silent node has promised to stop (ADR 90): revokes its Lease, taints it, and deletes them, in that order.
+//!
+//! Each step rests on the stored result of the one before. The revocation is conditional on the Lease's version, so a renewal either
+//! prevents it or sees it.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use caravel_api::storage::claims_of;
+use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
+use caravel_pod::fencing::{Coverage, Revocation, TAINT};
+use caravel_pod::status::{disrupted, is_terminal, phase};
+use caravel_store::Undecodable;
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Taint};
+
+use crate::cluster::{Cluster, decoded};
+use crate::engine::action::{Action, Plan, reference};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::engine::events::EventRecord;
+use crate::node::fields::LEASES;
+use crate::node::{pod_gc, pods_on, revocation};
+use crate::query::mentions;
+
+const IDENTITY: &str = "fencing-controller";
+
+pub const CONTROLLER: Controller = Controller {
+    name: "node-fencing",
+    identity: IDENTITY,
+    workers: 4,
+    wakes: &[
+        on::<Lease>(of_lease),
+        on::<Node>(of_node),
+        on::<Pod>(of_pod),
+    ],
+    reconcile,
+};
+
+fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
+    if changed.meta().namespace == LEASES && mentions::word(changed.entry, Coverage::KEY) {
+        return vec![ObjectName::cluster(changed.meta().name.as_str())];
+    }
+    revocation::changed_node(changed)
+}
+
+fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let matters =
+        mentions::word(changed.entry, TAINT) || is_revoked(changed.cluster, &changed.meta().name);
+    Vec::from_iter(matters.then(|| changed.name()))
+}
+
+/// A revocation is removed when its last pod is deleted.
+fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let is_deleted = changed.deleted || changed.meta().is_terminating();
+    let node = changed.meta().node.iter();
+    node.filter(|node| is_deleted && is_revoked(changed.cluster, node))
+        .map(ObjectName::cluster)
+        .collect()
+}
+
+fn is_revoked(cluster: &Cluster, node: &str) -> bool {
+    let lease = cluster.entry(&Lease::resource_type().key(LEASES, node));
+    lease.is_some_and(|lease| revocation::is_revoked(&lease))
+}
+
+fn reconcile(
+    cluster: &Cluster,
+    key: &ObjectName,
+    context: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
+    let is_silent = revocation::of_silent_node(cluster, &key.name).is_some();
+    // The node is still Ready, and must not get the replacements.
+    if let Some(node) = cluster.get::<Node>(key)?
+        && let Some(node) = with_taint(&node, is_silent)
+    {
+        return Ok(Plan::of(vec![Action::update(&node)]));
+    }
+    let mut plan = Plan::nothing();
+    let Some(entry) = cluster.entry(&Lease::resource_type().key(LEASES, &key.name)) else {
+        return Ok(plan);
+    };
+    let lease = entry.decode::<Lease>()?;
+    if let Some(coverage) = Coverage::of(&lease).filter(|coverage| !coverage.pods.is_empty()) {
+        let expiry = time::after((context.seen)(entry.revision), coverage.seconds.into());
+        if expiry <= context.now {
+            return Ok(Plan::of(vec![Action::update(&revoked(
+                cluster, &lease, coverage,
+            )?)]));
+        }
+        plan.again(expiry);
+    }
+    let Some(revocation) = Revocation::of(&lease) else {
+        return Ok(plan);
+    };
+    for pod in decoded::<Pod, _>(pods_on(cluster, &key.name)) {
+        if revocation.pods.contains(pod.metadata.uid()) {
+            plan.isolate(free(&pod, &key.name, context.now));
+        }
+    }
+    if plan.actions.is_empty() && !is_silent {
+        let mut lease = Lease::clone(&lease);
+        lease
+            .metadata
+            .annotations
+            .get_or_insert_default()
+            .remove(Revocation::KEY);
+        plan.push(Action::update(&lease));
+    }
+    Ok(plan)
+}
+
+fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease, Undecodable> {
+    let earlier = Revocation::of(lease).unwrap_or_default();
+    let pods = &coverage.pods | &earlier.pods;
+    let on_node = pods_on(cluster, lease.metadata.name()).map(|pod| pod.decode::<Pod>());
+    let on_node = on_node.collect::<Result<Vec<_>, _>>()?.into_iter();
+    let (stopped, mut others): (Vec<_>, Vec<_>) =
+        on_node.partition(|pod| pods.contains(pod.metadata.uid()));
+    others.retain(|pod| !is_terminal(pod));
+    let revocation = Revocation {
+        volumes: &(&volumes(cluster, &stopped)? | &earlier.volumes) - &volumes(cluster, &others)?,
+        pods,
+        seconds: coverage.seconds,
+    };
+    let mut lease = lease.clone();
+    lease.spec.get_or_insert_default().holder_identity = None;
+    let annotations = lease.metadata.annotations.get_or_insert_default();
+    annotations.remove(Coverage::KEY);
+    annotations.insert(
+        Revocation::KEY.into(),
+        serde_json::json!(revocation).to_string(),
+    );
+    Ok(lease)
+}
+
+/// The names of the pods' PersistentVolumes.
+fn volumes(cluster: &Cluster, pods: &[Arc<Pod>]) -> Result<BTreeSet<String>, Undecodable> {
+    let mut names = BTreeSet::new();
+    for pod in pods {
+        for claim in claims_of(pod) {
+            let claim = cluster
+                .get::<PersistentVolumeClaim>(&ObjectName::new(pod.metadata.namespace(), claim))?;
+            names.extend(claim.and_then(|claim| claim.spec.as_ref()?.volume_name.clone()));
+        }
+    }
+    Ok(names)
+}
+
+/// `None` if the node is already as it should be.
+fn with_taint(node: &Node, is_wanted: bool) -> Option<Node> {
+    let mut taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
+    if taints.any(|taint| taint.key == TAINT) == is_wanted {
+        return None;
+    }
+    let mut node = node.clone();
+    let taints = node
+        .spec
+        .get_or_insert_default()
+        .taints
+        .get_or_insert_default();
+    taints.retain(|taint| taint.key != TAINT);
+    taints.extend(is_wanted.then(|| Taint {
+        key: TAINT.into(),
+        effect: "NoSchedule".into(),
+        ..Taint::default()
+    }));
+    Some(node)
+}
+
+/// Nothing for a pod that has succeeded, or that only a finalizer keeps.
+fn free(pod: &Pod, node: &str, now: Timestamp) -> Vec<Action> {
+    let is_free = match pod.metadata.deletion_grace_period_seconds {
+        None => phase(pod) == "Succeeded",
+        Some(grace) => grace == 0 && is_terminal(pod),
+    };
+    if is_free {
+        return Vec::new();
+    }
+    let message =
+        format!("The lease of node {node} expired, so the pod has stopped and is deleted");
+    let mut plan = Plan::nothing();
+    pod_gc::fail_and_delete(
+        &disrupted(pod, "DeletionByFencing", &message, now),
+        &mut plan,
+    );
+    plan.push(Action::Emit(EventRecord::warning(
+        reference(pod),
+        IDENTITY,
+        "Fenced",
+        message,
+    )));
+    plan.actions
+}
