@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use crate::cgroup::pod_group;
+use crate::deadlines::{self, Deadlines};
 use crate::runtime::{ExitCode, Runtime, RuntimeError, Session};
 use crate::spec::{ContainerSpec, ExecSpec, Resources, SandboxSpec};
 use crate::state::{
@@ -46,6 +47,7 @@ struct State {
     sandboxes: BTreeMap<String, Sandbox>,
     containers: BTreeMap<String, Container>,
     next_pid: i32,
+    deadlines: Option<Deadlines>,
 }
 
 impl Default for Fake {
@@ -66,6 +68,32 @@ impl Fake {
     /// Records that a container's process has exited.
     pub fn finish(&self, id: &str, code: i32) {
         self.end(id, code, None);
+    }
+
+    /// From now on, a start fails if its pod's deadline has passed, as in a shim.
+    pub fn obey(&self, deadlines: Deadlines) {
+        self.state.lock().deadlines = Some(deadlines);
+    }
+
+    /// Kills the processes in a pod's cgroup.
+    pub fn kill_pod(&self, uid: &str) {
+        let containers = self.state.lock().containers.clone();
+        for (id, container) in containers {
+            if container.spec.pod_uid == uid && container.state.is_running() {
+                self.programs.signal(&id, libc::SIGKILL);
+                self.end(&id, 128 + libc::SIGKILL, Some(libc::SIGKILL));
+            }
+        }
+    }
+
+    fn check_deadline(&self, spec: &ContainerSpec) -> Result<(), RuntimeError> {
+        match &self.state.lock().deadlines {
+            Some(deadlines) if !deadlines.allows(&spec.pod_uid) => Err(RuntimeError::Start {
+                id: spec.id.clone(),
+                message: deadlines::EXPIRED.into(),
+            }),
+            _ => Ok(()),
+        }
     }
 
     /// Keeps only what the real runtime has on disk: a record of each container's run.
@@ -168,7 +196,10 @@ impl Runtime for Fake {
         if self.state.lock().containers.contains_key(&spec.id) {
             return Err(RuntimeError::Exists(spec.id));
         }
+        self.check_deadline(&spec)?;
         self.programs.start(&spec).await?;
+        self.check_deadline(&spec)
+            .inspect_err(|_| self.programs.signal(&spec.id, libc::SIGKILL))?;
         let mut state = self.state.lock();
         state.next_pid += 1;
         let started = Started {

@@ -31,6 +31,7 @@ pub use state::{
 };
 
 pub mod cgroup;
+pub mod deadlines;
 mod diagnosis;
 pub mod exec_helper;
 mod executor;

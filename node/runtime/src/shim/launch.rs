@@ -17,6 +17,7 @@ use nix::unistd::pipe2;
 use super::idmap::Mapper;
 use super::{image_volumes, mount_points, volumes};
 use crate::cgroup::Hierarchy;
+use crate::deadlines::{self, Deadlines};
 use crate::diagnosis::{Diagnosis, blame_memory};
 use crate::executor::Payload;
 use crate::external::{self, External};
@@ -140,6 +141,13 @@ pub fn launch(
             },
         )
         .map_err(|error| format!("failed to limit huge pages: {error}"))?;
+    // The process is in the pod's cgroup by now, so an enforcer kills it if the deadline passes after this check.
+    if let Some(run_dir) = dir.ancestors().nth(2)
+        && !spec.is_trial
+        && !Deadlines::new(run_dir).allows(&spec.pod_uid)
+    {
+        return Err(deadlines::EXPIRED.into());
+    }
     match created {
         Created::By(runtime) => runtime.start()?,
         Created::Here(mut container, diagnosis) => {
