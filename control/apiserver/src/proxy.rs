@@ -8,4 +8,5 @@ pub(crate) mod node_volumes;
 mod path;
 pub(crate) mod pod_network;
 pub(crate) mod pod_proxy;
+mod volume_jobs;
 pub(crate) mod websocket;

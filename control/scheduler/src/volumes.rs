@@ -141,6 +141,9 @@ impl Volumes {
         if binding::is_bound(&claim) {
             let name = ObjectName::cluster(binding::volume_of(&claim).unwrap_or_default());
             match cluster.get::<PersistentVolume>(&name)? {
+                Some(volume) if caravel_backup::operation::is_held(&volume) => {
+                    self.refusal = Some("a volume is being moved or restored".to_owned());
+                }
                 Some(volume) => self.bound.push(Bound {
                     claim: claim.metadata.name().to_owned(),
                     topology: place(&volume),

@@ -83,6 +83,12 @@ pub(crate) fn in_memory(
             (store.clone(), executor, config.acme.clone()),
             |(store, executor, config), epoch| caravel_acme::run(store, executor, config, epoch),
         ),
+        Component::while_leader(
+            "volume-operations",
+            store.leadership(),
+            api.clone(),
+            crate::volumes::run,
+        ),
         Component::restarting(
             "datastore-quota",
             Arc::new(Mutex::new(quota)),

@@ -43,6 +43,7 @@ mod tests;
 mod tls_secrets;
 mod trial;
 mod ui;
+mod volumes;
 
 pub use caravel_acme::{Config as AcmeConfig, ExternalAccount as AcmeExternalAccount};
 pub use caravel_adapter::PrometheusConfig;

@@ -24,6 +24,7 @@ pub(crate) mod sign_in;
 pub(crate) mod snapshot_s3;
 mod ui;
 mod upgrade;
+mod volume;
 
 pub use certificate::CertificateCommand;
 pub use datastore::DatastoreCommand;
@@ -38,6 +39,7 @@ pub use resident::{
 };
 pub use ui::UiArgs;
 pub use upgrade::{ApplyArgs, UpgradeCommand};
+pub use volume::{ClaimArgs, VolumeCommand};
 
 use caravel_store::Timing;
 use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
@@ -109,6 +111,9 @@ pub enum Command {
     /// Back up and restore the cluster's state.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
+    /// Back up, restore and move local volumes.
+    #[command(subcommand)]
+    Volume(VolumeCommand),
     /// List and delete the objects of a stopped server, also if they do not fit in its memory.
     #[command(subcommand)]
     Datastore(DatastoreCommand),

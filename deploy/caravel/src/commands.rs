@@ -20,3 +20,4 @@ pub(crate) mod token;
 pub(crate) mod ui;
 pub(crate) mod uninstall;
 pub(crate) mod upgrade;
+pub(crate) mod volume;

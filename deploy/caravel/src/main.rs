@@ -38,6 +38,11 @@ fn main() -> ExitCode {
         Some(caravel_cni::builtin::COMMAND) if args.len() == 3 => {
             return commands::cni_plugin::run(Path::new(&args[2]));
         }
+        Some(caravel_node_backup::pause::COMMAND) if args.len() == 4 => {
+            let limit = args[3].to_string_lossy();
+            return caravel_node_backup::pause::guard(Path::new(&args[2]), &limit)
+                .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
+        }
         _ => {}
     }
     caravel_upgrade::supervisor::restore_process_name();
@@ -193,6 +198,7 @@ async fn run(
         Command::Snapshot(command) => commands::snapshot::run(command)
             .await
             .map(|()| ExitCode::SUCCESS),
+        Command::Volume(command) => Box::pin(commands::volume::run(command)).await,
         Command::Datastore(command) => commands::datastore::run(command).await,
         Command::Token(command) => commands::token::run(command)
             .await

@@ -31,6 +31,7 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
 
     list.add(node.component_health());
     list.add(node.image_import());
+    list.add(server.pause_recovery());
     list.add(node.pod_cgroup());
 
     list.wait_for(&gates.cgroup_limited);

@@ -12,6 +12,7 @@ use std::time::Duration;
 use crate::spec::{Qos, Resources};
 
 pub mod details;
+mod freezer;
 pub mod stats;
 
 pub const ROOT: &str = "/sys/fs/cgroup";

@@ -8,5 +8,6 @@ pub(crate) mod log_search;
 pub(crate) mod running;
 pub(crate) mod system_logs;
 pub(crate) mod upgrade;
+pub(crate) mod volume_jobs;
 pub(crate) mod volume_list;
 pub(crate) mod volumes;

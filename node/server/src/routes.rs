@@ -107,6 +107,9 @@ pub(crate) async fn handle(
         }
         ["upgrade", node, call] => upgrade::serve(state, &caller, (node, call), request).await,
         ["volumes", name] => volumes::serve(state, &method, name, &query).await,
+        _ if path == caravel_backup::job::PATH => {
+            crate::endpoints::volume_jobs::serve(state, &caller, request).await
+        }
         [
             "healthz" | "configz" | "flagz" | "statusz" | "runningpods" | "pods" | "metrics"
             | "stats" | "logs" | "containerLogs",

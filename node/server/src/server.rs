@@ -27,7 +27,7 @@ use crate::connection::tls::Certificates;
 use crate::endpoints::health::HealthChecks;
 use crate::endpoints::introspection::Introspection;
 use crate::endpoints::log_search::LogSearch;
-use crate::endpoints::{running, volumes};
+use crate::endpoints::{running, volume_jobs, volumes};
 use crate::message::Body;
 use crate::routes;
 use crate::scraping::load::LoadWatcher;
@@ -84,6 +84,7 @@ impl Server {
             log_search: LogSearch::new(sources.kept_logs),
             rates: Default::default(),
             walks: Default::default(),
+            volume_jobs: Default::default(),
             measuring_claims: Default::default(),
         })))
     }
@@ -108,6 +109,11 @@ impl Server {
         Component::restarting("volume-purge", root, volumes::purge_retired)
             .finite()
             .auxiliary()
+    }
+
+    /// Resumes the pods that an earlier daemon's backup left paused.
+    pub fn pause_recovery(&self) -> Component {
+        Component::restarting("pause-recovery", self.0.clone(), volume_jobs::recover).finite()
     }
 
     /// Scrapes the metrics endpoints of the node's pods for the leader. An offline node does not run it.

@@ -34,6 +34,7 @@ pub(crate) struct State {
     pub log_search: LogSearch,
     pub rates: Rates,
     pub walks: Walks,
+    pub volume_jobs: caravel_node_backup::Jobs,
     /// One request measures claims at a time, because a second would skip the volumes that the first is measuring.
     pub measuring_claims: tokio::sync::Mutex<()>,
 }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::RwLock;
+use tokio::time::Instant;
 
 /// The length of a static pod's UID.
 pub const STATIC_UID_DIGITS: usize = 32;
@@ -85,6 +86,8 @@ pub struct Pods {
     probes: Arc<RwLock<BTreeMap<String, BTreeMap<ProbeResult, u64>>>>,
     /// What CSI drivers report, by the volume's path.
     usage: Arc<RwLock<BTreeMap<PathBuf, VolumeUsage>>>,
+    /// When each pod's last pause ended, or will end at the latest.
+    pauses: Arc<RwLock<BTreeMap<String, Instant>>>,
 }
 
 /// Of bytes and of inodes: the total, what is available and what is used.
@@ -155,6 +158,18 @@ impl Pods {
     pub fn remove(&self, uid: &str) {
         self.views.write().remove(uid);
         self.probes.write().remove(uid);
+        self.pauses.write().remove(uid);
+    }
+
+    /// Records that a backup keeps the pod frozen.
+    pub fn pause_until(&self, uid: &str, end: Instant) {
+        if self.views.read().contains_key(uid) {
+            self.pauses.write().insert(uid.to_owned(), end);
+        }
+    }
+
+    pub fn was_paused_since(&self, uid: &str, since: Instant) -> bool {
+        self.pauses.read().get(uid).is_some_and(|end| *end > since)
     }
 
     pub fn count_probe(&self, pod: &Pod, result: ProbeResult) {

@@ -38,6 +38,7 @@ pub use mounter::{FileSystem, KernelMounter, Mounter};
 pub use needs::{Claimed, Needs, Objects, TokenRequest, env_needs, needs};
 pub use ownership::apply_fs_group;
 pub use persistent::source as bound_volume;
+pub use quota::ATTRIBUTE as QUOTA_ATTRIBUTE;
 pub use setup::{refresh, setup};
 pub use sub_path::sub_path;
 pub use teardown::teardown;

@@ -13,7 +13,8 @@ use nix::errno::Errno;
 use nix::libc;
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
 
-const ATTRIBUTE: &str = "trusted.caravel.project";
+/// The extended attribute of a directory that holds its project ID.
+pub const ATTRIBUTE: &str = "trusted.caravel.project";
 /// IDs are taken from `FIRST_ID..2 * FIRST_ID`, above those of administrators, containerd and the kubelet.
 const FIRST_ID: u32 = 1 << 30;
 /// Empty files use no blocks, so their number is limited too.

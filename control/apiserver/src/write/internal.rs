@@ -19,7 +19,7 @@ use caravel_store::Epoch;
 use futures::future::BoxFuture;
 use http::{Method, Request, header};
 use http_body_util::{BodyExt, Limited};
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -219,6 +219,21 @@ impl Internal {
             target(resource_type.into(), namespace, "", "status"),
             object.into(),
         )
+    }
+
+    /// As [`update`](Self::update), but the volume's path and node affinity may change, which no client can do (ADR 92).
+    pub fn replace_volume<'a>(&'a self, volume: &'a PersistentVolume) -> Writing<'a> {
+        let resource_type = <PersistentVolume as caravel_api::Kind>::resource_type();
+        let target = target(resource_type.into(), "", volume.metadata.name(), "");
+        Box::pin(offload::scope(async move {
+            let _reservation = self.reserve(&target, 0).await;
+            let edit = |_: &Current<'_>| {
+                let object = caravel_codec::to_value(volume);
+                let object = target.resource().from_value(object);
+                object.map_err(|error| ApiError::bad_request(error.to_string()))
+            };
+            self.writer().update(&target, Part::Raw, edit).await
+        }))
     }
 
     fn replace(&self, mut target: Target, mut input: Input) -> Writing<'_> {

@@ -321,7 +321,8 @@ fn directory(volume: &str, claim: &PersistentVolumeClaim) -> String {
     name
 }
 
-fn only(node: &Node, name: &str) -> NodeSelector {
+/// The node affinity of a volume on this node.
+pub fn only(node: &Node, name: &str) -> NodeSelector {
     let rule = |key: &str, value: &str| NodeSelectorRequirement {
         key: key.to_owned(),
         operator: "In".to_owned(),

@@ -31,6 +31,8 @@ pub(crate) enum ClaimsError {
         "MountVolume.NodeAffinity check failed for volume {0:?} : no matching NodeSelectorTerms"
     )]
     NodeAffinity(String),
+    #[error("volume {0:?} is being moved or restored")]
+    Held(String),
     #[error(transparent)]
     Exclusive(#[from] ExclusiveError),
     #[error(transparent)]
@@ -60,6 +62,7 @@ impl Claims {
     /// Checks that the pod may use its claims on this node, publishes its CSI volumes, and adds both to `objects`.
     pub async fn acquire(&self, pod: &Pod, objects: &mut Objects) -> Result<(), ClaimsError> {
         objects.claims = claims::of_pod(&self.api, pod).await?;
+        check_not_held(&objects.claims)?;
         check_node_affinity(&self.api, &self.node_name, &objects.claims).await?;
         self.exclusive
             .take(pod, &objects.claims, || self.pods.all())?;
@@ -101,6 +104,14 @@ pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: 
                 );
             }
         }
+    }
+}
+
+fn check_not_held(claims: &BTreeMap<String, Claimed>) -> Result<(), ClaimsError> {
+    let mut volumes = claims.values().filter_map(|claim| claim.volume.as_deref());
+    match volumes.find(|volume| caravel_backup::operation::is_held(volume)) {
+        Some(volume) => Err(ClaimsError::Held(volume.metadata.name().to_owned())),
+        None => Ok(()),
     }
 }
 

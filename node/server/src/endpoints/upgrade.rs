@@ -46,7 +46,7 @@ pub(crate) async fn serve(
     }
 }
 
-fn administrator(caller: &Caller, headers: &HeaderMap) -> Option<String> {
+pub(crate) fn administrator(caller: &Caller, headers: &HeaderMap) -> Option<String> {
     let user = headers.get(ON_BEHALF_OF)?;
     let is_master = caller.groups.iter().any(|group| group == "system:masters");
     is_master.then(|| String::from_utf8_lossy(user.as_bytes()).into_owned())

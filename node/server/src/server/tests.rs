@@ -157,6 +157,7 @@ impl Fixture {
             log_search: LogSearch::new(KeptLogs::open(root, &root.join("pods"), retention)),
             rates: Default::default(),
             walks: Default::default(),
+            volume_jobs: Default::default(),
             measuring_claims: Default::default(),
         };
         Self {

@@ -124,10 +124,15 @@ pub(crate) async fn watch(mut watched: Watched) {
             _ = tick.tick() => false,
             () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => true,
         };
+        let began = tokio::time::Instant::now();
+        let uid = watched.pod.metadata.uid.as_deref().unwrap_or_default();
+        if watched.pods.was_paused_since(uid, began) {
+            continue;
+        }
         let answer = ask(&watched, &probe, timeout).await;
         if answer.is_ok() {
             starting_since = None;
-        } else if is_early {
+        } else if is_early || watched.pods.was_paused_since(uid, began) {
             continue;
         }
         if let Err(error) = &answer {

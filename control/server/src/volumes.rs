@@ -1,0 +1,81 @@
+//! Drives the backups, restores and moves of local volumes, on the leader (ADR 92).
+//!
+//! All state is in the PersistentVolumes' annotations. Each active operation has one task, which is aborted when its record is cancelled
+//! or replaced, and a new leader continues from the recorded phase.
+
+mod driver;
+mod error;
+mod jobs;
+mod plan;
+mod record;
+mod repository;
+mod schedule;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::{Kind as _, ObjectMetaExt as _};
+use caravel_apiserver::ApiServer;
+use caravel_auth::UserInfo;
+use caravel_controllers::Cluster;
+use caravel_store::Epoch;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use record::Record;
+
+const SCHEDULE_INTERVAL: Duration = Duration::from_secs(5);
+/// Changes of the store are gathered for this long.
+const DEBOUNCE: Duration = Duration::from_millis(200);
+
+pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
+    let store = api.store();
+    let verbs = api.internal(UserInfo::apiserver(), Some(epoch));
+    let mut revisions = store.revisions();
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeMap::<_, AbortHandle>::new();
+    let mut next_schedule = Instant::now();
+    loop {
+        let cluster = Cluster::from(store.snapshot());
+        let active = caravel_host::blocking(|| schedule::active(&cluster));
+        while tasks.try_join_next().is_some() {}
+        let mut earlier = std::mem::take(&mut running);
+        for (volume, operation) in &active {
+            let record = Record {
+                store: store.clone(),
+                verbs: verbs.clone(),
+                volume: volume.clone(),
+                annotation: operation.request.annotation(),
+                id: operation.id,
+            };
+            let key = (volume.clone(), record.annotation, record.id);
+            let task = earlier.remove(&key).filter(|task| !task.is_finished());
+            running.insert(
+                key,
+                task.unwrap_or_else(|| tasks.spawn(driver::run(record))),
+            );
+        }
+        earlier.values().for_each(AbortHandle::abort);
+        if Instant::now() >= next_schedule {
+            next_schedule = Instant::now() + SCHEDULE_INTERVAL;
+            let now = caravel_api::time::now();
+            for volume in caravel_host::blocking(|| schedule::begin_due(&cluster, &active, now)) {
+                if let Err(error) = verbs
+                    .update(
+                        PersistentVolume::resource_type(),
+                        "",
+                        caravel_codec::to_value(&volume),
+                    )
+                    .await
+                {
+                    tracing::warn!(volume = volume.metadata.name(), %error, "cannot start a scheduled backup");
+                }
+            }
+        }
+        drop(cluster);
+        sleep(DEBOUNCE).await;
+        let _ = timeout_at(next_schedule, revisions.changed()).await;
+    }
+}

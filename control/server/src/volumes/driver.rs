@@ -1,0 +1,271 @@
+//! Performs the steps of one operation. Each step may be repeated, and ends by recording the next phase.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::storage::SIZE_ENFORCED;
+use caravel_api::{Kind as _, ObjectMetaExt as _, ObjectName, time};
+use caravel_apiserver::DeleteOptions;
+use caravel_backup::job::{MAX_LISTED, Outcome, Work};
+use caravel_backup::operation::{Operation, Phase, Request};
+use caravel_backup::{LAST_BACKUP, LAST_PAUSE, mib};
+use caravel_controllers::storage::binding::annotate;
+use caravel_controllers::storage::local_path::{self, ON_NODE};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use tokio::time::sleep;
+
+use super::error::StepError;
+use super::jobs::Jobs;
+use super::plan::{self, Observed, Step, node_of};
+use super::record::Record;
+use super::repository;
+
+const RETRY: Duration = Duration::from_secs(3);
+const POD_POLL: Duration = Duration::from_millis(250);
+
+/// Returns when the operation is no longer active.
+pub(super) async fn run(record: Record) {
+    while let Ok((volume, operation)) = record.read() {
+        let Err(error) = Box::pin(step(&record, &volume, &operation)).await else {
+            continue;
+        };
+        if error.is_transient() {
+            record.report(&error.to_string()).await;
+        } else {
+            let _ = record
+                .write(&error.to_string(), |_, operation| {
+                    operation.phase = Phase::Failed
+                })
+                .await;
+        }
+        sleep(RETRY).await;
+    }
+}
+
+async fn step(
+    record: &Record,
+    volume: &PersistentVolume,
+    operation: &Operation,
+) -> Result<(), StepError> {
+    let observed = caravel_host::blocking(|| plan::observe(&record.cluster(), volume, operation));
+    let jobs = Jobs::new(record, volume);
+    let target = &operation.node;
+    let (phase, copy) = match plan::next(operation, &observed) {
+        Step::Refuse(why) => return Err(StepError::Refused(why)),
+        Step::Backup => return back_up(record, &jobs, volume, &observed.node).await,
+        Step::List => return list(record, &jobs, volume, target).await,
+        Step::Restore(backup) => {
+            let (repository, _) = repository::of(&record.cluster(), volume)?;
+            let outcome = jobs
+                .run(target, Work::Restore { repository, backup })
+                .await?;
+            (Phase::Stopping, Some(jobs.copy(outcome)?))
+        }
+        Step::CheckMove => {
+            let Outcome::Checked { bytes } = jobs.run(&observed.node, Work::CheckSource).await?
+            else {
+                return Err(StepError::Protocol);
+            };
+            jobs.run(target, Work::CheckTarget { bytes }).await?;
+            (Phase::Stopping, None)
+        }
+        Step::StopPods { then } => {
+            delete_pods(record, &observed.pods).await?;
+            (then, operation.copy.clone())
+        }
+        Step::WaitForPod(pod) => {
+            record
+                .report(&format!("waiting for pod {pod} to stop"))
+                .await;
+            sleep(POD_POLL).await;
+            return Ok(());
+        }
+        Step::Transfer => (
+            Phase::Switching,
+            Some(jobs.copy(jobs.transfer(&observed.node, target).await?)?),
+        ),
+        Step::Switch => return switch(record, operation, (observed.node, jobs.volume.path)).await,
+        Step::Finish { deletes_source } => {
+            return finish(record, volume, operation, observed, deletes_source).await;
+        }
+    };
+    let message = match phase {
+        Phase::Stopping => "stopping the pods",
+        Phase::Copying => "copying",
+        _ => "switching to the copy",
+    };
+    record
+        .write(message, |_, operation| {
+            operation.phase = phase;
+            operation.copy.clone_from(&copy);
+        })
+        .await
+}
+
+async fn back_up(
+    record: &Record,
+    jobs: &Jobs<'_>,
+    volume: &PersistentVolume,
+    node: &str,
+) -> Result<(), StepError> {
+    let (repository, policy) = repository::of(&record.cluster(), volume)?;
+    let started = time::rfc3339(time::now());
+    let work = Work::Backup {
+        repository,
+        retention: policy.retention,
+        max_pause: policy.max_pause,
+    };
+    let (result, pause, warning) = match jobs.run(node, work).await? {
+        Outcome::Saved { backup, warning } => (
+            format!("saved backup {} of {}", backup.id, mib(backup.bytes)),
+            backup.pause_ms,
+            warning,
+        ),
+        Outcome::Unchanged(backup) => (
+            format!("nothing has changed since backup {}", backup.id),
+            0,
+            None,
+        ),
+        _ => return Err(StepError::Protocol),
+    };
+    let mut message = format!("{result}; pods were paused for {pause} ms");
+    message.extend(warning.map(|why| format!("; old backups were not removed\n{why}")));
+    record
+        .write(&message, |volume, operation| {
+            operation.phase = Phase::Succeeded;
+            annotate(&mut volume.metadata, LAST_BACKUP, &started);
+            annotate(&mut volume.metadata, LAST_PAUSE, &pause.to_string());
+        })
+        .await
+}
+
+async fn list(
+    record: &Record,
+    jobs: &Jobs<'_>,
+    volume: &PersistentVolume,
+    node: &str,
+) -> Result<(), StepError> {
+    let (repository, _) = repository::of(&record.cluster(), volume)?;
+    let backups = match jobs.run(node, Work::List { repository }).await? {
+        Outcome::Listed(backups)
+            if backups.len() <= MAX_LISTED
+                && backups.iter().all(|backup| backup.id.len() <= 16) =>
+        {
+            backups
+        }
+        _ => return Err(StepError::Protocol),
+    };
+    record
+        .write("", |_, operation| {
+            operation.phase = Phase::Succeeded;
+            operation.backups.clone_from(&backups);
+        })
+        .await
+}
+
+async fn delete_pods(record: &Record, pods: &[Arc<Pod>]) -> Result<(), StepError> {
+    for pod in pods {
+        let meta = &pod.metadata;
+        let options = DeleteOptions {
+            uid: meta.uid.clone(),
+            ..DeleteOptions::default()
+        };
+        match record
+            .verbs
+            .delete(
+                Pod::resource_type(),
+                meta.namespace(),
+                meta.name(),
+                &options,
+            )
+            .await
+        {
+            Err(error) if !error.is_not_found() => return Err(error.into()),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// One write points the volume to the copy and lets pods use it again.
+async fn switch(
+    record: &Record,
+    operation: &Operation,
+    source: (String, String),
+) -> Result<(), StepError> {
+    let copy = operation
+        .copy
+        .as_ref()
+        .ok_or(StepError::Refused("no verified copy is recorded"))?;
+    let node = record
+        .cluster()
+        .get::<Node>(&ObjectName::cluster(operation.node.as_str()))?
+        .unwrap_or_default();
+    record
+        .write("cleaning up", |volume, operation| {
+            let spec = volume.spec.get_or_insert_default();
+            spec.local
+                .get_or_insert_default()
+                .path
+                .clone_from(&copy.path);
+            spec.node_affinity.get_or_insert_default().required =
+                Some(local_path::only(&node, &operation.node));
+            annotate(&mut volume.metadata, ON_NODE, &operation.node);
+            annotate(
+                &mut volume.metadata,
+                SIZE_ENFORCED,
+                &copy.has_quota.to_string(),
+            );
+            operation.source = Some(source.clone());
+            operation.phase = Phase::Cleaning;
+        })
+        .await
+}
+
+async fn finish(
+    record: &Record,
+    volume: &PersistentVolume,
+    operation: &Operation,
+    observed: Observed,
+    deletes_source: bool,
+) -> Result<(), StepError> {
+    let (source, path) = operation
+        .source
+        .as_ref()
+        .ok_or(StepError::Refused("no source is recorded"))?;
+    let target = &observed.node;
+    // The scheduler may have bound a pod to the old node just as the volume was held.
+    let mut strays = observed.pods;
+    strays.retain(|pod| node_of(pod) != target);
+    delete_pods(record, &strays).await?;
+    if operation.copy.as_ref().is_some_and(|copy| copy.has_quota) {
+        // The claim may have been expanded meanwhile.
+        Box::pin(
+            record
+                .verbs
+                .provision(target, caravel_codec::to_value(volume)),
+        )
+        .await?;
+    }
+    let mut message = match &operation.request {
+        Request::Restore { backup } => format!("restored backup {backup} on {target}"),
+        _ => format!("moved from {source} to {target}, and verified"),
+    };
+    let has_source = record
+        .cluster()
+        .entry(&Node::resource_type().key("", source))
+        .is_some();
+    if deletes_source && has_source {
+        Box::pin(record.verbs.remove_directory(source, path)).await?;
+    } else {
+        message += &format!("\nThe previous data stays on {source} until you delete {path}");
+    }
+    if !strays.is_empty() && !plan::is_ready(&record.cluster(), source) {
+        message += &format!(
+            "\nA StatefulSet waits for its pod on {source}. If that machine is off, run: kubectl taint node {source} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
+        );
+    }
+    record
+        .write(&message, |_, operation| operation.phase = Phase::Succeeded)
+        .await
+}

@@ -1,0 +1,148 @@
+//! Runs a job on a node, and copies its progress to the operation's record.
+
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt as _;
+use caravel_api::storage::{NODE_PATH, annotation, is_node_path, volume_bytes};
+use caravel_apiserver::{Body, empty_body, full_body};
+use caravel_backup::job::{Job, MAX_LINE, Outcome, PATH, Report, VerifiedCopy, Volume, Work};
+use caravel_controllers::storage::indexes::claim_name;
+use futures::StreamExt as _;
+use http::StatusCode;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use tokio::time::{Instant, timeout};
+use tokio_util::codec::{FramedRead, LinesCodec};
+use tokio_util::io::StreamReader;
+
+use super::error::StepError;
+use super::record::Record;
+
+/// A node reports every second.
+const SILENCE: Duration = Duration::from_secs(30);
+/// An export sends nothing while it lists a huge directory.
+const EXPORT_SILENCE: Duration = Duration::from_secs(120);
+const DEADLINE: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) struct Jobs<'a> {
+    record: &'a Record,
+    pub volume: Volume,
+}
+
+impl<'a> Jobs<'a> {
+    pub fn new(record: &'a Record, volume: &PersistentVolume) -> Self {
+        let name = volume.metadata.name();
+        let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
+        let claim =
+            claim_name(volume).map(|claim| format!("{name}_{}_{}", claim.namespace, claim.name));
+        let volume = Volume {
+            name: name.to_owned(),
+            path: local.map(|local| local.path.clone()).unwrap_or_default(),
+            node_path: annotation(&volume.metadata, NODE_PATH).map(str::to_owned),
+            capacity: volume_bytes(volume),
+            copy: format!("{:.246}_{:08x}", claim.unwrap_or_default(), record.id),
+        };
+        Self { record, volume }
+    }
+
+    pub async fn run(&self, node: &str, work: Work) -> Result<Outcome, StepError> {
+        self.follow(node, self.start(node, work, empty_body()).await?)
+            .await
+    }
+
+    /// Streams the volume through this server, which reaches both nodes even if they cannot reach each other.
+    pub async fn transfer(&self, source: &str, target: &str) -> Result<Outcome, StepError> {
+        let Outcome::Checksum { checksum, bytes } = self.run(source, Work::Checksum).await? else {
+            return Err(StepError::Protocol);
+        };
+        let archive = self.start(source, Work::Export, empty_body()).await?;
+        let frames = futures::stream::unfold(archive, |mut archive| async move {
+            let frame = timeout(EXPORT_SILENCE, archive.frame()).await;
+            Some((
+                frame.unwrap_or_else(|elapsed| Some(Err(elapsed.into())))?,
+                archive,
+            ))
+        });
+        let archive = StreamBody::new(frames.fuse()).boxed_unsync();
+        self.follow(
+            target,
+            self.start(target, Work::Import { checksum, bytes }, archive)
+                .await?,
+        )
+        .await
+    }
+
+    /// A node chooses only its data directory.
+    pub fn copy(&self, outcome: Outcome) -> Result<VerifiedCopy, StepError> {
+        let suffix = format!(
+            "{}/volumes/{}",
+            self.volume.node_path.as_deref().unwrap_or_default(),
+            self.volume.copy
+        );
+        match outcome {
+            Outcome::Copied(copy) if is_node_path(&copy.path) && copy.path.ends_with(&suffix) => {
+                Ok(copy)
+            }
+            _ => Err(StepError::Protocol),
+        }
+    }
+
+    async fn start(&self, node: &str, work: Work, archive: Body) -> Result<Body, StepError> {
+        let job = Job {
+            node: node.to_owned(),
+            volume: self.volume.clone(),
+            work,
+        };
+        let line = serde_json::to_string(&job).unwrap_or_default() + "\n";
+        let body =
+            StreamBody::new(BodyStream::new(full_body(line)).chain(BodyStream::new(archive)));
+        let response = Box::pin(
+            self.record
+                .verbs
+                .post_to_node(node, PATH, body.boxed_unsync()),
+        )
+        .await;
+        let response = response
+            .map_err(|error| StepError::Unreachable(job.node.clone(), error.message.clone()))?;
+        match response.status() {
+            StatusCode::OK => Ok(response.into_body()),
+            StatusCode::NOT_FOUND => Err(StepError::Job(
+                job.node,
+                "its release cannot back up or move volumes: upgrade it".to_owned(),
+            )),
+            status => Err(StepError::Unreachable(job.node, status.to_string())),
+        }
+    }
+
+    async fn follow(&self, node: &str, response: Body) -> Result<Outcome, StepError> {
+        let reader = StreamReader::new(
+            response
+                .map_err(std::io::Error::other)
+                .boxed_unsync()
+                .into_data_stream(),
+        );
+        let mut lines = FramedRead::new(reader, LinesCodec::new_with_max_length(MAX_LINE));
+        let started = Instant::now();
+        let mut next_write = started;
+        while let Ok(Some(Ok(line))) = timeout(SILENCE, lines.next()).await {
+            match serde_json::from_str(&line).or(Err(StepError::Protocol))? {
+                Report::Done(outcome) => return Ok(outcome),
+                Report::Failed(why) => return Err(StepError::Job(node.to_owned(), why)),
+                Report::Progress(_) if started.elapsed() > DEADLINE => {
+                    return Err(StepError::Refused("it took more than 24 hours"));
+                }
+                // Each report is a write to the store, so a long job shows fewer.
+                Report::Progress(progress) if Instant::now() >= next_write => {
+                    next_write = Instant::now()
+                        + (started.elapsed() / 20).clamp(Duration::from_millis(900), SILENCE);
+                    self.record.report(&progress).await;
+                }
+                Report::Progress(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+            }
+        }
+        Err(StepError::Unreachable(
+            node.to_owned(),
+            "the job was interrupted".to_owned(),
+        ))
+    }
+}

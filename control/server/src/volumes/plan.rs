@@ -1,0 +1,213 @@
+//! Decides the next step of an operation from its record and the cluster's state. Pure.
+
+use std::sync::Arc;
+
+use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation, volume_class};
+use caravel_api::{ObjectMetaExt as _, ObjectName};
+use caravel_backup::operation::{Operation, Phase, Request};
+use caravel_controllers::cluster::{Cluster, decoded};
+use caravel_controllers::storage::indexes::{claim_name, pods_of};
+use caravel_controllers::storage::local_path::{self, Fit, Ledger, ON_NODE};
+use caravel_controllers::workload::pods::is_terminal;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
+
+#[derive(Default)]
+pub(super) struct Observed {
+    /// The node that has the volume now.
+    pub node: String,
+    pub is_node_ready: bool,
+    /// Why the operation cannot go on.
+    pub refusal: Option<&'static str>,
+    /// The claim's pods that have a node and have not finished.
+    pub pods: Vec<Arc<Pod>>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Step {
+    Backup,
+    List,
+    Restore(String),
+    CheckMove,
+    StopPods { then: Phase },
+    WaitForPod(String),
+    Transfer,
+    Switch,
+    Finish { deletes_source: bool },
+    Refuse(&'static str),
+}
+
+pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
+    let is_move = operation.request == Request::Move;
+    if operation.phase == Phase::Cleaning {
+        return Step::Finish {
+            deletes_source: is_move && observed.node == operation.node,
+        };
+    }
+    if let Some(why) = observed.refusal {
+        return Step::Refuse(why);
+    }
+    // A pod that came after `Stopping` cannot mount the volume. A restore does not wait for a dead node, whose data it does not read.
+    let stopping = observed
+        .pods
+        .iter()
+        .find(|pod| pod.metadata.deletion_timestamp.is_some() && node_of(pod) == observed.node);
+    let stopping = stopping.filter(|_| is_move || observed.is_node_ready);
+    match (operation.phase, &operation.request, stopping) {
+        (_, Request::Backup, _) => Step::Backup,
+        (_, Request::List, _) => Step::List,
+        (_, Request::Move, _) if observed.node == operation.node => {
+            Step::Refuse("the volume is already on that node")
+        }
+        (Phase::Running, Request::Move, _) if !observed.is_node_ready => {
+            Step::Refuse("the volume's node is not ready: wait for it, or restore a backup")
+        }
+        (Phase::Running, Request::Move, _) => Step::CheckMove,
+        (Phase::Running, Request::Restore { backup }, _) => Step::Restore(backup.clone()),
+        (Phase::Stopping, Request::Move, _) => Step::StopPods {
+            then: Phase::Copying,
+        },
+        (Phase::Stopping, ..) => Step::StopPods {
+            then: Phase::Switching,
+        },
+        (.., Some(pod)) => Step::WaitForPod(pod.metadata.name().to_owned()),
+        (Phase::Copying, ..) => Step::Transfer,
+        _ => Step::Switch,
+    }
+}
+
+pub(super) fn observe(
+    cluster: &Cluster,
+    volume: &PersistentVolume,
+    operation: &Operation,
+) -> Observed {
+    let node = annotation(&volume.metadata, ON_NODE).unwrap_or_default();
+    let claim = claim_of(cluster, volume).and(claim_name(volume));
+    let pods = claim
+        .iter()
+        .flat_map(|claim| decoded::<Pod, _>(pods_of(cluster, claim)));
+    Observed {
+        node: node.to_owned(),
+        is_node_ready: is_ready(cluster, node),
+        refusal: check(cluster, volume, operation, node).err(),
+        pods: pods
+            .filter(|pod| !node_of(pod).is_empty() && !is_terminal(pod))
+            .collect(),
+    }
+}
+
+fn check(
+    cluster: &Cluster,
+    volume: &PersistentVolume,
+    operation: &Operation,
+    source: &str,
+) -> Result<(), &'static str> {
+    let claim = claim_of(cluster, volume).ok_or("the volume is not a bound local-path volume")?;
+    let target = cluster.get::<Node>(&ObjectName::cluster(operation.node.as_str()));
+    let target = target.ok().flatten().ok_or("the node does not exist")?;
+    let is_placing = operation.phase == Phase::Running
+        && operation.request != Request::List
+        && operation.node != source;
+    if is_placing
+        && let Ok(Some(class)) =
+            cluster.get::<StorageClass>(&ObjectName::cluster(volume_class(volume)))
+    {
+        if !local_path::allowed(&class, &target.metadata.labels.clone().unwrap_or_default()) {
+            return Err("the class's allowedTopologies exclude that node");
+        }
+        let request = local_path::Request::of(&claim, &class).filter(|request| !request.overcommit);
+        if request.is_some_and(|request| {
+            Ledger::read(cluster, |_| true).fit(&operation.node, &request) == Fit::Overcommitted
+        }) {
+            return Err("the volumes on that node would add up to more than its disk");
+        }
+    }
+    Ok(())
+}
+
+/// The claim of a local-path volume, if it still exists.
+pub(super) fn claim_of(
+    cluster: &Cluster,
+    volume: &PersistentVolume,
+) -> Option<Arc<PersistentVolumeClaim>> {
+    let spec = volume.spec.as_ref()?;
+    let claim = cluster
+        .get::<PersistentVolumeClaim>(&claim_name(volume)?)
+        .ok()??;
+    let is_local =
+        spec.local.is_some() && annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH);
+    (is_local && claim.metadata.uid == spec.claim_ref.as_ref()?.uid).then_some(claim)
+}
+
+pub(super) fn is_ready(cluster: &Cluster, node: &str) -> bool {
+    matches!(cluster.get::<Node>(&ObjectName::cluster(node)), Ok(Some(node)) if caravel_net::node::is_ready(&node))
+}
+
+pub(super) fn node_of(pod: &Pod) -> &str {
+    pod.spec
+        .as_ref()
+        .and_then(|spec| spec.node_name.as_deref())
+        .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_steps_of_a_move_and_a_restore() {
+        use Phase::{Cleaning, Copying, Running, Stopping, Switching};
+        let restore = &Request::Restore { backup: "1".into() };
+        let moving = &Request::Move;
+        let pod = serde_json::json!({"metadata": {"name": "p", "deletionTimestamp": "2027-01-01T00:00:00Z"}, "spec": {"nodeName": "a", "containers": []}});
+        for (request, phase, facts, expected) in [
+            (moving, Running, "", "CheckMove"),
+            (moving, Running, "dead", "Refuse"),
+            (moving, Running, "switched", "Refuse"),
+            (moving, Stopping, "", "StopPods { then: Copying }"),
+            (moving, Copying, "terminating dead", "WaitForPod"),
+            (moving, Copying, "", "Transfer"),
+            (moving, Switching, "unbound", "Refuse"),
+            (moving, Switching, "", "Switch"),
+            (
+                moving,
+                Cleaning,
+                "switched unbound",
+                "Finish { deletes_source: true }",
+            ),
+            (moving, Cleaning, "", "Finish { deletes_source: false }"),
+            (restore, Running, "dead", "Restore"),
+            (restore, Stopping, "", "StopPods { then: Switching }"),
+            (restore, Switching, "terminating", "WaitForPod"),
+            (restore, Switching, "terminating dead", "Switch"),
+            (
+                restore,
+                Cleaning,
+                "switched",
+                "Finish { deletes_source: false }",
+            ),
+        ] {
+            let observed = Observed {
+                node: if facts.contains("switched") { "b" } else { "a" }.into(),
+                is_node_ready: !facts.contains("dead"),
+                refusal: facts.contains("unbound").then_some("unbound"),
+                pods: Vec::from_iter(
+                    facts
+                        .contains("terminating")
+                        .then(|| Arc::new(serde_json::from_value(pod.clone()).unwrap())),
+                ),
+            };
+            let step = next(
+                &Operation {
+                    phase,
+                    ..Operation::new(1, request.clone(), "b")
+                },
+                &observed,
+            );
+            assert!(
+                format!("{step:?}").starts_with(expected),
+                "{request:?} {phase:?} {facts}: {step:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Reads and updates one operation's record. A write fails once the operation is cancelled or the leader's term is over.
+
+use caravel_api::{ApiError, Kind as _, ObjectName, time};
+use caravel_apiserver::Internal;
+use caravel_backup::operation::{OPERATION, Operation, Phase};
+use caravel_controllers::Cluster;
+use caravel_store::Store;
+use k8s_openapi::api::core::v1::{Event, PersistentVolume};
+use serde_json::json;
+
+use super::error::StepError;
+
+/// The API's limit for an event's message. Nodes supply parts of it.
+const MAX_MESSAGE: usize = 1024;
+const MAX_CONFLICTS: usize = 8;
+
+pub(super) struct Record {
+    pub store: Store,
+    pub verbs: Internal,
+    pub volume: String,
+    pub annotation: &'static str,
+    pub id: u32,
+}
+
+impl Record {
+    pub fn cluster(&self) -> Cluster {
+        self.store.snapshot().into()
+    }
+
+    pub fn read(&self) -> Result<(Box<PersistentVolume>, Operation), StepError> {
+        let volume = self
+            .cluster()
+            .get::<PersistentVolume>(&ObjectName::cluster(self.volume.as_str()))?
+            .ok_or(StepError::Replaced)?;
+        let operation = Operation::of(&volume, self.annotation)
+            .filter(|operation| operation.id == self.id && operation.is_active());
+        Ok((
+            Box::new((*volume).clone()),
+            operation.ok_or(StepError::Replaced)?,
+        ))
+    }
+
+    /// Shows progress. Work goes on if that fails.
+    pub async fn report(&self, message: &str) {
+        if let Ok((_, operation)) = self.read()
+            && operation.message != shortened(message)
+        {
+            let _ = self.write(message, |_, _| {}).await;
+        }
+    }
+
+    /// Changes the volume and the record in one write.
+    pub async fn write(
+        &self,
+        message: &str,
+        edit: impl Fn(&mut PersistentVolume, &mut Operation),
+    ) -> Result<(), StepError> {
+        for _ in 0..MAX_CONFLICTS {
+            let (mut volume, mut operation) = self.read()?;
+            edit(&mut volume, &mut operation);
+            operation.message = shortened(message).to_owned();
+            operation.updated = Some(time::now());
+            operation.record(&mut volume);
+            // The event comes first, because finishing the record aborts this task. Its name prevents a duplicate.
+            if !operation.is_active() && self.annotation == OPERATION {
+                self.emit(&volume, &operation).await;
+            }
+            match self.verbs.replace_volume(&volume).await {
+                Err(error) if error.code == 409 => continue,
+                written => written?,
+            };
+            return Ok(());
+        }
+        Err(ApiError::internal("the PersistentVolume keeps changing").into())
+    }
+
+    /// Tenants read events, so the details of a failure, such as the repository's address, stay in the record.
+    async fn emit(&self, volume: &PersistentVolume, operation: &Operation) {
+        let Some(claim) = volume
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.claim_ref.as_ref())
+        else {
+            return;
+        };
+        let (level, message) = match operation.phase {
+            Phase::Failed => {
+                tracing::warn!(
+                    volume = self.volume,
+                    error = operation.message,
+                    "a backup, restore or move failed"
+                );
+                ("Warning", "`caravel volume list` shows the reason")
+            }
+            _ => (
+                "Normal",
+                operation.message.lines().next().unwrap_or_default(),
+            ),
+        };
+        let now = time::rfc3339(time::now());
+        let event = json!({
+            "metadata": {"name": format!("{}.{:08x}", self.volume, self.id)},
+            "involvedObject": {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": claim.namespace, "name": claim.name, "uid": claim.uid},
+            "source": {"component": "volume-operations"},
+            "type": level, "reason": format!("{}{:?}", operation.request.name(), operation.phase), "message": message,
+            "count": 1, "firstTimestamp": now, "lastTimestamp": now,
+        });
+        let namespace = claim.namespace.as_deref().unwrap_or_default();
+        if let Err(error) = self
+            .verbs
+            .create(Event::resource_type(), namespace, event)
+            .await
+        {
+            tracing::debug!(%error, "cannot record an event");
+        }
+    }
+}
+
+fn shortened(message: &str) -> &str {
+    &message[..message.floor_char_boundary(MAX_MESSAGE)]
+}

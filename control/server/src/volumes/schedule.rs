@@ -1,0 +1,164 @@
+//! Finds the active operations, and the volumes whose backup is due.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use caravel_api::storage::{annotation, volume_class};
+use caravel_api::{ObjectMetaExt as _, time};
+use caravel_backup::operation::{LISTING, OPERATION, Operation, Phase, Request};
+use caravel_backup::{Policy, last_backup};
+use caravel_controllers::cluster::{Cluster, decoded};
+use caravel_controllers::storage::local_path::ON_NODE;
+use caravel_store::Index;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::jiff::Timestamp;
+
+use super::plan;
+
+/// No backup is scheduled on a node that has this many operations.
+const MAX_PER_NODE: usize = 2;
+const MAX_PER_ROUND: usize = 32;
+/// After a failure, unless the interval is shorter. Each attempt may pause pods.
+const RETRY: Duration = Duration::from_secs(3600);
+
+static ACTIVE: Index<PersistentVolume> =
+    Index::new(|volume| Vec::from_iter(operations(volume).next().map(|_| "active".to_owned())));
+static BY_CLASS: Index<PersistentVolume> =
+    Index::new(|volume| vec![volume_class(volume).to_owned()]);
+
+fn operations(volume: &PersistentVolume) -> impl Iterator<Item = Operation> {
+    [OPERATION, LISTING]
+        .into_iter()
+        .filter_map(|key| Operation::of(volume, key))
+        .filter(Operation::is_active)
+}
+
+/// Each comes with its volume's name.
+pub(super) fn active(cluster: &Cluster) -> Vec<(String, Operation)> {
+    let mut active = Vec::new();
+    for volume in decoded::<PersistentVolume, _>(cluster.lookup(&ACTIVE, None, "active")) {
+        active.extend(
+            operations(&volume).map(|operation| (volume.metadata.name().to_owned(), operation)),
+        );
+    }
+    active
+}
+
+/// The volumes to update, each with a new backup operation. The most overdue come first.
+pub(super) fn begin_due(
+    cluster: &Cluster,
+    active: &[(String, Operation)],
+    now: Timestamp,
+) -> Vec<PersistentVolume> {
+    let mut overdue = Vec::new();
+    for class in cluster.small::<StorageClass>(None) {
+        let interval = match Policy::of(&class) {
+            Ok(None) => continue,
+            Ok(Some(policy)) => policy.interval,
+            // The attempt fails, and so reports the mistake on each claim.
+            Err(_) => RETRY,
+        };
+        let volumes =
+            decoded::<PersistentVolume, _>(cluster.lookup(&BY_CLASS, None, class.metadata.name()));
+        overdue.extend(
+            volumes.filter_map(|volume| Some((overdue_since(&volume, interval, now)?, volume))),
+        );
+    }
+    overdue.sort_by_key(|(since, _)| *since);
+    let mut load = BTreeMap::<&str, usize>::new();
+    for (_, operation) in active {
+        *load.entry(&operation.node).or_default() += 1;
+    }
+    let begun = overdue.iter().filter_map(|(_, volume)| {
+        let node = annotation(&volume.metadata, ON_NODE)?;
+        let claim = plan::claim_of(cluster, volume)?;
+        let mut owners = claim.metadata.owner_references.iter().flatten();
+        let is_ephemeral = owners.any(|owner| {
+            owner.kind == "Pod"
+                && claim
+                    .metadata
+                    .name()
+                    .starts_with(&format!("{}-", owner.name))
+        });
+        let load = load.entry(node).or_default();
+        if is_ephemeral || *load >= MAX_PER_NODE || !plan::is_ready(cluster, node) {
+            return None;
+        }
+        *load += 1;
+        let mut volume = PersistentVolume::clone(volume);
+        Operation::new(caravel_host::random::value(), Request::Backup, node).record(&mut volume);
+        Some(volume)
+    });
+    begun.take(MAX_PER_ROUND).collect()
+}
+
+/// A time far in the future is from a wrong clock, and postpones nothing.
+fn overdue_since(
+    volume: &PersistentVolume,
+    interval: Duration,
+    now: Timestamp,
+) -> Option<Timestamp> {
+    let due = |since: Timestamp, wait: Duration| {
+        let due = time::after(since, wait.as_secs().cast_signed());
+        (due <= now || since > time::after(now, 3600)).then_some(due)
+    };
+    let last = last_backup(volume).or(volume
+        .metadata
+        .creation_timestamp
+        .as_ref()
+        .map(|time| time.0))?;
+    let regular = due(last, interval).filter(|_| !interval.is_zero())?;
+    let Some(operation) = Operation::of(volume, OPERATION) else {
+        return Some(regular);
+    };
+    let finished = operation.updated.unwrap_or(last);
+    match (operation.phase, operation.request) {
+        (Phase::Failed, Request::Backup) => due(finished, interval.min(RETRY)),
+        // A waiting command gets time to read the result.
+        (Phase::Succeeded | Phase::Failed, _) => {
+            due(finished, Duration::from_secs(5)).and(Some(regular))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_is_due_an_interval_after_the_last() {
+        let hour = |hour: i64| Timestamp::from_second(hour * 3600).unwrap();
+        for (interval, last, operation, expected) in [
+            (24, None, None, Some(24)),
+            (0, None, None, None),
+            (24, Some(90), None, None),
+            (24, Some(9000), None, Some(9024)),
+            (24, Some(70), Some((Phase::Succeeded, 71)), Some(94)),
+            (24, Some(70), Some((Phase::Running, 95)), None),
+            (24, Some(70), Some((Phase::Failed, 100)), None),
+            (24, Some(70), Some((Phase::Failed, 98)), Some(99)),
+        ] {
+            let mut volume = PersistentVolume::default();
+            volume.metadata.creation_timestamp = Some(time::time(hour(0)));
+            volume.metadata.annotations = last.map(|last| {
+                [(
+                    caravel_backup::LAST_BACKUP.to_owned(),
+                    hour(last).to_string(),
+                )]
+                .into()
+            });
+            if let Some((phase, updated)) = operation {
+                Operation {
+                    phase,
+                    updated: Some(hour(updated)),
+                    ..Operation::new(1, Request::Backup, "a")
+                }
+                .record(&mut volume);
+            }
+            let since = overdue_since(&volume, Duration::from_secs(interval * 3600), hour(100));
+            assert_eq!(since, expected.map(hour), "{last:?} {operation:?}");
+        }
+    }
+}

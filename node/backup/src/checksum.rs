@@ -1,0 +1,159 @@
+//! The checksum that verifies a move: names, contents, types, owners, modes, modification times, links and extended attributes.
+//!
+//! It does not depend on the file system, its order of entries or its holes. Sockets and SELinux labels are not moved.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use caravel_backup::mib;
+use caravel_tree::Entry;
+use caravel_volumes::QUOTA_ATTRIBUTE;
+use rustix::fs::{self, Advice, AtFlags, FileType, Mode, OFlags, SeekFrom, Statx, StatxFlags};
+use sha2::{Digest as _, Sha256};
+
+use crate::context::Control;
+use crate::error::JobError;
+use crate::scan::walk;
+
+const BLOCK: u64 = 1 << 16;
+static ZEROS: [u8; BLOCK as usize] = [0; _];
+
+pub(crate) fn checksum(top: &Path, control: &Control, activity: &str) -> Result<String, JobError> {
+    // For each directory that the walk is in, the hashes of its entries, combined by XOR.
+    let mut directories = BTreeMap::<_, [u8; 32]>::new();
+    let inode = |stat: &Statx| (stat.stx_dev_minor, stat.stx_ino);
+    let mut last = [0; 32];
+    let mut done = 0;
+    walk(top, control, |entry| {
+        let stat = entry.stat;
+        let mut hash = metadata(entry)?;
+        match entry.file_type() {
+            FileType::Socket => return Ok(()),
+            FileType::Directory => {
+                hash.update(directories.remove(&inode(stat)).unwrap_or_default())
+            }
+            FileType::Symlink => {
+                hash.update(fs::readlinkat(entry.parent, entry.name, Vec::new())?.as_bytes())
+            }
+            FileType::RegularFile => content(entry, &mut hash, |bytes| {
+                done += bytes;
+                control.report(format!("{activity}: {}", mib(done)));
+                control.check().map_err(io::Error::other)
+            })?,
+            _ => hash.update(format!("{}:{}", stat.stx_rdev_major, stat.stx_rdev_minor)),
+        }
+        last = hash.finalize().into();
+        let parent = fs::statx(entry.parent, c".", AtFlags::empty(), StatxFlags::INO)?;
+        for (sum, byte) in directories
+            .entry(inode(&parent))
+            .or_default()
+            .iter_mut()
+            .zip(last)
+        {
+            *sum ^= byte;
+        }
+        Ok(())
+    })?;
+    Ok(hex::encode(last))
+}
+
+fn metadata(entry: &Entry<'_>) -> io::Result<Sha256> {
+    let stat = entry.stat;
+    let mut hash = Sha256::new_with_prefix(entry.name.to_bytes_with_nul());
+    hash.update(format!(
+        "{} {} {} {};",
+        stat.stx_mode, stat.stx_uid, stat.stx_gid, stat.stx_mtime.tv_sec
+    ));
+    let path = Path::new(&format!("/proc/self/fd/{}", entry.parent.as_raw_fd()))
+        .join(OsStr::from_bytes(entry.name.to_bytes()));
+    let mut names = match xattr::list(&path) {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => Vec::new(),
+        names => Vec::from_iter(names?),
+    };
+    // XFS lists each ACL a second time.
+    names.retain(|name| {
+        name != QUOTA_ATTRIBUTE
+            && name != "security.selinux"
+            && !name.as_bytes().starts_with(b"trusted.SGI_")
+    });
+    names.sort();
+    for name in names {
+        hash.update(name.as_bytes());
+        hash.update(Sha256::digest(
+            xattr::get(&path, &name)?.unwrap_or_default(),
+        ));
+    }
+    Ok(hash)
+}
+
+fn content(
+    entry: &Entry<'_>,
+    hash: &mut Sha256,
+    mut count: impl FnMut(u64) -> io::Result<()>,
+) -> io::Result<()> {
+    let size = entry.stat.stx_size;
+    hash.update(format!("{size} {};", entry.stat.stx_nlink));
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(fs::openat(entry.parent, entry.name, flags, Mode::empty())?);
+    // A copy is read from its disk, not from the page cache.
+    let _ = fs::fadvise(&file, 0, None, Advice::DontNeed);
+    let mut buffer = ZEROS;
+    let mut offset = 0;
+    while offset < size {
+        offset = match fs::seek(&file, SeekFrom::Data(offset)) {
+            Err(rustix::io::Errno::NXIO) => break,
+            data => data? / BLOCK * BLOCK,
+        };
+        let length = size.saturating_sub(offset).min(BLOCK);
+        let block = &mut buffer[..length as usize];
+        file.read_exact_at(block, offset)?;
+        if !ZEROS.starts_with(block) {
+            hash.update(offset.to_le_bytes());
+            hash.update(block);
+        }
+        count(length)?;
+        offset += BLOCK;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(change: &str) -> String {
+        let top = tempfile::tempdir().unwrap();
+        let script = format!(
+            "mkdir a b; echo 1 > a/file; truncate -s 1M hole; ln -s /etc link; mkfifo fifo; {change}; find . -exec touch -hd @9 {{}} +"
+        );
+        let status = std::process::Command::new("sh")
+            .args(["-ec", &script])
+            .current_dir(&top)
+            .status();
+        assert!(status.unwrap().success());
+        checksum(top.path(), &Control::default(), "").unwrap()
+    }
+
+    #[test]
+    fn every_difference_but_the_layout_changes_it() {
+        let original = after(":");
+        for (change, is_equal) in [
+            ("head -c 1M /dev/zero > hole", true),
+            ("rm -r a; mkdir a; echo 1 > a/file", true),
+            ("echo 2 > a/file", false),
+            ("mv a/file b", false),
+            ("truncate -s 1T hole", false),
+            ("ln -sfn /usr link", false),
+            ("chmod +t .", false),
+            ("rm fifo", false),
+        ] {
+            assert_eq!(after(change) == original, is_equal, "{change}");
+        }
+    }
+}

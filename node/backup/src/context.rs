@@ -1,0 +1,113 @@
+//! The inputs of a running job: its node, its volume, and the link to its request.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use caravel_backup::job::Volume;
+use caravel_node_state::pods::Pods;
+use caravel_runtime::Qos;
+use caravel_runtime::cgroup::{Hierarchy, pod_group};
+use caravel_volumes::local_path::{DIRECTORY, moved};
+use parking_lot::Mutex;
+
+use crate::error::{JobError, io};
+
+/// A waiting job checks this often whether it was cancelled.
+pub(crate) const POLL: Duration = Duration::from_millis(50);
+
+pub struct Node {
+    pub data_dir: PathBuf,
+    pub kubelet_dir: PathBuf,
+    pub run_dir: PathBuf,
+    pub cgroup_parent: String,
+    pub pods: Pods,
+}
+
+#[derive(Default)]
+pub struct Control {
+    is_cancelled: AtomicBool,
+    progress: Mutex<String>,
+}
+
+impl Control {
+    pub fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+    }
+
+    pub fn progress(&self) -> String {
+        self.progress.lock().clone()
+    }
+
+    pub(crate) fn report(&self, progress: impl Into<String>) {
+        *self.progress.lock() = progress.into();
+    }
+
+    pub(crate) fn check(&self) -> Result<(), JobError> {
+        if self.is_cancelled.load(Ordering::Relaxed) {
+            return Err(JobError::Cancelled);
+        }
+        Ok(())
+    }
+}
+
+pub(crate) struct Context<'a> {
+    pub node: &'a Node,
+    pub volume: &'a Volume,
+    pub control: &'a Control,
+    /// One job pauses pods at a time, because a pod may have several volumes.
+    pub pausing: &'a Mutex<()>,
+}
+
+/// A pod that has the volume mounted and has processes.
+pub(crate) struct User {
+    pub uid: String,
+    pub cgroup: String,
+    pub processes: Vec<i32>,
+}
+
+impl Context<'_> {
+    /// The volume's directory, as its pods see it.
+    pub fn source(&self) -> Result<PathBuf, JobError> {
+        let path = Path::new(&self.volume.path);
+        if !path.is_absolute() || !path.parent().is_some_and(|root| root.ends_with(DIRECTORY)) {
+            return Err(JobError::NotAVolume(self.volume.path.clone()));
+        }
+        let moved = moved::find(&self.node.data_dir.join(DIRECTORY), path);
+        let path = moved
+            .filter(|_| self.volume.node_path.is_none())
+            .unwrap_or(path.to_owned());
+        if !path.is_dir() {
+            return Err(JobError::NoDirectory(path));
+        }
+        Ok(path)
+    }
+
+    /// Reads the disk and the cgroups, which also know the pods that the API has forgotten.
+    pub fn users(&self) -> Result<Vec<User>, JobError> {
+        let pods = match std::fs::read_dir(self.node.kubelet_dir.join("pods")) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+            pods => pods.map_err(io("list the pods"))?,
+        };
+        let mount = Path::new("volumes/kubernetes.io~local-volume").join(&self.volume.name);
+        let mut users = Vec::new();
+        for pod in pods
+            .flatten()
+            .filter(|pod| pod.path().join(&mount).exists())
+        {
+            for qos in [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort] {
+                let uid = pod.file_name().to_string_lossy().into_owned();
+                let cgroup = pod_group(&self.node.cgroup_parent, qos, &uid);
+                let processes = Hierarchy::detect().processes(&cgroup);
+                if !processes.is_empty() {
+                    users.push(User {
+                        uid,
+                        cgroup,
+                        processes,
+                    });
+                }
+            }
+        }
+        Ok(users)
+    }
+}

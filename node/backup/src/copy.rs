@@ -1,0 +1,236 @@
+//! Creates a volume's new directory from a backup or from another node's archive.
+//!
+//! The directory gets its name only when it is verified and flushed. One that has its name may be in use, and is never written again.
+
+use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use caravel_api::storage::is_node_path;
+use caravel_backup::job::{Outcome, VerifiedCopy};
+use caravel_backup::mib;
+use caravel_host::files;
+use caravel_volumes::local_path::{self, DIRECTORY};
+use caravel_volumes::{KernelMounter, QUOTA_ATTRIBUTE};
+
+use crate::checksum::checksum;
+use crate::context::{Context, POLL};
+use crate::error::{JobError, io};
+use crate::program::{self, DATA, Event, Mount};
+use crate::restic::Restic;
+use crate::scan::scan;
+use crate::snapshot::Snapshot;
+
+/// How long the containers of a force-deleted pod may take to stop.
+const RELEASE: Duration = Duration::from_secs(120);
+
+pub(crate) fn restore(
+    context: &Context<'_>,
+    restic: &Restic<'_>,
+    id: &str,
+) -> Result<Outcome, JobError> {
+    let backup = restic
+        .snapshots()?
+        .iter()
+        .filter_map(Snapshot::backup)
+        .find(|backup| backup.id == id);
+    let bytes = backup
+        .ok_or_else(|| JobError::NoBackup(id.to_owned()))?
+        .bytes;
+    create(
+        context,
+        bytes,
+        |target| restic.restore(id, target, bytes),
+        |_| Ok(()),
+    )
+}
+
+pub(crate) fn check_source(context: &Context<'_>) -> Result<Outcome, JobError> {
+    check_tar(context)?;
+    Ok(Outcome::Checked {
+        bytes: disk_usage(context)?,
+    })
+}
+
+pub(crate) fn check_target(context: &Context<'_>, bytes: u64) -> Result<Outcome, JobError> {
+    check_tar(context)?;
+    check_space(&disk(context)?, bytes)?;
+    Ok(Outcome::Checked { bytes })
+}
+
+pub(crate) fn checksum_of_source(context: &Context<'_>) -> Result<Outcome, JobError> {
+    let started = Instant::now();
+    while !context.users()?.is_empty() {
+        context.control.report("waiting for the containers to stop");
+        context.control.check()?;
+        if started.elapsed() > RELEASE {
+            return Err(JobError::InUse);
+        }
+        std::thread::sleep(POLL);
+    }
+    let checksum = checksum(&context.source()?, context.control, "reading the source")?;
+    Ok(Outcome::Checksum {
+        checksum,
+        bytes: disk_usage(context)?,
+    })
+}
+
+pub(crate) fn export(context: &Context<'_>, archive: OwnedFd) -> Result<Outcome, JobError> {
+    let mut command = tar(context, Mount::ReadOnly(&context.source()?))?;
+    command
+        .args(["--create", "--format=posix", "--sparse", "."])
+        .stdout(archive);
+    let mut bytes = 0;
+    program::run(context, command, |event| {
+        if let Event::Written(written) = event {
+            bytes = written;
+        }
+        Ok(())
+    })?;
+    Ok(Outcome::Checked { bytes })
+}
+
+pub(crate) fn import(
+    context: &Context<'_>,
+    archive: OwnedFd,
+    expected: &str,
+    bytes: u64,
+) -> Result<Outcome, JobError> {
+    let extract = |target: &Path| {
+        let mut command = tar(context, Mount::Writable(target))?;
+        command
+            .args([
+                "--extract",
+                "--same-owner",
+                "--same-permissions",
+                "--delay-directory-restore",
+            ])
+            .stdin(archive);
+        program::run(context, command, |event| {
+            if let Event::Written(done) = event {
+                context.control.report(format!(
+                    "copying: {} of {}",
+                    mib(done.min(bytes)),
+                    mib(bytes)
+                ));
+                // The source node decides what it sends.
+                if done > bytes.max(context.volume.capacity).saturating_mul(2) {
+                    return Err(JobError::Mismatch);
+                }
+            }
+            Ok(())
+        })
+    };
+    create(context, bytes, extract, |copy| {
+        let is_equal = checksum(copy, context.control, "verifying the copy")? == expected;
+        is_equal.then_some(()).ok_or(JobError::Mismatch)
+    })
+}
+
+fn tar(context: &Context<'_>, volume: Mount<'_>) -> Result<Command, JobError> {
+    let mut command = program::command(context, "tar", volume)?;
+    command.args([
+        "--file=-",
+        "--directory",
+        DATA,
+        "--numeric-owner",
+        "--blocking-factor=128",
+        "--read-full-records",
+    ]);
+    command.args([
+        "--xattrs",
+        "--xattrs-include=*",
+        "--xattrs-exclude=security.selinux",
+    ]);
+    Ok(command)
+}
+
+/// BusyBox's tar refuses the options.
+fn check_tar(context: &Context<'_>) -> Result<(), JobError> {
+    let mut command = tar(context, Mount::None)?;
+    command.arg("--version");
+    program::run(context, command, |_| Ok(())).or(Err(JobError::NotInstalled("GNU tar".to_owned())))
+}
+
+fn disk_usage(context: &Context<'_>) -> Result<u64, JobError> {
+    let scan = scan(&context.source()?, context.control)?;
+    Ok(scan.bytes - scan.holes)
+}
+
+/// The data directory or the class's `nodePath`.
+fn disk(context: &Context<'_>) -> Result<PathBuf, JobError> {
+    match &context.volume.node_path {
+        None => Ok(context.node.data_dir.clone()),
+        Some(path) if is_node_path(path) && Path::new(path).is_dir() => Ok(path.into()),
+        Some(path) => Err(JobError::NoDirectory(path.into())),
+    }
+}
+
+fn check_space(disk: &Path, needed: u64) -> Result<(), JobError> {
+    let space = rustix::fs::statvfs(disk.join(DIRECTORY)).or_else(|_| rustix::fs::statvfs(disk));
+    let space = space.map_err(io("measure the free space"))?;
+    let free = space.f_bavail.saturating_mul(space.f_frsize);
+    (needed <= free)
+        .then_some(())
+        .ok_or(JobError::NoSpace { needed, free })
+}
+
+fn create(
+    context: &Context<'_>,
+    bytes: u64,
+    fill: impl FnOnce(&Path) -> Result<(), JobError>,
+    verify: impl Fn(&Path) -> Result<(), JobError>,
+) -> Result<Outcome, JobError> {
+    let volume = context.volume;
+    let disk = disk(context)?;
+    let root = disk.join(DIRECTORY);
+    let path = root.join(&volume.copy);
+    let partial = format!("{}.partial", volume.name);
+    let discard = || {
+        let _ = local_path::purge(&root, &partial);
+        local_path::retire(&root, &partial).map(|_| drop(local_path::purge(&root, &partial)))
+    };
+    let build = || {
+        discard().map_err(io("remove an interrupted copy"))?;
+        check_space(&disk, bytes)?;
+        if volume.node_path.is_some() {
+            local_path::mark(&root).map_err(io("prepare the nodePath"))?;
+        }
+        // Data that has outgrown a volume without a quota would not fit into one.
+        let limit = (bytes <= volume.capacity).then_some(volume.capacity);
+        let target = local_path::make(&root, &partial, limit, &KernelMounter)
+            .map_err(io("create the copy"))?
+            .path;
+        let directory = File::open(&target).map_err(io("open the copy"))?;
+        // The source's attribute comes with the data, and names the source's quota.
+        let project = xattr::get(&target, QUOTA_ATTRIBUTE).unwrap_or_default();
+        let filled = fill(&target);
+        match project {
+            Some(project) => {
+                xattr::set(&target, QUOTA_ATTRIBUTE, &project).map_err(io("record the quota"))?
+            }
+            None => drop(xattr::remove(&target, QUOTA_ATTRIBUTE)),
+        }
+        filled?;
+        context.control.report("flushing the copy");
+        rustix::fs::syncfs(directory).map_err(io("flush the copy"))?;
+        verify(&target)?;
+        files::rename(&target, &path).map_err(io("rename the copy"))
+    };
+    if path.parent() != Some(&root) {
+        return Err(JobError::NotAVolume(volume.copy.clone()));
+    } else if path.exists() {
+        verify(&path)?;
+    } else {
+        build().inspect_err(|_| drop(discard()))?;
+    }
+    files::flush_directory(&root).map_err(io("flush the copy"))?;
+    let directory = local_path::resize(&root, &volume.copy, volume.capacity, &KernelMounter)
+        .map_err(io("set the quota"))?;
+    Ok(Outcome::Copied(VerifiedCopy {
+        path: path.to_string_lossy().into_owned(),
+        has_quota: directory.is_limited,
+    }))
+}

@@ -1,0 +1,111 @@
+//! Runs jobs, one at a time for each volume. A new job cancels the volume's earlier one, which a former leader may have left.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use caravel_backup::job::{Job, MAX_LISTED, Outcome, Work};
+use parking_lot::Mutex;
+
+use crate::context::{Context, Control, Node, POLL};
+use crate::error::JobError;
+use crate::restic::Restic;
+use crate::snapshot::Snapshot;
+use crate::{backup, copy, pause};
+
+/// Further jobs wait.
+const MAX_JOBS: usize = 4;
+
+#[derive(Default)]
+pub struct Jobs {
+    running: Mutex<BTreeMap<String, Arc<Control>>>,
+    pausing: Mutex<()>,
+}
+
+struct Slot<'a>(&'a Jobs, String);
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        self.0.running.lock().remove(&self.1);
+    }
+}
+
+impl Jobs {
+    /// `archive` is the pipe that an export writes or an import reads.
+    ///
+    /// # Errors
+    /// The job failed or was cancelled. The volume is as it was.
+    pub fn run(
+        &self,
+        node: &Node,
+        job: &Job,
+        archive: OwnedFd,
+        control: &Arc<Control>,
+    ) -> Result<Outcome, JobError> {
+        let _slot = self.admit(job, control)?;
+        let context = Context {
+            node,
+            volume: &job.volume,
+            control,
+            pausing: &self.pausing,
+        };
+        let result = dispatch(&context, &job.work, archive);
+        control.check().and(result)
+    }
+
+    /// Resumes the pods whose daemon was killed together with their guard.
+    pub fn recover(&self, node: &Node) {
+        let _turn = self.pausing.lock();
+        pause::thaw(&node.run_dir.join(pause::RECORD));
+    }
+
+    fn admit(&self, job: &Job, control: &Arc<Control>) -> Result<Slot<'_>, JobError> {
+        let key = match job.work {
+            Work::List { .. } => format!("{}/list", job.volume.name),
+            _ => job.volume.name.clone(),
+        };
+        loop {
+            control.check()?;
+            let mut running = self.running.lock();
+            if let Some(earlier) = running.get(&key) {
+                earlier.cancel();
+            } else if running.len() < MAX_JOBS || matches!(job.work, Work::Export) {
+                // Imports hold their slots while they wait for exports, so an export must not wait for a slot.
+                running.insert(key.clone(), control.clone());
+                control.report("starting");
+                return Ok(Slot(self, key));
+            }
+            drop(running);
+            control.report("waiting for the node's other jobs");
+            std::thread::sleep(POLL);
+        }
+    }
+}
+
+fn dispatch(context: &Context<'_>, work: &Work, archive: OwnedFd) -> Result<Outcome, JobError> {
+    match work {
+        Work::Backup {
+            repository,
+            retention,
+            max_pause,
+        } => backup::run(
+            context,
+            &Restic::new(context, repository)?,
+            *retention,
+            *max_pause,
+        ),
+        Work::List { repository } => {
+            let snapshots = Restic::new(context, repository)?.snapshots()?;
+            let backups = snapshots.iter().filter_map(Snapshot::backup);
+            Ok(Outcome::Listed(backups.take(MAX_LISTED).collect()))
+        }
+        Work::Restore { repository, backup } => {
+            copy::restore(context, &Restic::new(context, repository)?, backup)
+        }
+        Work::CheckSource => copy::check_source(context),
+        Work::CheckTarget { bytes } => copy::check_target(context, *bytes),
+        Work::Checksum => copy::checksum_of_source(context),
+        Work::Export => copy::export(context, archive),
+        Work::Import { checksum, bytes } => copy::import(context, archive, checksum, *bytes),
+    }
+}

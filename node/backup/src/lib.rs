@@ -1,0 +1,20 @@
+//! Backs up, restores and moves a node's local volumes for the leader, with the programs restic and GNU tar (ADR 92).
+//!
+//! A job blocks its thread. It never replaces a volume's files: a restore or an import creates a new directory.
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
+mod backup;
+mod checksum;
+mod context;
+mod copy;
+mod error;
+mod jobs;
+pub mod pause;
+mod program;
+mod restic;
+mod scan;
+mod snapshot;
+
+pub use context::{Control, Node};
+pub use error::JobError;
+pub use jobs::Jobs;

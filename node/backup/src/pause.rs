@@ -1,0 +1,147 @@
+//! Pauses pods with the cgroup freezer, for a limited time.
+//!
+//! A guard process both freezes and thaws, so the pause ends in time even if the daemon dies, is stopped or hangs on a disk.
+
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use caravel_runtime::cgroup::Hierarchy;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::signal::SigSet;
+use parking_lot::MutexGuard;
+
+use crate::context::{Context, User};
+use crate::error::{JobError, io};
+
+/// The program's hidden command that runs [`guard`].
+pub const COMMAND: &str = "pause-guard";
+/// In the run directory: the cgroups that may be frozen, one on each line.
+pub(crate) const RECORD: &str = "paused-pods";
+
+/// Dropping it resumes the pods.
+pub(crate) struct Pause<'a> {
+    context: &'a Context<'a>,
+    users: Vec<User>,
+    guard: Child,
+    record: PathBuf,
+    started: Instant,
+    limit: Duration,
+    _turn: MutexGuard<'a, ()>,
+}
+
+impl<'a> Pause<'a> {
+    /// Returns when every pod that uses the volume is frozen.
+    pub fn begin(context: &'a Context<'a>, limit: Duration) -> Result<Self, JobError> {
+        context.control.report("pausing the pods");
+        let turn = context.pausing.try_lock_for(Duration::from_secs(3600));
+        let turn = turn.ok_or_else(|| JobError::Stalled("another backup".to_owned()))?;
+        context.control.check()?;
+        let users = context.users()?;
+        let record = context.node.run_dir.join(RECORD);
+        let cgroups = String::from_iter(users.iter().flat_map(|user| [&user.cgroup, "\n"]));
+        fs::write(&record, cgroups).map_err(io("record the paused pods"))?;
+        let started = Instant::now();
+        let guard = Command::new("/proc/self/exe")
+            .arg0("caravel")
+            .arg(COMMAND)
+            .arg(&record)
+            .arg(limit.as_millis().to_string())
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .map_err(io("start the pause's guard"))?;
+        let mut pause = Self {
+            context,
+            users,
+            guard,
+            record,
+            started,
+            limit,
+            _turn: turn,
+        };
+        pause.excuse_probes(limit);
+        let frozen = pause
+            .guard
+            .stdout
+            .as_mut()
+            .map(|pipe| pipe.read_exact(&mut [0]));
+        pause.elapsed()?;
+        frozen
+            .transpose()
+            .map_err(io("freeze the pods (see the node's log)"))?;
+        Ok(pause)
+    }
+
+    /// How long pods have been paused, or an error if the guard may have resumed them.
+    pub fn elapsed(&self) -> Result<Duration, JobError> {
+        match self.started.elapsed() {
+            _ if self.users.is_empty() => Ok(Duration::ZERO),
+            elapsed if elapsed < self.limit => Ok(elapsed),
+            _ => Err(JobError::PauseLimit(self.limit)),
+        }
+    }
+
+    fn excuse_probes(&self, remaining: Duration) {
+        for user in &self.users {
+            self.context
+                .node
+                .pods
+                .pause_until(&user.uid, tokio::time::Instant::now() + remaining);
+        }
+    }
+}
+
+impl Drop for Pause<'_> {
+    fn drop(&mut self) {
+        // This closes the guard's standard input first.
+        let _ = self.guard.wait();
+        thaw(&self.record);
+        self.excuse_probes(Duration::ZERO);
+    }
+}
+
+/// Freezes the recorded cgroups, prints a line, and thaws them when standard input closes or `milliseconds` have passed.
+///
+/// # Errors
+/// They could not be frozen in that time.
+pub fn guard(record: &Path, milliseconds: &str) -> io::Result<()> {
+    SigSet::all().thread_block()?;
+    let deadline =
+        Instant::now() + Duration::from_millis(milliseconds.parse().map_err(io::Error::other)?);
+    let result = freeze_until(record, deadline);
+    thaw(record);
+    result
+}
+
+fn freeze_until(record: &Path, deadline: Instant) -> io::Result<()> {
+    let hierarchy = Hierarchy::detect();
+    for cgroup in fs::read_to_string(record)?.lines() {
+        while !hierarchy.freeze(cgroup)? {
+            if Instant::now() > deadline {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    }
+    io::stdout().write_all(b"\n")?;
+    let timeout = PollTimeout::try_from(deadline.saturating_duration_since(Instant::now()))
+        .map_err(io::Error::other)?;
+    poll(
+        &mut [PollFd::new(io::stdin().as_fd(), PollFlags::POLLIN)],
+        timeout,
+    )?;
+    Ok(())
+}
+
+pub(crate) fn thaw(record: &Path) {
+    for cgroup in fs::read_to_string(record).unwrap_or_default().lines() {
+        Hierarchy::detect().thaw(cgroup);
+    }
+    let _ = fs::remove_file(record);
+}

@@ -1,0 +1,156 @@
+//! Detects changes of a volume by its inodes' change times, as restic does, and covers the writes that leave those times alone.
+//!
+//! A write through a mapping changes the time only when it dirties a clean page. A long `write` changes it before the data arrives.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+use std::os::fd::AsFd as _;
+use std::path::Path;
+
+use caravel_tree::Entry;
+use rustix::fs::{
+    AtFlags, FileType, StatxFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, statx, utimensat,
+};
+use sha2::{Digest as _, Sha256};
+
+use crate::context::{Control, User};
+use crate::error::{JobError, io};
+
+const MAX_FILES: usize = 10_000_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Scan {
+    /// Differs after any change of a file or directory.
+    pub fingerprint: String,
+    /// The sum of the files' lengths.
+    pub bytes: u64,
+    /// The part of `bytes` that uses no disk space.
+    pub holes: u64,
+    /// The latest change, in Unix seconds.
+    pub changed: i64,
+}
+
+/// Visits a directory's entries before the directory, and `top` last. A mount inside a volume would be left out, so it is an error.
+pub(crate) fn walk(
+    top: &Path,
+    control: &Control,
+    mut visit: impl FnMut(&Entry<'_>) -> std::io::Result<()>,
+) -> Result<(), JobError> {
+    let top = File::open(top).map_err(io("open the volume"))?;
+    let mut count = 0;
+    let walked = caravel_tree::walk(&top, |entry| {
+        control.check().map_err(std::io::Error::other)?;
+        count += 1;
+        if count > MAX_FILES {
+            return Err(std::io::Error::other("it has more than 10 million files"));
+        }
+        if entry.is_mount() {
+            return Err(std::io::Error::other(format!(
+                "{:?} is a mount point",
+                entry.name
+            )));
+        }
+        visit(entry)
+    });
+    walked
+        .and_then(|()| {
+            let stat = &statx(&top, c".", AtFlags::empty(), StatxFlags::BASIC_STATS)?;
+            visit(&Entry {
+                parent: top.as_fd(),
+                name: c".",
+                stat,
+            })
+        })
+        .map_err(io("read the volume"))
+}
+
+pub(crate) fn scan(top: &Path, control: &Control) -> Result<Scan, JobError> {
+    let mut scan = Scan::default();
+    let mut hash = Sha256::new();
+    walk(top, control, |entry| {
+        let stat = entry.stat;
+        let time = stat.stx_ctime;
+        hash.update(entry.name.to_bytes_with_nul());
+        for number in [
+            stat.stx_ino,
+            stat.stx_size,
+            time.tv_sec.cast_unsigned(),
+            time.tv_nsec.into(),
+        ] {
+            hash.update(number.to_le_bytes());
+        }
+        scan.changed = scan.changed.max(time.tv_sec);
+        if entry.file_type() == FileType::RegularFile {
+            let links = u64::from(stat.stx_nlink.max(1));
+            let holes = stat.stx_size.saturating_sub(stat.stx_blocks * 512);
+            scan.bytes = scan.bytes.saturating_add(stat.stx_size / links);
+            scan.holes = scan.holes.saturating_add(holes / links);
+        }
+        Ok(())
+    })?;
+    scan.fingerprint = hex::encode(&hash.finalize()[..16]);
+    Ok(scan)
+}
+
+/// Makes restic read again the files that are `mapped` or were changed `since`, in Unix seconds. Their modification times stay.
+pub(crate) fn touch(
+    top: &Path,
+    control: &Control,
+    mapped: &BTreeSet<u64>,
+    since: Option<i64>,
+) -> Result<(), JobError> {
+    if mapped.is_empty() && since.is_none() {
+        return Ok(());
+    }
+    let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
+    let times = Timestamps {
+        last_access: time(UTIME_NOW),
+        last_modification: time(UTIME_OMIT),
+    };
+    walk(top, control, |entry| {
+        let is_recent = since.is_some_and(|since| entry.stat.stx_ctime.tv_sec >= since);
+        if entry.file_type() == FileType::RegularFile
+            && (is_recent || mapped.contains(&entry.stat.stx_ino))
+        {
+            match utimensat(entry.parent, entry.name, &times, AtFlags::SYMLINK_NOFOLLOW) {
+                // It was deleted, or is immutable or append-only.
+                Err(rustix::io::Errno::NOENT | rustix::io::Errno::PERM) => {}
+                result => result?,
+            }
+        }
+        Ok(())
+    })
+}
+
+/// The inode numbers of the pods' shared, writable mappings. Devices are not compared, since btrfs reports two for a file.
+pub(crate) fn mapped(users: &[User]) -> BTreeSet<u64> {
+    let processes = users.iter().flat_map(|user| &user.processes);
+    let maps = processes.filter_map(|pid| File::open(format!("/proc/{pid}/maps")).ok());
+    let lines = maps.flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok));
+    lines
+        .filter_map(|line| writable_inode(&String::from_utf8_lossy(&line)))
+        .take(MAX_FILES)
+        .collect()
+}
+
+fn writable_inode(mapping: &str) -> Option<u64> {
+    let mut fields = mapping.split(' ');
+    let access = fields.nth(1)?;
+    fields
+        .nth(2)
+        .filter(|_| access.contains('w') && access.ends_with('s'))?
+        .parse()
+        .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_shared_writable_mappings_count() {
+        for (access, expected) in [("rw-s", Some(42)), ("r--s", None), ("rw-p", None)] {
+            let line = format!("7f00-7f10 {access} 00000000 fe:00 42     /data/a b");
+            assert_eq!(super::writable_inode(&line), expected);
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! The tags of restic's snapshots. A snapshot begins as a draft, and is a backup only once it is known to be of one instant. Pure.
+
+use caravel_backup::Retention;
+use caravel_backup::job::Backup;
+use jiff::Timestamp;
+use serde::Deserialize;
+
+pub(crate) const DRAFT: &str = "draft";
+
+#[derive(Deserialize)]
+pub(crate) struct Snapshot {
+    pub short_id: String,
+    pub time: Timestamp,
+    /// The name of the PersistentVolume.
+    #[serde(default)]
+    pub hostname: String,
+    #[serde(default)]
+    tags: Vec<String>,
+}
+
+pub(crate) fn tags(pause_ms: u128, bytes: u64, fingerprint: &str) -> String {
+    format!("consistent,pause-ms={pause_ms},bytes={bytes},fingerprint={fingerprint}")
+}
+
+impl Snapshot {
+    fn tag(&self, prefix: &str) -> Option<&str> {
+        self.tags.iter().find_map(|tag| tag.strip_prefix(prefix))
+    }
+
+    pub fn fingerprint(&self) -> Option<&str> {
+        self.tag("fingerprint=")
+    }
+
+    pub fn backup(&self) -> Option<Backup> {
+        self.tag("consistent")?;
+        Some(Backup {
+            id: self.short_id.clone(),
+            time: self.time,
+            bytes: self.tag("bytes=")?.parse().ok()?,
+            pause_ms: self.tag("pause-ms=")?.parse().ok()?,
+        })
+    }
+}
+
+/// The IDs of the snapshots to remove. `snapshots` begins with the newest.
+///
+/// Backups of an earlier claim of the same name stay, or an empty replacement would push them out. A draft stays while it is the newest
+/// snapshot, so that its data is not uploaded again.
+pub(crate) fn expired<'a>(
+    snapshots: &'a [Snapshot],
+    volume: &str,
+    retention: Retention,
+) -> Vec<&'a str> {
+    let own = snapshots
+        .iter()
+        .filter(|snapshot| snapshot.hostname == volume);
+    let drafts = own
+        .clone()
+        .skip(1)
+        .filter(|snapshot| snapshot.tags == [DRAFT]);
+    let backups = own.filter(|snapshot| snapshot.backup().is_some());
+    let kept = retention.keeps(backups.clone().map(|snapshot| snapshot.time));
+    let old = backups
+        .zip(kept)
+        .filter_map(|(snapshot, keep)| (!keep).then_some(snapshot));
+    drafts
+        .chain(old)
+        .map(|snapshot| snapshot.short_id.as_str())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_volumes_old_backups_and_drafts_expire() {
+        let stored = include_str!("../../../tests/upgrade/volume-backups/snapshots.json");
+        let snapshots: Vec<Snapshot> = serde_json::from_str(stored).unwrap();
+        let retention = Retention { last: 1, daily: 0 };
+        assert_eq!(
+            expired(&snapshots, "pvc-1", retention),
+            ["00000006", "00000004", "00000003"]
+        );
+        assert_eq!(snapshots.iter().filter_map(Snapshot::backup).count(), 3);
+        assert_eq!(snapshots[2].tags.join(","), tags(812, 4096, "ab"));
+    }
+}

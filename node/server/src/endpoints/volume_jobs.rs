@@ -1,0 +1,149 @@
+//! `/volumeJobs`: runs a backup, a restore or a step of a move for the leader (ADR 92). Permission for `nodes/proxy` is not enough.
+//!
+//! Each job has a thread, and a task that feeds it the request's archive. Both are cancelled when the response is dropped.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use caravel_backup::job::{Job, MAX_LINE, Report, Work};
+use caravel_node_backup::{Control, JobError, Node};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Frame;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
+use tokio::net::unix::pipe;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tokio_util::io::{ReaderStream, StreamReader};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::auth::identity::Caller;
+use crate::endpoints::upgrade::administrator;
+use crate::message::{Body, RequestBody, text};
+use crate::state::State;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// The reports also tell the leader that this node is alive.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+struct CancelOnDrop(Arc<Control>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+pub(crate) async fn serve(
+    state: &Arc<State>,
+    caller: &Caller,
+    request: Request<RequestBody>,
+) -> Response<Body> {
+    if administrator(caller, request.headers()).is_none() {
+        return text(StatusCode::FORBIDDEN, "only a server may use this path");
+    }
+    match start(state, request.into_body()).await {
+        Ok(chunks) => Response::new(StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync()),
+        Err(error) => text(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
+    }
+}
+
+/// Resumes the pods that an earlier daemon left paused.
+pub(crate) async fn recover(state: Arc<State>) {
+    caravel_host::blocking(|| state.volume_jobs.recover(&node(&state)));
+}
+
+fn node(state: &State) -> Node {
+    Node {
+        data_dir: state.paths.data.clone(),
+        kubelet_dir: state.paths.kubelet.clone(),
+        run_dir: state.paths.run.clone(),
+        cgroup_parent: state.paths.cgroup_parent.clone(),
+        pods: state.pods.clone(),
+    }
+}
+
+async fn start(
+    state: &Arc<State>,
+    body: RequestBody,
+) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
+    let mut body = StreamReader::new(body.map_err(io::Error::other).into_data_stream());
+    let mut line = Vec::new();
+    timeout(
+        REQUEST_TIMEOUT,
+        (&mut body)
+            .take(MAX_LINE as u64)
+            .read_until(b'\n', &mut line),
+    )
+    .await??;
+    let job: Job = serde_json::from_slice(&line)?;
+    if job.node != state.node {
+        return Err(io::Error::other(format!(
+            "its address belongs to the node {}",
+            state.node
+        )));
+    }
+    let (reader, writer) = io::pipe()?;
+    if matches!(job.work, Work::Export) {
+        let archive =
+            ReaderStream::with_capacity(pipe::Receiver::from_owned_fd(reader.into())?, 1 << 16);
+        let running = spawn(state, job, writer.into())?;
+        return Ok(archive.inspect(move |_| _ = &running).boxed());
+    }
+    let mut writer = pipe::Sender::from_owned_fd(writer.into())?;
+    let (control, result) = spawn(state, job, reader.into())?;
+    let feeder = AbortOnDropHandle::new(caravel_host::spawn(async move {
+        let _ = tokio::io::copy_buf(&mut body, &mut writer).await;
+        drop(writer);
+        // Closing a connection with unread data resets it, and the result would be lost.
+        tokio::io::copy_buf(&mut body, &mut tokio::io::sink()).await
+    }));
+    let reports = stream::unfold(
+        (control, Some(result), feeder),
+        |(control, result, feeder)| async move {
+            let Some(mut result) = result else {
+                let _ = timeout(REQUEST_TIMEOUT, feeder).await;
+                return None;
+            };
+            let (report, result) = match timeout(REPORT_INTERVAL, &mut result).await {
+                Ok(report) => (report.ok()?, None),
+                Err(_) => (Report::Progress(control.0.progress()), Some(result)),
+            };
+            let line = serde_json::to_string(&report).ok()? + "\n";
+            Some((Ok(line.into()), (control, result, feeder)))
+        },
+    );
+    Ok(reports.boxed())
+}
+
+/// A cancelled job has no result, so the leader repeats it.
+fn spawn(
+    state: &Arc<State>,
+    job: Job,
+    archive: OwnedFd,
+) -> io::Result<(CancelOnDrop, oneshot::Receiver<Report>)> {
+    let control = Arc::<Control>::default();
+    let guard = CancelOnDrop(control.clone());
+    let (sender, result) = oneshot::channel();
+    let state = state.clone();
+    caravel_host::spawn_thread("volume-job", move || {
+        let report = match state
+            .volume_jobs
+            .run(&node(&state), &job, archive, &control)
+        {
+            Ok(outcome) => Report::Done(outcome),
+            Err(JobError::Cancelled) => return,
+            Err(error) => {
+                tracing::warn!(volume = job.volume.name, %error, "a backup, restore or move failed");
+                Report::Failed(error.to_string())
+            }
+        };
+        let _ = sender.send(report);
+    })?;
+    Ok((guard, result))
+}

@@ -1,0 +1,27 @@
+//! Backups, restores and moves of local volumes, as the command, the leader and the nodes describe them to each other (ADR 92). Pure.
+
+pub mod job;
+pub mod operation;
+mod policy;
+mod retention;
+
+use caravel_api::storage::annotation;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::PersistentVolume;
+
+pub use policy::{Policy, PolicyError, REPOSITORY};
+pub use retention::Retention;
+
+/// On a PersistentVolume: everything that was written before this time is in a backup.
+pub const LAST_BACKUP: &str = "caravel.io/last-backup";
+/// On a PersistentVolume: the milliseconds for which its last backup paused its pods.
+pub const LAST_PAUSE: &str = "caravel.io/last-backup-pause-ms";
+
+pub fn last_backup(volume: &PersistentVolume) -> Option<Timestamp> {
+    annotation(&volume.metadata, LAST_BACKUP)?.parse().ok()
+}
+
+/// A size for messages, such as `12.5 MiB`.
+pub fn mib(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+}

@@ -1,0 +1,132 @@
+//! The record of an operation, in an annotation of its PersistentVolume. Tenants and nodes cannot write there.
+
+use caravel_api::storage::annotation;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use serde::{Deserialize, Serialize};
+
+use crate::job::{Backup, VerifiedCopy};
+
+/// The running or last backup, restore or move.
+pub const OPERATION: &str = "caravel.io/volume-operation";
+/// A listing of backups, which may run beside another operation.
+pub const LISTING: &str = "caravel.io/backup-listing";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Operation {
+    /// Random. It is part of the name of the copy's directory.
+    pub id: u32,
+    pub request: Request,
+    /// The node that reads the repository or receives the copy.
+    pub node: String,
+    pub phase: Phase,
+    /// The progress, the result or the error.
+    #[serde(default)]
+    pub message: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub updated: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy: Option<VerifiedCopy>,
+    /// The volume's node and path before it switched to the copy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<(String, String)>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backups: Vec<Backup>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    Backup,
+    List,
+    Restore { backup: String },
+    Move,
+}
+
+impl Request {
+    pub fn annotation(&self) -> &'static str {
+        if *self == Self::List {
+            LISTING
+        } else {
+            OPERATION
+        }
+    }
+
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Backup => "Backup",
+            Self::List => "List",
+            Self::Restore { .. } => "Restore",
+            Self::Move => "Move",
+        }
+    }
+}
+
+/// In their order. A backup and a listing finish after the first, and a restore skips `Copying`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    /// The work that is possible while the pods run.
+    Running,
+    Stopping,
+    Copying,
+    Switching,
+    Cleaning,
+    Succeeded,
+    Failed,
+}
+
+impl Operation {
+    pub fn new(id: u32, request: Request, node: &str) -> Self {
+        Self {
+            id,
+            request,
+            node: node.to_owned(),
+            phase: Phase::Running,
+            message: "waiting for the leader".to_owned(),
+            updated: None,
+            copy: None,
+            source: None,
+            backups: Vec::new(),
+        }
+    }
+
+    /// `key` is [`OPERATION`] or [`LISTING`].
+    pub fn of(volume: &PersistentVolume, key: &str) -> Option<Self> {
+        let operation: Self = serde_json::from_str(annotation(&volume.metadata, key)?).ok()?;
+        (operation.request.annotation() == key).then_some(operation)
+    }
+
+    pub fn record(&self, volume: &mut PersistentVolume) {
+        let text = serde_json::to_string(self).unwrap_or_default();
+        let annotations = volume.metadata.annotations.get_or_insert_default();
+        annotations.insert(self.request.annotation().to_owned(), text);
+    }
+
+    pub fn is_active(&self) -> bool {
+        !matches!(self.phase, Phase::Succeeded | Phase::Failed)
+    }
+}
+
+/// Whether the volume's directory is about to be replaced, so that no new pod may use it.
+pub fn is_held(volume: &PersistentVolume) -> bool {
+    let phase = Operation::of(volume, OPERATION).map(|operation| operation.phase);
+    matches!(
+        phase,
+        Some(Phase::Stopping | Phase::Copying | Phase::Switching)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_record_is_read_and_written_unchanged() {
+        let text = include_str!("../../../../tests/upgrade/volume-backups/operation.json").trim();
+        let mut volume = PersistentVolume::default();
+        serde_json::from_str::<Operation>(text)
+            .unwrap()
+            .record(&mut volume);
+        assert_eq!(annotation(&volume.metadata, OPERATION), Some(text));
+    }
+}

@@ -1,0 +1,128 @@
+//! The backup settings of a StorageClass. They are annotations, because parameters are immutable.
+
+use std::time::Duration;
+
+use caravel_api::storage::{LOCAL_PATH, annotation, is_node_path};
+use k8s_openapi::api::storage::v1::StorageClass;
+
+use crate::retention::Retention;
+
+pub const REPOSITORY: &str = "caravel.io/backup-repository";
+const SECRET: &str = "caravel.io/backup-secret";
+const INTERVAL: &str = "caravel.io/backup-interval";
+const KEEP: &str = "caravel.io/backup-keep";
+const KEEP_DAILY: &str = "caravel.io/backup-keep-daily";
+const MAX_PAUSE: &str = "caravel.io/backup-max-pause";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Policy {
+    /// A directory or `s3:URL`, without a trailing slash. Each claim has its own repository below it.
+    pub repository: String,
+    /// The name of a Secret in `kube-system`.
+    pub secret: String,
+    /// Zero if backups are made only on request.
+    pub interval: Duration,
+    pub retention: Retention,
+    pub max_pause: Duration,
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the StorageClass's annotation {0} must be {1}")]
+pub struct PolicyError(&'static str, &'static str);
+
+impl Policy {
+    /// Returns `None` for a class without backups.
+    ///
+    /// # Errors
+    /// An annotation is missing or invalid.
+    pub fn of(class: &StorageClass) -> Result<Option<Self>, PolicyError> {
+        let text = |name: &str| annotation(&class.metadata, name);
+        let Some(repository) = text(REPOSITORY).filter(|_| class.provisioner == LOCAL_PATH) else {
+            return Ok(None);
+        };
+        let repository = repository.trim_end_matches('/');
+        if !is_node_path(repository) && !is_bucket(repository) {
+            return Err(PolicyError(
+                REPOSITORY,
+                "an absolute path or s3:https://HOST/BUCKET",
+            ));
+        }
+        let count = |name: &str, default: &str, least: usize| {
+            let count = text(name).unwrap_or(default).parse::<usize>().ok();
+            count.filter(|count| (least..=400).contains(count))
+        };
+        let secret =
+            text(SECRET).ok_or(PolicyError(SECRET, "the name of a Secret in kube-system"))?;
+        Ok(Some(Self {
+            repository: repository.to_owned(),
+            secret: secret.to_owned(),
+            interval: duration(text(INTERVAL).unwrap_or("24h")).ok_or(PolicyError(
+                INTERVAL,
+                "a duration such as 30m, 6h or 7d, or 0",
+            ))?,
+            retention: Retention {
+                last: count(KEEP, "7", 1).ok_or(PolicyError(KEEP, "from 1 to 400"))?,
+                daily: count(KEEP_DAILY, "0", 0).ok_or(PolicyError(KEEP_DAILY, "from 0 to 400"))?,
+            },
+            max_pause: duration(text(MAX_PAUSE).unwrap_or("30s"))
+                .filter(|pause| !pause.is_zero() && pause.as_secs() <= 3600)
+                .ok_or(PolicyError(
+                    MAX_PAUSE,
+                    "a duration such as 30s, and at most 1h",
+                ))?,
+        }))
+    }
+}
+
+fn is_bucket(location: &str) -> bool {
+    let mut schemes = ["s3:https://", "s3:http://"].into_iter();
+    schemes
+        .find_map(|scheme| location.strip_prefix(scheme)?.split_once('/'))
+        .is_some_and(|(host, _)| !host.is_empty() && !location.contains(['?', '#', '@']))
+}
+
+fn duration(text: &str) -> Option<Duration> {
+    if text == "0" {
+        return Some(Duration::ZERO);
+    }
+    let span: jiff::Span = text.parse().ok()?;
+    let signed = span.to_duration(jiff::SpanRelativeTo::days_are_24_hours());
+    signed.ok()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_annotation_is_named() {
+        for (name, value, is_valid) in [
+            (REPOSITORY, "/mnt/my backups/", true),
+            (REPOSITORY, "s3:https://s3.example/bucket/folder", true),
+            (REPOSITORY, "s3:https://s3.example/", false),
+            (REPOSITORY, "s3:https://s3.example/bucket#", false),
+            (REPOSITORY, "sftp:host:/path", false),
+            (REPOSITORY, "/mnt/../etc", false),
+            (INTERVAL, "0", true),
+            (INTERVAL, "1d12h", true),
+            (INTERVAL, "-1h", false),
+            (INTERVAL, "daily", false),
+            (KEEP, "0", false),
+            (KEEP_DAILY, "401", false),
+            (MAX_PAUSE, "500ms", true),
+            (MAX_PAUSE, "2h", false),
+        ] {
+            let mut class = serde_json::json!({"provisioner": LOCAL_PATH, "metadata": {"annotations": {REPOSITORY: "/b", SECRET: "s"}}});
+            class["metadata"]["annotations"][name] = value.into();
+            let policy = Policy::of(&serde_json::from_value(class).unwrap());
+            let expected = if is_valid { Ok(true) } else { Err(name) };
+            assert_eq!(
+                policy
+                    .map(|policy| policy.is_some())
+                    .map_err(|error| error.0),
+                expected,
+                "{value}"
+            );
+        }
+    }
+}
