@@ -12,6 +12,7 @@ mod pod_status;
 pub(crate) mod revocation;
 pub mod taint_eviction;
 pub mod terminated_pods;
+pub(crate) mod unreachable;
 mod unready_pods;
 mod zone_rate_limit;
 

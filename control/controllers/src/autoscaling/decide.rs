@@ -46,6 +46,8 @@ pub struct Observed {
     /// The Services whose requests wake it, and whether one of them has requests.
     pub services: Vec<String>,
     pub is_in_use: bool,
+    /// The active pods on unreachable nodes, if it may scale to zero.
+    pub stranded: i32,
 }
 
 /// Something to tell as an event.
@@ -109,6 +111,9 @@ pub fn first(seen: &Observed, scale: &Scale) -> First {
         // Like a bound, this needs no metrics and is subject to no policy.
         asked if seen.is_in_use && (asked == 0 || Sleep::of(hpa).is_asleep) => {
             First::Bound(asked.max(1), "A request is waiting for a pod")
+        }
+        asked if seen.is_in_use && asked == seen.stranded && asked < max => {
+            First::Bound(asked + 1, "All pods are on unreachable nodes")
         }
         _ => First::Measure,
     }
@@ -181,7 +186,12 @@ pub fn decide(
         }
         First::Measure => match decision.measure(seen, scale, tuning, now) {
             Ok((wanted, metric)) => {
-                let wanted = wanted.max(i32::from(seen.is_in_use));
+                // Any demand needs a pod that can run.
+                let wanted = if wanted > 0 || seen.is_in_use {
+                    wanted.max(seen.stranded + 1)
+                } else {
+                    0
+                };
                 decision.limit(&seen.hpa, scale, (wanted, metric), memory, tuning, at)
             }
             Err(why) => {

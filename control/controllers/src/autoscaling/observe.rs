@@ -13,6 +13,8 @@ use super::api::{self, Api};
 use super::decide::{First, Observed, first};
 use super::selection::{self, Selectors};
 use super::{Signals, sleep};
+use crate::node::unreachable::is_unreachable;
+use crate::workload::pods::is_active;
 
 /// Metrics of one autoscaler that are read at a time. All autoscalers share one identity, and so its queue at the API.
 const AT_ONCE: usize = 4;
@@ -34,6 +36,7 @@ pub async fn observe(
         readings: Vec::new(),
         services: Vec::new(),
         is_in_use: false,
+        stranded: 0,
         hpa,
     };
     let path = match api::scale_path(api, &own.namespace, &seen.hpa.spec.scale_target_ref).await {
@@ -67,6 +70,13 @@ pub async fn observe(
                 &selectors,
             )
         });
+    if seen.hpa.spec.min_replicas == Some(0) {
+        let active = seen.pods.iter().flatten().filter(|pod| is_active(pod));
+        let nodes = active.filter_map(|pod| pod.spec.as_ref()?.node_name.as_deref());
+        seen.stranded =
+            caravel_host::blocking(|| nodes.filter(|node| is_unreachable(cluster, node)).count())
+                as i32;
+    }
     let usable = selector.as_ref().ok().filter(|_| seen.pods.is_ok());
     signals.watch(own, &seen.hpa, usable);
     if usable.is_some() {

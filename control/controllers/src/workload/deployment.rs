@@ -5,16 +5,18 @@
 
 use std::sync::Arc;
 
-use caravel_api::{Kind, ObjectMetaExt, ObjectName};
-use caravel_store::Undecodable;
+use caravel_api::{Kind, Meta, ObjectMetaExt, ObjectName};
+use caravel_pod::placement::is_tolerated;
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Note, Plan, name_of, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
 use crate::engine::outcomes::Verb;
+use crate::node::unreachable::{affected_pods, is_unreachable};
 use crate::query::namespaces::{self, is_active};
 use crate::query::ownership::OwnerId;
 use crate::query::pod_summary::PodSummary;
@@ -31,6 +33,7 @@ pub const CONTROLLER: Controller = Controller {
         namespaces::on_activity::<Deployment>(),
         on::<ReplicaSet>(controller_or_adopters::<Deployment>),
         on::<Pod>(of_ended_pod),
+        on::<Node>(of_unreachable_node),
     ],
     reconcile,
 };
@@ -41,22 +44,29 @@ const IDENTITY: &str = "deployment-controller";
 fn of_ended_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let has_ended =
         || changed.deleted || PodSummary::of(changed.entry).is_some_and(|pod| pod.is_terminal);
-    let Some(owner) = changed
-        .meta()
-        .controller()
-        .filter(|owner| owner.kind == ReplicaSet::resource_type().kind && has_ended())
-    else {
+    if set_of(changed.meta()).is_none() || !has_ended() {
         return Vec::new();
-    };
-    let set = changed
-        .cluster
-        .entry(&ReplicaSet::resource_type().key(&changed.meta().namespace, &owner.name));
-    let deployment = set.and_then(|set| {
-        set.meta
-            .controller()
-            .map(|owner| ObjectName::new(set.meta.namespace.clone(), owner.name.clone()))
-    });
-    deployment.into_iter().collect()
+    }
+    Vec::from_iter(deployment_of(changed.cluster, changed.meta()))
+}
+
+fn of_unreachable_node(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let pods = affected_pods(changed).into_iter();
+    pods.filter_map(|pod| deployment_of(changed.cluster, &pod.meta))
+        .collect()
+}
+
+fn set_of(pod: &Meta) -> Option<&str> {
+    let owner = pod.controller()?;
+    (owner.kind == ReplicaSet::resource_type().kind).then_some(owner.name.as_str())
+}
+
+fn deployment_of(cluster: &Cluster, pod: &Meta) -> Option<ObjectName> {
+    let set = cluster.entry(&ReplicaSet::resource_type().key(&pod.namespace, set_of(pod)?))?;
+    Some(ObjectName::new(
+        &pod.namespace,
+        &set.meta.controller()?.name,
+    ))
 }
 
 /// One of the Deployment's sets, as the plan would have it.
@@ -336,6 +346,9 @@ fn reconcile(
             return Ok(rollout.create_new(cluster, context));
         }
         scaling::roll(&mut rollout)
+    } else if let Some(pod) = unstoppable_pod(cluster, &rollout) {
+        progress::note_unreachable(&mut rollout, &pod.meta, context);
+        true
     } else if scaling::stop_old(&mut rollout) || old_pods_run(cluster, &rollout) {
         true
     } else {
@@ -369,6 +382,49 @@ fn is_scaling(rollout: &Rollout<'_>) -> bool {
     active
         .filter_map(|set| history::number(set, history::DESIRED))
         .any(|desired| desired != scaling::wanted(rollout.deployment))
+}
+
+/// An old pod on an unreachable node, while old sets still have replicas. Recreate must wait for that pod, so stopping the others
+/// now, as upstream does, would leave the Deployment without any until the node returns.
+fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry>> {
+    let old = Vec::from_iter(
+        rollout
+            .old_by_age()
+            .into_iter()
+            .map(|at| &rollout.sets[at].object),
+    );
+    if scaling::wanted(rollout.deployment) == 0 || old.iter().all(|set| scaling::replicas(set) == 0)
+    {
+        return None;
+    }
+    let mut pods = old
+        .iter()
+        .flat_map(|set| OwnerId::from(&set.metadata).entries::<Pod>(cluster));
+    let found = pods.find(|pod| {
+        pod.meta
+            .node
+            .as_ref()
+            .is_some_and(|node| is_unreachable(cluster, node))
+            && PodSummary::of(pod).is_some_and(|pod| !pod.is_terminal)
+            && (pod.meta.is_terminating() || !is_never_evicted(pod))
+    });
+    found.cloned()
+}
+
+/// Only scaling its set down deletes such a pod, even on a node that is out of service.
+fn is_never_evicted(pod: &Arc<Entry>) -> bool {
+    let taint = Taint {
+        key: "node.kubernetes.io/out-of-service".to_owned(),
+        effect: "NoExecute".to_owned(),
+        ..Taint::default()
+    };
+    pod.decode::<Pod>().is_ok_and(|pod| {
+        let tolerations = pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.tolerations.as_deref());
+        is_tolerated(&taint, tolerations.unwrap_or_default())
+    })
 }
 
 /// A pod that cannot be decoded may still run, and a set that has not observed its scale-down may still create one.

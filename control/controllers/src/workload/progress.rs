@@ -2,7 +2,7 @@
 //!
 //! Follows `pkg/controller/deployment/progress.go` and `sync.go`, in reasons and messages.
 
-use caravel_api::{ObjectMetaExt, time};
+use caravel_api::{Meta, ObjectMetaExt, time};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus};
 
@@ -217,6 +217,29 @@ pub fn note_found_set(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>)
             ),
         );
     }
+}
+
+/// Says why a Recreate rollout has not begun, which also starts its deadline.
+pub fn note_unreachable(rollout: &mut Rollout<'_>, pod: &Meta, context: &ReconcileContext<'_>) {
+    let current = find(&rollout.status, "Progressing");
+    if current.is_some_and(|current| current.reason.as_deref() == Some(TIMED_OUT)) {
+        return;
+    }
+    let node = pod.node.as_deref().unwrap_or_default();
+    let message = format!(
+        "Old pods keep running until pod {:?} can be stopped: node {node:?} is unreachable.",
+        pod.name
+    );
+    set(
+        &mut rollout.status,
+        condition(
+            "Progressing",
+            "True",
+            "NodeUnreachable",
+            &message,
+            context.now,
+        ),
+    );
 }
 
 /// The status at the end of a step of a rollout (upstream's `syncRolloutStatus`).

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, Selector, time};
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::cluster::{Cluster, decoded};
 use crate::engine::action::{Action, Note, Plan, reference};
-use crate::engine::controller::{Controller, ReconcileContext, itself, on};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::deferred::BURST;
 use crate::engine::outcomes::Verb;
+use crate::node::unreachable::{affected_pods, is_unreachable};
 use crate::query::namespaces::{self, is_active};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::Selects;
@@ -30,9 +31,25 @@ pub const CONTROLLER: Controller = Controller {
         on::<ReplicaSet>(itself),
         namespaces::on_activity::<ReplicaSet>(),
         on::<Pod>(controller_or_adopters::<ReplicaSet>).if_any::<ReplicaSet>(),
+        on::<Node>(of_unreachable_node::<ReplicaSet>),
     ],
     reconcile,
 };
+
+/// The owners for which [`stranded`] may have changed.
+pub fn of_unreachable_node<O: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let terminating = affected_pods(changed)
+        .into_iter()
+        .filter(|pod| pod.meta.is_terminating());
+    let owners = terminating.filter_map(|pod| {
+        let owner = pod
+            .meta
+            .controller()
+            .filter(|owner| owner.kind == O::resource_type().kind)?;
+        Some(ObjectName::new(&pod.meta.namespace, &owner.name))
+    });
+    owners.collect()
+}
 
 fn reconcile(
     cluster: &Cluster,
@@ -107,7 +124,9 @@ fn scale<O: Kind>(
     };
     // A namespace on its way out refuses every pod.
     let room = if is_active(cluster, set.metadata.namespace()) {
-        wanted.min(active.len() + BURST)
+        wanted
+            .saturating_sub(stranded(cluster, set, mine))
+            .min(active.len() + BURST)
     } else {
         0
     };
@@ -131,6 +150,21 @@ fn scale<O: Kind>(
         plan.actions
             .extend(surplus.map(|pod| Action::delete(&**pod).noted(note.clone())));
     }
+}
+
+/// The terminating pods on an unreachable node that the template names. Replacements would be evicted from it too, and pile up.
+fn stranded(cluster: &Cluster, set: &ReplicaSet, mine: &[Member<'_>]) -> usize {
+    let node = set
+        .spec
+        .template
+        .as_ref()
+        .and_then(|template| template.spec.as_ref()?.node_name.as_deref());
+    if !node.is_some_and(|node| is_unreachable(cluster, node)) {
+        return 0;
+    }
+    mine.iter()
+        .filter(|pod| pod.is_terminating() && pod.node() == node)
+        .count()
 }
 
 /// How many pods are not replaced yet, because they were created since the last replacement and have already terminated.

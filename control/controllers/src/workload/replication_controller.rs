@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::{
     ReplicaSet, ReplicaSetCondition, ReplicaSetSpec, ReplicaSetStatus,
 };
 use k8s_openapi::api::core::v1::{
-    Pod, ReplicationController, ReplicationControllerCondition, ReplicationControllerStatus,
+    Node, Pod, ReplicationController, ReplicationControllerCondition, ReplicationControllerStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
@@ -28,6 +28,7 @@ pub const CONTROLLER: Controller = Controller {
         namespaces::on_activity::<ReplicationController>(),
         on::<Pod>(controller_or_adopters::<ReplicationController>)
             .if_any::<ReplicationController>(),
+        on::<Node>(replica_set::of_unreachable_node::<ReplicationController>),
     ],
     reconcile,
 };

@@ -68,6 +68,7 @@ pub(super) fn seen(spec: Value, asked: i32, readings: Vec<Result<Reading, String
         readings,
         services: Vec::new(),
         is_in_use: false,
+        stranded: 0,
     }
 }
 

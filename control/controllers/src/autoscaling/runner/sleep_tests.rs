@@ -228,3 +228,34 @@ async fn a_sleeping_target_that_keeps_no_annotation_is_written_once_and_still_wa
     assert_eq!(*scene.api.told.lock(), [0, 0, 1]);
     scene.end().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_on_an_unreachable_node_does_not_meet_the_demand() {
+    // The node's Ready condition, the queue's length, whether a request waits, and the replicas.
+    for (ready, queue, is_waiting, expected) in [
+        ("True", "5", true, 1),
+        ("Unknown", "NaN", true, 2),
+        ("Unknown", "5", false, 2),
+    ] {
+        let scene = site("").await;
+        scene.queue(queue);
+        for object in [
+            json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m"}, "status": {"conditions": [{"type": "Ready", "status": ready}]}}),
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "woken", "namespace": "a", "labels": {"app": "web"}}, "spec": {"nodeName": "m"}}),
+        ] {
+            scene.api.executor().put(&object).await.unwrap();
+        }
+        for _ in 0..12 {
+            if is_waiting {
+                request(&scene, "web", true);
+            }
+            sleep(Duration::from_secs(5)).await;
+        }
+        assert_eq!(
+            replicas(&scene.store.snapshot()),
+            expected,
+            "{ready} {queue}"
+        );
+        scene.end().await;
+    }
+}
