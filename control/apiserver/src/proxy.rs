@@ -4,6 +4,7 @@ pub(crate) mod kubelet;
 mod links;
 pub(crate) mod log_search;
 pub(crate) mod node_proxy;
+pub(crate) mod node_shares;
 pub(crate) mod node_volumes;
 mod path;
 pub(crate) mod pod_network;

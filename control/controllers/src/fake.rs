@@ -340,10 +340,12 @@ impl Executor for FakeExecutor {
                 };
                 self.apply(epoch, identity, create).await
             }
-            Action::Discard { .. } | Action::Extensions(_) => Ok(Applied {
-                revision: Revision(0),
-                name: String::new(),
-            }),
+            Action::Discard { .. } | Action::SharedDirectory { .. } | Action::Extensions(_) => {
+                Ok(Applied {
+                    revision: Revision(0),
+                    name: String::new(),
+                })
+            }
             Action::Emit(_) | Action::Isolated(_) => Err(ApiError::internal("this is not a write")),
         }
     }

@@ -11,6 +11,7 @@ pub mod migration;
 pub mod protection;
 pub mod reclaim;
 pub mod recycler;
+pub mod shared_fs;
 #[cfg(test)]
 mod tests;
 pub mod volume;

@@ -163,6 +163,17 @@ impl Executor for ApiExecutor {
                     name: path,
                 });
             }
+            Action::SharedDirectory {
+                node,
+                volume,
+                exists,
+            } => {
+                Box::pin(verbs.shared_directory(node.as_str(), *volume, exists)).await?;
+                return Ok(Applied {
+                    revision: Revision(0),
+                    name: String::new(),
+                });
+            }
             Action::Extensions(operation) => {
                 match operation {
                     Operation::Empty { namespace } => {

@@ -158,7 +158,7 @@ impl Assembly {
                 ..Gates::default()
             },
             network: shared.network(&config, &platform, &watches),
-            plugins: shared.plugins(&config, &machine)?,
+            plugins: shared.plugins(&config, &machine, &platform)?,
             server: https::server(&config, sources)?,
             event_writer: EventWriter::new(api, config.name.clone(), event_queue),
             initial_node: watch::Sender::new(node_status::configured_node(&config, &machine)),
@@ -230,6 +230,7 @@ impl Shared {
         &self,
         config: &NodeConfig,
         machine: &Machine,
+        platform: &Platform,
     ) -> Result<PluginWatcher, RecordError> {
         let settings = caravel_node_plugins::Settings {
             node_name: config.name.clone(),
@@ -243,6 +244,7 @@ impl Shared {
             self.events.clone(),
             self.pods.clone(),
             self.health.clone(),
+            platform.mounter.clone(),
         )?;
         let dra = Dra::open(&settings, self.api.clone(), self.events.clone())?;
         let devices = Devices::open(

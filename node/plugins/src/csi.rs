@@ -12,6 +12,7 @@ mod maintain;
 mod node_info;
 mod publish;
 mod request;
+mod shared;
 mod unpublish;
 mod volume;
 
@@ -24,6 +25,7 @@ use caravel_node_state::events::Events;
 use caravel_node_state::health::Health;
 use caravel_node_state::pods::Pods;
 use caravel_node_state::record::{Record, RecordError};
+use caravel_volumes::Mounter;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 
@@ -39,6 +41,7 @@ pub struct Csi {
     events: Events,
     pods: Pods,
     health: watch::Sender<Health>,
+    mounter: Arc<dyn Mounter>,
     /// The last driver of a name is used: during an update, two pods of a driver may be registered.
     drivers: watch::Sender<Vec<Arc<Driver>>>,
     uses: Arc<Record<Uses>>,
@@ -88,6 +91,7 @@ impl Csi {
         events: Events,
         pods: Pods,
         health: watch::Sender<Health>,
+        mounter: Arc<dyn Mounter>,
     ) -> Result<Self, RecordError> {
         Ok(Self {
             settings: Arc::new(settings.clone()),
@@ -95,6 +99,7 @@ impl Csi {
             events,
             pods,
             health,
+            mounter,
             drivers: watch::Sender::default(),
             uses: Arc::new(open_record(&settings.data_dir)?),
             locks: Locks::default(),

@@ -145,6 +145,7 @@ async fn open(directory: &Path) -> PluginWatcher {
         events.clone(),
         Pods::default(),
         Default::default(),
+        std::sync::Arc::new(caravel_volumes::KernelMounter),
     )
     .unwrap();
     PluginWatcher {

@@ -6,6 +6,7 @@ pub(crate) mod images;
 pub(crate) mod introspection;
 pub(crate) mod log_search;
 pub(crate) mod running;
+pub(crate) mod shares;
 pub(crate) mod system_logs;
 pub(crate) mod upgrade;
 pub(crate) mod volume_jobs;

@@ -7,7 +7,7 @@ use http::{Method, Request, Response, StatusCode};
 use crate::auth::{self, identity::Caller};
 use crate::connection::pool::{Holder, Slot};
 use crate::endpoints::{
-    container_logs, images, running, system_logs, upgrade, volume_list, volumes,
+    container_logs, images, running, shares, system_logs, upgrade, volume_list, volumes,
 };
 use crate::message::{Body, RequestBody, json, not_found, respond, text};
 use crate::query::Query;
@@ -106,6 +106,7 @@ pub(crate) async fn handle(
             forwarding::serve(state, namespace, pod, &query, request).await
         }
         ["upgrade", node, call] => upgrade::serve(state, &caller, (node, call), request).await,
+        ["shares"] => shares::serve(state, request).await,
         ["volumes", name] => volumes::serve(state, &method, name, &query).await,
         _ if path == caravel_backup::job::PATH => {
             crate::endpoints::volume_jobs::serve(state, &caller, request).await

@@ -14,7 +14,7 @@ use caravel_node_state::metrics::METRICS;
 use caravel_node_state::pods::Pods;
 use caravel_runtime::Runtime;
 use caravel_supervisor::{Component, Statuses};
-use caravel_volumes::Mounter;
+use caravel_volumes::{Mounter, shared};
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use k8s_openapi::api::core::v1::Service;
@@ -103,10 +103,15 @@ impl Server {
         )
     }
 
-    /// Finishes deleting the local volumes that an earlier daemon retired.
+    /// Finishes deleting the local volumes that an earlier daemon retired, and stops the clients that it left on shared file systems.
     pub fn volume_purge(&self) -> Component {
-        let root = self.0.paths.volumes.clone();
-        Component::restarting("volume-purge", root, volumes::purge_retired)
+        let purge = |state: Arc<State>| async move {
+            caravel_host::blocking(|| {
+                shared::directory::clean_up(&state.paths.kubelet, &state.mounter)
+            });
+            volumes::purge_retired(state.paths.volumes.clone()).await;
+        };
+        Component::restarting("volume-purge", self.0.clone(), purge)
             .finite()
             .auxiliary()
     }

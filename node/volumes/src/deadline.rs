@@ -30,6 +30,10 @@ const RESULT_TTL: Duration = Duration::from_secs(300);
 pub enum Operation {
     MountNfs,
     MountLocal,
+    /// Mounts or unmounts a shared volume.
+    Share,
+    /// Creates or deletes a shared volume.
+    ShareDirectory,
     SubPath,
     /// Of a CSI volume.
     FsGroup,
@@ -135,12 +139,37 @@ pub(crate) fn run(
         all = waited.unwrap_or_else(PoisonError::into_inner).0;
         WAITERS.fetch_sub(1, Ordering::Relaxed);
     }
-    match all.get(&key) {
+    collect(&mut all, &key)
+}
+
+/// As [`run`], without waiting. Nothing is started while `limit` such operations run in the parent of `path`.
+pub(crate) fn poll(
+    operation: Operation,
+    path: &Path,
+    limit: usize,
+    work: impl FnOnce() -> Result<(), Cause> + Send + 'static,
+) -> Result<(), Cause> {
+    let key = (operation, path.to_owned());
+    let mut all = operations();
+    all.retain(|_, state| !matches!(state, State::Done(_, at) if at.elapsed() > RESULT_TTL));
+    let siblings = all.iter().filter(|(other, state)| {
+        other.0 == operation && other.1.parent() == path.parent() && matches!(state, State::Running)
+    });
+    if !all.contains_key(&key) && siblings.count() < limit {
+        let keep = |result| Some(State::Done(result, Instant::now()));
+        start(all, &key, work, keep).map_err(failed("start an operation on", path))?;
+        all = operations();
+    }
+    collect(&mut all, &key)
+}
+
+fn collect(all: &mut BTreeMap<Key, State>, key: &Key) -> Result<(), Cause> {
+    match all.get(key) {
         Some(State::Mounted) => return Ok(()),
         Some(State::Done(..)) => {}
         _ => return Err(Cause::Blocked),
     }
-    match all.remove(&key) {
+    match all.remove(key) {
         Some(State::Done(result, _)) => result,
         _ => Err(Cause::Blocked),
     }
@@ -211,6 +240,19 @@ mod tests {
         drop(FINISHED.wait_while(operations(), |all| matches!(all[&key], State::Running)));
         assert!(matches!(retry(), Err(Cause::NoFileSystem(_))));
         assert!(retry().is_ok());
+    }
+
+    #[test]
+    fn a_full_queue_holds_up_only_its_own_operations() {
+        let is_started = |path: &str| {
+            let (release, gate) = channel::<()>();
+            let work = move || gate.iter().try_for_each(Ok);
+            let polled = poll(Operation::ShareDirectory, Path::new(path), 1, work);
+            assert!(matches!(polled, Err(Cause::Blocked)));
+            (release.send(()).is_ok(), release)
+        };
+        let all = ["/a/1", "/a/2", "/b/1"].map(is_started);
+        assert_eq!(all.map(|(started, _)| started), [true, false, true]);
     }
 
     #[test]

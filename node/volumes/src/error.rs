@@ -69,6 +69,20 @@ pub enum Cause {
         /// What the system said.
         source: std::io::Error,
     },
+    /// The program that mounts a shared file system is missing.
+    #[error("{0} is not installed on this node")]
+    NoClient(&'static str),
+    /// That program has failed.
+    #[error("{program} could not mount: {reason}")]
+    Client {
+        /// Its name.
+        program: &'static str,
+        /// From its log.
+        reason: String,
+    },
+    /// A key of a shared class's Secret cannot be used.
+    #[error("{0} in the volume's Secret is missing or invalid")]
+    Credential(&'static str),
     /// A block device cannot be formatted or mounted.
     #[error("device {0}: {1}")]
     Device(PathBuf, String),

@@ -10,11 +10,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::deadline::Operation;
 use crate::error::Cause;
 use crate::mounter::{FileSystem, Mounter, Work};
+use crate::shared::Clients;
+
+mod shares;
+
+pub use shares::ShareState;
 
 /// The fake of [`crate::KernelMounter`]. A bind mount does not show the files of its source.
 #[derive(Debug, Default)]
 pub struct FakeMounter {
     table: Mutex<BTreeMap<PathBuf, String>>,
+    shares: Mutex<shares::Shares>,
 }
 
 impl FakeMounter {
@@ -28,6 +34,7 @@ impl FakeMounter {
     /// # Errors
     /// The files of a tmpfs could not be deleted.
     pub fn reboot(&self) -> io::Result<()> {
+        self.shares().reboot();
         self.mounts()
             .keys()
             .rev()
@@ -40,6 +47,10 @@ impl FakeMounter {
 }
 
 impl Mounter for FakeMounter {
+    fn clients(&self) -> &dyn Clients {
+        self
+    }
+
     fn supports_quotas(&self, _: &File) -> bool {
         false
     }

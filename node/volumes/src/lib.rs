@@ -23,6 +23,7 @@ mod ownership;
 mod persistent;
 mod quota;
 mod setup;
+pub mod shared;
 pub mod space;
 mod sub_path;
 mod teardown;
@@ -33,7 +34,7 @@ pub use deadline::{Operation, detached};
 pub use downward::Facts;
 pub use error::{Cause, VolumeError};
 #[cfg(any(test, feature = "test-hooks"))]
-pub use fake::FakeMounter;
+pub use fake::{FakeMounter, ShareState};
 pub use mounter::{FileSystem, KernelMounter, Mounter};
 pub use needs::{Claimed, Needs, Objects, TokenRequest, env_needs, needs};
 pub use ownership::apply_fs_group;

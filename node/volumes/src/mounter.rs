@@ -13,6 +13,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use crate::deadline::{self, Operation};
 use crate::error::Cause;
 use crate::quota;
+use crate::shared::Clients;
 
 /// The argument of [`Mounter::with_deadline`].
 pub type Work = Box<dyn FnOnce(&dyn Mounter) -> Result<(), Cause> + Send>;
@@ -33,6 +34,8 @@ pub trait Mounter: Send + Sync {
     fn supports_quotas(&self, parent: &File) -> bool;
     /// Runs `work`, which a dead server or disk may block. Fails with [`Cause::Blocked`] if it takes too long; call again for its result.
     fn with_deadline(&self, operation: Operation, path: &Path, work: Work) -> Result<(), Cause>;
+    /// The clients of shared file systems.
+    fn clients(&self) -> &dyn Clients;
 
     /// As `unmount`, where releasing the file system may block.
     fn unmount_external(&self, target: &Path) -> io::Result<()> {
@@ -74,7 +77,7 @@ pub struct FileSystem {
 
 /// The mount table has no symlinks, but the node's directories may be links to another disk. The last component is not looked up:
 /// it may be the mount point of a file system that does not respond.
-fn as_in_mount_table(path: &Path) -> PathBuf {
+pub(crate) fn as_in_mount_table(path: &Path) -> PathBuf {
     let resolved = path.ancestors().skip(1).find_map(|above| {
         let rest = path.strip_prefix(above).ok()?;
         Some(above.canonicalize().ok()?.join(rest))
@@ -87,6 +90,10 @@ fn as_in_mount_table(path: &Path) -> PathBuf {
 pub struct KernelMounter;
 
 impl Mounter for KernelMounter {
+    fn clients(&self) -> &dyn Clients {
+        self
+    }
+
     fn supports_quotas(&self, parent: &File) -> bool {
         quota::is_available(parent)
     }

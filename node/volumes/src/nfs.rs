@@ -37,16 +37,23 @@ pub(crate) fn mount(
     }
     std::fs::create_dir_all(target).map_err(failed("create", target))?;
     let (source, options, own) = (source.clone(), options.to_vec(), target.to_owned());
-    let work = move |it: &dyn Mounter| {
-        negotiate(&source, &options, &own, it).map_err(|error| match error.raw_os_error() {
-            Some(ENODEV) => Cause::NoFileSystem("nfs"),
-            _ => Cause::Server {
-                server: source.server,
-                source: error,
-            },
-        })
-    };
+    let work = move |it: &dyn Mounter| mount_blocking(source, &options, &own, it);
     mounter.with_deadline(Operation::MountNfs, target, Box::new(work))
+}
+
+pub(crate) fn mount_blocking(
+    source: NFSVolumeSource,
+    options: &[String],
+    target: &Path,
+    mounter: &dyn Mounter,
+) -> Result<(), Cause> {
+    negotiate(&source, options, target, mounter).map_err(|error| match error.raw_os_error() {
+        Some(ENODEV) => Cause::NoFileSystem("nfs"),
+        _ => Cause::Server {
+            server: source.server,
+            source: error,
+        },
+    })
 }
 
 fn negotiate(
@@ -83,7 +90,7 @@ fn negotiate(
     )))
 }
 
-fn port(options: &[String]) -> u16 {
+pub(crate) fn port(options: &[String]) -> u16 {
     let (_, options) = mount_options::split(options);
     let port = |option: &&str| option.strip_prefix("port=")?.parse().ok();
     let given = options.iter().find_map(port);

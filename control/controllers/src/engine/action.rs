@@ -11,7 +11,7 @@ use std::{fmt, iter};
 
 use caravel_api::{Kind, NodeName, ObjectMetaExt, ObjectName, ResourceTypeRef, Revision, Uid};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeSpec};
 use serde_json::Value;
 
 use crate::engine::events::EventRecord;
@@ -103,6 +103,12 @@ pub enum Action {
     Provision { node: NodeName, volume: Value },
     /// Has a node remove such a directory, if it is there.
     Discard { node: NodeName, path: String },
+    /// Has a node create or delete a volume's directory on a shared file system. Refused as a conflict while that is in progress.
+    SharedDirectory {
+        node: NodeName,
+        volume: Box<PersistentVolumeSpec>,
+        exists: bool,
+    },
     /// A create or an update that is built when its turn comes.
     Deferred(Deferred),
     /// Actions on which the rest of the plan does not depend, so their refusal does not stop it. See [`Plan::isolate`].
@@ -310,6 +316,10 @@ impl fmt::Display for Action {
                 write!(f, "provision {name} on {node}")
             }
             Action::Discard { node, path } => write!(f, "discard {path} on {node}"),
+            Action::SharedDirectory { node, exists, .. } => {
+                let verb = if *exists { "provision" } else { "discard" };
+                write!(f, "{verb} a shared directory on {node}")
+            }
             Action::Deferred(deferred) => write!(f, "{}", deferred.build()),
             Action::Isolated(actions) => {
                 let lines = Vec::from_iter(actions.iter().map(Action::to_string));

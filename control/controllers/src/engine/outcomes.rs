@@ -77,8 +77,10 @@ impl Attempt {
             Action::Extensions(Operation::Collect) => (Verb::CollectExtensions, None),
             Action::Finalize { .. } => (Verb::Finalize, None),
             Action::Bind { .. } => (Verb::Bind, None),
-            Action::Provision { .. } => (Verb::Provision, None),
-            Action::Discard { .. } => (Verb::Discard, None),
+            Action::Provision { .. } | Action::SharedDirectory { exists: true, .. } => {
+                (Verb::Provision, None)
+            }
+            Action::Discard { .. } | Action::SharedDirectory { .. } => (Verb::Discard, None),
             // Neither reaches an executor.
             Action::Emit(_) | Action::Isolated(_) => (Verb::Emit, None),
             Action::Deferred(deferred) => return Attempt::of(&deferred.build()),

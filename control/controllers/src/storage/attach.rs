@@ -13,6 +13,7 @@ use std::time::Duration;
 use caravel_api::csi::{attachment_name, split_unique_name, unique_name};
 use caravel_api::storage::claims_of;
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
+use caravel_pod::shared_fs;
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{
     AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
@@ -129,7 +130,9 @@ fn reconcile(
         let is_held = (node.is_none() || in_use.contains_key(id))
             && !is_fenced
             && !node.as_deref().is_some_and(is_out_of_service);
-        if is_held && !node.as_deref().is_some_and(caravel_net::node::is_ready) {
+        // No storage system cuts the old node off from a shared volume, so time alone never frees one.
+        let may_time_out = attachment.spec.attacher != shared_fs::DRIVER;
+        if is_held && may_time_out && !node.as_deref().is_some_and(caravel_net::node::is_ready) {
             plan.waits.insert(id.clone());
             plan.again(time::after(context.now, RECHECK_SECONDS));
         }
@@ -152,6 +155,16 @@ fn reconcile(
                         "AttachVolume.Attach succeeded for volume {volume:?} "
                     ))
                 })
+            }
+            // A shared volume has no attacher: its VolumeAttachment is only a lock.
+            Some(attachment)
+                if it.source.driver == shared_fs::DRIVER
+                    && attachment.metadata.deletion_timestamp.is_none() =>
+            {
+                let mut attached = VolumeAttachment::clone(attachment);
+                attached.status.get_or_insert_default().attached = true;
+                writes.push(Action::update_status(&attached));
+                None
             }
             Some(attachment) => {
                 let status = attachment.status.as_ref();
@@ -214,7 +227,12 @@ fn add_wanted(
             continue;
         };
         let driver = cluster.get::<CSIDriver>(&ObjectName::cluster(&source.driver))?;
-        if driver.is_none_or(|it| it.spec.attach_required != Some(false)) {
+        let is_required = if source.driver == shared_fs::DRIVER {
+            volume.spec.as_ref().is_some_and(shared_fs::is_exclusive)
+        } else {
+            driver.is_none_or(|it| it.spec.attach_required != Some(false))
+        };
+        if is_required {
             let id = attachment_name(&source.driver, &source.volume_handle, node);
             let pods = Vec::new();
             let new = DesiredAttachment {

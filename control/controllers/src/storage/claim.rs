@@ -8,6 +8,7 @@ use caravel_api::storage::{
     annotation, claim_class, claims_of, default_class, has_class, waits_for_consumer,
 };
 use caravel_api::{ObjectMetaExt, ObjectName, time};
+use caravel_pod::shared_fs::PROVISIONER as SHARED_FS;
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -19,7 +20,7 @@ use crate::engine::events::EventRecord;
 use crate::query::mentions;
 use crate::query::summary::versions;
 use crate::storage::binding::{self, annotate};
-use crate::storage::{indexes, local_path, matching};
+use crate::storage::{indexes, local_path, matching, shared_fs};
 use crate::workload::pods;
 
 pub const CONTROLLER: Controller = Controller {
@@ -210,7 +211,8 @@ fn grow(
     volume: &PersistentVolume,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    if annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH) {
+    // A shared volume has neither a node nor a quota, so only its capacity changes.
+    if let Some(LOCAL_PATH | SHARED_FS) = annotation(&volume.metadata, PROVISIONED_BY) {
         return local_path::expand(cluster, claim, volume, context);
     }
     let message = "waiting for an external controller to expand this PVC".to_owned();
@@ -325,7 +327,11 @@ fn provision(
     };
     let provisioner = class.provisioner.as_str();
     if provisioner.starts_with("kubernetes.io/") {
-        return failed(format!("no volume plugin matched name: {provisioner}"));
+        let mut why = format!("no volume plugin matched name: {provisioner}");
+        if provisioner == "kubernetes.io/glusterfs" {
+            why = format!("{why}; use the provisioner {SHARED_FS} with type: glusterfs");
+        }
+        return failed(why);
     }
     let mut plan = Plan::nothing();
     if annotation(&claim.metadata, PROVISIONER) != Some(provisioner) {
@@ -338,6 +344,12 @@ fn provision(
         // The claim comes back changed; the volume is made then.
         if plan.actions.is_empty() {
             plan = local_path::provision(cluster, claim, class, context)?;
+        }
+        return Ok(plan);
+    }
+    if provisioner == SHARED_FS {
+        if plan.actions.is_empty() {
+            plan = shared_fs::provision(cluster, claim, class, context);
         }
         return Ok(plan);
     }

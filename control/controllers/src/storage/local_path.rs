@@ -310,7 +310,7 @@ fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> P
 }
 
 /// As people find it on the node: volume, namespace and claim, in the 255 bytes that a name may have.
-fn directory(volume: &str, claim: &PersistentVolumeClaim) -> String {
+pub(super) fn directory(volume: &str, claim: &PersistentVolumeClaim) -> String {
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let mut name = format!(
         "{volume}_{}_{}",

@@ -5,6 +5,7 @@
 
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation};
 use caravel_api::{Kind, NodeName, ObjectMetaExt};
+use caravel_pod::shared_fs::{PROVISIONER as SHARED_FS, is_shared};
 use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 
@@ -15,7 +16,7 @@ use crate::engine::events::EventRecord;
 use crate::engine::outcomes::Verb;
 use crate::storage::claim::COMPONENT;
 use crate::storage::local_path::{FINALIZER, ON_NODE};
-use crate::storage::{binding, recycler};
+use crate::storage::{binding, recycler, shared_fs};
 
 /// The volume with the deletion finalizer added or removed, where it does not match the reclaim policy.
 ///
@@ -33,7 +34,11 @@ pub fn with_matching_finalizer(volume: &PersistentVolume) -> Option<PersistentVo
         .status
         .as_ref()
         .and_then(|status| status.phase.as_deref());
-    let own = annotation(meta, PROVISIONED_BY) == Some(LOCAL_PATH) && spec.local.is_some();
+    let own = match annotation(meta, PROVISIONED_BY) {
+        Some(LOCAL_PATH) => spec.local.is_some(),
+        Some(SHARED_FS) => is_shared(spec),
+        _ => false,
+    };
     let deleted = meta.deletion_timestamp.is_some();
     let held = meta
         .finalizers
@@ -97,6 +102,9 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
     let spec = volume.spec.clone().unwrap_or_default();
     let path = match (provisioner, &spec.local) {
         (Some(LOCAL_PATH), Some(local)) => local.path.clone(),
+        (Some(SHARED_FS), _) if is_shared(&spec) => {
+            return shared_fs::delete(cluster, volume, context);
+        }
         (Some(foreign), _) if !foreign.starts_with("kubernetes.io/") => return Plan::nothing(),
         (None, _) if spec.csi.is_some() => return Plan::nothing(),
         _ => {
@@ -125,15 +133,22 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
             path,
         });
     }
+    plan.actions.extend(remove_object(volume));
+    plan
+}
+
+/// The writes that follow the deletion of the volume's data.
+pub(super) fn remove_object(volume: &PersistentVolume) -> Vec<Action> {
+    let mut actions = Vec::new();
     let mut free = volume.clone();
     let finalizers = free.metadata.finalizers.get_or_insert_default();
     let held = finalizers.len();
     finalizers.retain(|finalizer| finalizer != FINALIZER);
     if finalizers.len() < held {
-        plan.push(Action::update(&free));
+        actions.push(Action::update(&free));
     }
     if volume.metadata.deletion_timestamp.is_none() {
-        plan.push(Action::delete(volume));
+        actions.push(Action::delete(volume));
     }
-    plan
+    actions
 }

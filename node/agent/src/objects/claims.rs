@@ -70,6 +70,14 @@ impl Claims {
         Ok(())
     }
 
+    /// Mounts the pod's shared volumes again if one is broken. A container must never get a bare mount point.
+    pub async fn repair_shares(&self, pod: &Pod) -> Result<(), ClaimsError> {
+        if self.csi.has_broken_share(pod.metadata.uid()) {
+            Box::pin(self.acquire(pod, &mut Objects::default())).await?;
+        }
+        Ok(())
+    }
+
     /// Maintains the pod's CSI volumes while it runs.
     pub async fn maintain(&self, pod: &Pod) {
         self.csi.maintain(pod).await;

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use caravel_api::csi::attachment_name;
+use caravel_node_state::api::code;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{Patch, PatchParams};
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::client::TIMEOUT;
@@ -16,19 +18,49 @@ use super::{Csi, Use};
 
 const FIRST_POLL: Duration = Duration::from_millis(50);
 const MAX_POLL: Duration = Duration::from_secs(2);
+const MAX_CONFLICTS: usize = 8;
+/// On a Node: the version that a report replaced, if it changed nothing else.
+const CONFIRMED: &str = "caravel.io/volumes-confirmed";
 
 pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
     let _guard = csi.writing_in_use.lock().await;
-    let patch = serde_json::json!({"status": {"volumesInUse": csi.in_use()}});
     let nodes = caravel_client::Api::<Node>::all(csi.api.client());
-    let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
-    let written = nodes.patch_status(&csi.settings.node_name, &params, &patch);
-    csi.api.request(written).await.map_err(CsiError::from)
+    let name = &csi.settings.node_name;
+    let params = PatchParams::default();
+    let mut conflicts = 0;
+    loop {
+        let node = csi.api.request(nodes.get(name)).await?;
+        let body = report(&node, &csi.in_use());
+        let patch = Patch::Merge(&body);
+        match csi
+            .api
+            .request(nodes.patch_status(name, &params, &patch))
+            .await
+        {
+            Err(error) if code(&error) == Some(409) && conflicts < MAX_CONFLICTS => conflicts += 1,
+            written => return Ok(written?),
+        }
+    }
+}
+
+/// A release that timed out may still arrive. Its precondition must fail then, so a report of volumes in use always changes the Node.
+fn report(node: &Node, in_use: &BTreeSet<String>) -> Value {
+    let version = &node.metadata.resource_version;
+    let mut patch =
+        json!({"metadata": {"resourceVersion": version}, "status": {"volumesInUse": in_use}});
+    if !in_use.is_empty() && listed(node) == *in_use {
+        patch["metadata"]["annotations"] = json!({CONFIRMED: version});
+    }
+    patch
+}
+
+fn listed(node: &Node) -> BTreeSet<String> {
+    let lists = node.status.iter().flat_map(|status| &status.volumes_in_use);
+    lists.flatten().cloned().collect()
 }
 
 pub(super) async fn repair_in_use(csi: &Csi, node: &Node) {
-    let listed = node.status.iter().flat_map(|status| &status.volumes_in_use);
-    if BTreeSet::from_iter(listed.flatten().cloned()) != csi.in_use()
+    if listed(node) != csi.in_use()
         && let Err(error) = report_in_use(csi).await
     {
         tracing::warn!(%error, "volumesInUse not written");
@@ -85,5 +117,20 @@ pub(super) async fn publish_context(
     match status.filter(|_| found.metadata.deletion_timestamp.is_none()) {
         Some(status) => Ok(status.attachment_metadata.unwrap_or_default()),
         None => Err(CsiError::AttachmentNotReady(name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_has_a_precondition_and_defeats_a_late_release() {
+        let node = json!({"metadata": {"resourceVersion": "7"}, "status": {"volumesInUse": ["a"]}});
+        let node: Node = serde_json::from_value(node).unwrap();
+        let release = report(&node, &BTreeSet::new());
+        assert_eq!(release["metadata"], json!({"resourceVersion": "7"}));
+        let repeated = report(&node, &listed(&node));
+        assert_eq!(repeated["metadata"]["annotations"][CONFIRMED], "7");
     }
 }

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::str::Utf8Error;
 
 use caravel_node_state::record::RecordError;
-use caravel_volumes::VolumeError;
+use caravel_pod::shared_fs::ShareError;
+use caravel_volumes::{Cause, VolumeError};
 
 use crate::api_error::ApiError;
 use crate::claims::ClaimError;
@@ -58,6 +59,16 @@ pub enum CsiError {
         secret: String,
         source: Utf8Error,
     },
+    #[error("a shared volume needs a PersistentVolumeClaim")]
+    InlineShare,
+    #[error("an earlier pod on this node has not unmounted the volume yet")]
+    Predecessor,
+    #[error("a {0} can mount at most {1} shared volumes")]
+    TooManyShares(&'static str, usize),
+    #[error(transparent)]
+    Share(#[from] ShareError),
+    #[error(transparent)]
+    Mount(#[from] Cause),
     #[error("failed to fetch token: {0}")]
     Token(#[source] ApiError),
     #[error(transparent)]

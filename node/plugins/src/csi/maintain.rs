@@ -7,6 +7,7 @@ use caravel_api::ObjectMetaExt;
 use caravel_kubelet::csi::{Feature, Location, Stats, Unit};
 use caravel_node_state::events::Kind;
 use caravel_node_state::pods::VolumeUsage;
+use caravel_pod::shared_fs::DRIVER;
 use caravel_volumes::Objects;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -50,7 +51,7 @@ impl Csi {
 }
 
 fn is_published(csi: &Csi, uid: &str, target: &Path) -> bool {
-    (csi.uses_of(uid).get(target)).is_some_and(|used| is_ready(csi, used))
+    (csi.uses_of(uid).get(target)).is_some_and(|used| is_ready(csi, used) || used.driver == DRIVER)
 }
 
 /// `size` is the claim's capacity in the round before.
@@ -61,6 +62,10 @@ async fn reconcile(
     is_slow_round: bool,
     size: &mut Option<Quantity>,
 ) -> Result<(), CsiError> {
+    if used.driver == DRIVER {
+        caravel_host::blocking(|| caravel_volumes::shared::trim_log(target));
+        return Ok(());
+    }
     let uid = pod.metadata.uid();
     let driver = driver::find(csi, &used.driver).await?;
     let (features, mut client) = (driver.features().await?, driver.client());

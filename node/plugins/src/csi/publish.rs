@@ -8,6 +8,7 @@ use caravel_api::ObjectMetaExt;
 use caravel_host::spawn_blocking;
 use caravel_kubelet::csi::{Publish, Stage};
 use caravel_node_state::events::Kind;
+use caravel_pod::shared_fs::DRIVER;
 use caravel_volumes::{KernelMounter, Mounter as _, Objects};
 use k8s_openapi::api::core::v1::Pod;
 
@@ -15,7 +16,7 @@ use super::client::{Driver, TIMEOUT};
 use super::error::CsiError;
 use super::volume::{self, Volume};
 use super::{Csi, driver};
-use super::{Use, attachment, expand, request};
+use super::{Use, attachment, expand, request, shared};
 use crate::socket::call;
 
 impl Csi {
@@ -65,18 +66,29 @@ pub(super) fn is_ready(csi: &Csi, used: &Use) -> bool {
 
 /// Mounts can vanish without a reboot, and a container would then write to the node's own disk.
 fn is_usable(csi: &Csi, target: &Path, used: &Use) -> bool {
+    if used.driver == DRIVER {
+        return is_ready(csi, used) && shared::is_usable(csi, target);
+    }
     is_ready(csi, used) && (!used.mounted || is_mounted(target))
 }
 
 /// This runs outside the shared thread pool: the volume's server may be dead.
-async fn apply_fs_group(target: &Path, pod: &Pod) -> std::io::Result<()> {
-    loop {
+pub(super) async fn apply_fs_group(csi: &Csi, pod: &Pod, volume: &Volume, target: &Path) {
+    if request::fs_group(pod).is_none() {
+        return;
+    }
+    let applied = loop {
         let (path, pod) = (target.to_owned(), pod.clone());
         let apply = move || caravel_volumes::apply_fs_group(&path, &pod);
         match caravel_volumes::detached(caravel_volumes::Operation::FsGroup, target, apply).await {
-            Some(result) => return result,
+            Some(result) => break result,
             None => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
         }
+    };
+    // As in the kubelet, the pod starts anyway: NFS servers that squash root refuse this.
+    if let Err(error) = applied {
+        let message = format!("applyFSGroup failed for volume {:?}: {error}", volume.name);
+        csi.events.pod(pod, Kind::Warning, "FailedFSGroup", message);
     }
 }
 
@@ -91,6 +103,9 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         |operation: &'static str| move |error: CsiError| error.during(operation, &volume.name);
     let set_up = during("MountVolume.SetUp");
     let (uid, source) = (pod.metadata.uid(), &volume.source);
+    if source.driver == DRIVER {
+        return shared::set_up(csi, pod, volume).await.map_err(set_up);
+    }
     let spec = request::driver_spec(csi, &source.driver).await;
     let spec = spec.map_err(set_up)?;
     let mode = volume
@@ -152,12 +167,8 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
     (progress.stage(volume, &message).await).map_err(during("MountVolume.MountDevice"))?;
     progress.publish(volume, message).await.map_err(set_up)?;
     let policy = spec.fs_group_policy.as_deref();
-    if request::fs_group(pod).is_some() && volume.gets_group(&features, policy) {
-        // As in the kubelet, the pod starts anyway: NFS servers that squash root refuse this.
-        if let Err(error) = apply_fs_group(&target, pod).await {
-            let message = format!("applyFSGroup failed for volume {:?}: {error}", volume.name);
-            csi.events.pod(pod, Kind::Warning, "FailedFSGroup", message);
-        }
+    if volume.gets_group(&features, policy) {
+        apply_fs_group(csi, pod, volume, &target).await;
     }
     progress.used.mounted = is_mounted(&target);
     expand::if_pending(csi, pod, volume, &driver, &features).await;

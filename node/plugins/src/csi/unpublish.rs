@@ -2,19 +2,23 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
 use caravel_host::spawn_blocking;
 use caravel_kubelet::csi::Location;
 use caravel_node_state::events::Kind;
+use caravel_pod::shared_fs::DRIVER;
 use caravel_volumes::{KernelMounter, Mounter as _};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::client::TIMEOUT;
 use super::error::CsiError;
 use super::{Csi, driver};
-use super::{Use, attachment};
+use super::{Use, attachment, shared};
 use crate::socket::{RpcError, call};
+
+const REPORT_RETRY: Duration = Duration::from_secs(2);
 
 impl Csi {
     /// Tears down the pod's volumes. Its containers must have exited. The caller retries after an error.
@@ -31,8 +35,8 @@ impl Csi {
             .join("pods")
             .join(uid)
             .join("volume-subpaths");
-        let unmounted =
-            spawn_blocking(move || caravel_volumes::teardown(&directory, &KernelMounter));
+        let mounter = self.mounter.clone();
+        let unmounted = spawn_blocking(move || caravel_volumes::teardown(&directory, &*mounter));
         unmounted.await.map_err(CsiError::Unmount)?;
         let each = uses.iter().map(|(target, used)| async move {
             let result = tear_down_volume(self, uid, target, used).await;
@@ -46,8 +50,13 @@ impl Csi {
         });
         let results = futures::future::join_all(each).await;
         if uses.values().any(|used| used.attached) {
-            // If this fails, the `csi-node` component repairs it.
-            let _ = attachment::report_in_use(self).await;
+            // The `csi-node` component repairs a failure. But if the node dies first, only its pod lets fencing free a shared volume.
+            while attachment::report_in_use(self).await.is_err()
+                && uses.values().any(|used| used.driver == DRIVER)
+                && !self.health.borrow().is_shutting_down()
+            {
+                tokio::time::sleep(REPORT_RETRY).await;
+            }
         }
         results.into_iter().collect()
     }
@@ -79,10 +88,14 @@ async fn tear_down_volume(
         })
         .await?;
     }
-    remove(target.to_owned()).await?;
-    // The pod's directory is deleted next, with whatever is in it.
-    if tokio::fs::symlink_metadata(target).await.is_ok() {
-        return Err(CsiError::TargetNotEmpty(target.to_owned()));
+    if used.driver == DRIVER {
+        shared::tear_down(csi, target).await?;
+    } else {
+        remove(target.to_owned()).await?;
+        // The pod's directory is deleted next, with whatever is in it.
+        if tokio::fs::symlink_metadata(target).await.is_ok() {
+            return Err(CsiError::TargetNotEmpty(target.to_owned()));
+        }
     }
     used.published = false;
     record(&used).await;

@@ -10,6 +10,7 @@ pub mod qos;
 pub mod resize;
 pub mod resources;
 pub mod restart;
+pub mod shared_fs;
 pub mod spec;
 pub mod status;
 pub mod unsupported;

@@ -79,3 +79,38 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
         assert_eq!(verbs.join(" "), expected, "case {index}: {plan}");
     }
 }
+
+#[tokio::test]
+async fn a_shared_volume_needs_no_attacher_and_never_times_out() {
+    let driver = caravel_pod::shared_fs::DRIVER;
+    let shared = |objects: String| {
+        let rename = |text: String, node| {
+            text.replace(
+                &attachment_name("d", "h", node),
+                &attachment_name(driver, "h", node),
+            )
+        };
+        let renamed = ["n1", "n2"].into_iter().fold(objects, rename);
+        renamed
+            .replace(": d,", &format!(": {driver},"))
+            .replace("/d^", &format!("/{driver}^"))
+    };
+    let idle = || node(true, false, false, "");
+    let tainted = "taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]";
+    #[rustfmt::skip] // a table
+    let cases = [
+        (vec![idle(), pod("ReadWriteMany")], ""),
+        (vec![idle(), pod("ReadWriteOnce")], "create"),
+        (vec![idle(), pod("ReadWriteOnce"), attachment("n1", false)], "status"),
+        (vec![idle(), pod("ReadWriteOnce"), attachment("n2", true)], "event again"),
+        (vec![node(false, true, true, ""), attachment("n1", true)], ""),
+        (vec![attachment("n1", true)], ""),
+        (vec![node(false, true, true, tainted), attachment("n1", true)], "status delete"),
+    ];
+    for (index, (objects, expected)) in cases.into_iter().enumerate() {
+        let objects = Vec::from_iter(objects.into_iter().map(shared));
+        let plan = plan_waited(9999, &super::CONTROLLER, "n1", &objects).await;
+        let verbs = Vec::from_iter(plan.lines().filter_map(|line| line.split(' ').next()));
+        assert_eq!(verbs.join(" "), expected, "case {index}: {plan}");
+    }
+}

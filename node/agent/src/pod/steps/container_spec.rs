@@ -89,6 +89,8 @@ impl SpecBuilder {
             .map_err(SpecError::config)?;
         unsupported::admit_ephemeral(pod, container, apparmor::is_enabled(self.node.machine()))
             .map_err(SpecError::config)?;
+        let repaired = self.volumes.claims().repair_shares(pod).await;
+        repaired.map_err(SpecError::config)?;
         let env = self
             .environments
             .of_container(pod, container, &request.ips, &request.volumes)

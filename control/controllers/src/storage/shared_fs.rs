@@ -1,0 +1,231 @@
+//! Provisions and deletes the volumes of `caravel.io/shared-fs`: each is a directory on NFS, CephFS or GlusterFS (ADR 91).
+//!
+//! A node does the work and is polled, so a file system that hangs holds no worker. After a failure, the next node is tried.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use caravel_api::storage::PROVISIONED_BY;
+use caravel_api::{NodeName, ObjectMetaExt, time};
+use caravel_pod::placement::NodeTerm;
+use caravel_pod::shared_fs::{DRIVER, PROVISIONER, Share};
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, SecretReference,
+    TopologySelectorTerm, VolumeNodeAffinity,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+
+use crate::cluster::Cluster;
+use crate::engine::action::{Action, Attempts, Plan, reference};
+use crate::engine::controller::ReconcileContext;
+use crate::engine::events::EventRecord;
+use crate::engine::outcomes::Verb;
+use crate::query::summary::{Summaries, Summary};
+use crate::storage::binding::annotate;
+use crate::storage::claim::{COMPONENT, event, warning};
+use crate::storage::local_path::{FINALIZER, directory};
+use crate::storage::matching::claim_spec;
+use crate::storage::reclaim;
+
+const RETRY_SECONDS: i64 = 15;
+/// The key in [`Plan::tried`].
+const FAILURES: &str = "shared-fs";
+
+pub fn provision(
+    cluster: &Cluster,
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    context: &ReconcileContext<'_>,
+) -> Plan {
+    let failed = |why: String| {
+        let class = class.metadata.name();
+        let message = format!("failed to provision volume with StorageClass {class:?}: {why}");
+        vec![warning(claim, "ProvisioningFailed", message)]
+    };
+    let wanted = claim_spec(claim);
+    if wanted.selector.is_some() || wanted.data_source.is_some() || wanted.data_source_ref.is_some()
+    {
+        return Plan::of(failed(format!(
+            "{PROVISIONER} supports neither a selector nor a data source"
+        )));
+    }
+    let name = format!("pvc-{}", claim.metadata.uid());
+    let spec = volume_spec(&name, claim, class);
+    if let Err(error) = Share::of_volume(&spec) {
+        return Plan::of(failed(error.to_string()));
+    }
+    let message = format!("Successfully provisioned volume {name} using {PROVISIONER}");
+    let mut volume = PersistentVolume {
+        spec: Some(spec.clone()),
+        ..PersistentVolume::default()
+    };
+    let deletes = class.reclaim_policy.as_deref() != Some("Retain");
+    volume.metadata.name = Some(name);
+    volume.metadata.finalizers = deletes.then(|| vec![FINALIZER.to_owned()]);
+    annotate(&mut volume.metadata, PROVISIONED_BY, PROVISIONER);
+    let then = vec![
+        Action::create(&volume),
+        event(claim, "ProvisioningSucceeded", message),
+    ];
+    on_a_node(cluster, spec, Verb::Provision, context, failed, then)
+}
+
+pub fn delete(
+    cluster: &Cluster,
+    volume: &PersistentVolume,
+    context: &ReconcileContext<'_>,
+) -> Plan {
+    const REASON: &str = "VolumeFailedDelete";
+    let then = reclaim::remove_object(volume);
+    if then.is_empty() {
+        return Plan::nothing();
+    }
+    let phase = volume
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    // Each node fails in other words, and a new status for each would wake this key without a back-off.
+    let failed = |why: String| match phase {
+        Some("Failed") => vec![Action::Emit(EventRecord::warning(
+            reference(volume),
+            COMPONENT,
+            REASON,
+            why,
+        ))],
+        _ => reclaim::failed(volume, REASON, &why).actions,
+    };
+    let spec = volume.spec.clone().unwrap_or_default();
+    on_a_node(cluster, spec, Verb::Discard, context, failed, then)
+}
+
+/// Reports the last failure, and plans the work on the directory, followed by `then`.
+fn on_a_node(
+    cluster: &Cluster,
+    volume: PersistentVolumeSpec,
+    verb: Verb,
+    context: &ReconcileContext<'_>,
+    failed: impl Fn(String) -> Vec<Action>,
+    then: Vec<Action>,
+) -> Plan {
+    let mut plan = Plan::nothing();
+    plan.again(time::after(context.now, RETRY_SECONDS));
+    let nodes = candidates(cluster, &volume);
+    if nodes.is_empty() {
+        plan.actions = failed("no node is ready to mount the file system".into());
+        return plan;
+    }
+    let mut times = context
+        .last
+        .tried
+        .get(FAILURES)
+        .map_or(0, |attempts| attempts.times);
+    if let Some(error) = context
+        .last
+        .refusal(verb)
+        .filter(|error| !error.is_conflict())
+    {
+        times = times.wrapping_add(1);
+        plan.actions = failed(error.to_string());
+    }
+    plan.tried.insert(
+        FAILURES.into(),
+        Attempts {
+            times,
+            last: context.now,
+        },
+    );
+    plan.push(Action::SharedDirectory {
+        node: nodes[times as usize % nodes.len()].clone(),
+        volume: Box::new(volume),
+        exists: verb == Verb::Provision,
+    });
+    plan.actions.extend(then);
+    plan
+}
+
+/// The labels of a node that is ready.
+#[derive(PartialEq)]
+struct ReadyNode(BTreeMap<String, String>);
+
+impl Summary for ReadyNode {
+    type Kind = Node;
+
+    fn of(node: &Node) -> Option<Self> {
+        caravel_net::node::is_ready(node)
+            .then(|| Self(node.metadata.labels.clone().unwrap_or_default()))
+    }
+}
+
+fn candidates(cluster: &Cluster, volume: &PersistentVolumeSpec) -> Vec<NodeName> {
+    let required = volume
+        .node_affinity
+        .iter()
+        .flat_map(|affinity| &affinity.required);
+    let terms = required.flat_map(|selector| &selector.node_selector_terms);
+    let terms = Vec::from_iter(terms.map(NodeTerm::read));
+    let nodes = cluster.view::<Summaries<ReadyNode>>();
+    nodes
+        .iter()
+        .filter(|(key, node)| {
+            terms.is_empty() || terms.iter().any(|term| term.matches(&key.name, &node.0))
+        })
+        .map(|(key, _)| NodeName::new(key.name.as_str()))
+        .collect()
+}
+
+/// The volume has all of the class's parameters, so it outlives the class.
+fn volume_spec(
+    name: &str,
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+) -> PersistentVolumeSpec {
+    let wanted = claim_spec(claim);
+    let mut parameters = class.parameters.clone().unwrap_or_default();
+    let secret = SecretReference {
+        name: parameters.remove("secretName"),
+        namespace: parameters.remove("secretNamespace"),
+    };
+    let terms = Vec::from_iter(class.allowed_topologies.iter().flatten().map(node_term));
+    PersistentVolumeSpec {
+        access_modes: wanted.access_modes.clone(),
+        capacity: wanted
+            .resources
+            .as_ref()
+            .and_then(|resources| resources.requests.clone()),
+        claim_ref: Some(reference(claim)),
+        csi: Some(CSIPersistentVolumeSource {
+            driver: DRIVER.into(),
+            volume_handle: directory(name, claim),
+            fs_type: parameters.get("type").cloned(),
+            volume_attributes: Some(parameters),
+            node_stage_secret_ref: (secret != SecretReference::default()).then_some(secret),
+            ..CSIPersistentVolumeSource::default()
+        }),
+        mount_options: class.mount_options.clone(),
+        node_affinity: (!terms.is_empty()).then_some(VolumeNodeAffinity {
+            required: Some(NodeSelector {
+                node_selector_terms: terms,
+            }),
+        }),
+        persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
+        storage_class_name: class.metadata.name.clone(),
+        volume_mode: wanted.volume_mode.clone(),
+        ..PersistentVolumeSpec::default()
+    }
+}
+
+fn node_term(topology: &TopologySelectorTerm) -> NodeSelectorTerm {
+    let rules = topology.match_label_expressions.iter().flatten();
+    let rules = rules.map(|rule| NodeSelectorRequirement {
+        key: rule.key.clone(),
+        operator: "In".into(),
+        values: Some(rule.values.clone()),
+    });
+    NodeSelectorTerm {
+        match_expressions: Some(rules.collect()),
+        match_fields: None,
+    }
+}

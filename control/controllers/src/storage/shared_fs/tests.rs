@@ -1,0 +1,100 @@
+//! Which node works on a shared volume's directory, and what follows.
+
+use caravel_api::ApiError;
+
+use crate::engine::controller::Controller;
+use crate::engine::outcomes::{Attempt, Outcomes, Verb};
+use crate::settings::Settings;
+use crate::storage::{claim, volume};
+use crate::testing::{cluster, decide_deferred};
+
+const PARAMETERS: &str = "type: glusterfs, servers: s, path: p";
+
+/// The first word of each action, or the node that it is sent to.
+async fn steps(
+    controller: &Controller,
+    key: &str,
+    objects: String,
+    refusal: Option<(Verb, ApiError)>,
+) -> String {
+    let node = |(name, ready)| {
+        format!(
+            "{{apiVersion: v1, kind: Node, metadata: {{name: {name}, labels: {{rack: {name}}}}}, status: {{conditions: [{{type: Ready, status: '{ready}'}}]}}}}"
+        )
+    };
+    let mut all = Vec::from([("n0", "Unknown"), ("n1", "True"), ("n2", "True")].map(node));
+    all.push(objects);
+    let (store, _) = cluster(&all).await;
+    let refused =
+        Vec::from_iter(refusal.map(|(verb, error)| (Attempt { verb, object: None }, error)));
+    let last = Outcomes {
+        refused,
+        ..Outcomes::default()
+    };
+    let plan = decide_deferred(
+        0,
+        &last,
+        controller,
+        &store.snapshot(),
+        key,
+        &Settings::default(),
+    )
+    .to_string();
+    let words = plan
+        .lines()
+        .filter_map(|line| match line.split_once(" a shared directory on ") {
+            Some((_, node)) => Some(node),
+            None => line.split(' ').next(),
+        });
+    Vec::from_iter(words.filter(|word| *word != "again")).join(" ")
+}
+
+#[tokio::test]
+async fn a_volume_is_created_after_its_directory() {
+    let rack = |name| {
+        format!("allowedTopologies: [{{matchLabelExpressions: [{{key: rack, values: [{name}]}}]}}]")
+    };
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("", "", "", None, "n1 create event"),
+        ("", "", "", Some(ApiError::new(409, "Conflict", "")), "n1 create event"),
+        ("", "", "", Some(ApiError::unavailable("no client")), "event n2 create event"),
+        ("", &rack("n2"), "", None, "n2 create event"),
+        ("", &rack("n0"), "", None, "event"),
+        ("resturl: x", "", "", None, "event"),
+        ("", "", "volumeMode: Block", None, "event"),
+        ("", "", "dataSource: {kind: PersistentVolumeClaim, name: b}", None, "event"),
+    ];
+    for (parameter, class, claim, error, expected) in cases {
+        let objects = format!(
+            "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: s}}, provisioner: caravel.io/shared-fs,
+              parameters: {{{PARAMETERS}, {parameter}}}, {class}}}
+---
+{{apiVersion: v1, kind: PersistentVolumeClaim, spec: {{storageClassName: s, {claim}}},
+              metadata: {{name: c, namespace: a, uid: u, annotations: {{volume.kubernetes.io/storage-provisioner: caravel.io/shared-fs}}}}}}"
+        );
+        let refusal = error.map(|error| (Verb::Provision, error));
+        let found = steps(&claim::CONTROLLER, "a/c", objects, refusal).await;
+        assert_eq!(found, expected, "{parameter}{class}{claim}");
+    }
+}
+
+#[tokio::test]
+async fn a_volume_is_deleted_after_its_directory() {
+    for (policy, phase, has_failed, expected) in [
+        ("Delete", "Released", false, "n1 update delete"),
+        ("Delete", "Released", true, "status event n2 update delete"),
+        ("Delete", "Failed", true, "event n2 update delete"),
+        ("Retain", "Released", false, "update"),
+    ] {
+        let object = format!(
+            "{{apiVersion: v1, kind: PersistentVolume, status: {{phase: {phase}}},
+              metadata: {{name: v, finalizers: [kubernetes.io/pv-controller], annotations: {{pv.kubernetes.io/provisioned-by: caravel.io/shared-fs}}}},
+              spec: {{persistentVolumeReclaimPolicy: {policy}, claimRef: {{namespace: a, name: c, uid: u}},
+                csi: {{driver: shared-fs.caravel.io, volumeHandle: d, volumeAttributes: {{{PARAMETERS}}}}}}}}}"
+        );
+        let refusal = has_failed.then(|| (Verb::Discard, ApiError::unavailable("no client")));
+        let found = steps(&volume::CONTROLLER, "v", object, refusal).await;
+        assert_eq!(found, expected, "{policy} {phase}");
+    }
+}

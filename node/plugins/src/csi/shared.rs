@@ -1,0 +1,156 @@
+//! The volumes of `caravel.io/shared-fs`. They are recorded and attached as CSI volumes are, but the node mounts them without a driver.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use caravel_api::ObjectMetaExt;
+use caravel_host::blocking;
+use caravel_pod::shared_fs::{DRIVER, Share, is_exclusive};
+use caravel_volumes::{Cause, Mounter, Operation, detached, shared};
+use k8s_openapi::api::core::v1::Pod;
+
+use super::error::CsiError;
+use super::volume::Volume;
+use super::{Csi, Use, attachment, publish, request};
+
+/// Each mount can have a process, whose memory counts against no pod.
+const MAX_PER_POD: usize = 16;
+const MAX_PER_NODE: usize = 256;
+const TIMEOUT: Duration = Duration::from_secs(45);
+const POLL: Duration = Duration::from_millis(250);
+const POLLS: usize = 40;
+
+impl Csi {
+    /// Whether one of the pod's shared volumes has lost its mount or its client, and must be published again.
+    pub fn has_broken_share(&self, uid: &str) -> bool {
+        let uses = self.uses_of(uid);
+        uses.iter()
+            .any(|(target, used)| used.driver == DRIVER && !is_usable(self, target))
+    }
+}
+
+pub(super) fn is_usable(csi: &Csi, target: &Path) -> bool {
+    blocking(|| shared::is_usable(target, &*csi.mounter))
+}
+
+pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
+    let claimed = volume.claimed.as_ref();
+    // Otherwise a pod's author could choose the server and the directory.
+    let spec = claimed.and_then(|claimed| claimed.volume.as_ref()?.spec.as_ref());
+    let spec = spec.ok_or(CsiError::InlineShare)?;
+    let mut share = Share::of_volume(spec)?;
+    share
+        .options
+        .extend(volume.read_only.then(|| "ro".to_owned()));
+    let uid = pod.metadata.uid();
+    let pod_dir = csi.settings.kubelet_dir.join("pods").join(uid);
+    let target = shared::target(&pod_dir, &volume.name);
+    // Containers that start at the same time all find the mount broken.
+    let _guard = csi.locks.lock(&target.to_string_lossy()).await;
+    let recorded = csi.uses_of(uid).remove(&target);
+    if recorded.is_some_and(|used| publish::is_ready(csi, &used)) && is_usable(csi, &target) {
+        return Ok(target);
+    }
+    let mut used = Use {
+        driver: DRIVER.into(),
+        handle: share.directory.clone(),
+        names: volume.names.clone(),
+        attached: is_exclusive(spec),
+        mounted: true,
+        ..Use::default()
+    };
+    check_limits(csi, uid, &target)?;
+    csi.record(uid, &target, &used).await?;
+    if used.attached {
+        wait_for_predecessors(csi, pod, &used).await?;
+        attachment::wait(csi, uid, &used).await?;
+    }
+    let secret = request::secrets(csi, volume.source.node_stage_secret_ref.as_ref()).await?;
+    let mount =
+        move |target: &Path, mounter: &dyn Mounter| shared::mount(&share, &secret, target, mounter);
+    run(csi, &target, mount).await?;
+    if volume.gets_group(&[], None) {
+        publish::apply_fs_group(csi, pod, volume, &target).await;
+    }
+    used.ready_in = Some(csi.settings.boot_id.clone());
+    csi.record(uid, &target, &used).await?;
+    Ok(target)
+}
+
+pub(super) async fn tear_down(csi: &Csi, target: &Path) -> Result<(), CsiError> {
+    run(csi, target, shared::unmount).await
+}
+
+/// The client of a pod that is being replaced on this node may still have writes queued.
+async fn wait_for_predecessors(csi: &Csi, pod: &Pod, used: &Use) -> Result<(), CsiError> {
+    for _ in 0..POLLS {
+        let mut users = csi.uses.lock().clone();
+        users.retain(|uid, uses| {
+            let has_client = |(target, other): (&PathBuf, &Use)| {
+                other.is_same_volume(used) && target.parent().is_some_and(Path::exists)
+            };
+            uid != pod.metadata.uid() && uses.iter().any(has_client)
+        });
+        let stays = |uid: &String| {
+            csi.pods
+                .by_uid(uid)
+                .is_some_and(|view| !is_predecessor(&view.pod, pod))
+        };
+        if users.keys().all(stays) {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Err(CsiError::Predecessor)
+}
+
+/// After a forced deletion, only the name shows it.
+fn is_predecessor(other: &Pod, pod: &Pod) -> bool {
+    other.metadata.deletion_timestamp.is_some()
+        || caravel_pod::status::is_terminal(other)
+        || other.metadata.name == pod.metadata.name
+}
+
+fn check_limits(csi: &Csi, uid: &str, target: &Path) -> Result<(), CsiError> {
+    let is_other = |(path, used): &(&PathBuf, &Use)| used.driver == DRIVER && *path != target;
+    if csi.uses_of(uid).iter().filter(is_other).count() >= MAX_PER_POD {
+        return Err(CsiError::TooManyShares("pod", MAX_PER_POD));
+    }
+    if csi.uses.lock().values().flatten().filter(is_other).count() >= MAX_PER_NODE {
+        return Err(CsiError::TooManyShares("node", MAX_PER_NODE));
+    }
+    Ok(())
+}
+
+/// Runs `work` on its own thread. Until it returns, also after the timeout, other work on `target` fails.
+async fn run(
+    csi: &Csi,
+    target: &Path,
+    work: impl FnOnce(&Path, &dyn Mounter) -> Result<(), Cause> + Send + 'static,
+) -> Result<(), CsiError> {
+    let mounter = csi.mounter.clone();
+    let path = target.to_owned();
+    let running = detached(Operation::Share, target, move || work(&path, &*mounter));
+    let result = tokio::time::timeout(TIMEOUT, running).await.ok().flatten();
+    Ok(result.unwrap_or(Err(Cause::Blocked))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn a_pod_waits_only_for_those_that_it_may_replace() {
+        let pod = from_value(json!({"metadata": {"name": "a"}})).unwrap();
+        for (name, deleted, phase, expected) in [
+            ("b", None, "Running", false),
+            ("a", None, "Running", true),
+            ("b", None, "Failed", true),
+            ("b", Some("2026-01-01T00:00:00Z"), "Running", true),
+        ] {
+            let other = json!({"metadata": {"name": name, "deletionTimestamp": deleted}, "status": {"phase": phase}});
+            let found = super::is_predecessor(&from_value(other).unwrap(), &pod);
+            assert_eq!(found, expected, "{name} {phase}");
+        }
+    }
+}

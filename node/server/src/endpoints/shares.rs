@@ -1,0 +1,46 @@
+//! Creates or deletes a volume's directory on a shared file system for a server, which repeats its request while the status is 202.
+
+use caravel_pod::shared_fs::{DirectoryRequest, is_name};
+use caravel_volumes::Cause;
+use caravel_volumes::shared::directory::{self, Change};
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Limited};
+
+use crate::message::{Body, RequestBody, text};
+use crate::state::State;
+
+const MAX_REQUEST: usize = 64 * 1024;
+
+pub(crate) async fn serve(state: &State, request: Request<RequestBody>) -> Response<Body> {
+    let change = match *request.method() {
+        Method::PUT => Change::Create,
+        Method::DELETE => Change::Delete,
+        _ => return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed"),
+    };
+    let body = Limited::new(request.into_body(), MAX_REQUEST)
+        .collect()
+        .await;
+    let decoded = body
+        .ok()
+        .and_then(|body| serde_json::from_slice(&body.to_bytes()).ok());
+    let Some(DirectoryRequest { share, secret }) = decoded else {
+        return text(
+            StatusCode::BAD_REQUEST,
+            "the request is invalid or larger than 64 KiB",
+        );
+    };
+    if !is_name(&share.directory) {
+        return text(StatusCode::BAD_REQUEST, "the directory's name is invalid");
+    }
+    match directory::poll(
+        change,
+        share,
+        secret,
+        &state.paths.kubelet,
+        state.mounter.clone(),
+    ) {
+        Ok(()) => text(StatusCode::OK, ""),
+        Err(Cause::Blocked) => text(StatusCode::ACCEPTED, ""),
+        Err(cause) => text(StatusCode::INTERNAL_SERVER_ERROR, &cause.to_string()),
+    }
+}

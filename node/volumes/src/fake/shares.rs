@@ -1,0 +1,116 @@
+//! Fake clients of one shared file system, which is a real directory.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{MutexGuard, PoisonError};
+
+use caravel_pod::shared_fs::Share;
+
+use super::FakeMounter;
+use crate::error::{Cause, io as failed};
+use crate::shared::{Clients, Secret, home};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShareState {
+    Live,
+    /// Its pending writes were discarded.
+    Aborted,
+    /// Its pending writes were flushed.
+    Unmounted,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Shares {
+    backing: PathBuf,
+    is_reachable: bool,
+    /// The ID of each home's client, and its volume's directory.
+    homes: BTreeMap<PathBuf, (u64, PathBuf)>,
+    states: BTreeMap<u64, ShareState>,
+}
+
+impl Shares {
+    fn live(&mut self, home: &Path) -> Option<&mut ShareState> {
+        let state = self.states.get_mut(&self.homes.get(home)?.0);
+        state.filter(|state| **state == ShareState::Live)
+    }
+
+    pub(super) fn reboot(&mut self) {
+        for (id, _) in std::mem::take(&mut self.homes).into_values() {
+            self.states.insert(id, ShareState::Aborted);
+        }
+    }
+}
+
+impl FakeMounter {
+    /// Every share is the directory `backing`.
+    pub fn with_shares(backing: PathBuf) -> Self {
+        let mounter = Self::default();
+        mounter.shares().backing = backing;
+        mounter.set_shares_reachable(true);
+        mounter
+    }
+
+    /// Without its servers, a client can neither connect nor flush.
+    pub fn set_shares_reachable(&self, is_reachable: bool) {
+        self.shares().is_reachable = is_reachable;
+    }
+
+    /// The ID of the client that is mounted at `target`, and the directory that it shows.
+    pub fn share_at(&self, target: &Path) -> Option<(u64, PathBuf)> {
+        self.table().get(target)?;
+        self.shares().homes.get(home(target)).cloned()
+    }
+
+    /// # Panics
+    /// The ID is not from [`Self::share_at`].
+    pub fn share_state(&self, id: u64) -> ShareState {
+        self.shares().states[&id]
+    }
+
+    pub(super) fn shares(&self) -> MutexGuard<'_, Shares> {
+        self.shares.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Clients for FakeMounter {
+    fn connect(&self, share: &Share, _: &Secret, home: &Path) -> Result<File, Cause> {
+        let mut shares = self.shares();
+        if !shares.is_reachable {
+            return Err(failed("mount", share.path.as_ref())(
+                io::ErrorKind::TimedOut.into(),
+            ));
+        }
+        if shares.live(home).is_none() {
+            let id = shares.states.len() as u64;
+            let directory = shares.backing.join(&share.directory);
+            shares.states.insert(id, ShareState::Live);
+            shares.homes.insert(home.to_owned(), (id, directory));
+        }
+        File::open(&shares.backing).map_err(failed("open", &shares.backing))
+    }
+
+    fn is_live(&self, home: &Path) -> bool {
+        self.shares().live(home).is_some()
+    }
+
+    fn disconnect(&self, home: &Path) -> io::Result<()> {
+        let mut shares = self.shares();
+        let is_reachable = shares.is_reachable;
+        match shares.live(home) {
+            Some(_) if !is_reachable => return Err(io::ErrorKind::TimedOut.into()),
+            Some(state) => *state = ShareState::Unmounted,
+            None => {}
+        }
+        shares.homes.remove(home);
+        Ok(())
+    }
+
+    fn abort(&self, home: &Path) -> io::Result<()> {
+        if let Some(state) = self.shares().live(home) {
+            *state = ShareState::Aborted;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,156 @@
+//! Mounts a pod's volumes on NFS, CephFS and GlusterFS (ADR 91).
+//!
+//! Each pod has its own client for each volume, so that fencing can abort it. A client has a local directory, its `home`. The whole
+//! file system is mounted at `share` in it, and the volume's directory is bound to `mount`. Mounting never creates that directory.
+
+mod command;
+pub mod directory;
+mod fuse;
+mod kernel;
+mod nfs;
+mod reset;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use caravel_pod::shared_fs::Share;
+use rustix::fs::{Mode, OFlags, openat};
+use rustix::io::Errno;
+
+use crate::error::{Cause, io as failed};
+use crate::mounter::Mounter;
+
+pub use fuse::trim_log;
+
+const HOMES: &str = "volumes/caravel.io~shared-fs";
+const ROOT: &str = "share";
+const TARGET: &str = "mount";
+
+/// The data of a class's Secret.
+pub type Secret = BTreeMap<String, String>;
+
+/// The clients of shared file systems, by their homes: an edge with a fake.
+pub trait Clients {
+    /// Starts a client unless a live one exists, and opens the root of its file system.
+    fn connect(&self, share: &Share, secret: &Secret, home: &Path) -> Result<File, Cause>;
+    /// False once the client has exited or was aborted. Never waits for a server.
+    fn is_live(&self, home: &Path) -> bool;
+    /// Stops the client. Success means that it has no writes left.
+    fn disconnect(&self, home: &Path) -> io::Result<()>;
+    /// Discards the client's pending writes, and makes later ones fail. Never waits for a server.
+    fn abort(&self, home: &Path) -> io::Result<()>;
+}
+
+/// Where the pod's containers find the PersistentVolume.
+pub fn target(pod_dir: &Path, volume: &str) -> PathBuf {
+    pod_dir.join(HOMES).join(volume).join(TARGET)
+}
+
+pub(crate) fn home(target: &Path) -> &Path {
+    target.parent().unwrap_or(target)
+}
+
+/// Whether a container that mounts `target` gets the volume. Never waits for a server.
+pub fn is_usable(target: &Path, mounter: &dyn Mounter) -> bool {
+    mounter.clients().is_live(home(target)) && mounter.is_mounted(target).unwrap_or(false)
+}
+
+/// Mounts the volume, in place of a broken mount if there is one. Blocks while the servers do not respond.
+///
+/// # Errors
+/// The file system cannot be mounted, or lacks the volume's directory.
+pub fn mount(
+    share: &Share,
+    secret: &Secret,
+    target: &Path,
+    mounter: &dyn Mounter,
+) -> Result<(), Cause> {
+    let root = connect(share, secret, home(target), mounter)?;
+    let directory = open_directory(&root, share, OFlags::PATH)?;
+    if !mounter
+        .is_mounted(target)
+        .map_err(failed("look up", target))?
+    {
+        fs::create_dir_all(target).map_err(failed("create", target))?;
+    }
+    mounter
+        .bind(directory.as_fd(), target)
+        .map_err(failed("bind", target))
+}
+
+/// Blocks until the client has no writes left. Only then may another node have the volume.
+///
+/// # Errors
+/// The client may still write; try again.
+pub fn unmount(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
+    remove(home(target), mounter)
+}
+
+/// Aborts the clients of a pod whose processes were sent SIGKILL. Needs neither the daemon nor a server.
+///
+/// # Errors
+/// A client may still write. The others were aborted.
+pub fn abort(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<()> {
+    let homes = match fs::read_dir(pod_dir.join(HOMES)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        homes => homes?,
+    };
+    let results = Vec::from_iter(homes.map(|home| mounter.clients().abort(&home?.path())));
+    results.into_iter().collect()
+}
+
+fn connect(
+    share: &Share,
+    secret: &Secret,
+    home: &Path,
+    mounter: &dyn Mounter,
+) -> Result<File, Cause> {
+    if !mounter.clients().is_live(home) {
+        discard(home, mounter)?;
+        // Other users of the machine must not reach the other volumes on the share.
+        let created = DirBuilder::new().recursive(true).mode(0o750).create(home);
+        created.map_err(failed("create", home))?;
+    }
+    mounter.clients().connect(share, secret, home)
+}
+
+fn open_directory(root: &File, share: &Share, flags: OFlags) -> Result<OwnedFd, Cause> {
+    let flags = flags | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let path = Path::new(&share.path).join(&share.directory);
+    openat(root, &share.directory, flags, Mode::empty()).map_err(|errno| match errno {
+        Errno::NOENT => Cause::NoPath(path.display().to_string()),
+        _ => failed("open", &path)(errno.into()),
+    })
+}
+
+fn discard(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
+    mounter
+        .clients()
+        .abort(home)
+        .map_err(failed("abort", home))?;
+    remove(home, mounter)
+}
+
+fn remove(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
+    detach(&home.join(TARGET), mounter)
+        .and_then(|()| mounter.clients().disconnect(home))
+        .and_then(|()| caravel_tree::remove(home))
+        .map_err(failed("unmount", home))
+}
+
+/// Removing the mount point also detaches its copies in other mount namespaces, which would keep the client running.
+fn detach(path: &Path, mounter: &dyn Mounter) -> io::Result<()> {
+    for mounted in mounter.below(path)? {
+        mounter.unmount_external(&mounted)?;
+    }
+    match fs::remove_dir(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}

@@ -1,0 +1,89 @@
+//! The command lines of the FUSE clients. Both stay in the foreground and log to standard error. Pure.
+
+use std::net::Ipv6Addr;
+
+use caravel_pod::shared_fs::{Share, is_name};
+
+use super::Secret;
+use crate::error::Cause;
+use crate::mount_options;
+
+/// Without the mount point, which comes last.
+pub(super) struct ClientCommand {
+    pub program: &'static str,
+    pub arguments: Vec<String>,
+    pub environment: Option<(&'static str, String)>,
+}
+
+pub(super) fn glusterfs(share: &Share, servers: &[String]) -> ClientCommand {
+    let fixed = [
+        "--no-daemon",
+        "--log-file=/dev/stderr",
+        "--log-level=ERROR",
+        // Otherwise close() returns before the writes, and an unmount drops them.
+        "--xlator-option=*-write-behind.flush-behind=off",
+        // A connection that the client has closed is beyond an abort, and the kernel would retransmit its writes for minutes.
+        "--xlator-option=*-client-*.transport.tcp-user-timeout=10",
+    ];
+    let mut arguments = Vec::from(fixed.map(String::from));
+    arguments.push(format!("--volfile-id={}", share.path));
+    arguments.extend(
+        servers
+            .iter()
+            .map(|server| format!("--volfile-server={server}")),
+    );
+    arguments.extend(options(share));
+    ClientCommand {
+        program: "glusterfs",
+        arguments,
+        environment: None,
+    }
+}
+
+pub(super) fn ceph_fuse(share: &Share, secret: &Secret) -> Result<ClientCommand, Cause> {
+    let is_base64 = |key: &str| {
+        !key.is_empty()
+            && key
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte))
+    };
+    let value = |key: &'static str, is_valid: fn(&str) -> bool| {
+        let value = secret.get(key).map(|value| value.trim());
+        value
+            .filter(|value| is_valid(value))
+            .ok_or(Cause::Credential(key))
+    };
+    let monitors = Vec::from_iter(share.servers.iter().map(
+        |server| match server.parse::<Ipv6Addr>() {
+            Ok(address) => format!("[{address}]"),
+            Err(_) => server.clone(),
+        },
+    ));
+    let fixed = [
+        "-f",
+        "--conf=/dev/null",
+        "--keyring=/dev/null",
+        "--log-file=/dev/null",
+        "--admin-socket",
+        "",
+    ];
+    let mut arguments = Vec::from(fixed.map(String::from));
+    arguments.extend([
+        format!("--id={}", value("userID", is_name)?),
+        format!("--mon-host={}", monitors.join(",")),
+        format!("--client-mountpoint={}", share.path),
+    ]);
+    arguments.extend(options(share));
+    // Every user of the machine can read a command line.
+    let key = format!("--key={}", value("userKey", is_base64)?);
+    Ok(ClientCommand {
+        program: "ceph-fuse",
+        arguments,
+        environment: Some(("CEPH_ARGS", key)),
+    })
+}
+
+fn options(share: &Share) -> impl Iterator<Item = String> {
+    let (_, options) = mount_options::split(&share.options);
+    options.into_iter().map(|option| format!("--{option}"))
+}

@@ -1,0 +1,90 @@
+//! Creates and deletes volumes' directories for the provisioner. Each operation has a client of its own, and nobody waits for it.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::sync::Arc;
+
+use caravel_api::csi::digest;
+use caravel_pod::shared_fs::Share;
+use rustix::fs::{Mode, OFlags, fchmod, fsync, mkdirat};
+use rustix::io::Errno;
+
+use super::{Secret, connect, discard, open_directory, remove};
+use crate::deadline::{self, Operation};
+use crate::error::{Cause, io as failed};
+use crate::mounter::Mounter;
+
+/// Below the kubelet's directory. It has a directory for each share and kind of change, and the homes are in those.
+const QUEUES: &str = "plugins/caravel.io~shared-fs";
+const CLIENTS_PER_QUEUE: usize = 4;
+
+#[derive(Clone, Copy, Debug)]
+pub enum Change {
+    Create,
+    Delete,
+}
+
+/// Starts the change, or returns the result of the one that was started.
+///
+/// # Errors
+/// [`Cause::Blocked`] until it has finished.
+pub fn poll(
+    change: Change,
+    share: Share,
+    secret: Secret,
+    kubelet_dir: &Path,
+    mounter: Arc<dyn Mounter>,
+) -> Result<(), Cause> {
+    let queue = digest(&[&format!("{change:?} {:?}", share.servers), &share.path]);
+    let home = kubelet_dir.join(QUEUES).join(queue).join(&share.directory);
+    deadline::poll(
+        Operation::ShareDirectory,
+        &home.clone(),
+        CLIENTS_PER_QUEUE,
+        move || {
+            let root = connect(&share, &secret, &home, &*mounter);
+            let changed = root.and_then(|root| apply(change, &root, &share));
+            let removed = remove(&home, &*mounter);
+            if removed.is_err() {
+                discard(&home, &*mounter)?;
+            }
+            changed.and(removed)
+        },
+    )
+}
+
+/// Stops the clients of the changes that an earlier daemon left unfinished. The server repeats its requests.
+pub fn clean_up(kubelet_dir: &Path, mounter: &Arc<dyn Mounter>) {
+    let entries = |path| {
+        fs::read_dir(path)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
+    for home in entries(kubelet_dir.join(QUEUES)).flat_map(entries) {
+        let mounter = mounter.clone();
+        drop(deadline::detached(
+            Operation::ShareDirectory,
+            &home.clone(),
+            move || discard(&home, &*mounter),
+        ));
+    }
+}
+
+fn apply(change: Change, root: &File, share: &Share) -> Result<(), Cause> {
+    let path = Path::new(&share.path).join(&share.directory);
+    if matches!(change, Change::Delete) {
+        return caravel_tree::remove_at(root, share.directory.as_ref())
+            .map_err(failed("delete", &path));
+    }
+    // As for local-path volumes, a container may run as any user.
+    let mode = Mode::from_raw_mode(0o777);
+    let created = match mkdirat(root, &share.directory, mode) {
+        Ok(()) | Err(Errno::EXIST) => fchmod(open_directory(root, share, OFlags::RDONLY)?, mode),
+        refused => refused,
+    };
+    created
+        .and_then(|()| fsync(root))
+        .map_err(|errno| failed("create", &path)(errno.into()))
+}

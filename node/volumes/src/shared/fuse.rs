@@ -1,0 +1,144 @@
+//! Runs a FUSE client as a process that outlives the daemon.
+//!
+//! The client inherits a lock on its PID file. While that lock is held, the client is alive and the PID is its own.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use super::command::ClientCommand;
+use super::{ROOT, home, reset};
+use crate::error::{Cause, io as failed};
+use crate::mounter::{KernelMounter, Mounter as _};
+
+const PID: &str = "client.pid";
+const LOG: &str = "client.log";
+const MAX_LOG: u64 = 1 << 20;
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const MOUNTS_WITHIN: Duration = Duration::from_secs(40);
+const FLUSHES_WITHIN: Duration = Duration::from_secs(10);
+pub(super) const ABORTS_WITHIN: Duration = Duration::from_secs(2);
+/// The shell records the PID even if the daemon dies, and leaves the client for init to reap.
+const LAUNCHER: &str = r#"command -v "$0" >/dev/null || exit 127; "$0" "$@" 9>&1 >&2 & echo $!"#;
+
+/// Returns once the file system responds.
+pub(super) fn start(client: &ClientCommand, home: &Path) -> Result<(), Cause> {
+    let program = client.program;
+    let status = launch(client, home).map_err(failed("start a client in", home))?;
+    if status.code() == Some(127) {
+        return Err(Cause::NoClient(program));
+    }
+    let root = home.join(ROOT);
+    let deadline = Instant::now() + MOUNTS_WITHIN;
+    let is_mounted = || KernelMounter.is_mounted(&root).unwrap_or(false);
+    wait(deadline, || is_mounted() || !is_running(home));
+    // GlusterFS mounts before it connects. The first request is another process's, since it may never return.
+    let mut probe = Command::new("stat");
+    probe
+        .arg("-f")
+        .arg(&root)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    let mut probe = probe.spawn().map_err(failed("run stat on", &root))?;
+    let mut status = None;
+    let is_in_time = wait(deadline, || {
+        status = probe.try_wait().ok().flatten();
+        status.is_some()
+    });
+    if status.is_some_and(|status| status.success()) && is_mounted() {
+        return Ok(());
+    }
+    abort(home).map_err(failed("abort", home))?;
+    let _ = probe.wait();
+    let log = fs::read(home.join(LOG)).unwrap_or_default();
+    let reason = last_error(&String::from_utf8_lossy(&log)).filter(|_| is_in_time);
+    let reason = reason.unwrap_or_else(|| "its servers do not respond".into());
+    Err(Cause::Client { program, reason })
+}
+
+fn launch(client: &ClientCommand, home: &Path) -> io::Result<std::process::ExitStatus> {
+    fs::create_dir(home.join(ROOT))?;
+    let pid_file = File::create(home.join(PID))?;
+    pid_file.lock()?;
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(home.join(LOG))?;
+    let path = std::env::var("PATH").map_or(PATH.into(), |own| format!("{own}:{PATH}"));
+    Command::new("/bin/sh")
+        .args(["-c", LAUNCHER, client.program])
+        .args(&client.arguments)
+        .arg(std::path::absolute(home.join(ROOT))?)
+        .env_clear()
+        .env("PATH", path)
+        .envs(client.environment.clone())
+        .current_dir("/")
+        .process_group(0)
+        .stdin(Stdio::null())
+        .stdout(pid_file)
+        .stderr(log)
+        .status()
+}
+
+/// The log's last line, without the time and source location that would keep events from being merged.
+fn last_error(log: &str) -> Option<String> {
+    let line = log.lines().rfind(|line| !line.trim().is_empty())?;
+    let message = line.rsplit_once("] ").map_or(line, |(_, message)| message);
+    Some(message.trim().chars().take(300).collect())
+}
+
+/// Also true if that cannot be determined.
+pub(super) fn is_running(home: &Path) -> bool {
+    match File::open(home.join(PID)) {
+        Ok(file) => file.try_lock_shared().is_err(),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    }
+}
+
+/// An unmounted client exits when it has flushed its cache.
+pub(super) fn wait_for_exit(home: &Path) -> io::Result<()> {
+    if wait(Instant::now() + FLUSHES_WITHIN, || !is_running(home)) {
+        return Ok(());
+    }
+    Err(io::Error::other(
+        "the servers have not confirmed the last writes",
+    ))
+}
+
+/// Without its client, the kernel fails every request on the mount and drops its dirty pages.
+pub(super) fn abort(home: &Path) -> io::Result<()> {
+    let deadline = Instant::now() + ABORTS_WITHIN;
+    let read_pid = || fs::read_to_string(home.join(PID)).ok()?.trim().parse().ok();
+    wait(deadline, || !is_running(home) || read_pid().is_some());
+    if let Some(pid) = read_pid().filter(|_| is_running(home)) {
+        reset::kill(pid)?;
+    }
+    if wait(deadline, || !is_running(home)) {
+        return Ok(());
+    }
+    Err(io::Error::other("the client has not exited"))
+}
+
+/// Empties the log of the client behind `target` if it is too large.
+pub fn trim_log(target: &Path) {
+    let path = home(target).join(LOG);
+    if fs::metadata(&path).is_ok_and(|log| log.len() > MAX_LOG) {
+        let _ = File::create(path);
+    }
+}
+
+/// Polls, and returns whether the condition held before the deadline.
+pub(super) fn wait(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
+    let mut pause = Duration::from_millis(2);
+    while Instant::now() < deadline {
+        if condition() {
+            return true;
+        }
+        std::thread::sleep(pause);
+        pause = (pause * 2).min(Duration::from_millis(50));
+    }
+    false
+}

@@ -1,0 +1,96 @@
+//! The real [`Clients`]: the kernel's for NFS, and FUSE programs for the others.
+
+use std::fs::{self, File};
+use std::io;
+use std::net::{TcpStream, ToSocketAddrs};
+use std::path::Path;
+use std::time::Duration;
+
+use caravel_pod::shared_fs::{Engine, Share};
+use nix::mount::{MsFlags, mount};
+use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
+
+use super::{Clients, ROOT, Secret, command, detach, fuse, nfs};
+use crate::error::{Cause, io as failed};
+use crate::mount_options;
+use crate::mounter::{KernelMounter, Mounter as _};
+
+/// This file exists from the end of a mount until an abort or an unmount begins.
+const LIVE: &str = "live";
+const GLUSTERD_PORT: u16 = 24007;
+const CONNECTS_WITHIN: Duration = Duration::from_millis(500);
+
+impl Clients for KernelMounter {
+    fn connect(&self, share: &Share, secret: &Secret, home: &Path) -> Result<File, Cause> {
+        let root = home.join(ROOT);
+        if !self.is_live(home) {
+            match share.engine {
+                Engine::Nfs => nfs::mount(share, &root)?,
+                Engine::CephFs => fuse::start(&command::ceph_fuse(share, secret)?, home)?,
+                Engine::GlusterFs => {
+                    fuse::start(&command::glusterfs(share, &reachable_first(share)), home)?
+                }
+            }
+            set_flags(share, &root).map_err(failed("apply mountOptions to", &root))?;
+            File::create(home.join(LIVE)).map_err(failed("write in", home))?;
+        }
+        open_mount(&root).map_err(failed("open", &root))
+    }
+
+    fn is_live(&self, home: &Path) -> bool {
+        let root = home.join(ROOT);
+        home.join(LIVE).exists()
+            && self.is_mounted(&root).unwrap_or(false)
+            && (fuse::is_running(home) || matches!(nfs::server(&root), Ok(Some(_))))
+    }
+
+    fn disconnect(&self, home: &Path) -> io::Result<()> {
+        let _ = fs::remove_file(home.join(LIVE));
+        nfs::flush(&home.join(ROOT))?;
+        detach(&home.join(ROOT), self)?;
+        fuse::wait_for_exit(home)
+    }
+
+    fn abort(&self, home: &Path) -> io::Result<()> {
+        let aborted = fuse::abort(home).and_then(|()| nfs::abort(&home.join(ROOT)));
+        let _ = fs::remove_file(home.join(LIVE));
+        aborted
+    }
+}
+
+/// The Gluster client tries its servers in order, and waits up to two minutes for a dead one.
+fn reachable_first(share: &Share) -> Vec<String> {
+    let is_reachable = |server: &String| {
+        let mut addresses = (server.as_str(), GLUSTERD_PORT)
+            .to_socket_addrs()
+            .into_iter()
+            .flatten();
+        addresses.any(|address| TcpStream::connect_timeout(&address, CONNECTS_WITHIN).is_ok())
+    };
+    let mut servers = share.servers.clone();
+    servers.rotate_left(share.servers.iter().position(is_reachable).unwrap_or(0));
+    servers
+}
+
+/// The volume's bind mount inherits them.
+fn set_flags(share: &Share, root: &Path) -> io::Result<()> {
+    let (flags, _) = mount_options::split(&share.options);
+    let flags = flags | MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_NODEV;
+    Ok(mount(
+        None::<&str>,
+        root,
+        None::<&str>,
+        flags,
+        None::<&str>,
+    )?)
+}
+
+/// A FUSE client unmounts when it fails, which leaves an empty directory on the node's own disk.
+fn open_mount(root: &Path) -> io::Result<File> {
+    let opened = File::open(root)?;
+    let found = statx(&opened, "", AtFlags::EMPTY_PATH, StatxFlags::empty())?;
+    if found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
+        return Ok(opened);
+    }
+    Err(io::ErrorKind::NotConnected.into())
+}

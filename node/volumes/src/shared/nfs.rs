@@ -1,0 +1,95 @@
+//! An NFS mount with its own superblock, which can be flushed or aborted without affecting other pods' mounts.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use caravel_pod::shared_fs::Share;
+use caravel_tree::mounts;
+use k8s_openapi::api::core::v1::NFSVolumeSource;
+use nix::mount::{MntFlags, umount2};
+use rustix::fs::{Mode, OFlags, open};
+
+use super::fuse::{ABORTS_WITHIN, wait};
+use crate::error::{Cause, io as failed};
+use crate::mounter::{KernelMounter, as_in_mount_table};
+
+pub(super) fn mount(share: &Share, root: &Path) -> Result<(), Cause> {
+    std::fs::create_dir(root).map_err(failed("create", root))?;
+    let source = NFSVolumeSource {
+        server: share.servers.concat(),
+        path: share.path.clone(),
+        read_only: None,
+    };
+    let mut options = share.options.clone();
+    options.push("nosharecache".into());
+    crate::nfs::mount_blocking(source, &options, root, &KernelMounter)
+}
+
+/// `None` unless NFS is mounted at `root`.
+pub(super) fn server(root: &Path) -> io::Result<Option<SocketAddr>> {
+    let table = mounts::table()?;
+    let root = as_in_mount_table(root);
+    let found = mounts::mount_points(&table).find(|(path, _)| *path == root);
+    Ok(found.and_then(|(_, line)| {
+        let line = String::from_utf8_lossy(line);
+        let (_, options) = line.split_once(" - nfs")?.1.rsplit_once(' ')?;
+        let address = options
+            .split(',')
+            .find_map(|option| option.strip_prefix("addr="))?;
+        Some(SocketAddr::new(
+            address.parse().ok()?,
+            crate::nfs::port(&[options.to_owned()]),
+        ))
+    }))
+}
+
+/// Waits for the last writes while the mount is still in the table, where an abort or the next daemon finds it.
+pub(super) fn flush(root: &Path) -> io::Result<()> {
+    if server(root)?.is_none() || remount_read_only(root).status()?.success() {
+        return Ok(());
+    }
+    Err(io::ErrorKind::ResourceBusy.into())
+}
+
+/// Flushes the dirty pages while it fails every request, and then resets the connection. Other mounts of the server reconnect.
+pub(super) fn abort(root: &Path) -> io::Result<()> {
+    let Some(server) = server(root)? else {
+        return Ok(());
+    };
+    // A forced unmount of a busy mount only fails its requests.
+    let _busy = open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let mut remount = remount_read_only(root).spawn()?;
+    let is_clean = wait(Instant::now() + ABORTS_WITHIN, || {
+        let status = remount.try_wait().ok().flatten();
+        let _ = umount2(root, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW);
+        // It is refused until the killed processes have closed their files.
+        if status.is_some_and(|status| !status.success())
+            && let Ok(again) = remount_read_only(root).spawn()
+        {
+            remount = again;
+        }
+        status.is_some_and(|status| status.success())
+    });
+    let reset = Command::new("ss")
+        .args(["--kill", "--tcp", "--numeric", "dst", &server.to_string()])
+        .output()?;
+    if is_clean && reset.status.success() {
+        return Ok(());
+    }
+    Err(io::Error::other("the NFS client may have writes left"))
+}
+
+/// It succeeds once no file is open for writing and no page is dirty, and otherwise needs no server. A process, since it can block for ever.
+fn remount_read_only(root: &Path) -> Command {
+    let mut command = Command::new("mount");
+    command
+        .args(["-i", "-c", "-o", "remount,ro", "none"])
+        .arg(root);
+    command
+        .env("LIBMOUNT_FORCE_MOUNT2", "always")
+        .stderr(Stdio::null());
+    command
+}

@@ -1,0 +1,107 @@
+//! Shared volumes over fake clients, and the start of real ones. `tests/e2e/storage/shared-fs.sh` mounts GlusterFS.
+
+use std::sync::Arc;
+
+use caravel_pod::shared_fs::Engine;
+
+use super::directory::Change;
+use super::*;
+use crate::{FakeMounter, ShareState};
+
+fn share() -> Share {
+    Share {
+        engine: Engine::CephFs,
+        servers: vec!["a:3300".into(), "fd00::1".into()],
+        path: "/".into(),
+        directory: "pvc-1".into(),
+        options: vec!["noatime,client_fs=b".into()],
+    }
+}
+
+#[test]
+fn a_volume_is_created_mounted_aborted_and_deleted() {
+    let _entered = caravel_host::simulation::Host::new(1).enter();
+    let [backing, node] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mounter = Arc::new(FakeMounter::with_shares(backing.path().into()));
+    let data = backing.path().join("pvc-1");
+    let target = target(node.path(), "pv");
+    let mount = || mount(&share(), &Secret::new(), &target, &*mounter);
+    let change =
+        |change| directory::poll(change, share(), Secret::new(), node.path(), mounter.clone());
+
+    assert!(matches!(mount(), Err(Cause::NoPath(_))));
+    std::os::unix::fs::symlink(node.path(), &data).unwrap();
+    assert!(mount().is_err() && change(Change::Create).is_err());
+    assert!(!target.exists());
+    change(Change::Delete).unwrap();
+    change(Change::Create).unwrap();
+    mount().unwrap();
+    let (first, _) = mounter.share_at(&target).unwrap();
+
+    mounter.unmount(&target).unwrap();
+    assert!(!is_usable(&target, &*mounter));
+    mount().unwrap();
+    assert_eq!(mounter.share_at(&target), Some((first, data.clone())));
+
+    abort(node.path(), &*mounter).unwrap();
+    assert!(!is_usable(&target, &*mounter));
+    mount().unwrap();
+    let (second, _) = mounter.share_at(&target).unwrap();
+
+    mounter.set_shares_reachable(false);
+    assert!(unmount(&target, &*mounter).is_err() && change(Change::Delete).is_err());
+    mounter.set_shares_reachable(true);
+    unmount(&target, &*mounter).unwrap();
+    let states = [first, second].map(|id| mounter.share_state(id));
+    assert_eq!(states, [ShareState::Aborted, ShareState::Unmounted]);
+    assert!(data.exists() && !home(&target).exists());
+    change(Change::Delete).unwrap();
+    assert!(!data.exists());
+}
+
+#[test]
+fn cephs_key_is_validated_and_stays_off_the_command_line() {
+    let command = |key: &str| {
+        let secret = [
+            ("userID".into(), "u\n".into()),
+            ("userKey".into(), key.into()),
+        ];
+        command::ceph_fuse(&share(), &secret.into())
+    };
+    let client = command("AQ+/==\n").unwrap();
+    let line = client.arguments.join(" ");
+    assert!(
+        line.ends_with("--id=u --mon-host=a:3300,[fd00::1] --client-mountpoint=/ --client_fs=b")
+    );
+    assert!(!line.contains("AQ"));
+    assert_eq!(client.environment.unwrap().1, "--key=AQ+/==");
+    assert!(matches!(
+        command("a --log-file=x"),
+        Err(Cause::Credential("userKey"))
+    ));
+}
+
+#[test]
+fn a_client_that_mounts_nothing_is_an_error() {
+    for (program, expected) in [
+        ("sh", "sh could not mount: no such volume"),
+        (
+            "absent-client",
+            "absent-client is not installed on this node",
+        ),
+    ] {
+        let home = tempfile::tempdir().unwrap();
+        let client = command::ClientCommand {
+            program,
+            arguments: vec![
+                "-c".into(),
+                "echo '[12:00] E [a.c:1] no such volume'".into(),
+            ],
+            environment: None,
+        };
+        assert_eq!(
+            fuse::start(&client, home.path()).unwrap_err().to_string(),
+            expected
+        );
+    }
+}
