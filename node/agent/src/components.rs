@@ -64,6 +64,7 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
     list.add(network.resident_check());
     list.add(network.service_rules());
     list.add(network.links(node.stop.clone()));
+    list.add(network.peer_probes());
     list.add(network.wireguard_paths());
     list.add(network.saved_network());
     list.add(node.embedded_registry());

@@ -85,6 +85,8 @@ pub struct NodeConfig {
     pub tunnels: Option<bool>,
     /// A firewall that blocks pods is a warning, and leaves the node Ready.
     pub allow_blocked_pods: bool,
+    /// Traffic leaves a dead node only when it is NotReady.
+    pub disable_peer_probes: bool,
     /// The machine's resolver file, for `dnsPolicy: Default`.
     pub resolv_conf: PathBuf,
 
@@ -131,6 +133,7 @@ impl NodeConfig {
             wireguard_port: self.wireguard_port,
             tunnels: self.tunnels,
             allow_blocked_pods: self.allow_blocked_pods,
+            disable_peer_probes: self.disable_peer_probes,
         }
     }
 

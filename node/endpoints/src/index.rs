@@ -26,6 +26,7 @@ pub struct ServiceIndex {
     slice_names: HashMap<ObjectName, BTreeSet<ObjectName>>,
     changed: BTreeSet<ObjectName>,
     bridge_addresses: BridgeAddresses,
+    unreachable_nodes: BTreeSet<String>,
 }
 
 impl ServiceIndex {
@@ -60,6 +61,21 @@ impl ServiceIndex {
         });
         self.changed.extend(moved.filter_map(service_of));
         self.bridge_addresses = new;
+    }
+
+    /// False if the endpoint's node no longer answers this node's probes.
+    pub fn reaches(&self, endpoint: &Endpoint) -> bool {
+        !is_on(&self.unreachable_nodes, endpoint)
+    }
+
+    pub fn set_unreachable_nodes(&mut self, new: BTreeSet<String>) {
+        let flipped = &self.unreachable_nodes ^ &new;
+        let affected = self.slices.iter().filter(|slice| {
+            let mut endpoints = slice.endpoints.iter().flatten();
+            endpoints.any(|endpoint| is_on(&flipped, endpoint))
+        });
+        self.changed.extend(affected.filter_map(service_of));
+        self.unreachable_nodes = new;
     }
 
     /// The Services that were created, changed or deleted since the last call, or whose slices were.
@@ -101,6 +117,11 @@ impl ServiceIndex {
         }
         self.changed.insert(service);
     }
+}
+
+fn is_on(nodes: &BTreeSet<String>, endpoint: &Endpoint) -> bool {
+    let node = endpoint.node_name.as_ref();
+    node.is_some_and(|node| nodes.contains(node))
 }
 
 fn address(bridges: &BridgeAddresses, endpoint: &Endpoint) -> Option<IpAddr> {

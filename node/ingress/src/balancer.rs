@@ -1,6 +1,6 @@
 //! Chooses the pod for each attempt of a request. A retry goes to another node, and a pod that could not be reached is avoided.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -10,6 +10,8 @@ use tokio::time::Instant;
 
 /// While one request tries a failed pod again, the others avoid it for this long.
 const TRIAL: Duration = Duration::from_secs(3);
+/// A request that waits for its response checks this often whether its pod's node has become unreachable.
+const RECHECK: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Pods<'a> {
@@ -33,6 +35,7 @@ pub(crate) struct Failures {
     /// Spares healthy Services the lock.
     exist: AtomicBool,
     avoided_until: Mutex<BTreeMap<SocketAddr, Instant>>,
+    unreachable: Mutex<BTreeSet<SocketAddr>>,
 }
 
 impl Failures {
@@ -49,6 +52,20 @@ impl Failures {
     /// `endpoints` are sorted.
     pub fn retain(&self, endpoints: &[SocketAddr]) {
         self.change(|pods| pods.retain(|pod, _| endpoints.binary_search(pod).is_ok()));
+    }
+
+    pub fn set_unreachable(&self, pods: &[SocketAddr]) {
+        *self.unreachable.lock() = pods.iter().copied().collect();
+    }
+
+    /// It polls, so that fast requests share no lock between workers.
+    pub async fn until_unreachable(&self, pod: SocketAddr) {
+        loop {
+            tokio::time::sleep(RECHECK).await;
+            if self.unreachable.lock().contains(&pod) {
+                return;
+            }
+        }
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<SocketAddr, Instant>)) {
@@ -124,7 +141,6 @@ impl<'a> Pods<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
 
     fn addresses() -> Vec<SocketAddr> {
         Vec::from_iter((0..4).map(|pod| ([10, 0, 0, pod], 80).into()))

@@ -10,12 +10,12 @@ mod backend_tls;
 mod backlog;
 mod balancer;
 mod body;
-mod bridge_addresses;
 mod buffering;
 mod busy;
 mod certificates;
 mod changes;
 mod connection;
+mod daemon_files;
 mod demand;
 mod destination;
 mod external_name;
@@ -47,7 +47,7 @@ mod upstreams;
 mod wakes;
 mod worker;
 
-pub use bridge_addresses::BRIDGE_ADDRESSES;
+pub use daemon_files::BRIDGE_ADDRESSES;
 pub use demand::{Demand, demand};
 pub use guards::egress::Network;
 pub use server::{Config, LONGEST_EXIT};
@@ -106,7 +106,7 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         changes,
         current,
         certificates,
-        bridge_addresses::BridgeFile::new(&config.run_dir),
+        config.run_dir.clone(),
     );
     tokio::select! {
         () = traffic::serve(&config.run_dir, read) => {}

@@ -8,6 +8,7 @@ mod http1;
 mod http2;
 mod response;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -64,6 +65,14 @@ impl<'a> Target<'a> {
         }
     }
 
+    async fn until_unreachable(&self, pod: Peer<'_>) -> Failure {
+        match self.pods.failures {
+            Some(failures) => failures.until_unreachable(pod.address).await,
+            None => std::future::pending().await,
+        }
+        Failure::Unreachable(pod.address)
+    }
+
     fn remember(&self, pod: Peer<'_>, failure: Option<&Failure>) {
         match (self.pods.failures, failure.map(Failure::avoid_for)) {
             (Some(failures), None) => failures.remove(pod.address),
@@ -106,18 +115,30 @@ impl Pool {
             let pod = target.peer(index);
             let open = self.requests.begin(pod.address.ip());
             let admit = || self.backends.admit(target.namespace);
-            let sent = if target.is_http2 {
-                let sent = Box::pin(self.shared.send(pod, admit, &mut request)).await;
-                sent.map(|(response, stream)| {
-                    (
-                        response,
-                        stream.account.clone(),
-                        Link::Http2 { _stream: stream },
-                    )
-                })
-            } else {
-                let sent = self.idle.send(pod, admit, &mut request).await;
-                sent.map(|(response, account, lease)| (response, account, Link::Http1(lease)))
+            let can_repeat = request.as_ref().is_some_and(is_repeatable);
+            let sent = {
+                let attempt = pin!(async {
+                    if target.is_http2 {
+                        let sent = Box::pin(self.shared.send(pod, admit, &mut request)).await;
+                        sent.map(|(response, stream)| {
+                            (
+                                response,
+                                stream.account.clone(),
+                                Link::Http2 { _stream: stream },
+                            )
+                        })
+                    } else {
+                        let sent = self.idle.send(pod, admit, &mut request).await;
+                        sent.map(|(response, account, lease)| {
+                            (response, account, Link::Http1(lease))
+                        })
+                    }
+                });
+                tokio::select! {
+                    biased;
+                    sent = attempt => sent,
+                    failure = target.until_unreachable(pod), if can_repeat => Err(failure),
+                }
             };
             target.remember(pod, sent.as_ref().err());
             match sent {

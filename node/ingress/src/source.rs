@@ -1,5 +1,6 @@
 //! Follows Ingresses, their class, Gateways, Services and EndpointSlices, and publishes the `State` that they make.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,9 +14,9 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use kube::runtime::watcher::Config;
 use tokio::time::{Instant, sleep_until};
 
-use crate::bridge_addresses::BridgeFile;
 use crate::certificates::Loaded;
 use crate::changes::Changes;
+use crate::daemon_files::DaemonFile;
 use crate::gateway::{self, Configs};
 use crate::routes::Routes;
 use crate::state::{Current, State};
@@ -57,8 +58,10 @@ pub(crate) async fn follow(
     changes: Arc<Changes>,
     current: Current,
     certificates: Loaded,
-    mut bridges: BridgeFile,
+    run_dir: PathBuf,
 ) {
+    let mut bridges = DaemonFile::bridge_addresses(&run_dir);
+    let mut unreachable = DaemonFile::unreachable_nodes(&run_dir);
     let mut class_events = events(Api::all(source.client.clone()).watcher(Config::default()));
     let mut service_updates = source.updates(&[Kind::EndpointSlice, Kind::Service]);
     let mut certificates = certificates.subscribe();
@@ -81,6 +84,7 @@ pub(crate) async fn follow(
             () = changes.arrived.notified() => {}
             Some(update) = service_updates.next() => services.apply(update),
             new = bridges.changed() => blocking(|| services.set_bridge_addresses(new)),
+            new = unreachable.changed() => blocking(|| services.set_unreachable_nodes(new)),
             _ = certificates.changed() => {}
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() && is_listed => {
                 due = None;

@@ -23,6 +23,8 @@ pub(crate) struct Upstream {
     pub addresses: Vec<SocketAddr>,
     /// A hash of each one's node.
     pub nodes: Box<[u32]>,
+    /// The pods that were left out because their nodes are unreachable.
+    pub unreachable: Vec<SocketAddr>,
     /// Whether they speak HTTP/2 without TLS.
     pub h2c: bool,
     /// Whether an autoscaler starts a pod when a request waits for one.
@@ -153,11 +155,13 @@ fn resolve(
             ..Upstream::default()
         },
     };
+    load.failures.set_unreachable(&upstream.unreachable);
     load.publish(upstream.can_sleep, &upstream.addresses);
     Arc::new(Upstream { load, ..upstream })
 }
 
 /// Ready pods, or if there are none, those that still serve while they terminate. A Service that can sleep waits for a new pod instead.
+/// Pods on unreachable nodes count only if no other does.
 fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> Option<Upstream> {
     let service = index.service(service_name)?;
     let ports = service.spec.as_ref()?.ports.iter().flatten();
@@ -168,7 +172,7 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
         Port::First => true,
     })?;
     let name = port.name.as_deref().unwrap_or_default();
-    let (mut ready, mut serving) = (Vec::new(), Vec::new());
+    let mut candidates = Vec::new();
     let mut can_sleep = false;
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
     // A dual-stack Service has each pod twice.
@@ -199,14 +203,22 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
             if sleep.is_some() && conditions.terminating == Some(true) {
                 continue;
             }
-            if conditions.ready != Some(false) {
-                ready.extend(address);
-            } else if conditions.serving == Some(true) {
-                serving.extend(address);
+            let is_ready = conditions.ready != Some(false);
+            if is_ready || conditions.serving == Some(true) {
+                candidates.extend(address.map(|pod| ((index.reaches(endpoint), is_ready), pod)));
             }
         }
     }
-    let mut pods = if ready.is_empty() { serving } else { ready };
+    let best = candidates.iter().map(|(rank, _)| *rank).max();
+    let mut pods = Vec::new();
+    let mut unreachable = Vec::new();
+    for (rank @ (is_reachable, _), pod) in candidates {
+        if Some(rank) == best {
+            pods.push(pod);
+        } else if !is_reachable {
+            unreachable.push(pod.0);
+        }
+    }
     pods.sort_unstable();
     pods.dedup_by_key(|(address, _)| *address);
     let h2c = matches!(
@@ -216,6 +228,7 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
     Some(Upstream {
         addresses: pods.iter().map(|(address, _)| *address).collect(),
         nodes: pods.iter().map(|(_, node)| *node).collect(),
+        unreachable,
         h2c,
         can_sleep,
         ..Upstream::default()
@@ -295,6 +308,28 @@ mod tests {
         let labels = json!({"kubernetes.io/service-name": format!("s{service}")});
         json!({"metadata": {"namespace": "a", "name": format!("e{number}"), "labels": labels}, "addressType": "IPv4",
             "ports": [{"port": 8080}], "endpoints": [{"addresses": [format!("10.0.0.{host}")]}]})
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pods_on_an_unreachable_node_are_used_only_as_the_last() {
+        let mut index = ServiceIndex::default();
+        apply(&mut index, service(0, 80), true);
+        for host in [1, 2] {
+            let mut slice = slice(host, 0, host);
+            slice["endpoints"][0]["nodeName"] = json!(host.to_string());
+            apply(&mut index, slice, true);
+        }
+        let mut upstreams = Upstreams::default();
+        let slot = upstreams.acquire(&routes([(0, 80)].into_iter())[0], &index);
+        let first = slot.read().clone();
+        for (nodes, used) in [("", 2), ("2", 1), ("12", 2), ("2", 1), ("", 2)] {
+            index.set_unreachable_nodes(nodes.chars().map(String::from).collect());
+            upstreams.update(&mut index, false);
+            assert_eq!(slot.read().addresses, first.addresses[..used], "{nodes}");
+            let abandoned = first.load.failures.until_unreachable(first.addresses[1]);
+            let abandoned = tokio::time::timeout(std::time::Duration::from_secs(5), abandoned);
+            assert_eq!(abandoned.await.is_ok(), used == 1, "{nodes}");
+        }
     }
 
     /// One route to each Service and port.

@@ -30,6 +30,7 @@ use crate::cni::status::StatusCheck;
 use crate::links::LinkSync;
 use crate::links::encryption::paths::PathCheck;
 use crate::links::uplink::{ListInterfaces, UplinkObserver};
+use crate::peers::PeerProbes;
 use crate::policies::Policies;
 use crate::policies::feed::Feed;
 use crate::policies::rules::PolicyRules;
@@ -297,6 +298,19 @@ impl Network {
             stop,
         };
         Component::restarting("network-links", inputs, |links| Box::pin(links.run())).graceful()
+    }
+
+    pub fn peer_probes(&self) -> Component {
+        let nodes_changed = Arc::new(Notify::new());
+        self.inputs.nodes.notify(&nodes_changed);
+        let inputs = PeerProbes {
+            settings: self.inputs.settings.clone(),
+            nodes: self.inputs.nodes.store(),
+            nodes_changed,
+            facts: self.facts.clone(),
+            rules_changed: self.rules_changed.clone(),
+        };
+        Component::restarting("peer-probes", inputs, PeerProbes::run).auxiliary()
     }
 
     pub fn wireguard_paths(&self) -> Component {

@@ -17,10 +17,11 @@ use crate::shared::bridge::Bridge;
 use crate::standalone::Standalone;
 
 /// The components that drive the kernel with `pod-network: builtin`.
-pub const REPLACED: [&str; 6] = [
+pub const REPLACED: [&str; 7] = [
     "standalone-network",
     "network-links",
     "service-rules",
+    "peer-probes",
     "network-policy-rules",
     "network-readiness",
     "load-balancer-announcements",

@@ -16,6 +16,7 @@ mod components;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fake;
 mod links;
+mod peers;
 mod policies;
 mod readiness;
 mod services;

@@ -48,6 +48,7 @@ pub struct Settings {
     pub wireguard_port: u16,
     pub tunnels: Option<bool>,
     pub allow_blocked_pods: bool,
+    pub disable_peer_probes: bool,
 }
 
 impl Settings {

@@ -101,7 +101,8 @@ pub fn plan(
     plan
 }
 
-fn is_unicast(ip: IpAddr) -> bool {
+/// Whether another machine can have this address.
+pub fn is_unicast(ip: IpAddr) -> bool {
     let is_special = match ip {
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
         IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),

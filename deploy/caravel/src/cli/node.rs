@@ -131,6 +131,9 @@ pub struct NodeSettings {
     /// Stay Ready, with a warning, when the host's firewall blocks pods from reaching DNS, the API or each other.
     #[arg(long, env = "CARAVEL_ALLOW_BLOCKED_PODS")]
     pub allow_blocked_pods: bool,
+    /// Do not probe the other nodes. This node then sends traffic to a dead node until it is NotReady, and resets no connections.
+    #[arg(long, env = "CARAVEL_DISABLE_PEER_PROBES")]
+    pub disable_peer_probes: bool,
     /// Resolver file for pods with dnsPolicy Default. Cluster DNS forwards external names to its nameservers.
     #[arg(long, env = "CARAVEL_RESOLV_CONF", default_value = "/etc/resolv.conf")]
     pub resolv_conf: PathBuf,

@@ -392,6 +392,7 @@ fn config(
         wireguard_port: settings.wireguard_port,
         tunnels: (settings.overlay != Overlay::Auto).then_some(settings.overlay == Overlay::Always),
         allow_blocked_pods: settings.allow_blocked_pods,
+        disable_peer_probes: settings.disable_peer_probes,
         resolv_conf: settings.resolv_conf,
         listen: SocketAddr::from(([0, 0, 0, 0], settings.kubelet_port)),
         serving_cert: identity.server_cert,

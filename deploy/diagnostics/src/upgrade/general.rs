@@ -32,6 +32,10 @@ const GENERAL: &[(&str, &str)] = &[
         "0.5.0",
         "`caravel doctor` fails if a workload, a claim or a route is broken, the certificate of an Ingress or a Gateway is about to expire, or an ACME order fails",
     ),
+    (
+        "0.5.0",
+        "nodes probe each other by ICMP, and reset connections to the pods of one that is silent for 10 s, unless disable-peer-probes is set",
+    ),
     ("0.5.0", "a deleted namespace is emptied after five seconds"),
     (
         "0.5.0",

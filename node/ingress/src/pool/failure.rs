@@ -19,6 +19,8 @@ pub(crate) enum Failure {
     InvalidHost,
     #[error("connect to {0}: {1}")]
     Connect(SocketAddr, Arc<std::io::Error>),
+    #[error("the node of {0} is unreachable")]
+    Unreachable(SocketAddr),
     #[error("TLS handshake with {0}: {1}")]
     Tls(SocketAddr, Arc<BoxError>),
     #[error("{0} did not begin to speak HTTP/2")]
@@ -67,7 +69,9 @@ impl Failure {
                 ErrorKind::TimedOut => "the backend cannot be reached: connection timed out\n",
                 _ => "the backend cannot be reached\n",
             },
-            Self::Full(_) | Self::NoEndpoints => "the backend cannot be reached\n",
+            Self::Full(_) | Self::NoEndpoints | Self::Unreachable(_) => {
+                "the backend cannot be reached\n"
+            }
             Self::InvalidHost => "the route sets a Host that is not valid\n",
             Self::Tls(..) => "the TLS handshake with the backend failed\n",
             Self::NoHttp2(_) => "the backend does not speak HTTP/2\n",

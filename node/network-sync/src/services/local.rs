@@ -64,6 +64,7 @@ impl LocalRules {
             api_ports: BTreeSet::new(),
             occupied: Occupied::default(),
             bridge_addresses: Arc::default(),
+            unreachable_nodes: self.facts.unreachable_nodes.borrow().clone(),
             other_addresses: (self.facts.other_addresses.borrow().iter())
                 .map(|address| (*address, BTreeSet::new()))
                 .collect(),

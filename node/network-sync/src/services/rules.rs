@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use caravel_host::blocking;
 use caravel_net::{Cidrs, Port, node};
 use caravel_network::announce::Announcements;
-use caravel_network::services::{Catalog, DnsPorts, Machine, Nft};
+use caravel_network::services::{Action, Catalog, DnsPorts, LostPods, Machine, Nft, Outages};
 use caravel_network::{Monitor, ServiceProxy};
 use caravel_node_state::annotations::Annotations;
 use caravel_node_state::changes::{Changed, Changes};
@@ -71,6 +71,7 @@ struct State {
     health_ports: HealthPorts,
     busy_ports: BusyPorts,
     machines: Machines,
+    outages: Outages,
     is_announced: bool,
     failures: u32,
 }
@@ -95,6 +96,7 @@ impl ServiceRules {
                 }
                 () = sleep(RETRY * state.failures.min(5)), if state.failures > 0 => {}
                 () = sleep(busy_ports::PERIOD), if state.busy_ports.is_watching() => {}
+                () = sleep(Outages::PERIOD), if state.outages.is_waiting() && state.failures == 0 => {}
                 _ = timer.tick() => check(&mut state.proxy, self.settings.cluster_cidr),
             }
         }
@@ -114,6 +116,7 @@ impl ServiceRules {
             health_ports: HealthPorts::default(),
             busy_ports: BusyPorts::default(),
             machines: Machines::default(),
+            outages: Outages::default(),
             is_announced: false,
             failures: 0,
         }
@@ -169,7 +172,10 @@ impl ServiceRules {
                 std::mem::replace(&mut current.addresses, new.clone()) != new
             });
         }
-        if matches!(result, Ok(true)) {
+        let has_reset = result
+            .as_ref()
+            .is_ok_and(|has_new_rules| self.release_connections(state, &machine, *has_new_rules));
+        if has_reset || matches!(result, Ok(true)) {
             // These are the node's own changes.
             netlink.drain();
         }
@@ -191,6 +197,39 @@ impl ServiceRules {
             Part::Rules,
             problem.filter(|_| !has_table && state.failures > 1),
         );
+    }
+
+    /// Frees the clients of unreachable nodes' pods, once the rules avoid those. Returns whether that may have changed the table.
+    fn release_connections(
+        &self,
+        state: &mut State,
+        machine: &Machine,
+        has_new_rules: bool,
+    ) -> bool {
+        let ranges_of = |name: &str| {
+            let node = self.nodes.get(&ObjectRef::new(name))?;
+            // A CNI plugin may ignore the nodes' ranges.
+            let ranges = node::pod_ranges(&node).filter(|_| !self.settings.has_plugin_network());
+            Some(ranges.map_or_else(Vec::new, |ranges| ranges.iter().collect()))
+        };
+        let plan = state.outages.plan(
+            &machine.unreachable_nodes,
+            ranges_of,
+            has_new_rules,
+            Instant::now(),
+        );
+        for (&action, nodes) in &plan {
+            match blocking(|| LostPods::new(nodes, &state.proxy.catalog, machine).apply(action)) {
+                Ok(count @ 1..) if action == Action::Reset => {
+                    tracing::info!(count, ?nodes, "reset connections to unreachable nodes")
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(%error, ?action, "connections to unreachable nodes may hang")
+                }
+            }
+        }
+        plan.contains_key(&Action::Reset)
     }
 
     /// Returns `None` until all inputs have synced, so that incomplete rules never replace the previous daemon's.

@@ -30,6 +30,8 @@ pub(crate) struct Facts {
     pub bridge_addresses: watch::Sender<Option<Arc<BridgeAddresses>>>,
     /// The addresses at which the other nodes have responded to WireGuard's pings.
     pub answers: watch::Sender<Arc<Answers>>,
+    /// The nodes that no longer answer this node's probes.
+    pub unreachable_nodes: watch::Sender<Arc<BTreeSet<String>>>,
 }
 
 /// Sets the value, and returns whether it changed. Subscribers are woken only then.

@@ -158,10 +158,7 @@ fn neighbour_advertisement(
     ]
     .concat();
     let summed = [&source[..], &destination, &[0, 32, 0, 58], &icmp].concat();
-    let words = summed.as_chunks::<2>().0.iter();
-    let sum: u32 = words.map(|it| u32::from(u16::from_be_bytes(*it))).sum();
-    let sum = (sum & 0xffff) + (sum >> 16);
-    icmp[2..4].copy_from_slice(&(!((sum + (sum >> 16)) as u16)).to_be_bytes());
+    icmp[2..4].copy_from_slice(&crate::raw::checksum(&summed));
     let body = [
         &[0x60, 0, 0, 0, 0, 32, 58, 255][..],
         &source,

@@ -37,6 +37,8 @@ pub(super) fn base(machine: &Machine, family: Family) -> String {
     } else {
         String::new()
     };
+    // These are not translated, since bridge netfilter would send their reset without translating it back.
+    let lost = format!("tcp flags & (syn | rst) == 0 {ip} daddr @lost");
     let dns_rules = super::dns::rules(machine, family);
     let loopback_rules = super::loopback::rules(machine, family);
     let affinity_maps = super::affinity::frame(family);
@@ -50,12 +52,14 @@ add map {t} refused {{ type inet_proto . {addr} . inet_service : verdict; }}
 add map {t} refusedports {{ type inet_proto . inet_service : verdict; }}
 {affinity_maps}add set {t} clusterips {{ type {addr}; }}
 add set {t} virtualips {{ type {addr}; }}
+add set {t} lost {{ type {addr}; timeout 3m; }}
 add set {t} hairpins {{ type {addr} . {addr}; }}
 add chain {t} to-masquerade
 add rule {t} to-masquerade meta mark set meta mark or 0x4000
 add chain {t} no-endpoint
 add rule {t} no-endpoint reject
 add chain {t} dispatch
+add rule {t} dispatch {lost} return
 {dns_rules}add rule {t} dispatch {ip} saddr != {cluster} {ip} daddr @clusterips jump to-masquerade
 add rule {t} dispatch meta l4proto . {ip} daddr . th dport vmap @services
 {spare_dns}add rule {t} dispatch fib daddr type != local return
@@ -71,6 +75,7 @@ add chain {t} postrouting {{ type nat hook postrouting priority srcnat; policy a
 add rule {t} postrouting meta mark & 0x4000 == 0x4000 meta mark set meta mark xor 0x4000 masquerade fully-random
 add rule {t} postrouting ct status dnat {ip} saddr . {ip} daddr @hairpins masquerade fully-random
 {egress}add chain {t} refuse
+add rule {t} refuse {lost} reject with tcp reset
 add rule {t} refuse meta l4proto . {ip} daddr . th dport vmap @refused
 add rule {t} refuse fib daddr type local meta l4proto . th dport vmap @refusedports
 add rule {t} refuse {ip} daddr @virtualips goto no-endpoint

@@ -1,4 +1,4 @@
-//! Removes tracked flows by ctnetlink: UDP flows that lead to a former endpoint, and those of an IP's former pod.
+//! Removes tracked flows by ctnetlink: UDP flows that lead to a former endpoint, those of an IP's former pod, and selected TCP flows.
 //!
 //! UDP has no end of a connection: a client that keeps its source port would be led to a dead pod for ever.
 //! Upstream: pkg/proxy/conntrack. Numbers: linux/netfilter/nfnetlink_conntrack.h.
@@ -26,9 +26,55 @@ const TUPLE_REPLY: u16 = 2;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
+/// The nested attributes that lead to the state of a TCP flow.
+const TCP_STATE: [u16; 3] = [4, 1, 1];
 /// The attributes of an IPv4 address and of its port. That of an IPv6 address is greater by two.
 const SOURCE: (u16, u16) = (1, 2);
 const DESTINATION: (u16, u16) = (2, 3);
+
+#[derive(Clone, Copy)]
+pub(super) struct Tuple {
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TcpState {
+    Connecting,
+    /// In at least one direction.
+    Open,
+}
+
+pub(super) struct TcpFlow {
+    pub original: Tuple,
+    pub reply: Tuple,
+    pub state: TcpState,
+}
+
+/// Shows `select` each TCP flow that is not closed, and removes those that it selects.
+pub(super) fn forget_tcp(mut select: impl FnMut(&TcpFlow) -> bool) -> io::Result<()> {
+    forget(|flow| {
+        let state = match TCP_STATE.into_iter().try_fold(flow, attribute)? {
+            // SYN_SENT; then SYN_RECV, ESTABLISHED, FIN_WAIT and CLOSE_WAIT.
+            [1] => TcpState::Connecting,
+            [2..=5] => TcpState::Open,
+            _ => return None,
+        };
+        let tuple = |direction| {
+            let tuple = attribute(flow, direction)?;
+            Some(Tuple {
+                source: end(tuple, libc::IPPROTO_TCP, SOURCE)?,
+                destination: end(tuple, libc::IPPROTO_TCP, DESTINATION)?,
+            })
+        };
+        let parsed = TcpFlow {
+            original: tuple(TUPLE_ORIGINAL)?,
+            reply: tuple(TUPLE_REPLY)?,
+            state,
+        };
+        attribute(flow, TUPLE_ORIGINAL).filter(|_| select(&parsed))
+    })
+}
 
 pub(super) fn forget_stale(routes: &UdpRoutes) -> io::Result<()> {
     forget(|flow| stale(flow, routes))
@@ -50,7 +96,7 @@ pub fn forget_address(ip: IpAddr) -> io::Result<()> {
 }
 
 /// `select` returns the original tuple of a flow that is to be removed.
-fn forget(select: impl Fn(&[u8]) -> Option<&[u8]>) -> io::Result<()> {
+fn forget(mut select: impl FnMut(&[u8]) -> Option<&[u8]>) -> io::Result<()> {
     let socket = socket(
         AddressFamily::Netlink,
         SockType::Raw,
@@ -105,19 +151,20 @@ fn forget(select: impl Fn(&[u8]) -> Option<&[u8]>) -> io::Result<()> {
 /// The flow's original tuple, if it is answered by another than the destination's endpoints.
 fn stale<'a>(flow: &'a [u8], routes: &UdpRoutes) -> Option<&'a [u8]> {
     let original = attribute(flow, TUPLE_ORIGINAL)?;
-    let to = udp_end(original, DESTINATION)?;
+    let to = end(original, libc::IPPROTO_UDP, DESTINATION)?;
     let endpoints = routes.get(&to).or_else(|| {
         routes.get(&SocketAddr::new(
             Family::of(to.ip()).unspecified(),
             to.port(),
         ))
     })?;
-    (!endpoints.contains(&udp_end(attribute(flow, TUPLE_REPLY)?, SOURCE)?)).then_some(original)
+    let endpoint = end(attribute(flow, TUPLE_REPLY)?, libc::IPPROTO_UDP, SOURCE)?;
+    (!endpoints.contains(&endpoint)).then_some(original)
 }
 
-fn udp_end(tuple: &[u8], (ip, port): (u16, u16)) -> Option<SocketAddr> {
+fn end(tuple: &[u8], protocol_number: i32, (ip, port): (u16, u16)) -> Option<SocketAddr> {
     let protocol = attribute(tuple, TUPLE_PROTOCOL)?;
-    if attribute(protocol, PROTOCOL_NUMBER)? != [libc::IPPROTO_UDP as u8] {
+    if attribute(protocol, PROTOCOL_NUMBER)? != [protocol_number as u8] {
         return None;
     }
     let port = u16::from_be_bytes(attribute(protocol, port)?.try_into().ok()?);

@@ -60,13 +60,14 @@ pub(super) fn by_port<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> Sl
     all
 }
 
-/// The endpoints of one port that are ready, or still serve while they end.
+/// The endpoints of one port that are ready, or still serve while they end. Those on unreachable nodes count only if no other does.
 pub(crate) fn serving(
     slices: &[(&EndpointSlice, u16)],
     machine: &Machine,
     family: Family,
 ) -> Vec<Endpoint> {
     let mut chosen = Vec::new();
+    let mut unreachable = Vec::new();
     for &(slice, number) in slices {
         let all = slice.endpoints.iter().flatten();
         for endpoint in all.filter(|it| is_ready(it) || is_draining(it)) {
@@ -83,7 +84,12 @@ pub(crate) fn serving(
             // A packet is translated only once, so the rule that leads from the bridge address to DNS would not apply.
             let is_own_dns = ip == machine.gateway(family) && is_dns_port;
             let ip = ip.map(|ip| if is_own_dns { machine.dns_ip } else { ip });
-            chosen.extend(ip.map(|ip| Endpoint {
+            let list = if machine.reaches(endpoint) {
+                &mut chosen
+            } else {
+                &mut unreachable
+            };
+            list.extend(ip.map(|ip| Endpoint {
                 address: SocketAddr::new(ip, number),
                 local: endpoint.node_name.as_deref() == Some(&machine.node),
                 unplaced: endpoint.node_name.is_none(),
@@ -91,6 +97,9 @@ pub(crate) fn serving(
                 ready: is_ready(endpoint),
             }));
         }
+    }
+    if chosen.is_empty() {
+        chosen = unreachable;
     }
     chosen.sort();
     chosen.dedup();

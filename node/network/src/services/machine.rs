@@ -29,6 +29,8 @@ pub struct Machine {
     pub occupied: Occupied,
     /// Empty without WireGuard.
     pub bridge_addresses: Arc<BridgeAddresses>,
+    /// The nodes that no longer answer its probes.
+    pub unreachable_nodes: Arc<BTreeSet<String>>,
     /// Its own pod ranges, once the first address of each is this machine's.
     pub pod_ranges: Option<Cidrs>,
     /// The ranges that cluster IPs are taken from.
@@ -85,6 +87,11 @@ impl Machine {
         let of_node = self.bridge_addresses.get(endpoint.node_name.as_ref()?)?;
         let ip: IpAddr = endpoint.addresses.first()?.parse().ok()?;
         of_node.get(&ip).copied()
+    }
+
+    pub(super) fn reaches(&self, endpoint: &Endpoint) -> bool {
+        let node = endpoint.node_name.as_ref();
+        node.is_none_or(|node| !self.unreachable_nodes.contains(node))
     }
 
     /// The address of the pods' bridge.

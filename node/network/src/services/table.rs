@@ -159,14 +159,17 @@ impl Table {
         let remainder = Machine {
             occupied: old.occupied.clone(),
             bridge_addresses: old.bridge_addresses.clone(),
+            unreachable_nodes: old.unreachable_nodes.clone(),
             ..machine.clone()
         };
         let concerns_all = was_empty || *old != remainder;
-        let has_other_bridges = old.bridge_addresses != machine.bridge_addresses;
+        let has_other_paths = old.bridge_addresses != machine.bridge_addresses
+            || old.unreachable_nodes != machine.unreachable_nodes;
         let has_moved = |inputs: &Inputs| {
-            has_other_bridges
+            has_other_paths
                 && inputs.endpoints(self.family).any(|endpoint| {
                     old.bridge_address(endpoint) != machine.bridge_address(endpoint)
+                        || old.reaches(endpoint) != machine.reaches(endpoint)
                 })
         };
         let all = catalog.all.iter();

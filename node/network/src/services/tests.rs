@@ -18,6 +18,7 @@ fn machine() -> Machine {
         proxies_services: true,
         zone: None,
         bridge_addresses: Arc::default(),
+        unreachable_nodes: Arc::default(),
         addresses: vec!["192.0.2.1".parse().unwrap()],
         ports_in_use: [Port::tcp(81)].into(),
         reserved_ports: [Port::tcp(10250)].into(),
@@ -158,6 +159,34 @@ fn an_endpoint_follows_the_bridge_address_of_its_own_node() {
         let picked = tables.filter_map(|table| table.maps.get("pick/1"));
         let found: String = picked.flat_map(|map| map.values().cloned()).collect();
         assert_eq!(found, expected, "{node} {port}");
+    }
+}
+
+#[test]
+fn endpoints_on_an_unreachable_node_are_used_only_as_the_last() {
+    for (listed, used) in [
+        (&["10.42.1.2", "10.42.2.2"][..], &["10.42.1.2"][..]),
+        (&["-10.42.1.2", "10.42.2.2"], &["10.42.1.2"]),
+        (&["10.42.2.2", "10.42.2.3"], &["10.42.2.2", "10.42.2.3"]),
+    ] {
+        let [mut proxy, expected] = [listed, used].map(|addresses| {
+            let mut proxy = ServiceProxy::new(FakeFirewall::default());
+            sync(
+                &mut proxy,
+                &[service("a", json!({})), slice("a", addresses)],
+                &[],
+            );
+            proxy
+        });
+        let before = proxy.firewall.clone();
+        let cut_off = Machine {
+            unreachable_nodes: Arc::new(["two".to_owned()].into()),
+            ..machine()
+        };
+        proxy.sync(&cut_off, &[]).unwrap();
+        assert_eq!(proxy.firewall, expected.firewall, "{listed:?}");
+        proxy.sync(&machine(), &[]).unwrap();
+        assert_eq!(proxy.firewall, before, "{listed:?}");
     }
 }
 

@@ -70,6 +70,7 @@ pub fn of(id: u64, root: &Path) -> anyhow::Result<NodeConfig> {
         wireguard_port: 51820,
         tunnels: None,
         allow_blocked_pods: false,
+        disable_peer_probes: false,
         resolv_conf: root.join("resolv.conf"),
         listen: (node_ip, 10250).into(),
         serving_cert: serving.cert.pem(),

@@ -1,0 +1,66 @@
+//! Follows the files in which the node's daemon describes its paths to the other nodes. They are beside the proxy's run directory.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use caravel_host::blocking;
+use k8s_openapi::serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep_until};
+
+/// The nodes whose `hostNetwork` endpoints are dialed at a bridge address (ADR 80). It exists only while pod traffic is encrypted.
+pub const BRIDGE_ADDRESSES: &str = "bridge-addresses.json";
+/// The nodes that no longer answer probes (ADR 89).
+const UNREACHABLE_NODES: &str = "unreachable-nodes.json";
+
+pub(crate) struct DaemonFile {
+    path: PathBuf,
+    period: Duration,
+    content: Option<Vec<u8>>,
+    due: Instant,
+}
+
+impl DaemonFile {
+    pub fn bridge_addresses(run_dir: &Path) -> Self {
+        Self::new(run_dir, BRIDGE_ADDRESSES, Duration::from_secs(1))
+    }
+
+    pub fn unreachable_nodes(run_dir: &Path) -> Self {
+        Self::new(run_dir, UNREACHABLE_NODES, Duration::from_millis(250))
+    }
+
+    fn new(run_dir: &Path, name: &str, period: Duration) -> Self {
+        Self {
+            path: run_dir.with_file_name(name),
+            period,
+            content: None,
+            due: Instant::now(),
+        }
+    }
+
+    /// Waits for a new content. A file that cannot be read changes nothing. Cancel-safe.
+    pub async fn changed<T: DeserializeOwned + Default>(&mut self) -> T {
+        loop {
+            sleep_until(self.due).await;
+            self.due = Instant::now() + self.period;
+            if let Some(value) = blocking(|| self.read()) {
+                return value;
+            }
+        }
+    }
+
+    fn read<T: DeserializeOwned + Default>(&mut self) -> Option<T> {
+        let content = match std::fs::read(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            result => Some(result.ok()?),
+        };
+        if content == self.content {
+            return None;
+        }
+        self.content = content;
+        match &self.content {
+            Some(content) => serde_json::from_slice(content).ok(),
+            None => Some(T::default()),
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Probes the other nodes, and tells the Service rules and the Ingress proxy which are unreachable (ADR 89). It needs no server.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{DirBuilder, Permissions};
+use std::io::{self, ErrorKind, Write as _};
+use std::net::IpAddr;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_exporter::warnings::Warning;
+use caravel_host::blocking;
+use caravel_host::files::Replacement;
+use caravel_net::{Family, node};
+use caravel_network::encryption::is_unicast;
+use caravel_network::ipam::gateway;
+use caravel_network::liveness::{Detector, Icmp, ROUND};
+use futures::FutureExt as _;
+use k8s_openapi::api::core::v1::Node;
+use kube::runtime::reflector::Store;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::settings::Settings;
+use crate::shared::facts::{Facts, publish};
+
+/// A JSON list of node names, in the Ingress proxy's working directory. The next daemon reads it too.
+const FILE: &str = "unreachable-nodes.json";
+/// Bounds the CPU that a flood of hints takes.
+const HINT_PAUSE: Duration = Duration::from_millis(10);
+const RETRY: Duration = Duration::from_secs(1);
+
+/// By node name, this node's included.
+type Addresses = BTreeMap<String, IpAddr>;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProbeError {
+    #[error("probe the other nodes by ICMP: {0}")]
+    Socket(#[from] io::Error),
+    #[error("write {FILE} for the Ingress proxy: {0}")]
+    File(io::Error),
+}
+
+#[derive(Clone)]
+pub(crate) struct PeerProbes {
+    pub settings: Arc<Settings>,
+    pub nodes: Store<Node>,
+    pub nodes_changed: Arc<Notify>,
+    pub facts: Arc<Facts>,
+    pub rules_changed: Arc<Notify>,
+}
+
+impl PeerProbes {
+    pub async fn run(self) -> Result<(), ProbeError> {
+        let _ = self.nodes.wait_until_ready().await;
+        loop {
+            let addresses = self.addresses();
+            let Some(own) = self.own_address(&addresses) else {
+                self.publish(BTreeSet::new())?;
+                self.nodes_changed.notified().await;
+                continue;
+            };
+            match Icmp::open(own) {
+                Ok(icmp) => self.probe(&icmp, own, addresses).await?,
+                Err(error) => {
+                    self.publish(BTreeSet::new())?;
+                    // The bridge may not exist yet.
+                    if error.kind() != ErrorKind::AddrNotAvailable {
+                        return Err(error.into());
+                    }
+                    sleep(RETRY).await;
+                }
+            }
+        }
+    }
+
+    /// Returns when this node's address changes, or no peer is left.
+    async fn probe(
+        &self,
+        icmp: &Icmp,
+        own: IpAddr,
+        mut addresses: Addresses,
+    ) -> Result<(), ProbeError> {
+        let mut detector = Detector::new(own);
+        detector.set_peers(addresses.values().copied());
+        for name in blocking(|| load(&self.directory())) {
+            if let Some(address) = addresses.get(&name) {
+                detector.restore_unreachable(*address);
+            }
+        }
+        let mut published = None;
+        let mut _notice = None;
+        loop {
+            if self.nodes_changed.notified().now_or_never().is_some() {
+                addresses = self.addresses();
+                if self.own_address(&addresses) != Some(own) {
+                    return Ok(());
+                }
+                detector.set_peers(addresses.values().copied());
+                published = None;
+            }
+            let (answers, is_complete) = icmp.answers();
+            answers.into_iter().for_each(|from| detector.answered(from));
+            if is_complete {
+                icmp.send(detector.round());
+            }
+            let unreachable = BTreeSet::from_iter(detector.unreachable());
+            if published.as_ref() != Some(&unreachable) {
+                let nodes = addresses
+                    .iter()
+                    .filter(|(_, address)| unreachable.contains(address));
+                let names = nodes.map(|(name, _)| name.clone()).collect();
+                _notice = notice(&names);
+                match self.publish(names) {
+                    Ok(()) => published = Some(unreachable),
+                    // A restart would forget which peers have answered.
+                    Err(error) => {
+                        _notice = Some(Warning::problem(
+                            error.to_string(),
+                            "free space in the run directory",
+                        ))
+                    }
+                }
+            }
+            let next_round = Instant::now() + ROUND;
+            while Instant::now() < next_round
+                && let Ok(hints) = timeout_at(next_round, icmp.hints()).await
+            {
+                for (from, suspect) in hints? {
+                    icmp.send(detector.hinted(from, suspect));
+                }
+                sleep(HINT_PAUSE).await;
+            }
+        }
+    }
+
+    fn own_address(&self, addresses: &Addresses) -> Option<IpAddr> {
+        addresses
+            .get(&self.settings.name)
+            .copied()
+            .filter(|_| addresses.len() > 1)
+    }
+
+    /// Packets between bridge addresses take the path of pod traffic. A CNI plugin's network need not have such addresses.
+    fn addresses(&self) -> Addresses {
+        if self.settings.disable_peer_probes {
+            return Addresses::new();
+        }
+        let cluster = self.settings.cluster_cidr.primary();
+        let family = Family::of(cluster.addr());
+        let address = |node: &Node| {
+            if self.settings.has_plugin_network() {
+                family
+                    .find(node::addresses(node, "InternalIP"))
+                    .filter(|ip| is_unicast(*ip))
+            } else {
+                node::pod_ranges(node)?
+                    .of(family)
+                    .filter(|range| cluster.contains(range))
+                    .map(gateway)
+            }
+        };
+        let named = |node: Arc<Node>| Some((node.metadata.name.clone()?, address(&node)?));
+        blocking(|| self.nodes.state().into_iter().filter_map(named).collect())
+    }
+
+    fn publish(&self, names: BTreeSet<String>) -> Result<(), ProbeError> {
+        let old = self.facts.unreachable_nodes.borrow().clone();
+        for node in names.difference(&old) {
+            tracing::warn!(%node, "a node is unreachable: avoiding its endpoints");
+        }
+        for node in old.difference(&names) {
+            tracing::info!(%node, "no longer avoiding a node's endpoints");
+        }
+        let names = Arc::new(names);
+        if publish(&self.facts.unreachable_nodes, names.clone()) {
+            self.rules_changed.notify_one();
+        }
+        blocking(|| save(&self.directory(), &names)).map_err(ProbeError::File)
+    }
+
+    fn directory(&self) -> PathBuf {
+        self.settings.run_dir.join("ingress.d")
+    }
+}
+
+fn notice(names: &BTreeSet<String>) -> Option<Warning> {
+    let names = Vec::from_iter(names.iter().map(String::as_str)).join(", ");
+    (!names.is_empty()).then(|| {
+        Warning::notice(
+            format!("Services avoid the nodes that no longer answer this node's probes: {names}"),
+            "if they are running, check the pod network with `caravel doctor --network`, and allow ICMP echo between the nodes",
+        )
+    })
+}
+
+fn load(directory: &Path) -> BTreeSet<String> {
+    let stored = std::fs::read(directory.join(FILE)).unwrap_or_default();
+    serde_json::from_slice(&stored).unwrap_or_default()
+}
+
+fn save(directory: &Path, names: &BTreeSet<String>) -> io::Result<()> {
+    if load(directory) == *names {
+        return Ok(());
+    }
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o750)
+        .create(directory)?;
+    let mut new = Replacement::new(directory.join(FILE), 0o644)?;
+    new.write_all(&serde_json::to_vec(names)?)?;
+    // The proxy must be able to read it under any umask.
+    new.file().set_permissions(Permissions::from_mode(0o644))?;
+    new.commit_unflushed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_released_file_is_read_and_written_again() {
+        let names =
+            load(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/formats"));
+        assert_eq!(Vec::from_iter(&names), ["node-2"]);
+        let directory = tempfile::tempdir().unwrap();
+        save(directory.path(), &names).unwrap();
+        assert_eq!(load(directory.path()), names);
+    }
+}

@@ -1,0 +1,9 @@
+//! Finds the nodes that this node cannot reach, by probes that their kernels answer (ADR 89).
+
+mod detector;
+mod icmp;
+#[cfg(test)]
+mod simulation;
+
+pub use detector::{Detector, Message, ROUND};
+pub use icmp::Icmp;

@@ -1,0 +1,228 @@
+//! One node's failure detector: which peers to probe, and which are unreachable. Pure.
+//!
+//! It counts unanswered probes and reads no clock, so a prober that was paused suspects nobody. A hint from another node only makes
+//! it probe.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// The least time between two calls of [`Detector::round`].
+pub const ROUND: Duration = Duration::from_millis(250);
+/// The peers that are always probed, and that get this node's hints.
+const NEIGHBOURS: usize = 8;
+/// Rounds between two probes of a neighbour that answers, or of an unreachable peer.
+const INTERVAL: u64 = 2;
+/// Unanswered probes in a row.
+const UNREACHABLE_AFTER: u32 = 6;
+/// The repetitions, about 5 and 15 s later, are for nodes that missed the hint.
+const HINT_AFTER: [u32; 3] = [4, 15, 35];
+/// A hint counts as this many unanswered probes.
+const HINT_WEIGHT: u32 = 2;
+/// Rounds in which further hints at the same peer are ignored, which ends a hint's flooding.
+const HINT_PAUSE: u64 = 8;
+/// Hints that are forwarded unconfirmed at once, as when a rack fails. Each round allows one more.
+const HINT_BURST: usize = 64;
+/// Hints that are accepted from one peer in a round, after such a burst. It exceeds what an honest peer forwards unconfirmed.
+const HINTS_OF_SENDER: u64 = 2;
+/// Probes in one round, by the state of their peers.
+const BUDGETS: [(State, usize); 4] = [
+    (State::Reachable, NEIGHBOURS),
+    (State::Suspect, NEIGHBOURS + HINT_BURST),
+    (State::Unreachable, 8),
+    (State::Unknown, 8),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Message {
+    Probe { to: IpAddr },
+    Hint { to: IpAddr, suspect: IpAddr },
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    /// It has never answered, which a firewall may cause.
+    #[default]
+    Unknown,
+    Reachable,
+    Suspect,
+    Unreachable,
+}
+
+#[derive(Default)]
+struct Peer {
+    state: State,
+    unanswered: u32,
+    next_hint: u64,
+    /// The hints that were accepted from it, and those that it was allowed but did not send.
+    hints_sent: u64,
+}
+
+pub struct Detector {
+    own: IpAddr,
+    peers: BTreeMap<IpAddr, Peer>,
+    neighbours: Vec<IpAddr>,
+    /// The round of the next probe. It lacks the reachable peers that are not neighbours.
+    due: BTreeMap<IpAddr, u64>,
+    round: u64,
+    hint_budget: usize,
+}
+
+impl Detector {
+    pub fn new(own: IpAddr) -> Self {
+        Self {
+            own,
+            peers: BTreeMap::new(),
+            neighbours: Vec::new(),
+            due: BTreeMap::new(),
+            round: 0,
+            hint_budget: HINT_BURST,
+        }
+    }
+
+    /// Keeps what it knows of the peers that remain.
+    pub fn set_peers(&mut self, addresses: impl Iterator<Item = IpAddr>) {
+        let mut old = std::mem::take(&mut self.peers);
+        self.peers = addresses
+            .filter(|address| *address != self.own)
+            .map(|address| (address, Peer::default()))
+            .collect();
+        self.neighbours = neighbours(self.own, &Vec::from_iter(self.peers.keys().copied()));
+        self.due
+            .retain(|address, _| self.peers.contains_key(address));
+        for (address, peer) in &mut self.peers {
+            *peer = old.remove(address).unwrap_or_default();
+            if peer.state == State::Unknown || self.neighbours.contains(address) {
+                self.due.entry(*address).or_insert(self.round);
+            }
+        }
+    }
+
+    /// Takes over a verdict from before a restart.
+    pub fn restore_unreachable(&mut self, address: IpAddr) {
+        if let Some(peer) = self
+            .peers
+            .get_mut(&address)
+            .filter(|peer| peer.state == State::Unknown)
+        {
+            peer.state = State::Unreachable;
+        }
+    }
+
+    pub fn unreachable(&self) -> impl Iterator<Item = IpAddr> {
+        let probed = self.due.keys().copied();
+        probed.filter(|address| self.peers[address].state == State::Unreachable)
+    }
+
+    pub fn answered(&mut self, from: IpAddr) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.state = State::Reachable;
+            peer.unanswered = 0;
+            if self.neighbours.contains(&from) {
+                self.due.insert(from, self.round + INTERVAL);
+            } else {
+                self.due.remove(&from);
+            }
+        }
+    }
+
+    /// Starts to probe `suspect`. Once false hints have used up the budget, a hint is forwarded only when those probes confirm it.
+    pub fn hinted(&mut self, from: IpAddr, suspect: IpAddr) -> Vec<Message> {
+        let Some(sender) = self.peers.get_mut(&from) else {
+            return Vec::new();
+        };
+        let earned = self.round * HINTS_OF_SENDER;
+        if sender.hints_sent >= earned + HINT_BURST as u64 {
+            return Vec::new();
+        }
+        sender.hints_sent = sender.hints_sent.max(earned) + 1;
+        let Some(peer) = self
+            .peers
+            .get_mut(&suspect)
+            .filter(|peer| peer.next_hint <= self.round)
+        else {
+            return Vec::new();
+        };
+        self.due.entry(suspect).or_insert_with(|| {
+            peer.unanswered = HINT_WEIGHT;
+            self.round
+        });
+        if self.hint_budget == 0 {
+            return Vec::new();
+        }
+        self.hint_budget -= 1;
+        self.spread(suspect)
+    }
+
+    /// The caller first passes on all answers that have arrived.
+    pub fn round(&mut self) -> Vec<Message> {
+        self.round += 1;
+        self.hint_budget = HINT_BURST.min(self.hint_budget + 1);
+        let mut messages = Vec::new();
+        let mut budgets = BUDGETS;
+        let mut queue = Vec::from_iter(self.due.iter().map(|(address, due)| (*due, *address)));
+        // The peers after this node come first, so that nodes which start together do not all probe the same ones.
+        queue.sort_by_key(|(due, to)| (!self.neighbours.contains(to), *due, *to < self.own));
+        for (due, to) in queue {
+            let Some(peer) = self.peers.get_mut(&to).filter(|_| due <= self.round) else {
+                continue;
+            };
+            peer.state = match (peer.state, peer.unanswered) {
+                (State::Reachable, 1..) => State::Suspect,
+                (State::Suspect, UNREACHABLE_AFTER..) => State::Unreachable,
+                (state, _) => state,
+            };
+            let Some((_, left @ 1..)) = budgets.iter_mut().find(|(state, _)| *state == peer.state)
+            else {
+                continue;
+            };
+            *left -= 1;
+            let pause = match peer.state {
+                State::Reachable | State::Suspect => 1,
+                State::Unreachable => INTERVAL,
+                State::Unknown => 1 << (peer.unanswered / 4).min(7),
+            };
+            let needs_hint = peer.state != State::Unknown && HINT_AFTER.contains(&peer.unanswered);
+            peer.unanswered = peer.unanswered.saturating_add(1);
+            self.due.insert(to, self.round + pause);
+            messages.push(Message::Probe { to });
+            if needs_hint {
+                messages.extend(self.spread(to));
+            }
+        }
+        messages
+    }
+
+    /// Tells the neighbours to probe `suspect`, unless they always do or were just told.
+    fn spread(&mut self, suspect: IpAddr) -> Vec<Message> {
+        let is_needed = self.peers.len() > NEIGHBOURS;
+        let peer = self.peers.get_mut(&suspect);
+        let Some(peer) = peer.filter(|peer| is_needed && peer.next_hint <= self.round) else {
+            return Vec::new();
+        };
+        peer.next_hint = self.round + HINT_PAUSE;
+        let others = self.neighbours.iter().filter(|to| **to != suspect);
+        others.map(|&to| Message::Hint { to, suspect }).collect()
+    }
+}
+
+/// The peers at geometrically growing distances, in both directions on the ring of sorted addresses. Every node is then the neighbour
+/// of equally many, which are not all in its rack, and a hint reaches all nodes in a few hops.
+fn neighbours(own: IpAddr, peers: &[IpAddr]) -> Vec<IpAddr> {
+    if peers.len() <= NEIGHBOURS {
+        return peers.to_vec();
+    }
+    let next = peers.partition_point(|address| *address < own);
+    let neighbour = |index: usize| {
+        let distance =
+            ((peers.len() / 2) as f64).powf((index + 1) as f64 / NEIGHBOURS as f64) as usize;
+        let skipped = (index / 2).max(distance - 1);
+        let offset = if index.is_multiple_of(2) {
+            skipped
+        } else {
+            peers.len() - 1 - skipped
+        };
+        peers[(next + offset) % peers.len()]
+    };
+    (0..NEIGHBOURS).map(neighbour).collect()
+}

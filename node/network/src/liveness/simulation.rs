@@ -1,0 +1,217 @@
+//! Many detectors on simulated time, with delayed and lost packets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::{Detector, Message, ROUND};
+
+enum Event {
+    Round,
+    Answer(usize),
+    Hint(usize, IpAddr),
+}
+
+struct Cluster {
+    nodes: Vec<Detector>,
+    /// By millisecond, each with the node at which it happens.
+    events: BTreeMap<u64, Vec<(usize, Event)>>,
+    now: u64,
+    random: StdRng,
+    loss: f64,
+    dead: BTreeSet<usize>,
+    /// Only their kernels run, as with a frozen daemon or one of an earlier release.
+    frozen: BTreeSet<usize>,
+    sent: usize,
+    ever_unreachable: BTreeSet<usize>,
+}
+
+fn address(node: usize) -> IpAddr {
+    Ipv4Addr::from_bits(node as u32).into()
+}
+
+fn index(address: IpAddr) -> usize {
+    caravel_net::number(address) as usize
+}
+
+impl Cluster {
+    fn new(size: usize) -> Self {
+        let mut cluster = Self {
+            nodes: (0..size).map(|node| Detector::new(address(node))).collect(),
+            events: BTreeMap::new(),
+            now: 0,
+            random: StdRng::seed_from_u64(size as u64),
+            loss: 0.0,
+            dead: BTreeSet::new(),
+            frozen: BTreeSet::new(),
+            sent: 0,
+            ever_unreachable: BTreeSet::new(),
+        };
+        for node in 0..size {
+            cluster.nodes[node].set_peers((0..size).map(address));
+            let start = cluster.random.random_range(0..500);
+            cluster.schedule(start, node, Event::Round);
+        }
+        cluster
+    }
+
+    /// Every node has had an answer from every other.
+    fn settled(size: usize) -> Self {
+        let mut cluster = Self::new(size);
+        for node in &mut cluster.nodes {
+            (0..size).for_each(|peer| node.answered(address(peer)));
+        }
+        cluster.run(1000);
+        cluster
+    }
+
+    fn schedule(&mut self, delay: u64, node: usize, event: Event) {
+        self.events
+            .entry(self.now + delay)
+            .or_default()
+            .push((node, event));
+    }
+
+    /// Returns the number of messages for each node.
+    fn run(&mut self, milliseconds: u64) -> usize {
+        let end = self.now + milliseconds;
+        while let Some(entry) = self.events.first_entry().filter(|entry| *entry.key() < end) {
+            self.now = *entry.key();
+            for (node, event) in entry.remove() {
+                self.handle(node, event);
+            }
+        }
+        self.now = end;
+        std::mem::take(&mut self.sent) / self.nodes.len()
+    }
+
+    fn handle(&mut self, node: usize, event: Event) {
+        if matches!(event, Event::Round) {
+            self.schedule(ROUND.as_millis() as u64, node, Event::Round);
+        }
+        let messages = match event {
+            Event::Answer(from) => return self.nodes[node].answered(address(from)),
+            _ if self.dead.contains(&node) || self.frozen.contains(&node) => return,
+            Event::Hint(from, suspect) => self.nodes[node].hinted(address(from), suspect),
+            Event::Round => {
+                self.ever_unreachable
+                    .extend(self.nodes[node].unreachable().map(index));
+                self.nodes[node].round()
+            }
+        };
+        self.sent += messages.len();
+        for message in messages {
+            let delay = self.random.random_range(1..20);
+            match message {
+                _ if self.random.random_bool(self.loss) => {}
+                Message::Probe { to } if self.dead.contains(&index(to)) => {}
+                Message::Probe { to } => self.schedule(2 * delay, node, Event::Answer(index(to))),
+                Message::Hint { to, suspect } => {
+                    self.schedule(delay, index(to), Event::Hint(node, suspect))
+                }
+            }
+        }
+    }
+
+    fn assert_all_know_the_dead(&self) {
+        for (node, detector) in self.nodes.iter().enumerate() {
+            if !self.dead.contains(&node) && !self.frozen.contains(&node) {
+                let found = BTreeSet::from_iter(detector.unreachable().map(index));
+                assert_eq!(found, self.dead, "node {node} of {}", self.nodes.len());
+            }
+        }
+    }
+}
+
+#[test]
+fn all_nodes_notice_a_death_at_a_cost_that_does_not_grow_with_the_cluster() {
+    for (size, limit) in [(2, 2000), (9, 2000), (10, 2750), (100, 2750), (1000, 2750)] {
+        let mut cluster = Cluster::settled(size);
+        assert!(cluster.run(1000) <= 16, "{size}");
+        cluster.dead.insert(size / 2);
+        assert!(cluster.run(limit) <= 64, "{size}");
+        cluster.assert_all_know_the_dead();
+        cluster.dead.clear();
+        cluster.run(600);
+        cluster.assert_all_know_the_dead();
+    }
+}
+
+#[test]
+fn a_dead_rack_is_noticed_despite_loss_and_frozen_daemons() {
+    let mut cluster = Cluster::settled(200);
+    cluster.loss = 0.02;
+    cluster.dead.extend(20..60);
+    cluster.frozen.extend((0..200).step_by(10));
+    cluster.run(3000);
+    cluster.assert_all_know_the_dead();
+}
+
+#[test]
+fn a_node_that_missed_the_hint_gets_another() {
+    let mut cluster = Cluster::settled(100);
+    cluster.dead.insert(50);
+    cluster.frozen.extend(0..10);
+    cluster.run(3000);
+    cluster.frozen.clear();
+    cluster.run(5000);
+    cluster.assert_all_know_the_dead();
+}
+
+#[test]
+fn loss_and_pauses_make_no_node_unreachable() {
+    let mut cluster = Cluster::settled(30);
+    cluster.loss = 0.05;
+    for frozen in [0..10, 0..30, 0..0] {
+        cluster.frozen = frozen.collect();
+        cluster.run(60_000);
+    }
+    assert_eq!(cluster.ever_unreachable, [].into());
+}
+
+#[test]
+fn a_peer_is_unreachable_only_if_it_has_answered_before() {
+    let mut cluster = Cluster::new(30);
+    cluster.dead.insert(3);
+    cluster.run(60_000);
+    assert_eq!(cluster.ever_unreachable, [].into());
+    cluster.dead.clear();
+    cluster.run(33_000);
+    cluster.dead.insert(3);
+    cluster.run(2750);
+    cluster.assert_all_know_the_dead();
+}
+
+#[test]
+fn false_hints_cause_bounded_probing_and_hide_no_death() {
+    let mut cluster = Cluster::settled(100);
+    assert_eq!(cluster.nodes[1].hinted(address(100), address(2)), []);
+    for second in 0..12 {
+        if second == 5 {
+            cluster.dead.insert(99);
+        }
+        for pair in 0..10_000 {
+            cluster.schedule(
+                0,
+                pair / 100,
+                Event::Hint(0, address((pair + second * 8) % 100)),
+            );
+        }
+        assert!(cluster.run(1000) <= if second == 0 { 750 } else { 120 });
+    }
+    cluster.assert_all_know_the_dead();
+    assert_eq!(cluster.ever_unreachable, [99].into());
+}
+
+#[test]
+fn a_verdict_lasts_until_the_peer_answers_or_leaves() {
+    let mut detector = Detector::new(address(0));
+    detector.set_peers((0..4).map(address));
+    (1..4).for_each(|peer| detector.restore_unreachable(address(peer)));
+    detector.answered(address(1));
+    detector.set_peers((0..3).map(address));
+    detector.round();
+    assert_eq!(Vec::from_iter(detector.unreachable()), [address(2)]);
+}
