@@ -11,6 +11,7 @@ mod datastore;
 mod doctor;
 pub(crate) mod duration;
 pub(crate) mod eviction;
+mod fencing;
 pub(crate) mod image_flags;
 mod install;
 mod kubeconfig;

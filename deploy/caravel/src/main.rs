@@ -35,6 +35,10 @@ fn main() -> ExitCode {
     match args.get(1).and_then(|a| a.to_str()) {
         Some("shim") => caravel_runtime::shim::main(args.into_iter().skip(2)),
         Some("exec-helper") => caravel_runtime::exec_helper::main(args.into_iter().skip(2)),
+        Some(caravel_fencing::enforcer::COMMAND) if args.len() == 3 => {
+            return caravel_fencing::enforcer::main(Path::new(&args[2]))
+                .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
+        }
         Some(caravel_cni::builtin::COMMAND) if args.len() == 3 => {
             return commands::cni_plugin::run(Path::new(&args[2]));
         }

@@ -5,7 +5,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_fencing::enforcer::{Node, Pair};
+use caravel_fencing::{Enforcer, FakeEnforcer};
 use caravel_runtime::cgroup::Hierarchy;
+use caravel_runtime::deadlines::{self, Deadlines, Term};
 use caravel_runtime::fake::Fake;
 use caravel_runtime::{
     ContainerSpec, ContainerState, Mount, Runtime, RuntimeError, SandboxSpec, Shims, ShimsConfig,
@@ -97,9 +100,74 @@ async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce()
     assert_eq!(runtime.sandboxes().await.unwrap(), []);
 }
 
+/// `step` lets the fake enforcer work.
+async fn fencing_suite(
+    runtime: &impl Runtime,
+    enforcer: &impl Enforcer,
+    run: &Path,
+    image: &Path,
+    step: impl Fn(),
+) {
+    let deadlines = Deadlines::new(run);
+    let distant = deadlines::now() + 10 * PATIENCE;
+    let start = |id, uid: &str| {
+        runtime.start(ContainerSpec {
+            pod_uid: uid.into(),
+            ..container(id, image)
+        })
+    };
+    for uid in ["expires", "lasts"] {
+        deadlines.grant(uid, distant).unwrap();
+        let spec = SandboxSpec {
+            pod_uid: uid.into(),
+            hostname: uid.into(),
+            ..SandboxSpec::default()
+        };
+        runtime.create_sandbox(spec).await.unwrap();
+        start(uid, uid).await.unwrap();
+        assert_eq!(enforcer.ensure().await.unwrap(), Duration::ZERO);
+    }
+
+    deadlines.set("expires", deadlines::now()).unwrap();
+    let stopped = async {
+        while deadlines.term("expires") != Some(Term::Stopped)
+            || runtime.state("expires").await.unwrap().is_running()
+        {
+            step();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, stopped).await.unwrap();
+    assert!(
+        matches!(runtime.state("expires").await, Ok(ContainerState::Exited(exit)) if exit.code == 137)
+    );
+    assert!(runtime.state("lasts").await.unwrap().is_running());
+    assert!(matches!(
+        start("late", "expires").await,
+        Err(RuntimeError::Start { .. })
+    ));
+
+    enforcer.dismiss();
+    for uid in ["expires", "lasts"] {
+        runtime.remove(uid).await.unwrap();
+        runtime.remove_sandbox(uid).await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn the_fake() {
     let fake = Arc::new(Fake::default());
+    let run = tempfile::tempdir().unwrap();
+    let enforcer = FakeEnforcer::new(
+        &run,
+        &run,
+        fake.clone(),
+        Arc::new(caravel_volumes::FakeMounter::default()),
+    );
+    fencing_suite(&*fake, &enforcer, run.path(), Path::new("/image"), || {
+        enforcer.enforce()
+    })
+    .await;
     suite(&*fake, Path::new("/image"), async || {
         fake.reboot();
         fake.clone()
@@ -143,6 +211,25 @@ async fn the_real_runtime() {
     };
     let image = root.join("image");
     std::fs::create_dir(&image).unwrap();
+    // One process is enough, if the other cannot be started.
+    std::fs::create_dir_all(root.join("run/fencing/second.order")).unwrap();
+    let enforcer = Pair {
+        program: env!("CARGO_BIN_EXE_caravel").into(),
+        node: Node {
+            run_dir: root.join("run"),
+            kubelet_dir: root.join("kubelet"),
+            cgroup_parent: cgroup(&root),
+        },
+        settings: Default::default(),
+    };
+    fencing_suite(
+        &*open("run").await,
+        &enforcer,
+        &root.join("run"),
+        &image,
+        || (),
+    )
+    .await;
     // A reboot empties the run directory.
     suite(&*open("run").await, &image, async || open("next-run").await).await;
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use caravel_cni::Attachments;
 use caravel_cri::events::Feed;
 use caravel_exporter::MetricsError;
+use caravel_fencing::Ledger;
 use caravel_image_peers::ImagePeers;
 use caravel_logs::KeptLogs;
 use caravel_network_sync::Network;
@@ -54,6 +55,8 @@ pub enum AssemblyError {
     Record(#[from] RecordError),
     #[error(transparent)]
     Metrics(#[from] MetricsError),
+    #[error("read the records of fenced pods")]
+    Fencing(#[source] std::io::Error),
 }
 
 /// The steps of the start that other components wait for. Each becomes true once.
@@ -105,6 +108,7 @@ pub(crate) struct Assembly {
     statics: watch::Sender<DesiredPods>,
     mirrors: watch::Sender<Mirrors>,
     start_failed: Arc<Notify>,
+    fencing: Arc<Ledger>,
     transitions: Feed,
     kept_logs: Arc<KeptLogs>,
     image_peers: Option<Arc<ImagePeers>>,
@@ -168,6 +172,9 @@ impl Assembly {
             statics: watch::Sender::default(),
             mirrors: watch::Sender::default(),
             start_failed: Arc::default(),
+            fencing: Ledger::open(config.fencing.clone(), &config.data_dir, &config.run_dir)
+                .map_err(AssemblyError::Fencing)?
+                .into(),
             collector_state: Arc::default(),
             config: Arc::new(config),
             platform,

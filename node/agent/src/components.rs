@@ -30,6 +30,8 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
     let mut list = List::default();
 
     list.add(node.component_health());
+    // It waits for the registration itself, unless fenced pods are running.
+    list.add((!node.config.is_offline()).then(|| node.lease()));
     list.add(node.image_import());
     list.add(server.pause_recovery());
     list.add(node.pod_cgroup());
@@ -80,7 +82,6 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
 
     // The offline cache is read-only, and another node may have taken over a load balancer's address.
     if !node.config.is_offline() {
-        list.add(node.lease());
         list.add(node.node_status());
         list.add(node.node_annotations());
         list.add(node.event_writer());

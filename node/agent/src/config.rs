@@ -108,6 +108,7 @@ pub struct NodeConfig {
     pub sysctls: Sysctls,
     pub reserved: SystemReserved,
     pub lease_renew: Duration,
+    pub fencing: caravel_fencing::Settings,
     /// How often a full node status goes out where nothing changed.
     pub status_report: Duration,
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use caravel_fencing::enforcer::{self, Enforcer};
 use caravel_images::{ImageStore, Images, Registries, StoreError};
 use caravel_network_sync::{ListInterfaces, Network, host_interfaces};
 use caravel_node_state::api::Connector;
@@ -17,6 +18,7 @@ pub struct Platform {
     /// The agent starts once this has returned a client, whether or not a server responds to it.
     pub connector: Arc<dyn Connector>,
     pub runtime: Arc<dyn Runtime>,
+    pub enforcer: Arc<dyn Enforcer>,
     pub images: Arc<dyn Images>,
     pub network: NetworkBackend,
     pub mounter: Arc<dyn Mounter>,
@@ -74,6 +76,15 @@ impl Platform {
         Ok(Self {
             connector: Arc::new(config.client.clone()),
             runtime: shims.clone(),
+            enforcer: Arc::new(enforcer::Pair {
+                program: config.program.clone(),
+                node: enforcer::Node {
+                    run_dir: config.run_dir.clone(),
+                    kubelet_dir: config.kubelet_dir.clone(),
+                    cgroup_parent: config.cgroup_parent.clone(),
+                },
+                settings: config.fencing.clone(),
+            }),
             images: Arc::new(image_store.clone()),
             network: NetworkBackend::Kernel,
             mounter: Arc::new(KernelMounter),

@@ -87,7 +87,8 @@ impl Api {
         self.within(DEADLINE, request).await
     }
 
-    async fn within<T>(
+    /// As [`Self::request`], with the caller's deadline.
+    pub async fn within<T>(
         &self,
         deadline: Duration,
         request: impl Future<Output = kube::Result<T>>,

@@ -179,6 +179,8 @@ pub struct NodeSettings {
     /// Total time for pods to terminate when the machine shuts down. 0s disables graceful node shutdown.
     #[arg(long, env = "CARAVEL_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", default_value = "1m30s", value_parser = crate::cli::duration::parse)]
     pub shutdown_grace_period: std::time::Duration,
+    #[command(flatten)]
+    pub fencing: crate::cli::fencing::FencingArgs,
     /// Maximum number of processes and threads in one pod. -1: no limit.
     #[arg(long, env = "CARAVEL_POD_MAX_PIDS", default_value_t = -1, allow_negative_numbers = true)]
     pub pod_max_pids: i64,

@@ -46,6 +46,7 @@ struct InstallPaths {
     node: PathBuf,
     pods: String,
     services: String,
+    enforcers: String,
     bridge: String,
     cni: caravel_cni::Settings,
     server: PathBuf,
@@ -76,6 +77,7 @@ impl InstallPaths {
             node: args.node.node_data_dir,
             pods: format!("{}/kubepods", args.node.cgroup_parent.trim_end_matches('/')),
             services: caravel_bootstrap::resident::confinement::cgroup(&args.node.cgroup_parent),
+            enforcers: caravel_fencing::enforcer::cgroup(&args.node.cgroup_parent),
             bridge: args.node.bridge,
             cni: args.node.cni.plugins(),
             server: args.server.server_data_dir,
@@ -148,6 +150,8 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         &daemons(&["dns", "ingress", "balancer", "wireguard"]),
         Duration::from_secs(2),
     )?;
+    // An enforcer that is killed leaves its watchdog armed.
+    end(&daemons(&[caravel_fencing::enforcer::COMMAND]), PATIENCE)?;
     cgroups::kill_all(&places.pods, PATIENCE)?;
     end(&shims(), Duration::from_secs(2))?;
     let records = places.node.join(caravel_cni::DIRECTORY);
@@ -169,6 +173,7 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     mounts::detach_below_but(Path::new("/"), |point| !inside(point))?;
     cgroups::remove(&places.pods)?;
     cgroups::remove(&places.services)?;
+    cgroups::remove(&places.enforcers)?;
     if places.pods.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
         for directory in caravel_runtime::cgroup::Hierarchy::detect().directories(DEFAULT_CGROUP) {
             let _ = fs::remove_dir(directory);

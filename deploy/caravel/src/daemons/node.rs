@@ -410,6 +410,7 @@ fn config(
         max_pods: settings.max_pods,
         reserved: caravel_agent::SystemReserved::new(&settings.system_reserved),
         lease_renew: Duration::from_secs(10),
+        fencing: settings.fencing.into_settings(),
         status_report: Duration::from_secs(300),
     })
 }

@@ -93,6 +93,9 @@ impl Assembly {
             node: self.config.name.clone(),
             connector: self.platform.connector.clone(),
             period: self.config.lease_renew,
+            registered: self.gates.registered.subscribe(),
+            ledger: self.fencing.clone(),
+            enforcer: self.platform.enforcer.clone(),
             heartbeat: self.shared.heartbeat.clone(),
             statuses: self.config.daemon.statuses.clone(),
         };

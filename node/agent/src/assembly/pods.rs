@@ -152,6 +152,7 @@ impl Assembly {
                 self.shared.pods.clone(),
                 self.shared.events.clone(),
             ),
+            fencing: self.fencing.clone(),
             logs: PodLogs::new(paths, self.kept_logs.clone()),
             status: StatusWriter::new(self.shared.api.clone(), self.shared.connectivity.clone()),
         }

@@ -1,7 +1,9 @@
-//! The node's heartbeat: a Lease in kube-node-lease, renewed every 10 s. All that an idle node sends.
+//! The node's heartbeat: a Lease in kube-node-lease, renewed every 10 s, and more often for fenced pods. All that an idle node sends.
 //!
 //! It has its own thread and its own connection, so a node that is busy with pods stays Ready.
 //! Follows pkg/kubelet's use of component-helpers/apimachinery/lease.
+
+mod fenced;
 
 use std::convert::Infallible;
 use std::io;
@@ -9,18 +11,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::time;
+use caravel_fencing::{Enforcer, Ledger};
 use caravel_host::{Backoff, DedicatedThread};
-use caravel_node_state::api::{Api, Connector, Transport, code};
+use caravel_node_state::api::{Api, Connector, Transport, code, message};
 use caravel_node_state::heartbeat::Heartbeat;
+use caravel_pod::fencing::Coverage;
 use caravel_supervisor::{Statuses, busy, monitored};
 use futures::FutureExt as _;
+use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::component_health::failed_reporter;
+use fenced::FencedRenewal;
 
 const NAMESPACE: &str = "kube-node-lease";
 /// Seconds after which the node counts as gone.
@@ -33,6 +40,9 @@ pub(crate) struct Renewer {
     pub node: String,
     pub connector: Arc<dyn Connector>,
     pub period: Duration,
+    pub registered: watch::Receiver<bool>,
+    pub ledger: Arc<Ledger>,
+    pub enforcer: Arc<dyn Enforcer>,
     pub heartbeat: Arc<Mutex<Heartbeat>>,
     pub statuses: Statuses,
 }
@@ -46,37 +56,81 @@ impl Renewer {
             .await)
     }
 
-    async fn renew_periodically(self) -> Infallible {
+    async fn renew_periodically(mut self) -> Infallible {
+        // The registration keeps a clone from renewing. A clone has no running pods.
+        if self.ledger.time_left().is_zero() {
+            _ = self
+                .registered
+                .wait_for(|is_registered| *is_registered)
+                .await;
+        }
         let api = Api::connect(self.connector.clone(), Transport::Exclusive).await;
         let mut failures: u32 = 0;
         let mut period = self.period;
+        let mut last = None;
         loop {
-            failures = failures.saturating_add(1);
-            if let Some(lease) = self.try_renew(&api).await {
+            if let Some(lease) = self.try_renew(&api, last.as_ref(), failures).await {
                 // Servers with a shorter grace period shorten the Lease.
-                let seconds = lease
-                    .spec
+                let spec = lease.spec.as_ref();
+                let seconds = spec
                     .and_then(|spec| spec.lease_duration_seconds)
                     .unwrap_or(DURATION);
                 let duration = Duration::from_secs(seconds.max(1).unsigned_abs().into());
                 period = self.period.min(duration / 4);
                 failures = 0;
+                last = Some(lease);
+            } else {
+                failures = failures.saturating_add(1);
             }
             self.heartbeat
                 .lock()
                 .record(failures == 0, std::time::Instant::now());
-            tokio::time::sleep(pause(period, failures)).await;
+            let pause = if self.ledger.is_empty() {
+                pause(period, failures)
+            } else if self.ledger.time_left().is_zero() {
+                pause(period, failures).min(self.ledger.settings().period())
+            } else {
+                pause(period, failures.min(2)).min(self.ledger.settings().period())
+            };
+            _ = tokio::time::timeout(pause, self.ledger.until_urgent()).await;
         }
     }
 
-    async fn try_renew(&self, api: &Api) -> Option<Lease> {
+    async fn try_renew(&self, api: &Api, last: Option<&Lease>, failures: u32) -> Option<Lease> {
+        // Each request has a deadline.
+        let _round = busy();
+        let watchdog = if self.ledger.is_empty() {
+            self.enforcer.dismiss();
+            Ok(None)
+        } else {
+            self.enforcer.ensure().await.map(Some)
+        };
         if let Some(name) = failed_reporter(&self.statuses) {
             tracing::warn!("lease not renewed: the component {name} is down");
             return None;
         }
-        // Each request has a deadline.
-        let _round = busy();
-        let renewed = renew(api, &self.node).await;
+        let renewed = if let Ok(Some(watchdog)) = watchdog {
+            let renewal = FencedRenewal {
+                api,
+                node: &self.node,
+                ledger: &self.ledger,
+                watchdog,
+                timeout: self
+                    .ledger
+                    .settings()
+                    .timeout(failures, self.ledger.time_left()),
+            };
+            let version = last.and_then(|lease| lease.metadata.resource_version.clone());
+            Box::pin(renewal.run(version)).await
+        } else {
+            renew(api, &self.node, last).await
+        };
+        let problem = watchdog
+            .inspect_err(|error| tracing::error!(%error, "fenced pods cannot run"))
+            .err();
+        let problem = problem.map(|error| error.to_string());
+        self.ledger
+            .finish(problem.or(renewed.as_ref().err().map(message)));
         renewed
             .inspect_err(|error| tracing::warn!(%error, "lease not renewed"))
             .ok()
@@ -91,10 +145,26 @@ fn pause(period: Duration, failures: u32) -> Duration {
     }
 }
 
-async fn renew(api: &Api, name: &str) -> kube::Result<Lease> {
+fn spec(name: &str, now: Timestamp) -> LeaseSpec {
+    LeaseSpec {
+        holder_identity: Some(name.to_owned()),
+        lease_duration_seconds: Some(DURATION),
+        renew_time: Some(time::micro_time(now)),
+        ..LeaseSpec::default()
+    }
+}
+
+/// A renewal that covers no pod. `last` is the result of the one before.
+async fn renew(api: &Api, name: &str, last: Option<&Lease>) -> kube::Result<Lease> {
     let leases = api.namespaced::<Lease>(NAMESPACE);
-    let now = time::micro_time(time::now_micro());
-    let patch = serde_json::json!({"spec": {"holderIdentity": name, "leaseDurationSeconds": DURATION, "renewTime": now}});
+    let spec = spec(name, time::now_micro());
+    let mut patch = serde_json::json!({"spec": spec});
+    if last
+        .and_then(|lease| lease.metadata.annotations.as_ref()?.get(Coverage::KEY))
+        .is_some()
+    {
+        patch["metadata"] = serde_json::json!({"annotations": {Coverage::KEY: null}});
+    }
     match api
         .heartbeat(leases.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
         .await
@@ -119,12 +189,7 @@ async fn renew(api: &Api, name: &str) -> kube::Result<Lease> {
                     owner_references: Some(vec![owner]),
                     ..ObjectMeta::default()
                 },
-                spec: Some(LeaseSpec {
-                    holder_identity: Some(name.to_owned()),
-                    lease_duration_seconds: Some(DURATION),
-                    renew_time: Some(now),
-                    ..LeaseSpec::default()
-                }),
+                spec: Some(spec),
             };
             api.heartbeat(leases.create(&PostParams::default(), &lease))
                 .await
@@ -157,7 +222,18 @@ mod tests {
         socket2::SockRef::from(&listener)
             .set_read_timeout(timeout)
             .unwrap();
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        let mounter = Arc::new(caravel_volumes::KernelMounter);
         let renewer = Renewer {
+            registered: watch::channel(true).1,
+            ledger: Arc::new(Ledger::open(Default::default(), root, root).unwrap()),
+            enforcer: Arc::new(caravel_fencing::FakeEnforcer::new(
+                root,
+                root,
+                Arc::default(),
+                mounter,
+            )),
             node: "a".into(),
             connector: Arc::new(caravel_client::Config {
                 servers: vec![format!("https://{}", listener.local_addr().unwrap())],

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
+use caravel_fencing::{Ledger, Permit};
 use caravel_host::spawn_blocking;
 use caravel_node_state::api::code;
 use caravel_node_state::events::{Events, Kind};
@@ -47,6 +48,7 @@ use reported::Reported;
 
 mod cleanup;
 mod dispatch;
+mod fencing;
 mod inspect;
 mod node_stop;
 mod outcomes;
@@ -98,6 +100,7 @@ pub(crate) struct Executors {
     pub containers: Containers,
     pub storage: StorageMonitor,
     pub logs: PodLogs,
+    pub fencing: Arc<Ledger>,
     pub status: StatusWriter,
 }
 
@@ -261,6 +264,7 @@ impl Actor {
         let uid = self.uid().to_owned();
         let outdated = self.executors.volumes.changes(&uid);
         let mut demands = self.node.demands.subscribe();
+        let mut renewals = self.executors.fencing.attempts();
         let mut health = self.node.health.clone();
         let mut network = self.executors.network.changes();
         let connectivity = self.executors.status.connectivity().clone();
@@ -273,6 +277,7 @@ impl Actor {
         self.adopt_address();
         self.adopt_probes();
         self.watch_limits();
+        self.check_fencing_value();
         loop {
             let began = std::time::Instant::now();
             let is_standalone = connectivity.is_standalone();
@@ -285,6 +290,8 @@ impl Actor {
                 self.follow(demand, now);
             }
             self.follow_pod_range(now);
+            let problem = renewals.borrow_and_update().clone();
+            self.follow_lease(problem, now);
             let mut again = self.report_status(now);
             self.measure_start();
             self.publish();
@@ -322,6 +329,7 @@ impl Actor {
                 () = own_exit(&mut exits, &uid) => {}
                 () = outdated.notified() => {}
                 Ok(()) = demands.changed() => {}
+                Ok(()) = renewals.changed(), if self.seen.permit != Permit::NotFenced => {}
                 Ok(()) = health.changed() => {}
                 Ok(()) = network.changed() => {}
                 () = connectivity.until_standalone_ends(), if is_standalone => {}
@@ -487,6 +495,9 @@ impl Actor {
         }
         self.reported.observe(new.pod.clone(), Instant::now());
         let old = std::mem::replace(&mut self.pod, new.pod);
+        if old.metadata.annotations != self.pod.metadata.annotations {
+            self.check_fencing_value();
+        }
         // A finished pod stays finished after a restore, although its containers' records are deleted.
         if caravel_pod::status::is_terminal(&old) && !caravel_pod::status::is_terminal(&self.pod) {
             Arc::make_mut(&mut self.pod)

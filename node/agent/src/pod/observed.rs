@@ -22,6 +22,9 @@ pub(crate) struct Observed {
     pub termination: Option<Termination>,
     /// No container may run for now; those that do have at most so many seconds to stop.
     pub suspended: Option<i64>,
+    pub permit: caravel_fencing::Permit,
+    /// Why the permit allows no start, if that is for an error.
+    pub lease_problem: Option<String>,
     /// All containers are being killed, to be started again.
     pub restarting: bool,
     /// A DRA driver may still have devices prepared for the pod.

@@ -3,6 +3,7 @@
 //! Follows computePodActions and syncPod of pkg/kubelet. A step that is under way shows in `Observed` and is not
 //! planned again; calling this at any moment is right.
 
+use caravel_fencing::Permit;
 use caravel_runtime::ContainerState;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
@@ -88,6 +89,9 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     }
     if seen.suspended.is_some() || seen.restarting {
         return stop_all(pod, spec, seen, now);
+    }
+    if !seen.permit.allows_starts() {
+        return Vec::new();
     }
 
     let mut steps = Vec::new();
@@ -311,7 +315,7 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
 fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let mut steps = stop_all(pod, spec, seen, now);
     let stages = [&seen.sandbox, &seen.volumes, &seen.resize.stage];
-    if seen.runs() || stages.contains(&&Stage::Making) {
+    if seen.runs() || stages.contains(&&Stage::Making) || seen.permit == Permit::Expired {
         return steps;
     }
 

@@ -354,6 +354,7 @@ fn mounts(spec: &Container) -> Option<Vec<VolumeMountStatus>> {
 fn is_held(spec: &Container, last: &Attempt, seen: &Observed, now: Timestamp) -> bool {
     backoff::after(spec, last).is_some_and(|next| next.waits(now))
         || last.superseded
+        || seen.lease_problem.is_some()
         || seen.failures.contains_key(&spec.name)
         || matches!(seen.images.get(&spec.name), Some(ImageState::Failed { .. }))
 }
@@ -394,6 +395,9 @@ fn why_waiting(
                 pod_format(pod)
             )),
         );
+    }
+    if let Some(problem) = &seen.lease_problem {
+        return ("WaitingForLease".into(), Some(problem.clone()));
     }
     if let Some(failure) = seen.failures.get(&spec.name) {
         return (failure.reason.into(), Some(failure.message.clone()));

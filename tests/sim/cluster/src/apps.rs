@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use caravel_api::{ResourceType, kinds};
 use serde_json::{Value, json};
 
+use crate::database;
 use crate::objects::{Object, text};
 
 pub const AUTOSCALED: &str = "elastic";
@@ -12,6 +13,7 @@ pub const AUTOSCALED: &str = "elastic";
 pub const BROKEN_IMAGE: &str = "broken";
 /// The users' own NoExecute taint.
 pub const TAINT: &str = "example.com/maintenance";
+pub const FENCING: &str = "caravel.io/fencing";
 /// How long pods tolerate any NoExecute taint.
 pub const TOLERATION_SECONDS: u64 = 30;
 
@@ -36,6 +38,25 @@ pub fn workloads() -> impl Iterator<Item = &'static Object> {
 pub fn workload(app: &str) -> &'static Object {
     let found = workloads().find(|workload| workload.name() == app);
     found.unwrap_or_else(|| panic!("apps.yaml has no application {app}"))
+}
+
+/// The application of the pod with this name.
+pub fn of_pod(name: &str) -> &str {
+    name.split_once('-').map_or(name, |(app, _)| app)
+}
+
+pub fn is_fenced(app: &str) -> bool {
+    manifests(app).any(|object| opts_in(&object["spec"]["template"]))
+}
+
+/// Whether a pod or a template opts in to fencing.
+pub fn opts_in(pod: &Value) -> bool {
+    pod["metadata"]["annotations"][FENCING] == "lease"
+}
+
+/// Whether a pod or a template runs a [`database`].
+pub fn is_database(pod: &Value) -> bool {
+    pod["spec"]["containers"][0]["command"][0] == database::PROGRAM
 }
 
 pub fn resource_type(kind: &str) -> &'static ResourceType {

@@ -78,6 +78,48 @@
   metadata: {name: cache}
   spec: {replicas: 4, serviceName: cache, podManagementPolicy: Parallel, minReadySeconds: 3}
 
+# Three databases on shared volumes. The last does not opt in to fencing.
+- kind: StatefulSet
+  metadata: {name: ledger}
+  spec:
+    replicas: 1
+    template:
+      metadata: &fenced {annotations: {caravel.io/fencing: lease}}
+      spec:
+        containers: [{command: [commit], volumeMounts: &data [{name: data, mountPath: /data}]}]
+    volumeClaimTemplates:
+    - {metadata: {name: data}, spec: {storageClassName: ledger, accessModes: [ReadWriteOnce], resources: &small {requests: {storage: 1Mi}}}}
+- kind: StorageClass
+  metadata: {name: ledger}
+  provisioner: caravel.io/shared-fs
+  parameters: &share {type: glusterfs, servers: 192.0.2.100, path: data}
+
+- kind: Deployment
+  metadata: {name: orders}
+  spec:
+    replicas: 1
+    strategy: {type: Recreate}
+    template:
+      metadata: *fenced
+      spec:
+        volumes: [{name: data, persistentVolumeClaim: {claimName: orders}}]
+        # ReadWriteOnce lets the pods of one node share a volume, so a host port keeps them apart.
+        containers: [{command: [commit], volumeMounts: *data, ports: [{containerPort: 5432, hostPort: 5432}]}]
+- {kind: StorageClass, metadata: {name: orders}, provisioner: caravel.io/shared-fs, parameters: *share}
+- {kind: PersistentVolumeClaim, metadata: {name: orders}, spec: {storageClassName: orders, accessModes: [ReadWriteOnce], resources: *small}}
+
+- kind: Deployment
+  metadata: {name: archive}
+  spec:
+    replicas: 1
+    strategy: {type: Recreate}
+    template:
+      spec:
+        volumes: [{name: data, persistentVolumeClaim: {claimName: archive}}]
+        containers: [{command: [commit], volumeMounts: *data, ports: [{containerPort: 5432, hostPort: 5433}]}]
+- {kind: StorageClass, metadata: {name: archive}, provisioner: caravel.io/shared-fs, parameters: *share}
+- {kind: PersistentVolumeClaim, metadata: {name: archive}, spec: {storageClassName: archive, accessModes: [ReadWriteOnce], resources: *small}}
+
 - kind: DaemonSet
   metadata: {name: logs}
   spec:

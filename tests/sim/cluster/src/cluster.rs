@@ -1,5 +1,7 @@
 //! All hosts on one thread. Time jumps to the next timer or message of any of them.
 
+mod tick;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
@@ -11,6 +13,7 @@ use crate::client::Client;
 use crate::host::system::{now, set_clocks};
 use crate::host::{Host, HostId};
 use crate::invariants::Violation;
+use crate::invariants::fencing::Fencing;
 use crate::node::machine::Machine;
 use crate::node::programs::NodePrograms;
 use crate::observer::Observer;
@@ -24,6 +27,8 @@ pub struct Cluster {
     pub hosts: BTreeMap<HostId, Host>,
     setup: Setup,
     disks: BTreeMap<u64, Disk>,
+    fencing: Fencing,
+    next_tick: Duration,
 }
 
 impl Cluster {
@@ -36,13 +41,15 @@ impl Cluster {
             hosts: BTreeMap::new(),
             setup,
             disks: BTreeMap::new(),
+            fencing: Fencing::default(),
+            next_tick: Duration::ZERO,
         };
         for node in 1..=NODES {
             let programs = NodePrograms {
                 world: cluster.world.clone(),
                 node,
             };
-            let machine = Machine::new(node, directory.join(node::name(node)), programs);
+            let machine = Machine::new(node, directory, programs, setup.sabotage);
             cluster.world.lock().machines.insert(node, machine);
         }
         cluster.all().for_each(|id| cluster.boot(id));
@@ -76,7 +83,7 @@ impl Cluster {
                         .entry(number)
                         .and_modify(Machine::reboot);
                 }
-                node::run(world.clone(), number).boxed()
+                node::run(world.clone(), number, self.setup).boxed()
             }
             HostId::User => std::future::pending().boxed(),
         };
@@ -100,7 +107,11 @@ impl Cluster {
             }
             HostId::Node(number) => {
                 self.remove(id);
-                self.world.lock().processes.power_off(number);
+                let mut state = self.world.lock();
+                state.processes.power_off(number);
+                for database in state.databases.values_mut() {
+                    database.power_off(number);
+                }
             }
             HostId::User => {}
         }
@@ -142,14 +153,14 @@ impl Cluster {
     pub fn run_for(&mut self, duration: Duration) -> Result<(), Violation> {
         let end = now() + duration;
         while now() < end {
+            if self.next_tick <= now() {
+                self.next_tick += tick::PERIOD;
+                self.tick()?;
+            }
             self.deliver();
-            self.run_due_hosts()?;
+            let timer = self.run_due_hosts()?.min(end).min(self.next_tick);
             let arrival = self.world.lock().network.next_arrival();
-            let timers = self
-                .hosts
-                .iter()
-                .map(|(id, host)| due(&self.world, *id, host));
-            let next = timers.chain(arrival).fold(end, Duration::min);
+            let next = arrival.map_or(timer, |arrival| arrival.min(timer));
             set_clocks(next.max(now()), 0);
         }
         Ok(())
@@ -165,12 +176,20 @@ impl Cluster {
         }
     }
 
-    fn run_due_hosts(&mut self) -> Result<(), Violation> {
-        for (id, host) in self
-            .hosts
-            .iter_mut()
-            .filter(|(id, host)| due(&self.world, **id, host) <= now())
-        {
+    /// Returns when the next one is due.
+    fn run_due_hosts(&mut self) -> Result<Duration, Violation> {
+        let now = now();
+        let mut next = Duration::MAX;
+        for (id, host) in &mut self.hosts {
+            // This runs at every instant, and most hosts wait for a timer.
+            let mut due = host.due();
+            if due <= now {
+                due = *self.world.lock().paused_until.get(id).unwrap_or(&due);
+            }
+            if due > now {
+                next = next.min(due);
+                continue;
+            }
             set_clock_of(&self.world, *id);
             host.run();
             let mut state = self.world.lock();
@@ -181,14 +200,10 @@ impl Cluster {
                 let _entered = host.enter();
                 self.observer.follow(&store, &mut state)?;
             }
+            next = next.min(host.due());
         }
-        Ok(())
+        Ok(next)
     }
-}
-
-fn due(world: &World, id: HostId, host: &Host) -> Duration {
-    let paused_until = world.lock().paused_until.get(&id).copied();
-    host.due().max(paused_until.unwrap_or_default())
 }
 
 fn set_clock_of(world: &World, id: HostId) {

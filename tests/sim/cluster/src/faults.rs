@@ -11,6 +11,7 @@ use crate::host::{Host, HostId, system::now};
 use crate::invariants::{Violation, require};
 use crate::node::processes::Process;
 use crate::node::programs::NodePrograms;
+use crate::observer::node_of;
 use crate::story::{Fault, INJECTED, Invariant, Victim};
 use crate::world::{Exit, World};
 use crate::{node, panics};
@@ -102,6 +103,15 @@ impl Faults {
                         if !one_way {
                             network.cut(id, other, after(seconds));
                         }
+                    }
+                }
+            }
+            Fault::Storage { host, seconds } => {
+                for id in victims(cluster, host) {
+                    if let HostId::Node(node) = id {
+                        let mut state = cluster.world.lock();
+                        state.storage_lost_until.insert(node, after(seconds));
+                        state.machines[&node].mounter.set_shares_reachable(false);
                     }
                 }
             }
@@ -199,6 +209,12 @@ fn victims(cluster: &Cluster, victim: Victim) -> Vec<HostId> {
     let mut hosts = match victim {
         Victim::Host(id) => vec![id],
         Victim::BusyNode => Vec::from_iter(cluster.observer.busy_node.map(HostId::Node)),
+        Victim::NodeOf(app) => {
+            let objects = &cluster.world.lock().objects;
+            let pods = objects.of_app("Pod", &app).filter(|pod| !pod.is_finished());
+            let nodes = pods.filter_map(node_of).map(HostId::Node);
+            Vec::from_iter(nodes.take(1))
+        }
         Victim::AllServers => cluster.servers().collect(),
         Victim::Leader => {
             let stores = &cluster.world.lock().stores;

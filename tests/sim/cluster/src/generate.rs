@@ -1,5 +1,7 @@
 //! Writes a seed's story. Each has only a few applications and kinds of fault, so that rare sequences of them occur.
 
+mod outage;
+
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
@@ -34,6 +36,12 @@ pub fn story(seed: u64) -> Story {
     while at < SECONDS {
         at += dice.pick(&[0, 0, 1, 2, 5, 10, 25, 45]);
         let workload = dice.pick(&workloads);
+        if apps::is_database(&workload["spec"]["template"]) && dice.0.random_ratio(1, 3) {
+            let (outage, seconds) = dice.outage(workload.name(), servers);
+            steps.extend(outage.into_iter().map(|(delay, step)| (at + delay, step)));
+            at += seconds;
+            continue;
+        }
         let step = match disruptions.choose(&mut dice.0) {
             Some(kind) if dice.0.random_ratio(1, 3) => dice.disruption(*kind, servers),
             _ if dice.0.random_ratio(1, 5) => Step::Fault(dice.process_fault(workload)),
@@ -147,7 +155,6 @@ impl Dice {
     }
 
     fn disruption(&mut self, kind: u8, servers: u64) -> Step {
-        use WriteFault::{Refused, RequestLost, ResponseLost, Slow};
         let (seconds, node) = (self.seconds(), self.0.random_range(1..=NODES));
         let host = match self.0.random_range(0..10) {
             0 => Victim::AllServers,
@@ -187,7 +194,7 @@ impl Dice {
                 of: self
                     .pick(&["", "", "", "set", "scheduler", "job", "node", "kubelet"])
                     .into(),
-                are: self.pick(&[Slow, Refused, RequestLost, ResponseLost]),
+                are: self.pick(&WriteFault::ALL),
                 seconds,
             }),
         }

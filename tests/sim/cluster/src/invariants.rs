@@ -4,6 +4,7 @@ mod availability;
 mod bounds;
 mod eviction;
 mod exclusive;
+pub mod fencing;
 mod jobs;
 mod lifecycle;
 pub mod settled;
@@ -51,6 +52,13 @@ impl Invariants {
             self.drains.check(Disruption::Drain, state, change),
         )?;
         require(Invariant::Surge, self.surge.check(objects, change))?;
+        require(Invariant::Bystander, fencing::check_write(state, change))?;
+        for database in state.databases.values() {
+            require(
+                Invariant::SingleWriter,
+                database.has_single_writer(&state.processes),
+            )?;
+        }
         require(Invariant::Identity, exclusive::identities(state))?;
         require(
             Invariant::Lifecycle,

@@ -5,6 +5,7 @@
 mod apps;
 mod client;
 mod cluster;
+mod database;
 mod faults;
 mod generate;
 mod host;

@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::HostId;
+use crate::story::{Invariant, Setup};
 use crate::world::World;
 
 /// A server's own timeouts are shorter.
@@ -33,7 +34,7 @@ pub fn name(id: u64) -> String {
 }
 
 /// Runs until its host crashes, or an essential component ends.
-pub async fn run(world: World, id: u64) -> anyhow::Result<()> {
+pub async fn run(world: World, id: u64, setup: Setup) -> anyhow::Result<()> {
     let host = HostId::Node(id);
     let (chosen, connection) = watch::channel(None);
     tokio::spawn(balancer::run(world.clone(), host, chosen));
@@ -43,7 +44,10 @@ pub async fn run(world: World, id: u64) -> anyhow::Result<()> {
         user: UserInfo::node(&name(id)),
         connection,
     };
-    let config = config::of(id, world.lock().machines[&id].root())?;
+    let mut config = config::of(id, world.lock().machines[&id].root())?;
+    if setup.sabotage == Some(Invariant::NeedlessFencing) {
+        config.fencing.lease = Duration::from_secs(3);
+    }
     let platform = world.lock().machines[&id].platform(Arc::new(transport));
     world.lock().drains.insert(id, config.drain.clone());
     let stop = CancellationToken::new();

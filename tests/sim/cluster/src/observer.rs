@@ -111,7 +111,7 @@ impl Observer {
     }
 }
 
-fn node_of(object: &Object) -> Option<u64> {
+pub fn node_of(object: &Object) -> Option<u64> {
     let selected = &object["metadata"]["annotations"]["volume.kubernetes.io/selected-node"];
     selected
         .as_str()

@@ -29,6 +29,7 @@ pub fn inject(cluster: &mut Cluster, host: HostId, component: usize) -> Result<(
     let Some(before) = chosen.filter(|status| status.state == State::Running && !is_paused) else {
         return Ok(());
     };
+    cluster.world.lock().panicked_at = Some(now());
     let name = &before.name;
     let entered = cluster.hosts.get_mut(&host).map(Host::enter);
     statuses.inject_panic(name);

@@ -13,7 +13,7 @@ use crate::faults::Faults;
 use crate::host::{Host, system::now};
 use crate::invariants::{Violation, require, settled};
 use crate::objects::{NAMESPACE, Objects};
-use crate::story::{Invariant, Operation, Step, Story};
+use crate::story::{Fault, Invariant, Operation, Step, Story};
 use crate::user;
 
 /// This exceeds the longest back-off of any controller.
@@ -82,6 +82,9 @@ impl Run {
                 .observer
                 .trace
                 .line(now(), format_args!("STEP {step:?}"));
+            if !matches!(step, Step::Expect(_) | Step::Fault(Fault::Clock { .. })) {
+                self.cluster.world.lock().last_step = now();
+            }
             match step {
                 Step::Wait { writes } => self.wait_for_writes(writes)?,
                 Step::Fault(fault) => self.faults.begin(&mut self.cluster, fault)?,

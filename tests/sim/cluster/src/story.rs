@@ -43,6 +43,11 @@ pub enum Invariant {
     Exclusive,
     Quota,
     Eviction,
+    SingleWriter,
+    Durability,
+    Failover,
+    Bystander,
+    NeedlessFencing,
     Convergence,
     Quiet,
     Leak,
@@ -92,6 +97,11 @@ pub enum Operation {
     /// Has an admission policy refuse the deletion of the application's finished Jobs.
     Protect {
         app: String,
+    },
+    /// Removes the fencing annotation from the application's pods for this time.
+    OptOut {
+        app: String,
+        seconds: u64,
     },
     Load {
         pods: i64,
@@ -164,11 +174,17 @@ pub enum Fault {
         one_way: bool,
         seconds: u64,
     },
+    /// The node cannot reach the shared file system. A cut alone leaves that link.
+    Storage {
+        host: Victim,
+        seconds: u64,
+    },
     Clock {
         host: Victim,
         ahead: i64,
     },
-    /// It affects half of the writes of the controllers whose name contains `of`. Nodes have the name `kubelet`.
+    /// It affects half of the writes of the controllers whose name contains `of`. Nodes have the name `kubelet`,
+    /// and `lease` for their renewals.
     Writes {
         of: String,
         are: WriteFault,
@@ -176,13 +192,15 @@ pub enum Fault {
     },
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Victim {
     Leader,
     AllServers,
     /// The node of the pod or the claim that was written last.
     BusyNode,
+    /// The node of one of this application's unfinished pods.
+    NodeOf(String),
     #[serde(untagged)]
     Host(HostId),
 }
@@ -194,6 +212,15 @@ pub enum WriteFault {
     Refused,
     RequestLost,
     ResponseLost,
+}
+
+impl WriteFault {
+    pub const ALL: [Self; 4] = [
+        Self::Slow,
+        Self::Refused,
+        Self::RequestLost,
+        Self::ResponseLost,
+    ];
 }
 
 impl fmt::Display for Story {

@@ -54,6 +54,11 @@ pub async fn perform(mut client: Client, operation: Operation) {
             sleep(Duration::from_secs(seconds)).await;
             Some(suspend(apps::workload(&app), false))
         }
+        Operation::OptOut { app, seconds } => {
+            sleep(Duration::from_secs(seconds)).await;
+            let requests = set_fencing(&client.world.lock().objects, &app, true);
+            return send_all(&mut client, requests).await;
+        }
         Operation::Drain { node, seconds } => {
             let node = node::name(node);
             _ = timeout(Duration::from_secs(seconds), evict_all(&mut client, &node)).await;
@@ -90,6 +95,11 @@ fn begin(operation: &Operation, state: &mut State) -> Vec<Request> {
         Operation::Protect { app } => {
             let finished = objects.of_app("Job", app).filter(|job| job.is_finished());
             finished.map(|job| protect(job, true)).collect()
+        }
+        Operation::OptOut { app, .. } => {
+            let pods = objects.of_app("Pod", app);
+            state.opted_out.extend(pods.map(|pod| pod.uid().to_owned()));
+            set_fencing(objects, app, false)
         }
         Operation::Load { pods } => {
             state.load = *pods;
@@ -169,6 +179,17 @@ fn protect(job: &Object, on: bool) -> Request {
         job.name(),
         json!({ "metadata": { "labels": labels } }),
     )
+}
+
+fn set_fencing(objects: &Objects, app: &str, on: bool) -> Vec<Request> {
+    let patch = |pod: &Object| {
+        let annotations = json!({ apps::FENCING: on.then_some("lease") });
+        // The version keeps a late request from a successor of the same name.
+        let version = &pod["metadata"]["resourceVersion"];
+        let metadata = json!({ "resourceVersion": version, "annotations": annotations });
+        Request::patch("Pod", pod.name(), json!({ "metadata": metadata }))
+    };
+    objects.of_app("Pod", app).map(patch).collect()
 }
 
 fn patch_spec(object: &Object, spec: Value) -> Request {

@@ -13,12 +13,16 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use crate::database::Database;
 use crate::host::{HostId, system::now};
 use crate::network::Network;
 use crate::node::machine::Machine;
 use crate::node::processes::Processes;
 use crate::objects::Objects;
 use crate::story::WriteFault;
+
+/// The name under which nodes' renewals suffer faults.
+pub const LEASE_WRITER: &str = "lease";
 
 pub enum Exit {
     Failed(anyhow::Error),
@@ -46,10 +50,18 @@ pub struct State {
     /// The objects whose status a story has overwritten.
     pub forged: BTreeSet<String>,
     pub processes: Processes,
+    /// The key is the application.
+    pub databases: BTreeMap<String, Database>,
+    /// The UIDs of the pods that have ever opted out of fencing.
+    pub opted_out: BTreeSet<String>,
     pub components: BTreeMap<HostId, Statuses>,
     /// The hosts whose daemons have exited by themselves.
     pub exits: Vec<(HostId, Exit)>,
     pub starts_fail_until: Duration,
+    pub storage_lost_until: BTreeMap<u64, Duration>,
+    pub panicked_at: Option<Duration>,
+    /// When a user last acted, or a fault other than a wrong clock began.
+    pub last_step: Duration,
     pub paused_until: BTreeMap<HostId, Duration>,
     /// The controller that last tried to delete each UID, or `user`.
     pub deleters: BTreeMap<String, String>,

@@ -14,6 +14,8 @@ pub(super) const NODE: &[&str] = &[
     "cni/*.json",
     "cni/*.new",
     "containers/<id>",
+    "fencing/.caravel-*.part",
+    "fencing/<id>",
     "image-store",
     "images/caravel-lab-*",
     "kept-logs/<id>",

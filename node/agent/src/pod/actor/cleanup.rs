@@ -65,6 +65,7 @@ async fn release(
     executors.volumes.claims().release(pod).await?;
     unprepared?;
     executors.volumes.tear_down(pod).await?;
+    executors.fencing.release(uid)?;
     executors.images.forget(uid);
     executors.network.sync_rules();
     executors.network.sync_policies();

@@ -58,12 +58,15 @@ impl Evictions {
             test(object) && !change.before.as_ref().is_some_and(test)
         };
         match object.kind() {
-            "Lease" => {
+            // The leader's revocation clears the holder, and is not a heartbeat.
+            "Lease" if object["spec"]["holderIdentity"].is_string() => {
                 let silent = self.silent.entry(name.to_owned()).or_default();
                 silent.set(false);
                 silent.set(true);
             }
             "Node" => {
+                // Its creation counts as a heartbeat, since it may never get a Lease.
+                self.silent.entry(name.to_owned()).or_default().set(true);
                 let is_tainted =
                     items(&object["spec"]["taints"]).any(|taint| taint["effect"] == "NoExecute");
                 self.tainted

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 
+use crate::apps;
 use crate::objects::{Object, Objects, items};
 use crate::world::State;
 
@@ -35,11 +36,15 @@ fn holdings(object: &Object) -> Vec<String> {
         }
         "Node" => held.push(("the pod range".into(), &spec["podCIDR"])),
         "PersistentVolumeClaim" => held.push(("the volume".into(), &spec["volumeName"])),
+        "VolumeAttachment" => {
+            held.push(("the volume".into(), &spec["source"]["persistentVolumeName"]))
+        }
         "Pod" if !object.node().is_empty() && !object.is_finished() => {
             let ports = items(&spec["containers"][0]["ports"]);
             held.extend(ports.map(|port| (format!("{}'s port", object.node()), &port["hostPort"])));
-            // Every claim in apps.yaml is ReadWriteOncePod.
-            let claims = items(&spec["volumes"]).map(|volume| &volume["persistentVolumeClaim"]);
+            // Every claim in apps.yaml but a database's is ReadWriteOncePod.
+            let volumes = items(&spec["volumes"]).filter(|_| !apps::is_database(object));
+            let claims = volumes.map(|volume| &volume["persistentVolumeClaim"]);
             held.extend(claims.map(|claim| ("the claim".into(), &claim["claimName"])));
         }
         _ => {}

@@ -22,6 +22,9 @@ pub fn converged(state: &State) -> anyhow::Result<()> {
             }
         }
     }
+    for (app, database) in &state.databases {
+        ensure!(database.commits_on().is_some(), "{app} does not commit");
+    }
     for object in state.objects.all() {
         let context = || format!("{} {}", object.kind(), object.name());
         check(state, object).with_context(context)?;
@@ -162,7 +165,7 @@ pub fn emptied(state: &State) -> anyhow::Result<()> {
             text(&object["spec"]["parentRef"]["namespace"]),
         ]
         .contains(&NAMESPACE)
-            || object.kind() == "PersistentVolume"
+            || ["PersistentVolume", "VolumeAttachment"].contains(&object.kind())
     })
 }
 

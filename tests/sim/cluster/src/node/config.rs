@@ -93,6 +93,7 @@ pub fn of(id: u64, root: &Path) -> anyhow::Result<NodeConfig> {
         sysctls: Default::default(),
         reserved: SystemReserved::new(&[]),
         lease_renew: Duration::from_secs(10),
+        fencing: Default::default(),
         status_report: Duration::from_secs(300),
     })
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_agent::{NetworkBackend, Platform};
+use caravel_fencing::FakeEnforcer;
 use caravel_images::FakeImages;
 use caravel_network::{FakeNetwork, ipam};
 use caravel_node_state::api::Connector;
@@ -17,11 +18,16 @@ use futures::FutureExt as _;
 
 use super::hardware::Hardware;
 use crate::apps::BROKEN_IMAGE;
+use crate::database;
+use crate::story::Invariant;
 
+const SHARE: &str = "../share";
 const PULL: Duration = Duration::from_secs(2);
 
 pub struct Machine {
     pub runtime: Arc<Fake>,
+    pub enforcer: Arc<FakeEnforcer>,
+    pub mounter: Arc<FakeMounter>,
     pub hardware: Arc<Hardware>,
     /// Its Node has been deleted at some time.
     pub was_removed: bool,
@@ -29,23 +35,42 @@ pub struct Machine {
     root: PathBuf,
     images: Arc<FakeImages>,
     network: FakeNetwork,
-    mounter: Arc<FakeMounter>,
 }
 
 impl Machine {
-    pub fn new(node: u64, root: PathBuf, programs: impl Programs + 'static) -> Self {
-        for directory in ["data", "kubelet", "run", "log/pods"] {
+    /// Its disk, and the shared file system of all nodes, are in `parent`.
+    pub fn new(
+        node: u64,
+        parent: &Path,
+        programs: impl Programs + 'static,
+        sabotage: Option<Invariant>,
+    ) -> Self {
+        let root = parent.join(super::name(node));
+        for directory in ["data", "kubelet", "run", "log/pods", SHARE] {
             fs::create_dir_all(root.join(directory)).expect("the temporary directory is writable");
         }
+        let runtime = Arc::new(Fake::new(programs));
+        let mounter = Arc::new(FakeMounter::with_shares(root.join(SHARE)));
+        let abortable = match sabotage {
+            Some(Invariant::Durability) => Arc::default(),
+            _ => mounter.clone(),
+        };
+        let enforcer = FakeEnforcer::new(
+            root.join("run"),
+            root.join("kubelet"),
+            runtime.clone(),
+            abortable,
+        );
         Self {
-            runtime: Arc::new(Fake::new(programs)),
+            runtime,
+            enforcer: Arc::new(enforcer),
             hardware: Arc::new(Hardware::boot(node)),
             was_removed: false,
             node,
             root,
             images: Arc::new(FakeImages::new(PULL, |name| !name.contains(BROKEN_IMAGE))),
             network: FakeNetwork::default(),
-            mounter: Arc::default(),
+            mounter,
         }
     }
 
@@ -58,6 +83,7 @@ impl Machine {
         Platform {
             connector,
             runtime: self.runtime.clone(),
+            enforcer: self.enforcer.clone(),
             images: self.images.clone(),
             network: NetworkBackend::Fake(Arc::new(move |config| {
                 network.open(&config.state_dir, config.pod_cidr)
@@ -73,6 +99,7 @@ impl Machine {
     pub fn reboot(&mut self) {
         self.hardware = Arc::new(Hardware::boot(self.node));
         self.runtime.reboot();
+        self.enforcer.reboot();
         self.images.reboot();
         self.network.reboot();
         let run = self.root.join("run");
@@ -125,12 +152,14 @@ impl Machine {
         held
     }
 
-    /// The directories of local volumes, including those that await deletion. Only `named` ones count, since a failed provisioning
-    /// may leave an empty one (docs/status.md).
+    /// The directories of volumes, including those that await deletion. Only `named` or written ones count, since a failed
+    /// provisioning may leave an empty one (docs/status.md).
     pub fn volumes(&self, named: &BTreeSet<PathBuf>) -> Vec<String> {
         let mut volumes = self.entries("data/volumes");
         volumes.retain(|volume| named.contains(&self.root.join(volume)));
-        [volumes, self.entries("data/volumes/.going")].concat()
+        let mut shared = self.entries(SHARE);
+        shared.retain(|volume| self.root.join(volume).join(database::LOG).exists());
+        [volumes, shared, self.entries("data/volumes/.going")].concat()
     }
 
     fn entries(&self, directory: &str) -> Vec<String> {

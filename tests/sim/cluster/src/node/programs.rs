@@ -11,7 +11,8 @@ use caravel_runtime::{ContainerSpec, RuntimeError, Stats};
 use tokio::time::sleep;
 
 use super::processes::Process;
-use crate::apps::AUTOSCALED;
+use crate::apps::{self, AUTOSCALED};
+use crate::database;
 use crate::host::{HostId, system::now};
 use crate::objects::count;
 use crate::world::World;
@@ -89,6 +90,12 @@ impl Programs for NodePrograms {
         match &*process.program {
             "setup" => self.exit_after(&spec.id, up_to(3), finish_work),
             "work" | "flaky" => self.exit_after(&spec.id, up_to(12), finish_work),
+            database::PROGRAM => {
+                let mut state = self.world.lock();
+                let mounter = state.machines[&self.node].mounter.clone();
+                let database = state.databases.entry(apps::of_pod(&process.pod).to_owned());
+                database.or_default().start(spec, self.node, mounter);
+            }
             _ => {}
         }
         self.world

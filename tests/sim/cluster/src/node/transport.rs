@@ -22,9 +22,9 @@ use tower::BoxError;
 use super::balancer::Connection;
 use crate::host::HostId;
 use crate::story::WriteFault;
-use crate::world::World;
+use crate::world::{LEASE_WRITER, World};
 
-/// The name under which nodes' writes suffer faults.
+/// The name under which nodes' writes suffer faults, except those of Leases.
 const WRITER: &str = "kubelet";
 
 type Body = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
@@ -60,9 +60,13 @@ impl Connector for NodeTransport {
 impl NodeTransport {
     async fn send(self, request: Request<kube::client::Body>) -> Result<Response<Body>, BoxError> {
         let (mut head, body) = request.into_parts();
-        // No webhook sees a Lease.
-        let is_write = head.method != Method::GET && !head.uri.path().contains("/leases");
-        let suffers = |fault| is_write && self.world.lock().suffers(WRITER, fault);
+        let is_write = head.method != Method::GET;
+        let writer = if head.uri.path().contains("/leases") {
+            LEASE_WRITER
+        } else {
+            WRITER
+        };
+        let suffers = |fault| is_write && self.world.lock().suffers(writer, fault);
         head.extensions.insert(self.user.clone());
         let request = Request::from_parts(head, body.collect_bytes().await?);
         let connection = self.connection.borrow().clone();

@@ -63,7 +63,7 @@ impl<E: Executor> Executor for FaultyExecutor<E> {
         };
         let write = async {
             if let Some(invariant) = self.sabotage {
-                sabotage::corrupt(invariant, identity, &mut action).await?;
+                sabotage::corrupt(&self.world, invariant, identity, &mut action).await?;
             }
             if let Action::Delete { how, .. } = &action {
                 let deleters = &mut self.world.lock().deleters;

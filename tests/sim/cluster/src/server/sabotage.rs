@@ -1,15 +1,18 @@
-//! Deliberate defects in the controllers' writes, one for each invariant, to show that it can fail.
+//! Deliberate defects in the controllers' writes, to show that each invariant can fail. Two more are in a node's setup.
 
 use std::time::Duration;
 
 use caravel_api::ApiError;
 use caravel_controllers::Payload::Json;
 use caravel_controllers::{Action, Deletion};
+use serde_json::json;
 
-use crate::objects::{number, text};
+use crate::objects::{Object, number, text};
 use crate::story::Invariant;
+use crate::world::World;
 
 pub async fn corrupt(
+    world: &World,
     invariant: Invariant,
     identity: &str,
     action: &mut Action,
@@ -102,7 +105,31 @@ pub async fn corrupt(
                 note: None,
             };
         }
+        (
+            Invariant::SingleWriter,
+            _,
+            Create {
+                object: Json(object),
+                ..
+            },
+        ) if object["kind"] == "PersistentVolume" => {
+            object["spec"]["accessModes"] = json!(["ReadWriteOnce", "ReadWriteMany"]);
+        }
+        (
+            Invariant::Bystander,
+            "fencing",
+            Update {
+                object: Json(object),
+                ..
+            },
+        ) if object["kind"] == "Lease" => {
+            let state = world.lock();
+            let pods = Vec::from_iter(state.objects.list("Pod").map(Object::uid));
+            object["metadata"]["annotations"]["caravel.io/fencing-revocation"] =
+                json!({ "pods": pods }).to_string().into();
+        }
         (Invariant::Convergence, "replicaset", Create { .. })
+        | (Invariant::Failover, "attachdetach", Delete { .. })
         | (Invariant::Leak, "generic-garbage-collector", Delete { .. }) => {
             return Err(ApiError::internal("sabotaged"));
         }

@@ -1,0 +1,101 @@
+//! A renewal that covers fenced pods (ADR 90).
+//!
+//! It is conditional on the Lease's version, so that a delayed request cannot bring back an older list of pods.
+
+use std::time::Duration;
+
+use caravel_api::{ObjectName, time};
+use caravel_fencing::{Ledger, Renewal};
+use caravel_node_state::api::{Api, code};
+use caravel_pod::fencing::{Coverage, Revocation};
+use futures::StreamExt as _;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
+
+use super::{NAMESPACE, renew, spec};
+
+const READS_AT_ONCE: usize = 4;
+
+pub(super) struct FencedRenewal<'a> {
+    pub api: &'a Api,
+    pub node: &'a str,
+    pub ledger: &'a Ledger,
+    pub watchdog: Duration,
+    /// Of each request.
+    pub timeout: Duration,
+}
+
+impl FencedRenewal<'_> {
+    /// `known` is the Lease's version after the last renewal that succeeded.
+    pub async fn run(&self, known: Option<String>) -> kube::Result<Lease> {
+        if let Some(version) = known {
+            match self.renew_at(&version).await {
+                Err(error) if matches!(code(&error), Some(404 | 409)) => {}
+                result => return result,
+            }
+        }
+        let leases = self.api.namespaced::<Lease>(NAMESPACE);
+        let lease = match self
+            .api
+            .within(self.timeout, leases.get_opt(self.node))
+            .await?
+        {
+            Some(lease) => lease,
+            None => renew(self.api, self.node, None).await?,
+        };
+        match &lease.metadata.resource_version {
+            Some(version) => self.renew_at(version).await,
+            // The Node is deleted.
+            None => Ok(lease),
+        }
+    }
+
+    async fn renew_at(&self, version: &str) -> kube::Result<Lease> {
+        let renewal = self.ledger.begin(self.watchdog);
+        let now = time::now_micro();
+        let coverage = Coverage {
+            pods: renewal.listed.clone(),
+            seconds: renewal.seconds,
+            renewal: now.as_microsecond(),
+        };
+        let annotations = json!({Coverage::KEY: json!(coverage).to_string()});
+        let patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}, "spec": spec(self.node, now)});
+        let leases = self.api.namespaced::<Lease>(NAMESPACE);
+        let lease = self
+            .api
+            .within(
+                self.timeout,
+                leases.patch(self.node, &PatchParams::default(), &Patch::Merge(&patch)),
+            )
+            .await?;
+        // The leader sees only a write that changes something.
+        if lease.metadata.resource_version.as_deref() != Some(version) {
+            let revoked = Revocation::of(&lease).unwrap_or_default().pods;
+            match self.ledger.extend(&renewal, &revoked) {
+                Ok(unconfirmed) => self.confirm(&renewal, unconfirmed).await,
+                Err(error) => {
+                    tracing::error!(%error, "the deadlines of fenced pods were not extended")
+                }
+            }
+        }
+        Ok(lease)
+    }
+
+    /// The pods that this does not reach in time wait for the next renewal.
+    async fn confirm(&self, renewal: &Renewal, pods: Vec<(String, ObjectName)>) {
+        let reads = futures::stream::iter(pods).for_each_concurrent(READS_AT_ONCE, |(uid, name)| async move {
+            let pod = match self.api.namespaced::<Pod>(&name.namespace).get_opt(&name.name).await {
+                Ok(pod) => pod,
+                // A node may read only its own pods.
+                Err(error) if code(&error) == Some(403) => None,
+                Err(error) => return tracing::warn!(pod = %name, %error, "fenced pod not read"),
+            };
+            if let Err(error) = self.ledger.confirm(renewal, &uid, pod.as_ref()) {
+                tracing::error!(pod = %name, %error, "the deadline of a fenced pod was not written");
+            }
+        });
+        _ = tokio::time::timeout(self.timeout, reads).await;
+    }
+}

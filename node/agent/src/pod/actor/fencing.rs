@@ -1,0 +1,61 @@
+//! Observes a pod's standing under the node's lease. The enforcer stops its containers; the actor only holds back new ones.
+
+use caravel_fencing::Permit;
+use caravel_node_state::events::Kind;
+use caravel_node_state::pods::is_static;
+use caravel_pod::fencing::{ANNOTATION, LEASE};
+use jiff::Timestamp;
+
+use super::Actor;
+use crate::pod::plan;
+
+impl Actor {
+    /// A mistyped value would otherwise show only when the machine dies.
+    pub(super) fn check_fencing_value(&self) {
+        let annotations = self.pod.metadata.annotations.as_ref();
+        if annotations
+            .and_then(|all| all.get(ANNOTATION))
+            .is_some_and(|value| value != LEASE)
+        {
+            let message =
+                format!("The pod is not fenced: the annotation {ANNOTATION} must be {LEASE:?}");
+            self.node
+                .events
+                .pod(&self.pod, Kind::Warning, "InvalidFencing", message);
+        }
+    }
+
+    /// `problem` is the reason why the last renewal failed.
+    pub(super) fn follow_lease(&mut self, mut problem: Option<String>, now: Timestamp) {
+        let ledger = &self.executors.fencing;
+        let mut followed = Ok(());
+        if !is_static(self.uid()) && !plan::is_ending(&self.pod, &self.seen, now) {
+            followed = ledger.follow(&self.pod);
+        }
+        let mut permit = ledger.permit(self.uid(), self.seen.runs());
+        if let Err(error) = followed {
+            permit = Permit::Unconfirmed;
+            problem = Some(format!("record the pod: {error}"));
+        }
+        let is_over = |permit| matches!(permit, Permit::Expired | Permit::Stopped);
+        if is_over(permit) {
+            if !is_over(self.seen.permit) && !self.seen.attempts.is_empty() {
+                let message = "The node's lease expired, so the pod was stopped";
+                tracing::warn!(
+                    pod = self.pod.metadata.name,
+                    namespace = self.pod.metadata.namespace,
+                    "{message}"
+                );
+                self.node
+                    .events
+                    .pod(&self.pod, Kind::Warning, "Fenced", message);
+            }
+            // The containers did not fail, so they restart without a back-off.
+            for attempt in self.seen.attempts.values_mut().flatten() {
+                attempt.streak = 0;
+            }
+        }
+        self.seen.permit = permit;
+        self.seen.lease_problem = problem.filter(|_| !permit.allows_starts());
+    }
+}

@@ -1,0 +1,118 @@
+//! Keeps two enforcer processes running, so that either can die, freeze or be upgraded. The first one feeds the watchdog.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use caravel_runtime::deadlines::now;
+use tokio::time::{sleep, timeout};
+
+use super::protocol::{COMMAND, Node, Order, Status, read, status_path, write};
+use super::{Enforcer, EnforcerError};
+use crate::settings::Settings;
+
+/// A process that has written no status for this long is replaced.
+const SILENCE: Duration = Duration::from_secs(2);
+const START: Duration = Duration::from_secs(3);
+const EXIT: Duration = Duration::from_millis(500);
+
+pub struct Pair {
+    /// It must dispatch [`COMMAND`].
+    pub program: PathBuf,
+    pub node: Node,
+    pub settings: Settings,
+}
+
+#[async_trait::async_trait]
+impl Enforcer for Pair {
+    async fn ensure(&self) -> Result<Duration, EnforcerError> {
+        let [first, second] = self.orders();
+        let second = self.keep(&second, None).await;
+        let first = self.keep(&first, self.settings.watchdog.clone()).await;
+        match (first, second) {
+            (Err(error), _) if self.settings.watchdog.is_some() => Err(error),
+            (Ok(watchdog), Err(error)) | (Err(error), Ok(watchdog)) => {
+                tracing::warn!(%error, "only one fence enforcer is running");
+                Ok(watchdog)
+            }
+            (first, _) => first,
+        }
+    }
+
+    fn dismiss(&self) {
+        for order in self.orders() {
+            // Usually there is none.
+            _ = std::fs::remove_file(order);
+        }
+    }
+}
+
+impl Pair {
+    fn orders(&self) -> [PathBuf; 2] {
+        ["fencing/first.order", "fencing/second.order"].map(|name| self.node.run_dir.join(name))
+    }
+
+    async fn keep(&self, path: &Path, device: Option<PathBuf>) -> Result<Duration, EnforcerError> {
+        let old = read::<Status>(&status_path(path)).ok();
+        let mut order = Order {
+            id: old.as_ref().map_or(0, |status| status.id),
+            version: env!("CARGO_PKG_VERSION").into(),
+            node: self.node.clone(),
+            watchdog: device.map(|device| (device, self.settings.margin)),
+        };
+        let is_current = read::<Order>(path).is_ok_and(|stored| stored == order);
+        let status = match old {
+            Some(old) if is_current && old.process.is_alive() && now() < old.at + SILENCE => old,
+            old => {
+                if is_current {
+                    tracing::warn!("replacing a fence enforcer that has died or is frozen");
+                }
+                order.id = caravel_host::random::value();
+                self.replace(path, &order, old).await?
+            }
+        };
+        status.watchdog.map_err(EnforcerError::Watchdog)
+    }
+
+    async fn replace(
+        &self,
+        path: &Path,
+        order: &Order,
+        old: Option<Status>,
+    ) -> Result<Status, EnforcerError> {
+        std::fs::create_dir_all(path.with_file_name(""))?;
+        write(path, order)?;
+        if let Some(Status { process, .. }) = old {
+            // Only an orderly exit disarms the watchdog, and only one process can have it open.
+            let has_exited = || (!process.is_alive()).then_some(());
+            if poll(EXIT, has_exited).await.is_none() {
+                process.signal(libc::SIGKILL)?;
+                poll(EXIT, has_exited).await;
+            }
+        }
+        // It detaches at once, and Tokio reaps the child.
+        tokio::process::Command::new(&self.program)
+            .arg(COMMAND)
+            .arg(path)
+            .stdin(Stdio::null())
+            .spawn()?;
+        let status = || {
+            read::<Status>(&status_path(path))
+                .ok()
+                .filter(|status| status.id == order.id)
+        };
+        poll(START, status).await.ok_or(EnforcerError::Silent)
+    }
+}
+
+async fn poll<T>(patience: Duration, check: impl Fn() -> Option<T>) -> Option<T> {
+    let polling = async move {
+        loop {
+            if let Some(value) = check() {
+                return value;
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(patience, polling).await.ok()
+}

@@ -1,0 +1,88 @@
+//! A watchdog device, which resets the machine unless it is written to in time. Closing it does not disarm it.
+//!
+//! Follows the kernel's `Documentation/watchdog/watchdog-api.rst`. A named pipe can stand in for the device in a rehearsal.
+#![allow(unsafe_code)]
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
+use std::path::Path;
+use std::time::Duration;
+
+use libc::c_int;
+use nix::errno::Errno;
+
+nix::ioctl_read!(set_options, b'W', 4, c_int);
+nix::ioctl_readwrite!(set_timeout, b'W', 6, c_int);
+nix::ioctl_read!(get_timeout, b'W', 7, c_int);
+
+const DISABLE_CARD: c_int = 1;
+const MAGIC_CLOSE: &[u8] = b"V";
+
+pub(super) struct Watchdog {
+    device: File,
+    /// The device may have rounded or refused the one that it was asked for.
+    pub timeout: Duration,
+}
+
+impl Watchdog {
+    pub fn arm(path: &Path, timeout: Duration) -> io::Result<Self> {
+        let kind = path.metadata()?.file_type();
+        let unsuitable = || io::Error::other("not a watchdog device with a known timeout");
+        if !kind.is_char_device() && !kind.is_fifo() {
+            return Err(unsuitable());
+        }
+        let device = File::options()
+            .read(true)
+            .write(true)
+            .custom_flags(libc::O_NONBLOCK)
+            .open(path)?;
+        let mut watchdog = Self { device, timeout };
+        if kind.is_fifo() {
+            return Ok(watchdog);
+        }
+        let mut seconds = c_int::try_from(timeout.as_secs()).unwrap_or(c_int::MAX);
+        // SAFETY: both requests take a pointer to one int.
+        let known = unsafe {
+            _ = set_timeout(watchdog.device.as_raw_fd(), &raw mut seconds);
+            get_timeout(watchdog.device.as_raw_fd(), &raw mut seconds)
+        };
+        if known.is_err() {
+            watchdog.disarm();
+            return Err(unsuitable());
+        }
+        watchdog.timeout = Duration::from_secs(seconds.unsigned_abs().into());
+        Ok(watchdog)
+    }
+
+    /// If this keeps failing, the machine is reset, which is safe.
+    pub fn feed(&mut self) {
+        _ = self.device.write(b".");
+    }
+
+    /// False for a driver with `nowayout`, which must be fed for as long as the machine runs.
+    pub fn disarm(&mut self) -> bool {
+        let mut options = DISABLE_CARD;
+        // SAFETY: the request takes a pointer to one int.
+        if unsafe { set_options(self.device.as_raw_fd(), &raw mut options) } == Err(Errno::EBUSY) {
+            return false;
+        }
+        _ = self.device.write(MAGIC_CLOSE);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_watchdog_is_accepted() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for path in [file.path(), Path::new("/dev/null")] {
+            assert!(Watchdog::arm(path, Duration::from_secs(5)).is_err());
+        }
+        assert_eq!(std::fs::read(file.path()).unwrap(), b"");
+    }
+}

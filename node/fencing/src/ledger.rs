@@ -1,0 +1,206 @@
+//! The pods under this node's lease, shared by their actors and the Lease's renewer.
+//!
+//! A pod gets a deadline and a record on disk before any renewal lists it, and keeps both until it has released its volumes or a
+//! renewal has unlisted it. So no reboot, stale cache or lost response lets a listed pod run without a deadline.
+
+mod renewal;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use caravel_api::{ObjectMetaExt as _, ObjectName};
+use caravel_host::files;
+use caravel_runtime::deadlines::{Deadlines, Term, now};
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use crate::settings::Settings;
+pub use renewal::Renewal;
+
+/// In the node's data directory. It has a file for each pod, named by its UID, that contains `NAMESPACE/NAME`.
+const DIRECTORY: &str = "fencing";
+
+/// A pod's right to run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Permit {
+    #[default]
+    NotFenced,
+    Granted,
+    /// Containers that run may go on, and no other starts.
+    Unconfirmed,
+    /// An enforcer is stopping the pod. Unmounting its volumes now would flush their writes.
+    Expired,
+    Stopped,
+}
+
+impl Permit {
+    pub fn allows_starts(self) -> bool {
+        matches!(self, Self::NotFenced | Self::Granted)
+    }
+}
+
+struct Entry {
+    name: ObjectName,
+    /// False once the annotation is removed.
+    is_wanted: bool,
+    /// A read in this term has shown that the pod is still this node's.
+    is_confirmed: bool,
+    actor: Actor,
+}
+
+/// The state of the pod's actor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Actor {
+    Absent,
+    Active,
+    /// It has seen the pod stopped, and no start from before is under way.
+    Waiting,
+}
+
+pub struct Ledger {
+    settings: Settings,
+    records: PathBuf,
+    deadlines: Deadlines,
+    entries: Mutex<BTreeMap<String, Entry>>,
+    /// Sent after each attempt to renew, with the reason if it failed.
+    attempts: watch::Sender<Option<String>>,
+    urgent: Notify,
+}
+
+impl Ledger {
+    /// Blocks. A pod from before a reboot has expired.
+    pub fn open(settings: Settings, data_dir: &Path, run_dir: &Path) -> io::Result<Self> {
+        let records = data_dir.join(DIRECTORY);
+        let deadlines = Deadlines::new(run_dir);
+        let stored = match std::fs::read_dir(&records) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            listed => listed?.collect::<io::Result<_>>()?,
+        };
+        let mut entries = BTreeMap::new();
+        for file in stored
+            .iter()
+            .filter(|file| !files::is_temporary(file.file_name()))
+        {
+            let uid = file.file_name().to_string_lossy().into_owned();
+            // If the record is damaged, the pod's actor supplies the name.
+            let text = std::fs::read_to_string(file.path()).unwrap_or_default();
+            let (namespace, name) = text.split_once('/').unwrap_or(("default", &uid));
+            if deadlines.term(&uid).is_none() {
+                deadlines.set(&uid, Duration::ZERO)?;
+            }
+            entries.insert(uid.clone(), Entry::new(ObjectName::new(namespace, name)));
+        }
+        for (uid, _) in deadlines.all()? {
+            if !entries.contains_key(&uid) {
+                deadlines.remove(&uid)?;
+            }
+        }
+        Ok(Self {
+            settings,
+            records,
+            deadlines,
+            entries: Mutex::new(entries),
+            attempts: watch::Sender::default(),
+            urgent: Notify::new(),
+        })
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Changes whenever a [`Permit`] may have. The value says why the last renewal failed.
+    pub fn attempts(&self) -> watch::Receiver<Option<String>> {
+        self.attempts.subscribe()
+    }
+
+    /// Follows the annotation of a pod that is not terminating.
+    pub fn follow(&self, pod: &Pod) -> io::Result<()> {
+        let uid = pod.metadata.uid();
+        let name = || ObjectName::new(pod.metadata.namespace(), pod.metadata.name());
+        let is_wanted = caravel_pod::fencing::is_requested(pod);
+        if let Some(entry) = self.entries.lock().get_mut(uid) {
+            entry.is_wanted = is_wanted;
+            entry.name = name();
+            return Ok(());
+        }
+        if is_wanted {
+            // Not under the lock: a slow disk must not delay renewals.
+            caravel_host::blocking(|| self.record(uid, &name()))?;
+            self.entries
+                .lock()
+                .insert(uid.to_owned(), Entry::new(name()));
+            self.urgent.notify_one();
+        }
+        Ok(())
+    }
+
+    fn record(&self, uid: &str, name: &ObjectName) -> io::Result<()> {
+        self.deadlines.grant(uid, self.settings.deadline(now()))?;
+        std::fs::create_dir_all(&self.records)
+            .and_then(|()| files::flush_directory(self.records.join("..")))
+            .and_then(|()| files::replace(self.records.join(uid), name.to_string(), 0o600))
+            .inspect_err(|_| _ = self.deadlines.remove(uid))
+    }
+
+    /// `runs` says whether the pod's actor knows of a container that runs or starts.
+    pub fn permit(&self, uid: &str, runs: bool) -> Permit {
+        let mut entries = self.entries.lock();
+        let Some(entry) = entries.get_mut(uid) else {
+            return Permit::NotFenced;
+        };
+        let permit = match self.term(uid) {
+            Term::Valid(_) if entry.is_confirmed => Permit::Granted,
+            Term::Valid(_) => Permit::Unconfirmed,
+            Term::Expired(_) => Permit::Expired,
+            Term::Stopped => Permit::Stopped,
+        };
+        if permit != Permit::Stopped || runs {
+            entry.actor = Actor::Active;
+        } else if std::mem::replace(&mut entry.actor, Actor::Waiting) != Actor::Waiting {
+            self.urgent.notify_one();
+        }
+        permit
+    }
+
+    /// Takes a pod out of the lease.
+    pub fn release(&self, uid: &str) -> io::Result<()> {
+        if !self.entries.lock().contains_key(uid) {
+            return Ok(());
+        }
+        // Not under the lock: a slow disk must not delay renewals.
+        if let Err(error) = caravel_host::blocking(|| files::remove(&self.records.join(uid)))
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(error);
+        }
+        let mut entries = self.entries.lock();
+        self.deadlines.remove(uid)?;
+        entries.remove(uid);
+        Ok(())
+    }
+
+    /// A deadline that somebody has deleted expires.
+    fn term(&self, uid: &str) -> Term {
+        self.deadlines.term(uid).unwrap_or_else(|| {
+            _ = self.deadlines.set(uid, Duration::ZERO);
+            Term::Expired(Duration::ZERO)
+        })
+    }
+}
+
+impl Entry {
+    fn new(name: ObjectName) -> Self {
+        Self {
+            name,
+            is_wanted: true,
+            is_confirmed: false,
+            actor: Actor::Absent,
+        }
+    }
+}

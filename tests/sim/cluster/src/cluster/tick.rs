@@ -1,0 +1,72 @@
+//! Runs what needs no daemon on a node: its fence enforcer, its databases and the clients of its shared volumes.
+
+use std::time::Duration;
+
+use super::{Cluster, set_clock_of};
+use crate::host::{HostId, system::now};
+use crate::invariants::{Violation, fencing, require};
+use crate::story::{Invariant, NODES};
+
+/// The longest that an enforcer may take to notice a deadline.
+pub const PERIOD: Duration = Duration::from_millis(500);
+
+impl Cluster {
+    pub(super) fn tick(&mut self) -> Result<(), Violation> {
+        self.fencing
+            .observe_hosts(&self.world.lock(), self.setup.servers);
+        (1..=NODES).try_for_each(|node| self.enforce(node))?;
+        let state = &mut *self.world.lock();
+        for (node, end) in &state.storage_lost_until {
+            let mounter = &state.machines[node].mounter;
+            mounter.set_shares_reachable(*end <= now());
+        }
+        for (app, database) in &mut state.databases {
+            let processes = &state.processes;
+            require(
+                Invariant::SingleWriter,
+                database.has_single_writer(processes),
+            )?;
+            let before = database.commits_on();
+            require(
+                Invariant::Durability,
+                database.advance(processes, &state.storage_lost_until),
+            )?;
+            if let Some(node) = database.commits_on().filter(|node| Some(*node) != before) {
+                let trace = &mut self.observer.trace;
+                trace.line(now(), format_args!("{app} commits on node-{node}"));
+            }
+        }
+        let mut apps = state.databases.keys();
+        apps.try_for_each(|app| {
+            require(Invariant::Failover, self.fencing.check_failover(state, app))
+        })
+    }
+
+    fn enforce(&mut self, node: u64) -> Result<(), Violation> {
+        let id = HostId::Node(node);
+        let enforcer = self.world.lock().machines[&node].enforcer.clone();
+        let is_due = enforcer.next_deadline().is_some_and(|at| at <= now());
+        let Some(host) = self.hosts.get_mut(&id).filter(|_| is_due) else {
+            return Ok(());
+        };
+        let mut stopped = Vec::from_iter(
+            (self.world.lock().processes.running.iter())
+                .map(|(container, process)| (container.clone(), process.pod.clone())),
+        );
+        let _entered = host.enter();
+        set_clock_of(&self.world, id);
+        enforcer.enforce();
+        let state = self.world.lock();
+        stopped.retain(|(container, _)| !state.processes.running.contains_key(container));
+        for (_, pod) in stopped {
+            let trace = &mut self.observer.trace;
+            trace.line(now(), format_args!("node-{node} fences {pod}"));
+            require(Invariant::Bystander, fencing::check_consent(&state, &pod))?;
+            require(
+                Invariant::NeedlessFencing,
+                self.fencing.check_need(&state, node, &pod),
+            )?;
+        }
+        Ok(())
+    }
+}

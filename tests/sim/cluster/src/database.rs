@@ -1,0 +1,142 @@
+//! The program `commit`: a database that appends to a log on a shared volume, and trusts that it is the only writer.
+//!
+//! A write waits in its mount's client until the storage is reachable, also after the process has died. Only an abort discards it.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use caravel_runtime::ContainerSpec;
+use caravel_volumes::{FakeMounter, ShareState};
+
+use crate::host::system::now;
+use crate::node::processes::{Process, Processes};
+
+pub const PROGRAM: &str = "commit";
+/// The file in its volume.
+pub const LOG: &str = "log";
+
+#[derive(Default)]
+pub struct Database {
+    /// The log as its clients were promised it. Each commit is one byte: its writer's number.
+    acknowledged: Vec<u8>,
+    /// Those that run, or have left a write behind.
+    writers: Vec<Writer>,
+    starts: u8,
+}
+
+struct Writer {
+    number: u8,
+    container: String,
+    node: u64,
+    mounter: Arc<FakeMounter>,
+    /// The ID of its mount's client, and the volume's directory.
+    share: Option<(u64, PathBuf)>,
+    /// The offset of the write that waits in the client.
+    queued: Option<usize>,
+    committed_at: Option<Duration>,
+}
+
+impl Database {
+    pub fn start(&mut self, spec: &ContainerSpec, node: u64, mounter: Arc<FakeMounter>) {
+        self.starts = self.starts.wrapping_add(1);
+        let mut mounts = spec.mounts.iter();
+        self.writers.push(Writer {
+            number: self.starts,
+            container: spec.id.clone(),
+            node,
+            share: mounts.find_map(|mount| mounter.share_at(&mount.source)),
+            mounter,
+            queued: None,
+            committed_at: None,
+        });
+    }
+
+    pub fn power_off(&mut self, node: u64) {
+        self.writers.retain(|writer| writer.node != node);
+    }
+
+    /// The node on which it has committed within the last second.
+    pub fn commits_on(&self) -> Option<u64> {
+        let is_recent = |at| now() - at <= Duration::from_secs(1);
+        let mut writers = self.writers.iter();
+        let writer = writers.find(|writer| writer.committed_at.is_some_and(is_recent))?;
+        Some(writer.node)
+    }
+
+    pub fn has_single_writer(&self, processes: &Processes) -> anyhow::Result<()> {
+        let writers = self.writers.iter();
+        let mut running = writers.filter_map(|writer| processes.running.get(&writer.container));
+        if let (Some(one), Some(other)) = (running.next(), running.next()) {
+            let place = |process: &Process| format!("{} on node-{}", process.pod, process.node);
+            bail!("{} and {} both write", place(one), place(other));
+        }
+        Ok(())
+    }
+
+    /// Lets each writer take one step, the oldest first. Fails if an acknowledged commit is lost.
+    pub fn advance(
+        &mut self,
+        processes: &Processes,
+        storage_lost_until: &BTreeMap<u64, Duration>,
+    ) -> anyhow::Result<()> {
+        let runs = |writer: &Writer| processes.running.contains_key(&writer.container);
+        self.writers
+            .retain(|writer| runs(writer) || writer.queued.is_some());
+        for writer in &mut self.writers {
+            let node = writer.node;
+            let is_reachable = storage_lost_until.get(&node) <= Some(&now());
+            let runs = runs(writer);
+            writer
+                .advance(&mut self.acknowledged, runs, is_reachable)
+                .with_context(|| format!("the writer on node-{node}"))?;
+        }
+        Ok(())
+    }
+}
+
+impl Writer {
+    fn advance(
+        &mut self,
+        acknowledged: &mut Vec<u8>,
+        runs: bool,
+        is_reachable: bool,
+    ) -> anyhow::Result<()> {
+        let (client, directory) = self.share.as_ref().context("its volume is not mounted")?;
+        let path = directory.join(LOG);
+        match self.mounter.share_state(*client) {
+            ShareState::Live if !is_reachable => return Ok(()),
+            ShareState::Live => {}
+            ShareState::Unmounted => ensure!(!runs, "its volume was unmounted"),
+            ShareState::Aborted => {
+                self.queued = None;
+                return Ok(());
+            }
+        }
+        let written = self.queued.take();
+        if let Some(offset) = written {
+            let mut options = File::options();
+            let log = options.write(true).create(true).truncate(false).open(&path);
+            log.and_then(|log| log.write_all_at(&[self.number], offset as u64))
+                .context("write to the log")?;
+        }
+        let log = fs::read(&path).unwrap_or_default();
+        ensure!(
+            log.starts_with(acknowledged),
+            "the log no longer has all {} acknowledged commits",
+            acknowledged.len()
+        );
+        if runs {
+            self.queued = Some(log.len());
+            if written.is_some() {
+                self.committed_at = Some(now());
+                *acknowledged = log;
+            }
+        }
+        Ok(())
+    }
+}
