@@ -13,7 +13,7 @@ use super::api::{self, Api};
 use super::decide::{First, Observed, first};
 use super::selection::{self, Selectors};
 use super::{Signals, sleep};
-use crate::node::unreachable::is_unreachable;
+use crate::node::unreachable::has_lost_node;
 use crate::workload::pods::is_active;
 
 /// Metrics of one autoscaler that are read at a time. All autoscalers share one identity, and so its queue at the API.
@@ -72,9 +72,8 @@ pub async fn observe(
         });
     if seen.hpa.spec.min_replicas == Some(0) {
         let active = seen.pods.iter().flatten().filter(|pod| is_active(pod));
-        let nodes = active.filter_map(|pod| pod.spec.as_ref()?.node_name.as_deref());
         seen.stranded =
-            caravel_host::blocking(|| nodes.filter(|node| is_unreachable(cluster, node)).count())
+            caravel_host::blocking(|| active.filter(|pod| has_lost_node(cluster, pod)).count())
                 as i32;
     }
     let usable = selector.as_ref().ok().filter(|_| seen.pods.is_ok());

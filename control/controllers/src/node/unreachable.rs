@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use caravel_store::Entry;
-use k8s_openapi::api::core::v1::Node;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::cluster::Cluster;
 use crate::engine::controller::Changed;
@@ -12,13 +13,18 @@ use crate::node::fields::condition;
 use crate::query::summary::{Summaries, Summary};
 
 #[derive(PartialEq)]
-struct Unreachable;
+struct Unreachable {
+    since: Option<Timestamp>,
+}
 
 impl Summary for Unreachable {
     type Kind = Node;
 
     fn of(node: &Node) -> Option<Self> {
-        (condition(node, "Ready")?.status == "Unknown").then_some(Unreachable)
+        let ready = condition(node, "Ready").filter(|ready| ready.status == "Unknown")?;
+        Some(Unreachable {
+            since: ready.last_transition_time.as_ref().map(|time| time.0),
+        })
     }
 }
 
@@ -27,6 +33,18 @@ pub(crate) fn is_unreachable(cluster: &Cluster, node: &str) -> bool {
         .view::<Summaries<Unreachable>>()
         .get(&ObjectName::cluster(node))
         .is_some()
+}
+
+/// Whether the pod's node became unreachable after the pod was created. A later pod is there by its own spec, as its siblings would be.
+pub(crate) fn has_lost_node(cluster: &Cluster, pod: &Pod) -> bool {
+    let nodes = cluster.view::<Summaries<Unreachable>>();
+    let node = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| nodes.get(&ObjectName::cluster(spec.node_name.as_deref()?)));
+    node.is_some_and(|node| {
+        pod.metadata.creation_timestamp.as_ref().map(|time| time.0) <= node.since
+    })
 }
 
 /// The pods of a node that has become unreachable, or no longer is.

@@ -16,6 +16,7 @@ use crate::engine::action::{Action, Note, Plan, name_of, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
 use crate::engine::outcomes::Verb;
+use crate::node::fields::UNREACHABLE;
 use crate::node::unreachable::{affected_pods, is_unreachable};
 use crate::query::namespaces::{self, is_active};
 use crate::query::ownership::OwnerId;
@@ -384,7 +385,7 @@ fn is_scaling(rollout: &Rollout<'_>) -> bool {
         .any(|desired| desired != scaling::wanted(rollout.deployment))
 }
 
-/// An old pod on an unreachable node, while old sets still have replicas. Recreate must wait for that pod, so stopping the others
+/// An old pod on an unreachable node, while others still run. Recreate must wait for that pod, so stopping the others
 /// now, as upstream does, would leave the Deployment without any until the node returns.
 fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry>> {
     let old = Vec::from_iter(
@@ -397,32 +398,46 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
     {
         return None;
     }
-    let mut pods = old
+    let pods = old
         .iter()
         .flat_map(|set| OwnerId::from(&set.metadata).entries::<Pod>(cluster));
-    let found = pods.find(|pod| {
+    let bound = pods.filter(|pod| {
+        pod.meta.node.is_some() && PodSummary::of(pod).is_some_and(|pod| !pod.is_terminal)
+    });
+    let (lost, reachable): (Vec<_>, Vec<_>) = bound.partition(|pod| {
         pod.meta
             .node
             .as_ref()
             .is_some_and(|node| is_unreachable(cluster, node))
-            && PodSummary::of(pod).is_some_and(|pod| !pod.is_terminal)
-            && (pod.meta.is_terminating() || !is_never_evicted(pod))
     });
-    found.cloned()
+    // With no pod to keep, a held set would only start new ones of the old template.
+    if reachable.iter().all(|pod| pod.meta.is_terminating()) {
+        return None;
+    }
+    lost.into_iter()
+        .find(|pod| {
+            pod.decode::<Pod>()
+                .is_ok_and(|pod| !tolerates_failure(&pod))
+        })
+        .cloned()
 }
 
-/// Only scaling its set down deletes such a pod, even on a node that is out of service.
-fn is_never_evicted(pod: &Arc<Entry>) -> bool {
-    let taint = Taint {
-        key: "node.kubernetes.io/out-of-service".to_owned(),
-        effect: "NoExecute".to_owned(),
-        ..Taint::default()
-    };
-    pod.decode::<Pod>().is_ok_and(|pod| {
-        let tolerations = pod
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.tolerations.as_deref());
+/// Such a pod stays on a failed node, or its replacement may be scheduled there, until its set is scaled down.
+fn tolerates_failure(pod: &Pod) -> bool {
+    let tolerations = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.tolerations.as_deref());
+    let taints = [
+        ("node.kubernetes.io/out-of-service", "NoExecute"),
+        (UNREACHABLE, "NoSchedule"),
+    ];
+    taints.into_iter().any(|(key, effect)| {
+        let taint = Taint {
+            key: key.to_owned(),
+            effect: effect.to_owned(),
+            ..Taint::default()
+        };
         is_tolerated(&taint, tolerations.unwrap_or_default())
     })
 }

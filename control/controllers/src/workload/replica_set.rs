@@ -152,13 +152,19 @@ fn scale<O: Kind>(
     }
 }
 
+fn named_node(set: &ReplicaSet) -> Option<&str> {
+    set.spec
+        .template
+        .as_ref()?
+        .spec
+        .as_ref()?
+        .node_name
+        .as_deref()
+}
+
 /// The terminating pods on an unreachable node that the template names. Replacements would be evicted from it too, and pile up.
 fn stranded(cluster: &Cluster, set: &ReplicaSet, mine: &[Member<'_>]) -> usize {
-    let node = set
-        .spec
-        .template
-        .as_ref()
-        .and_then(|template| template.spec.as_ref()?.node_name.as_deref());
+    let node = named_node(set);
     if !node.is_some_and(|node| is_unreachable(cluster, node)) {
         return 0;
     }

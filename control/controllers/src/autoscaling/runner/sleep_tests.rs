@@ -240,8 +240,9 @@ async fn a_pod_on_an_unreachable_node_does_not_meet_the_demand() {
         let scene = site("").await;
         scene.queue(queue);
         for object in [
-            json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m"}, "status": {"conditions": [{"type": "Ready", "status": ready}]}}),
+            json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m"}, "status": {"conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": "2100-01-01T00:00:00Z"}]}}),
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "woken", "namespace": "a", "labels": {"app": "web"}}, "spec": {"nodeName": "m"}}),
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pinned", "namespace": "a", "labels": {"app": "web"}, "creationTimestamp": "2101-01-01T00:00:00Z"}, "spec": {"nodeName": "m"}}),
         ] {
             scene.api.executor().put(&object).await.unwrap();
         }
