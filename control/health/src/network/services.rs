@@ -108,6 +108,13 @@ fn without_pods<'a>(
     if !scan.select("pods", entry, &selector)?.is_empty() {
         return None;
     }
+    // The endpoints of kube-dns are the nodes' DNS servers, which are not pods.
+    if slices_of(scan, entry)?
+        .iter()
+        .any(|slice| slice.endpoints.iter().flatten().next().is_some())
+    {
+        return None;
+    }
     // Such a workload is scaled to zero, or has its own finding.
     let mut templates = idle.get(&entry.meta.namespace).into_iter().flatten();
     if templates
@@ -125,6 +132,19 @@ fn without_pods<'a>(
         fix: Fix::Edit(about),
         ..finding
     })
+}
+
+fn slices_of<'a>(scan: &Scan<'a>, service: &'a Entry) -> Option<Vec<Slice>> {
+    let label = (
+        caravel_net::SERVICE_NAME_LABEL.to_owned(),
+        service.meta.name.clone(),
+    );
+    let slices = scan.select(
+        "endpointslices.discovery.k8s.io",
+        service,
+        &Selector::from_map(&[label].into()),
+    )?;
+    slices.into_iter().map(|slice| scan.parse(slice)).collect()
 }
 
 /// The reason and the cause, if requests to this port of a Service fail.
@@ -161,13 +181,7 @@ pub(super) fn backend_failure(
             format!("Service {name} has no port {wanted}."),
         ));
     };
-    let of_service =
-        Selector::from_map(&[("kubernetes.io/service-name".to_owned(), name.clone())].into());
-    let slices = scan.select("endpointslices.discovery.k8s.io", entry, &of_service)?;
-    let slices: Vec<Slice> = slices
-        .into_iter()
-        .map(|slice| scan.parse(slice))
-        .collect::<Option<_>>()?;
+    let slices = slices_of(scan, entry)?;
     let is_asleep = |slice: &Slice| {
         slice
             .metadata
