@@ -5,6 +5,7 @@
 mod certificates;
 mod conditions;
 mod events;
+pub mod failure;
 mod jobs;
 mod network;
 mod object;

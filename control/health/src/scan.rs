@@ -1,7 +1,7 @@
 //! The checks' access to the snapshot. It enforces the viewer's rights, the budget of work and the report's limits.
 
 use crate::report::{Finding, Reference, Report, truncated};
-use caravel_api::{Catalog, ObjectName, ResourceType, Selector};
+use caravel_api::{Catalog, Kind, ObjectName, ResourceType, Selector};
 use caravel_store::{Entry, Snapshot};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -192,12 +192,25 @@ impl<'a> Scan<'a> {
             || namespace.is_some_and(|namespace| namespace.meta.is_terminating())
     }
 
+    pub fn pods_on(&self, node: &str) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
+        let pods = self
+            .kind("pods")
+            .map(|kind| kind.prefix(self.request.namespace));
+        self.snapshot
+            .on_node(node)
+            .filter(move |entry| pods.as_ref().is_some_and(|pods| pods.contains(&entry.key)))
+    }
+
+    pub fn is_exhausted(&self) -> bool {
+        self.spent.get() >= BUDGET || (self.request.is_overdue)()
+    }
+
     /// Charges work to the object's namespace. Returns false if the work must not be done.
     pub fn spend(&self, entry: &'a Entry, cost: usize) -> bool {
         let namespace = entry.meta.namespace.as_str();
         let mut by_namespace = self.spent_by_namespace.borrow_mut();
         let spent = by_namespace.entry(namespace).or_default();
-        if self.spent.get() >= BUDGET || (self.request.is_overdue)() {
+        if self.is_exhausted() {
             self.incomplete("there are too many objects for one report".to_owned());
             return false;
         }
@@ -220,6 +233,22 @@ impl<'a> Scan<'a> {
             self.incomplete(format!("{} cannot be parsed", entry.key.as_str()));
         }
         parsed
+    }
+
+    /// As [`Self::parse`], for code that needs the whole typed object.
+    pub fn decode<K: Kind>(&self, entry: &'a Arc<Entry>) -> Option<Arc<K>> {
+        if !self.spend(entry, entry.json.len()) {
+            return None;
+        }
+        entry
+            .decode()
+            .inspect_err(|_| self.incomplete(format!("{} cannot be parsed", entry.key.as_str())))
+            .ok()
+    }
+
+    /// A report that only says what was forbidden or incomplete.
+    pub fn into_gaps(self) -> Report {
+        self.report.into_inner()
     }
 
     fn incomplete(&self, why: String) {

@@ -1,11 +1,14 @@
 //! Runs the cases of `cases.txt`, and tests the rights and the limits of a diagnosis.
 
+use crate::failure::{Question, Voter, predict};
 use crate::{Certificate, Finding, Report, Request, diagnose};
 use caravel_api::{Encoded, KINDS, Key, ObjectName};
+use caravel_scheduler::cache::deadline::Deadline;
 use caravel_store::Snapshot;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+const CASES: &str = include_str!("cases.txt");
 const NOW: i64 = 1_800_000_000;
 const GROUP: &str = "gateway.networking.k8s.io";
 
@@ -90,8 +93,7 @@ fn line(
 }
 
 /// Each case's text, with its macros expanded, and its objects.
-fn cases() -> Vec<(String, Snapshot)> {
-    let source = include_str!("cases.txt");
+fn cases(source: &str) -> Vec<(String, Snapshot)> {
     let macros = source
         .lines()
         .rev()
@@ -111,7 +113,7 @@ fn cases() -> Vec<(String, Snapshot)> {
 #[test]
 fn faults_are_named_and_transients_are_not() {
     let mut mismatches = String::new();
-    for (case, snapshot) in cases() {
+    for (case, snapshot) in cases(CASES) {
         let option = |name: &str| case.lines().find_map(|line| line.strip_prefix(name));
         let report = report(
             &snapshot,
@@ -136,7 +138,7 @@ fn faults_are_named_and_transients_are_not() {
 #[test]
 fn a_report_does_not_depend_on_objects_that_the_viewer_may_not_list() {
     let empty = Snapshot::detached([]);
-    for (case, snapshot) in cases() {
+    for (case, snapshot) in cases(CASES) {
         for (namespace, forbidden) in [(None, "*"), (Some("unrelated"), "nodes")] {
             let report = report(&snapshot, namespace, forbidden, &[]);
             assert_eq!(
@@ -232,4 +234,71 @@ fn a_certificate_is_reported_when_its_renewal_is_overdue() {
                 .is_empty()
         );
     }
+}
+
+#[test]
+fn the_cost_of_a_failure_is_predicted() {
+    let mut mismatches = String::new();
+    for (case, snapshot) in cases(include_str!("failure/cases.txt")) {
+        let lines = |prefix: &'static str| {
+            case.lines()
+                .filter_map(move |line| line.strip_prefix(prefix))
+        };
+        let voters = lines("voters ")
+            .flat_map(str::split_whitespace)
+            .map(|word| {
+                let (name, address) = word.split_once('=').unwrap();
+                Voter {
+                    name: name.into(),
+                    address: address.into(),
+                    is_reachable: !word.ends_with('!'),
+                }
+            });
+        let request = Request {
+            namespace: None,
+            now: Timestamp::from_second(NOW).unwrap(),
+            may_list: &|kind| lines("forbid ").all(|forbidden| forbidden != kind.group_resource()),
+            is_overdue: &|| false,
+            certificates: &[],
+            failing_services: &[].into(),
+        };
+        let question = Question {
+            machine: None,
+            voters: &Vec::from_iter(voters),
+            scheduler: &caravel_scheduler::Config::default(),
+            deadline: Deadline(lines("overdue").next().map(|_| std::time::Instant::now())),
+        };
+        let report = predict(&snapshot, &request, &question);
+        let impacts = report.machines.iter().flat_map(|machine| {
+            machine.impacts.iter().map(|it| {
+                format!(
+                    "{} {:?} {}: {} > {}",
+                    machine.name, it.outcome, it.about.name, it.detail, it.remedy
+                )
+            })
+        });
+        let found = Vec::from_iter(impacts.chain(report.incomplete));
+        if found.len() != lines("= ").count()
+            || found
+                .iter()
+                .zip(lines("= "))
+                .any(|(found, expected)| !found.starts_with(expected))
+            || lines("> ").any(|remedy| !found.concat().contains(remedy))
+        {
+            mismatches += &format!("{}\n{found:#?}\n", case.lines().next().unwrap());
+        }
+        let overdue = predict(
+            &snapshot,
+            &Request {
+                is_overdue: &|| true,
+                ..request
+            },
+            &question,
+        );
+        assert!(
+            overdue.machines.is_empty() && !overdue.incomplete.is_empty(),
+            "{case}"
+        );
+    }
+    assert!(mismatches.is_empty(), "{mismatches}");
 }

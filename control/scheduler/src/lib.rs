@@ -13,6 +13,7 @@ pub mod devices;
 pub mod engine;
 pub mod explain;
 pub mod extender;
+pub mod failover;
 mod metrics;
 pub mod pending;
 pub mod plugins;

@@ -9,6 +9,7 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use serde::Serialize;
 
 use crate::cache::cluster::{Cluster, NodeView};
+use crate::cache::deadline::Deadline;
 use crate::cache::peers;
 use crate::cache::pod::{self, PodView};
 use crate::config::Config;
@@ -93,7 +94,7 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
             "no node can take it until its resource claims are usable: {why}; see kubectl describe pod"
         ));
     }
-    let cluster = cluster(objects)?;
+    let cluster = cluster(objects, Deadline::default())?;
     let filters = Filters::new(&profile, &view, &cluster);
     for node in cluster.nodes() {
         let fuller = cluster.with_promised(node, &view);
@@ -146,24 +147,25 @@ fn notes(pod: &Pod, config: &Config) -> Vec<String> {
     notes
 }
 
-fn cluster(objects: &Snapshot) -> Result<Cluster, Undecodable> {
+/// It is incomplete once `deadline` has passed.
+pub(crate) fn cluster(objects: &Snapshot, deadline: Deadline) -> Result<Cluster, Undecodable> {
     let mut cluster = Cluster::default();
-    for node in objects.all::<Node>(None) {
+    for node in deadline.limit(objects.all::<Node>(None)) {
         cluster.set_node(&*node?);
     }
-    for slice in objects.all::<ResourceSlice>(None) {
+    for slice in deadline.limit(objects.all::<ResourceSlice>(None)) {
         let slice = slice?;
         cluster
             .devices
             .set_slice(&name_of(&*slice).name, Some(slice));
     }
-    for claim in objects.all::<ResourceClaim>(None) {
+    for claim in deadline.limit(objects.all::<ResourceClaim>(None)) {
         let claim = claim?;
         cluster
             .devices
             .set_claim(&name_of(&*claim), claims::allocation(&claim));
     }
-    for pod in objects.all::<Pod>(None) {
+    for pod in deadline.limit(objects.all::<Pod>(None)) {
         let pod = pod?;
         let mut view = PodView::read(&pod);
         view.info

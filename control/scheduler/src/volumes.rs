@@ -370,7 +370,8 @@ fn place(volume: &PersistentVolume) -> VolumeTopology {
         .unwrap_or_default()
 }
 
-fn only_node(volume: &PersistentVolume) -> Option<String> {
+/// The name or host name of the one node that its node affinity allows.
+pub fn only_node(volume: &PersistentVolume) -> Option<String> {
     let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
     let [term] = &affinity.required.as_ref()?.node_selector_terms[..] else {
         return None;

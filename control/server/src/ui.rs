@@ -1,5 +1,6 @@
 //! Connects the web UI's reports to the parts that know them: the store, the scheduler, metrics and the program's `doctor`.
 
+mod failure;
 mod problems;
 mod spawn;
 mod traffic;
@@ -73,6 +74,16 @@ impl Reports {
             Report::Autoscaler(name) => self.autoscaler(&name),
             Report::Certificates(namespace) => self.certificates(namespace).await,
             Report::Traffic(namespace) => self.traffic(&namespace).await,
+            Report::Failure(machine, may_list) => {
+                failure::report(
+                    &self.problems,
+                    &self.store,
+                    self.config.scheduler.clone(),
+                    machine,
+                    may_list,
+                )
+                .await
+            }
             Report::Problems(namespace, may_list) => {
                 let rates =
                     traffic::failing_services(&self.adapter, &self.querying, namespace.as_deref());

@@ -24,9 +24,11 @@ mod tunnels;
 mod unsupported;
 mod warnings;
 mod webhooks;
+pub mod what_if;
 
 use crate::plain::plain;
-use caravel_client::Kubeconfig;
+use caravel_client::{Kubeconfig, describe};
+use caravel_health::failure;
 use components::Components;
 use findings::{Finding, Severity};
 use serde_json::json;
@@ -38,6 +40,7 @@ pub struct Diagnosis {
     components: Components,
     findings: Vec<Finding>,
     checked: Vec<String>,
+    outlook: Option<failure::Report>,
 }
 
 impl Diagnosis {
@@ -47,8 +50,17 @@ impl Diagnosis {
         facts.lacking = facts::lacking();
         let (mut findings, components) = examine(kubeconfig, &facts).await;
         let mut checked = checked(&facts);
+        let mut outlook = None;
         if facts.nodes.is_ok() {
             checked.extend(Box::pin(objects::check(kubeconfig, &mut findings)).await);
+            let report = what_if::request(kubeconfig, None)
+                .await
+                .unwrap_or_else(|error| failure::Report {
+                    machines: Vec::new(),
+                    incomplete: [describe(&error)].into(),
+                });
+            findings.extend(what_if::stranded(&report));
+            outlook = Some(report);
             if let Some(image) = probe_image {
                 findings.extend(Box::pin(network::findings(kubeconfig, image)).await);
             }
@@ -59,6 +71,7 @@ impl Diagnosis {
             components,
             findings,
             checked,
+            outlook,
         }
     }
 
@@ -68,12 +81,19 @@ impl Diagnosis {
     }
 
     pub fn table(&self) -> String {
-        table(&self.facts, &self.components, &self.findings, &self.checked)
+        table(
+            &self.facts,
+            &self.components,
+            &self.findings,
+            &self.checked,
+            self.outlook.as_ref(),
+        )
     }
 
     pub fn document(&self) -> serde_json::Value {
         let mut document = document(&self.facts, &self.components, &self.findings);
         document["checked"] = json!(self.checked);
+        document["whatIf"] = json!(self.outlook);
         document
     }
 
@@ -139,6 +159,7 @@ fn table(
     components: &Components,
     findings: &[Finding],
     checked: &[String],
+    outlook: Option<&failure::Report>,
 ) -> String {
     let mut text = String::new();
     for finding in findings {
@@ -156,6 +177,7 @@ fn table(
     for subject in checked {
         text.push_str(&format!("checked  {subject}\n"));
     }
+    text.extend(outlook.map(what_if::summary));
     let count = |severity| {
         findings
             .iter()

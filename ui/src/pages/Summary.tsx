@@ -16,6 +16,7 @@ import { Autoscaler, AutoscalersOf } from "../panels/Autoscaler";
 import { Conditions } from "../panels/Conditions";
 import { Details } from "../panels/Details";
 import { Events } from "../panels/Events";
+import { Failure } from "../panels/Failure";
 import { Pending } from "../panels/Pending";
 import { Endpoints, Related } from "../panels/Related";
 import { Rollout } from "../panels/Rollout";
@@ -58,6 +59,7 @@ export function Summary({ resource, row, columns }: Props) {
       {id === "services" && <Endpoints service={object} />}
       <Blocks blocks={leading} />
       {id === "nodes" && <Allocated node={object as Node} />}
+      {id === "nodes" && <Failure node={object.metadata?.name ?? ""} />}
       <Related resource={resource} object={object} />
       {pod?.spec?.nodeName && <Usage of={PODS} objects={[object]} />}
       {id === "nodes" && <Usage of={NODES} objects={[object]} />}

@@ -118,6 +118,7 @@ await browse([new URL(env("LINK")).origin, env("SERVER")], {
   "a node has graphs and is drained and uncordoned": async (page) => {
     await open(page, "#/nodes/-/node-2");
     await sees(region(page, "Usage").getByRole("figure", { name: "Memory" }), /iB$/);
+    await sees(region(page, "If this node dies"), "No controller replaces it.");
     await press(page, "Drain");
     const dialog = page.getByRole("dialog");
     await press(dialog, "Drain");

@@ -42,6 +42,10 @@ pub(crate) fn requested(
             namespace(),
             may_list(api.clone(), context),
         )),
+        ("failure", "list", "", "nodes") => Some(Report::Failure(
+            context.query.text("machine").map(str::to_owned),
+            may_list(api.clone(), context),
+        )),
         _ => None,
     }
 }
@@ -72,15 +76,16 @@ pub(crate) async fn of_resource(
     uri: &Uri,
     report: Report,
 ) -> Result<Response<Body>, ApiError> {
-    if matches!(report, Report::Scheduling(_)) {
+    if matches!(report, Report::Scheduling(_) | Report::Failure(..)) {
         // It describes all nodes, and what other namespaces' pods take of them.
         for resource in ["nodes", "pods"] {
             let attributes = Attributes::resource(&context.user, "list", "", resource, "");
             authorization::allowed(&attributes, &authorization::decide(api, &attributes))?;
         }
-    } else if matches!(
+    }
+    if matches!(
         report,
-        Report::Autoscaler(_) | Report::Traffic(_) | Report::Problems(..)
+        Report::Autoscaler(_) | Report::Traffic(_) | Report::Problems(..) | Report::Failure(..)
     ) && let Some(response) = forward::to_leader(api, context, uri).await?
     {
         return Ok(response);

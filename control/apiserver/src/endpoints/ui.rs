@@ -39,6 +39,8 @@ pub enum Report {
     Traffic(String),
     /// Of the objects of a namespace, or of all.
     Problems(Option<String>, MayList),
+    /// Of a machine, or of each.
+    Failure(Option<String>, MayList),
 }
 
 /// Whether the user may list a kind in the request's scope.

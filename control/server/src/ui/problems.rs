@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// The pause after a diagnosis, as a multiple of its duration.
 const PAUSE: u32 = 3;
-const MAX_DURATION: Duration = Duration::from_secs(5);
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(5);
 const RATES_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Problems {
@@ -48,13 +48,7 @@ impl Problems {
         } else {
             Some(BTreeSet::new())
         };
-        let turn = self.turns.acquire(&namespace).await;
-        let next_start = self.next_start.clone();
-        let start = *next_start.lock();
-        sleep_until(start).await;
-        let snapshot = store.snapshot();
-        let report = spawn::blocking(move || {
-            let _turn = turn;
+        let report = self.in_turn(store, namespace.clone(), move |snapshot| {
             let started = Instant::now();
             let certificates = tls_secrets::report(&snapshot, namespace.as_deref())
                 .into_iter()
@@ -78,8 +72,28 @@ impl Problems {
                     .incomplete
                     .insert("the Ingress proxy's error rates are not available".to_owned());
             }
-            *next_start.lock() = Instant::now() + PAUSE * started.elapsed();
             serde_json::to_value(report)
+        });
+        report.await
+    }
+
+    pub async fn in_turn(
+        &self,
+        store: &Store,
+        namespace: Option<String>,
+        diagnose: impl FnOnce(Snapshot) -> serde_json::Result<Value> + Send + 'static,
+    ) -> Result<Value, ApiError> {
+        let turn = self.turns.acquire(&namespace).await;
+        let next_start = self.next_start.clone();
+        let start = *next_start.lock();
+        sleep_until(start).await;
+        let snapshot = store.snapshot();
+        let report = spawn::blocking(move || {
+            let _turn = turn;
+            let started = Instant::now();
+            let report = diagnose(snapshot);
+            *next_start.lock() = Instant::now() + PAUSE * started.elapsed();
+            report
         });
         report
             .await

@@ -2,11 +2,20 @@
 
 use crate::cli::{DoctorArgs, Output};
 use crate::commands::kubeconfig::load;
-use caravel_diagnostics::doctor::Diagnosis;
+use caravel_diagnostics::doctor::{Diagnosis, what_if};
 use std::process::ExitCode;
 
 pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let kubeconfig = load::with_ca(&args.admin)?;
+    if let Some(machine) = args.what_if.as_deref() {
+        let report =
+            what_if::request(&kubeconfig, Some(machine).filter(|name| !name.is_empty())).await?;
+        match args.output {
+            Output::Table => print!("{}", what_if::table(&report)),
+            Output::Json => println!("{:#}", serde_json::to_value(report)?),
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
     let probe_image = args.network.then_some(args.image.as_str());
     let diagnosis = Diagnosis::of(&kubeconfig, probe_image).await;
     match args.output {

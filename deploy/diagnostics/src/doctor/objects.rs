@@ -4,6 +4,7 @@ use super::findings::{Finding, Severity};
 use anyhow::Context as _;
 use caravel_client::{Kubeconfig, connect, describe};
 use caravel_health::{Fix, Reference, Report};
+use serde::de::DeserializeOwned;
 use std::time::Duration;
 
 /// A server without this report would list the pods, so the selector matches none.
@@ -19,22 +20,28 @@ const COVERED: [(&str, &str); 4] = [
 
 /// Adds to `findings`, and returns what was checked.
 pub async fn check(kubeconfig: &Kubeconfig, findings: &mut Vec<Finding>) -> Option<String> {
-    match tokio::time::timeout(TIMEOUT, request(kubeconfig)).await {
-        Ok(Ok(report)) => return Some(merge(report, findings)),
-        Ok(Err(error)) => findings.push(unchecked(&describe(&error))),
-        Err(_) => findings.push(unchecked(&format!(
-            "no response within {} s",
-            TIMEOUT.as_secs()
-        ))),
+    match request(kubeconfig, PATH).await {
+        Ok(report) => return Some(merge(report, findings)),
+        Err(error) => findings.push(unchecked(&describe(&error))),
     }
     None
 }
 
-async fn request(kubeconfig: &Kubeconfig) -> anyhow::Result<Report> {
-    let client = connect::connect(&kubeconfig.config()).await?;
-    let body = client
-        .request_text(http::Request::get(PATH).body(Vec::new())?)
-        .await?;
+pub(super) async fn request<T: DeserializeOwned>(
+    kubeconfig: &Kubeconfig,
+    path: &str,
+) -> anyhow::Result<T> {
+    let response = Box::pin(async {
+        let client = connect::connect(&kubeconfig.config()).await?;
+        anyhow::Ok(
+            client
+                .request_text(http::Request::get(path).body(Vec::new())?)
+                .await?,
+        )
+    });
+    let response = tokio::time::timeout(TIMEOUT, response).await.ok();
+    let body =
+        response.with_context(|| format!("no response within {} s", TIMEOUT.as_secs()))??;
     serde_json::from_str(&body)
         .ok()
         .context("a server runs a release without this check")
@@ -108,7 +115,7 @@ fn merge(report: Report, findings: &mut Vec<Finding>) -> String {
     checked
 }
 
-fn qualified(
+pub(super) fn qualified(
     Reference {
         namespace, name, ..
     }: &Reference,

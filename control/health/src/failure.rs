@@ -1,0 +1,76 @@
+//! Predicts what the failure of each machine would cost, and names what a failed one has stranded.
+//!
+//! A prediction is no finding: a healthy cluster may well have a single copy of something.
+
+mod data;
+mod machine;
+mod quorum;
+mod report;
+mod workloads;
+
+use crate::scan::{Request, Scan};
+use caravel_scheduler::Config;
+use caravel_scheduler::cache::deadline::Deadline;
+use caravel_scheduler::failover::Simulation;
+use caravel_store::Snapshot;
+pub use quorum::Voter;
+pub use report::{Impact, MachineReport, Outcome, Report};
+use std::collections::BTreeSet;
+
+const MAX_IMPACTS: usize = 5000;
+const MAX_OF_A_MACHINE: usize = 500;
+
+pub struct Question<'a> {
+    /// `None` for each machine in turn.
+    pub machine: Option<&'a str>,
+    pub voters: &'a [Voter],
+    pub scheduler: &'a Config,
+    /// For simulated scheduling only. The other checks go on after it.
+    pub deadline: Deadline,
+}
+
+/// The viewer must be allowed to list all nodes and pods. Blocks until `request` is overdue, at most.
+pub fn predict(snapshot: &Snapshot, request: &Request<'_>, question: &Question<'_>) -> Report {
+    let catalog = snapshot.catalog();
+    let scan = Scan::new(snapshot, &catalog, request);
+    let mut machines = machine::all(&scan, question.voters);
+    let volumes = data::Volumes::read(&scan, &mut machines);
+    machines.retain(|machine| question.machine.is_none_or(|name| name == machine.name));
+    // Failed machines come first, in case the budget runs out.
+    machines.sort_by_key(|machine| !machine.is_down);
+    let mut simulation = Simulation::new(snapshot, question.scheduler, question.deadline);
+    let mut reports = Vec::new();
+    let mut room = MAX_IMPACTS;
+    for machine in &machines {
+        let quorum = quorum::impact(machine, question.voters);
+        let has_quorum = quorum
+            .as_ref()
+            .is_none_or(|impact| impact.outcome != Outcome::QuorumLost);
+        let mut impacts =
+            workloads::impacts(&scan, machine, &volumes, simulation.as_mut(), has_quorum);
+        impacts.extend(volumes.impacts(&scan, machine));
+        impacts.extend(quorum);
+        if scan.is_exhausted() {
+            break;
+        }
+        let report = MachineReport::new(machine, impacts, room.min(MAX_OF_A_MACHINE));
+        room -= report.impacts.len();
+        reports.push(report);
+    }
+    let gaps = scan.into_gaps();
+    let forbidden = gaps
+        .forbidden
+        .iter()
+        .map(|resource| format!("you may not list {resource}"));
+    let mut incomplete = BTreeSet::from_iter(forbidden.chain(gaps.incomplete));
+    if reports.len() < machines.len() {
+        incomplete.insert(format!(
+            "{} machine(s) were left out",
+            machines.len() - reports.len()
+        ));
+    }
+    Report {
+        machines: reports,
+        incomplete,
+    }
+}

@@ -1,0 +1,217 @@
+//! Finds the volumes that only one machine stores, and how old their backups are.
+
+use super::machine::Machine;
+use super::report::{Impact, Outcome};
+use crate::report::Reference;
+use crate::scan::Scan;
+use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation, volume_class};
+use caravel_api::{ObjectName, time};
+use caravel_backup::{Policy, last_backup};
+use caravel_pod::shared_fs::{Engine, Share};
+use caravel_scheduler::volumes::only_node;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec};
+use k8s_openapi::api::storage::v1::StorageClass;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Stands for the interval of a class that has none.
+const DAY: u64 = 86_400;
+
+struct Volume {
+    claim: Reference,
+    object: Arc<PersistentVolume>,
+    is_export: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Volumes {
+    /// By machine and claim.
+    stored: BTreeMap<String, BTreeMap<ObjectName, Volume>>,
+    /// The claims that no other node can use while an old pod has them.
+    exclusive: BTreeSet<ObjectName>,
+}
+
+impl Volumes {
+    /// Adds the deleted nodes that claims still depend on to `machines`.
+    pub fn read(scan: &Scan<'_>, machines: &mut Vec<Machine>) -> Self {
+        let mut names = BTreeMap::new();
+        for machine in &*machines {
+            names.extend(
+                machine
+                    .addresses
+                    .iter()
+                    .map(|address| (address.clone(), machine.name.clone())),
+            );
+        }
+        // A node chooses its addresses, and must not take another's name that way.
+        names.extend(
+            machines
+                .iter()
+                .map(|machine| (machine.name.clone(), machine.name.clone())),
+        );
+        let attachments = scan.objects::<serde_json::Value>("volumeattachments.storage.k8s.io");
+        let attached = BTreeSet::from_iter(attachments.filter_map(|(_, attachment)| {
+            Some(
+                attachment["spec"]["source"]["persistentVolumeName"]
+                    .as_str()?
+                    .to_owned(),
+            )
+        }));
+        let mut volumes = Self::default();
+        scan.kind("persistentvolumeclaims");
+        for entry in scan.list("persistentvolumes") {
+            let Some(object) = scan.decode::<PersistentVolume>(entry) else {
+                continue;
+            };
+            let Some(spec) = &object.spec else { continue };
+            let claim = spec.claim_ref.as_ref().and_then(|bound| {
+                let claim = scan.get(
+                    "persistentvolumeclaims",
+                    bound.namespace.as_ref()?,
+                    bound.name.as_ref()?,
+                )?;
+                (bound.uid.as_deref() == Some(claim.meta.uid.as_str())).then_some(claim)
+            });
+            let Some(claim) = claim else { continue };
+            let has_mode = |suffix| {
+                spec.access_modes
+                    .iter()
+                    .flatten()
+                    .any(|mode| mode.ends_with(suffix))
+            };
+            if has_mode("OncePod") || (attached.contains(&entry.meta.name) && !has_mode("Many")) {
+                volumes.exclusive.insert(claim.key.object());
+            }
+            // An ephemeral volume is deleted with its pod anyway.
+            if claim
+                .meta
+                .controller()
+                .is_some_and(|owner| owner.kind == "Pod")
+            {
+                continue;
+            }
+            let server = nfs_server(spec);
+            let machine = match &server {
+                Some(server) => names.get(server).cloned(),
+                None => only_node(&object).map(|node| {
+                    let known = names.entry(node.clone()).or_insert_with(|| {
+                        machines.push(Machine::without_node(&node, true));
+                        node
+                    });
+                    known.clone()
+                }),
+            };
+            if let Some(machine) = machine {
+                let volume = Volume {
+                    claim: scan.reference(claim),
+                    object,
+                    is_export: server.is_some(),
+                };
+                volumes
+                    .stored
+                    .entry(machine)
+                    .or_default()
+                    .insert(claim.key.object(), volume);
+            }
+        }
+        volumes
+    }
+
+    pub fn is_stored_on(&self, machine: &Machine, claim: &ObjectName) -> bool {
+        self.stored
+            .get(&machine.name)
+            .is_some_and(|claims| claims.contains_key(claim))
+    }
+
+    pub fn claims_on(&self, machine: &Machine) -> impl Iterator<Item = &ObjectName> {
+        self.stored
+            .get(&machine.name)
+            .into_iter()
+            .flat_map(BTreeMap::keys)
+    }
+
+    pub fn is_exclusive(&self, claim: &ObjectName) -> bool {
+        self.exclusive.contains(claim)
+    }
+
+    pub fn impacts(&self, scan: &Scan<'_>, machine: &Machine) -> Vec<Impact> {
+        let volumes = self
+            .stored
+            .get(&machine.name)
+            .into_iter()
+            .flat_map(BTreeMap::values);
+        volumes
+            .map(|volume| volume.impact(scan, machine.is_down))
+            .collect()
+    }
+}
+
+/// Ceph and GlusterFS place their own copies, which the API does not show.
+fn nfs_server(spec: &PersistentVolumeSpec) -> Option<String> {
+    if let Some(nfs) = &spec.nfs {
+        return Some(nfs.server.clone());
+    }
+    let mut share = Share::of_volume(spec).ok()?;
+    share
+        .servers
+        .pop()
+        .filter(|_| matches!(share.engine, Engine::Nfs) && share.servers.is_empty())
+}
+
+impl Volume {
+    fn impact(&self, scan: &Scan<'_>, is_down: bool) -> Impact {
+        let class = scan.get(
+            "storageclasses.storage.k8s.io",
+            "",
+            volume_class(&self.object),
+        );
+        let policy =
+            class.and_then(|class| Policy::of(&*scan.decode::<StorageClass>(class)?).ok()?);
+        let age = last_backup(&self.object).map(|time| scan.age(Some(time)).max(0));
+        let interval = policy
+            .as_ref()
+            .map(|policy| policy.interval.as_secs())
+            .filter(|seconds| *seconds > 0);
+        let outcome = match age {
+            None => Outcome::OnlyCopy,
+            Some(age) if age.unsigned_abs() / 2 > interval.unwrap_or(DAY) => Outcome::OldBackup,
+            Some(_) => Outcome::BackedUp,
+        };
+        let mut detail = match age {
+            Some(age) => format!("Its last backup is {} old.", time::human(age)),
+            None if self.is_export => {
+                "This machine is its NFS server, so its pods hang on all nodes.".to_owned()
+            }
+            None => "Its data is only on this machine, and no backup of it is recorded.".to_owned(),
+        };
+        if age.is_some()
+            && policy
+                .as_ref()
+                .is_some_and(|policy| policy.repository.starts_with('/'))
+        {
+            detail +=
+                " The repository is a directory, which helps only if another machine stores it.";
+        }
+        let is_built_in = annotation(&self.object.metadata, PROVISIONED_BY) == Some(LOCAL_PATH);
+        let claim = format!("{} -n {}", self.claim.name, self.claim.namespace);
+        let remedy = match outcome {
+            // A claim that was created again keeps the backups of its earlier volume.
+            Outcome::OnlyCopy if is_down && policy.is_some() => format!(
+                "bring the machine back, or look for earlier backups: `caravel volume list {claim}`"
+            ),
+            Outcome::OnlyCopy if is_down => {
+                format!("bring the machine back, or give the data up: `kubectl delete pvc {claim}`")
+            }
+            _ if is_down => format!(
+                "bring the machine back, or lose the later writes: `caravel volume restore {claim} --to NODE`"
+            ),
+            Outcome::BackedUp => String::new(),
+            _ if policy.is_some() => format!("`caravel volume backup {claim}`"),
+            _ if is_built_in => {
+                "turn on backups for its StorageClass, or use a replicated class".to_owned()
+            }
+            _ => "back it up with another tool, or use a replicated class".to_owned(),
+        };
+        Impact::new(outcome, self.claim.clone(), &detail, remedy)
+    }
+}

@@ -1,0 +1,51 @@
+//! Decides whether a majority of the voters remains without a machine.
+
+use super::machine::Machine;
+use super::report::{Impact, Outcome};
+use crate::report::{Reference, count};
+
+pub struct Voter {
+    pub name: String,
+    /// Its IP address.
+    pub address: String,
+    pub is_reachable: bool,
+}
+
+/// `None` for a machine without a voter.
+pub(super) fn impact(machine: &Machine, voters: &[Voter]) -> Option<Impact> {
+    let own = voters.iter().find(|voter| machine.runs(voter))?;
+    // The server of a failed node may still run.
+    let remains = |voter: &&Voter| voter.is_reachable && (machine.is_down || !machine.runs(voter));
+    let remaining = voters.iter().filter(remains).count();
+    let needed = voters.len() / 2 + 1;
+    let about = Reference {
+        namespace: String::new(),
+        name: own.name.clone(),
+        kind: "Server".to_owned(),
+        resource: String::new(),
+    };
+    let mut detail = format!(
+        "That leaves {remaining} of {}, and the quorum is {needed}.",
+        count(voters.len(), "voter")
+    );
+    if remaining >= needed {
+        return Some(Impact::new(
+            Outcome::QuorumHolds,
+            about,
+            &detail,
+            String::new(),
+        ));
+    }
+    detail += " No pod is replaced, and pods with fencing stop on all nodes.";
+    let remedy = if voters.iter().all(|voter| voter.is_reachable) {
+        "run servers on three machines, and keep snapshots on another machine"
+    } else {
+        "start or replace the unreachable servers"
+    };
+    Some(Impact::new(
+        Outcome::QuorumLost,
+        about,
+        &detail,
+        remedy.to_owned(),
+    ))
+}

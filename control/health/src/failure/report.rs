@@ -1,0 +1,115 @@
+//! The result of a prediction, as `?report=failure` returns it.
+
+use super::machine::Machine;
+use crate::report::{Reference, Severity, truncated};
+use crate::scan::MAX_CAUSE;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub struct Report {
+    pub machines: Vec<MachineReport>,
+    /// The checks that could not finish, each with its reason.
+    pub incomplete: BTreeSet<String>,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MachineReport {
+    pub name: String,
+    /// It has failed already, so the impacts are facts.
+    pub is_down: bool,
+    /// It also counts the omitted impacts.
+    pub summary: String,
+    /// The worst first.
+    pub impacts: Vec<Impact>,
+    pub omitted: usize,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Impact {
+    pub outcome: Outcome,
+    /// `None` if the cluster copes.
+    pub severity: Option<Severity>,
+    /// A server has no `resource`.
+    pub about: Reference,
+    pub detail: String,
+    /// It may be empty. Commands stand in backticks, and contain only names that the API has validated.
+    pub remedy: String,
+}
+
+/// The worst first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+pub enum Outcome {
+    QuorumLost,
+    OnlyCopy,
+    /// Pods are not replaced until a person acts, or the machine returns.
+    Stranded,
+    Unschedulable,
+    OldBackup,
+    Unknown,
+    Preempts,
+    /// No pod is ready until the replacement is.
+    Interrupted,
+    BackedUp,
+    Survives,
+    QuorumHolds,
+}
+
+impl Outcome {
+    fn summary(self, count: usize) -> String {
+        let workloads = crate::report::count(count, "workload");
+        let volumes = crate::report::count(count, "volume");
+        match self {
+            Self::QuorumLost => "the quorum is lost".to_owned(),
+            Self::OnlyCopy => format!("{volumes} without a copy"),
+            Self::Stranded => format!("{workloads} stranded"),
+            Self::Unschedulable => format!("{workloads} unschedulable"),
+            Self::OldBackup => format!("{volumes} with an old backup"),
+            Self::Unknown => format!("{workloads} not predicted"),
+            Self::Preempts => format!("{workloads} preempting others"),
+            Self::Interrupted => format!("{workloads} interrupted"),
+            Self::BackedUp => format!("{volumes} with a backup"),
+            Self::Survives => format!("{workloads} still available"),
+            Self::QuorumHolds => "the quorum holds".to_owned(),
+        }
+    }
+}
+
+impl Impact {
+    pub(super) fn new(outcome: Outcome, about: Reference, detail: &str, remedy: String) -> Self {
+        let severity = if outcome <= Outcome::Unschedulable {
+            Severity::Problem
+        } else {
+            Severity::Warning
+        };
+        Impact {
+            outcome,
+            severity: (outcome <= Outcome::BackedUp).then_some(severity),
+            about,
+            detail: truncated(detail, MAX_CAUSE),
+            remedy,
+        }
+    }
+}
+
+impl MachineReport {
+    pub(super) fn new(machine: &Machine, mut impacts: Vec<Impact>, limit: usize) -> Self {
+        impacts.sort_by(|a, b| (a.outcome, &a.about).cmp(&(b.outcome, &b.about)));
+        let groups = impacts.chunk_by(|a, b| a.outcome == b.outcome);
+        let mut summary =
+            Vec::from_iter(groups.map(|group| group[0].outcome.summary(group.len()))).join(", ");
+        if impacts.is_empty() {
+            summary.push_str("nothing depends on it");
+        }
+        let omitted = impacts.len().saturating_sub(limit);
+        impacts.truncate(limit);
+        MachineReport {
+            name: machine.name.clone(),
+            is_down: machine.is_down,
+            summary,
+            impacts,
+            omitted,
+        }
+    }
+}

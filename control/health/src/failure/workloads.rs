@@ -1,0 +1,189 @@
+//! Predicts for each workload on a node whether its pods are replaced, and whether it stays available meanwhile.
+
+mod resident;
+
+use super::data::Volumes;
+use super::machine::Machine;
+use super::report::{Impact, Outcome};
+use crate::report::{Reference, count};
+use crate::scan::Scan;
+use caravel_api::time;
+use caravel_pod::status::is_ready;
+use caravel_scheduler::failover::{Displaced, Placement, Simulation};
+use resident::{Recovery, Resident};
+use std::collections::BTreeMap;
+
+/// An outcome, its explanation and its remedy.
+type Verdict = (Outcome, String, String);
+
+pub(super) fn impacts(
+    scan: &Scan<'_>,
+    machine: &Machine,
+    volumes: &Volumes,
+    simulation: Option<&mut Simulation<'_>>,
+    has_quorum: bool,
+) -> Vec<Impact> {
+    let residents = resident::all(scan, machine, volumes);
+    let displaced = Vec::from_iter(
+        residents
+            .iter()
+            .filter(|resident| resident.needs_room())
+            .map(|resident| Displaced {
+                pod: &resident.pod,
+                lingers: matches!(resident.recovery, Recovery::Evicted(_)),
+            }),
+    );
+    let placements = simulation
+        .zip(machine.node.as_ref())
+        .map(|(simulation, node)| simulation.fail(node, &displaced));
+    let mut placements = placements.into_iter().flatten();
+    let mut workloads = BTreeMap::<&Reference, Vec<(&Resident, Verdict)>>::new();
+    for resident in &residents {
+        let placement = if resident.needs_room() {
+            placements.next()
+        } else {
+            None
+        };
+        let mut verdict = verdict(resident, placement, machine);
+        if !has_quorum && verdict.0 > Outcome::Unschedulable {
+            verdict = (
+                Outcome::Stranded,
+                "Without a quorum, nothing replaces it.".to_owned(),
+                String::new(),
+            );
+        }
+        workloads
+            .entry(&resident.workload)
+            .or_default()
+            .push((resident, verdict));
+    }
+    workloads.into_values().filter_map(impact).collect()
+}
+
+/// A workload has the verdict of its worst pod.
+fn impact(pods: Vec<(&Resident, Verdict)>) -> Option<Impact> {
+    let here = count(pods.len(), "pod");
+    let ready_here = pods
+        .iter()
+        .filter(|(resident, _)| is_ready(&resident.pod))
+        .count();
+    let (resident, (mut outcome, mut detail, mut remedy)) =
+        pods.into_iter().min_by_key(|(_, verdict)| verdict.0)?;
+    if let Some(ready) = resident.ready_replicas {
+        let elsewhere = ready.saturating_sub(ready_here);
+        detail = format!("It loses {here}, and has {elsewhere} ready elsewhere. {detail}");
+        if outcome == Outcome::Interrupted && elsewhere > 0 {
+            outcome = Outcome::Survives;
+            remedy.clear();
+        }
+    }
+    let mut volumes = resident
+        .pod
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.volumes)
+        .flatten();
+    if volumes.any(|volume| volume.host_path.is_some()) {
+        detail += " The files of its hostPath volumes stay on this machine.";
+    }
+    Some(Impact::new(
+        outcome,
+        resident.workload.clone(),
+        &detail,
+        remedy,
+    ))
+}
+
+fn verdict(resident: &Resident, placement: Option<Placement>, machine: &Machine) -> Verdict {
+    let stranded =
+        |detail: &str, remedy: &str| (Outcome::Stranded, detail.to_owned(), remedy.to_owned());
+    let unknown = |why: &str| {
+        (
+            Outcome::Unknown,
+            format!("Its recovery is not predicted: {why}."),
+            String::new(),
+        )
+    };
+    let taint = format!(
+        "once the machine is surely off: `kubectl taint node {} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`",
+        machine.name
+    );
+    let advice = |before, after| if machine.is_down { after } else { before };
+    match (&resident.recovery, placement) {
+        (Recovery::NoController, _) => stranded(
+            "No controller replaces it.",
+            advice(
+                "run it as a Deployment",
+                "create it again from its manifest",
+            ),
+        ),
+        (Recovery::NamesNode, _) => stranded(
+            "Its template names this node.",
+            "remove nodeName from its template",
+        ),
+        (Recovery::NeedsData(claim), _) => stranded(
+            &format!("Its claim {claim} is stored on this machine."),
+            advice("", "bring the machine back, or recover that claim"),
+        ),
+        (Recovery::BlocksRollout, _) => stranded(
+            "It was replaced, but any Recreate rollout must wait for the old pod.",
+            &taint,
+        ),
+        (_, Some(Placement::Unschedulable(why))) => (
+            Outcome::Unschedulable,
+            why,
+            "add a node, or relax its requests or placement rules".to_owned(),
+        ),
+        (Recovery::Tolerates, _) => {
+            let name = caravel_api::ObjectMetaExt::name(&resident.pod.metadata);
+            let delete = format!(
+                "`kubectl delete pod {name} -n {}`",
+                resident.workload.namespace
+            );
+            let remedy = if machine.is_down {
+                &delete
+            } else {
+                "give that toleration tolerationSeconds"
+            };
+            stranded("It tolerates an unreachable node for ever.", remedy)
+        }
+        (Recovery::NeedsProof(what), _) => stranded(
+            &format!("The pod keeps its {what} until it is known to have stopped."),
+            advice(
+                "annotate its pods with `caravel.io/fencing: lease`",
+                taint.as_str(),
+            ),
+        ),
+        (Recovery::OtherController, _) => {
+            unknown("its controller is not built in, or you may not list it")
+        }
+        (_, Some(Placement::Unknown(why))) => unknown(why),
+        (_, None) => unknown("its Node is deleted, or an object cannot be decoded"),
+        (_, Some(Placement::Fits { node, preempted })) if !preempted.is_empty() => {
+            let names = Vec::from_iter(preempted.iter().map(ToString::to_string)).join(", ");
+            (
+                Outcome::Preempts,
+                format!("It fits on {node} only by preempting {names}."),
+                "add a node".to_owned(),
+            )
+        }
+        (Recovery::Fenced(seconds), Some(Placement::Fits { node, .. })) => {
+            let detail = format!(
+                "It is fenced after {}, and fits on {node}.",
+                time::human(*seconds)
+            );
+            (Outcome::Interrupted, detail, String::new())
+        }
+        (Recovery::Evicted(seconds), Some(Placement::Fits { node, .. })) => {
+            let detail = format!(
+                "It is replaced {} after the node is NotReady, and fits on {node}.",
+                time::human(*seconds)
+            );
+            (
+                Outcome::Interrupted,
+                detail,
+                advice("run a replica on another node", taint.as_str()).to_owned(),
+            )
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Decides what the controllers do about each pod of a failed node, before scheduling is considered.
+
+use crate::failure::data::Volumes;
+use crate::failure::machine::Machine;
+use crate::report::Reference;
+use crate::scan::{Index, Scan};
+use caravel_api::{ObjectMetaExt as _, ObjectName};
+use caravel_pod::fencing::Coverage;
+use caravel_pod::placement::tolerates;
+use caravel_pod::status::is_terminal;
+use caravel_scheduler::failover::unreachable;
+use caravel_store::Entry;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+const LEASES: &str = "leases.coordination.k8s.io";
+const BY_CLAIM: Index = ("health-claims", |entry| {
+    let mentions_claim = str::from_utf8(&entry.json).is_ok_and(|json| json.contains("claimName"));
+    let pod = mentions_claim.then(|| entry.decode::<Pod>().ok()).flatten();
+    pod.iter()
+        .flat_map(|pod| claims(pod))
+        .map(|claim| claim.name)
+        .collect()
+});
+
+pub(super) struct Resident {
+    pub pod: Arc<Pod>,
+    pub workload: Reference,
+    /// Of the workload, on all nodes.
+    pub ready_replicas: Option<usize>,
+    pub recovery: Recovery,
+}
+
+pub(super) enum Recovery {
+    NoController,
+    OtherController,
+    NamesNode,
+    /// The machine stores this claim.
+    NeedsData(String),
+    Tolerates,
+    /// It holds something that only one pod may have.
+    NeedsProof(&'static str),
+    BlocksRollout,
+    /// After these seconds.
+    Fenced(i64),
+    Evicted(i64),
+}
+
+impl Resident {
+    pub fn needs_room(&self) -> bool {
+        !matches!(
+            self.recovery,
+            Recovery::NoController
+                | Recovery::NamesNode
+                | Recovery::NeedsData(_)
+                | Recovery::BlocksRollout
+        )
+    }
+}
+
+/// Leaves out the pods that serve only their node, have finished, or were replaced already.
+pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<Resident> {
+    let lease = scan
+        .kind(LEASES)
+        .and_then(|_| scan.get(LEASES, "kube-node-lease", &machine.name));
+    let coverage = lease.and_then(|lease| Coverage::of(&*scan.decode::<Lease>(lease)?));
+    let pods = affected(scan, machine, volumes);
+    let is_covered = |pod: &Pod| {
+        coverage
+            .as_ref()
+            .is_some_and(|coverage| coverage.pods.contains(pod.metadata.uid()))
+    };
+    let uncovered = pods
+        .iter()
+        .filter(|(_, pod)| !is_covered(pod))
+        .flat_map(|(_, pod)| claims(pod));
+    let held = BTreeSet::from_iter(uncovered.filter(|claim| volumes.is_exclusive(claim)));
+    let mut owners = BTreeMap::new();
+    let residents = pods.into_iter().filter_map(|(entry, pod)| {
+        let controller = entry.meta.controller();
+        if controller.is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
+            || (scan.is_leaving(entry) && !machine.is_down)
+        {
+            return None;
+        }
+        let workload = scan.workload_of(entry);
+        let owner: &Option<Value> = owners.entry(workload.clone()).or_insert_with(|| {
+            scan.kind(&workload.resource)
+                .filter(|_| workload.kind != "Pod")?;
+            scan.parse(scan.get(&workload.resource, &workload.namespace, &workload.name)?)
+        });
+        let stored = claims(&pod).find(|claim| volumes.is_stored_on(machine, claim));
+        let fenced = coverage.as_ref().filter(|_| is_covered(&pod));
+        let is_held = claims(&pod).any(|claim| held.contains(&claim));
+        let recovery = match (owner, stored, fenced) {
+            (_, Some(claim), _) => Recovery::NeedsData(claim.name),
+            _ if controller.is_none() => Recovery::NoController,
+            (None, ..) => Recovery::OtherController,
+            (Some(owner), ..) if owner["spec"]["template"]["spec"]["nodeName"] == machine.name => {
+                Recovery::NamesNode
+            }
+            (.., Some(coverage)) if !is_held => Recovery::Fenced(coverage.seconds.into()),
+            (Some(owner), ..) => unfenced(&pod, &workload.kind, &owner["spec"], is_held)?,
+        };
+        let ready = if workload.kind == "Job" {
+            "ready"
+        } else {
+            "readyReplicas"
+        };
+        let ready_replicas = owner
+            .as_ref()
+            .map(|owner| owner["status"][ready].as_u64().unwrap_or(0) as usize);
+        Some(Resident {
+            pod,
+            workload,
+            ready_replicas,
+            recovery,
+        })
+    });
+    residents.collect()
+}
+
+/// The unfinished pods on the machine, and those elsewhere or pending that need a volume that it stores.
+fn affected<'a>(
+    scan: &Scan<'a>,
+    machine: &Machine,
+    volumes: &Volumes,
+) -> Vec<(&'a Arc<Entry>, Arc<Pod>)> {
+    let users = volumes
+        .claims_on(machine)
+        .flat_map(|claim| scan.search("pods", Some(&claim.namespace), BY_CLAIM, &claim.name));
+    let entries = BTreeMap::from_iter(
+        scan.pods_on(&machine.name)
+            .chain(users)
+            .map(|entry| (entry.key.as_str(), entry)),
+    );
+    let pods = entries
+        .into_values()
+        .filter_map(|entry| Some((entry, scan.decode::<Pod>(entry)?)));
+    pods.filter(|(_, pod)| !is_terminal(pod)).collect()
+}
+
+/// Ephemeral volumes are left out: a replacement gets new ones.
+fn claims(pod: &Pod) -> impl Iterator<Item = ObjectName> {
+    let sources = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
+    sources.filter_map(|volume| {
+        Some(ObjectName::new(
+            pod.metadata.namespace(),
+            &volume.persistent_volume_claim.as_ref()?.claim_name,
+        ))
+    })
+}
+
+/// `kind` and `spec` are its workload's.
+fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> Option<Recovery> {
+    let is_evicted = pod.metadata.deletion_timestamp.is_some();
+    let taint = unreachable("NoExecute");
+    let mut tolerations = pod.spec.iter().flat_map(|spec| &spec.tolerations).flatten();
+    let toleration = tolerations.find(|toleration| !is_evicted && tolerates(toleration, &taint));
+    let Some(seconds) = toleration.map_or(Some(0), |toleration| toleration.toleration_seconds)
+    else {
+        return Some(Recovery::Tolerates);
+    };
+    if kind == "StatefulSet" {
+        Some(Recovery::NeedsProof("name"))
+    } else if spec["podReplacementPolicy"] == "Failed" {
+        Some(Recovery::NeedsProof("place in the Job"))
+    } else if has_exclusive_volume {
+        Some(Recovery::NeedsProof("volume"))
+    } else if is_evicted {
+        (spec["strategy"]["type"] == "Recreate").then_some(Recovery::BlocksRollout)
+    } else {
+        Some(Recovery::Evicted(seconds.max(0)))
+    }
+}

@@ -1,0 +1,200 @@
+//! Simulates where the pods of a failed node would be scheduled, with the real filters, scores and preemption. It writes nothing.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use caravel_api::ObjectName;
+use caravel_controllers::engine::action::name_of;
+use caravel_controllers::node::health::UNREACHABLE;
+use caravel_store::Snapshot;
+use k8s_openapi::api::core::v1::{Node, Pod, Taint};
+
+use crate::cache::budgets::Budgets;
+use crate::cache::cluster::Cluster;
+use crate::cache::deadline::Deadline;
+use crate::cache::pod_info::PodInfo;
+use crate::config::Config;
+use crate::devices::Devices;
+use crate::volumes::Volumes;
+use crate::{decide, explain, pending, preemption};
+
+const OVERDUE: Placement = Placement::Unknown("the simulation ran out of time");
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Placement {
+    Fits {
+        node: String,
+        preempted: Vec<ObjectName>,
+    },
+    /// With the message that the pending pod would get.
+    Unschedulable(String),
+    Unknown(&'static str),
+}
+
+/// A pod that its controller would replace.
+pub struct Displaced<'a> {
+    pub pod: &'a Pod,
+    /// It stays `Terminating` beside its replacement, and still counts for anti-affinity.
+    pub lingers: bool,
+}
+
+pub struct Simulation<'a> {
+    objects: &'a Snapshot,
+    config: &'a Config,
+    deadline: Deadline,
+    cluster: Cluster,
+    budgets: Budgets,
+    /// Each changed pod as it was. Copying the cache for each node instead would cost the square of the cluster's size.
+    undo: Vec<(ObjectName, Option<Arc<PodInfo>>)>,
+}
+
+impl<'a> Simulation<'a> {
+    /// Reads all nodes and pods. `None` if one cannot be decoded.
+    pub fn new(objects: &'a Snapshot, config: &'a Config, deadline: Deadline) -> Option<Self> {
+        Some(Self {
+            objects,
+            config,
+            deadline,
+            cluster: pending::cluster(objects, deadline).ok()?,
+            budgets: Budgets::read(objects),
+            undo: Vec::new(),
+        })
+    }
+
+    /// The placement of each pod's replacement. They compete for room, the highest priority first. Extenders are not called.
+    pub fn fail(&mut self, node: &Node, pods: &[Displaced<'_>]) -> Vec<Placement> {
+        // A failed node stays in the cluster, and so remains a topology domain.
+        let mut failed = node.clone();
+        failed
+            .spec
+            .get_or_insert_default()
+            .taints
+            .get_or_insert_default()
+            .push(unreachable("NoSchedule"));
+        self.cluster.set_node(&failed);
+        for displaced in pods {
+            if let Some(old) = self
+                .remove(&name_of(displaced.pod))
+                .filter(|_| displaced.lingers)
+            {
+                self.cluster.set_pod(PodInfo {
+                    terminating: true,
+                    ..(*old).clone()
+                });
+            }
+        }
+        let mut order = Vec::from_iter(0..pods.len());
+        order.sort_by_key(|index| {
+            Reverse(
+                pods[*index]
+                    .pod
+                    .spec
+                    .as_ref()
+                    .map(caravel_pod::spec::priority),
+            )
+        });
+        let mut placements = vec![OVERDUE; pods.len()];
+        for index in self.deadline.limit(order) {
+            let placement = self.replace(pods[index].pod);
+            if !self.deadline.has_passed() {
+                placements[index] = placement;
+            }
+        }
+        while let Some((name, old)) = self.undo.pop() {
+            match old {
+                Some(old) => self.cluster.set_pod((*old).clone()),
+                None => self.cluster.remove_pod(&name),
+            }
+        }
+        self.cluster.set_node(node);
+        placements
+    }
+
+    fn remove(&mut self, name: &ObjectName) -> Option<Arc<PodInfo>> {
+        let old = self.cluster.placed(name).cloned();
+        self.cluster.remove_pod(name);
+        self.undo.push((name.clone(), old.clone()));
+        old
+    }
+
+    fn replace(&mut self, old: &Pod) -> Placement {
+        let Some(profile) = self.config.profile(old) else {
+            return Placement::Unknown("another scheduler places it");
+        };
+        let pod = Arc::new(replacement(old));
+        let mut view = profile.view(&pod, self.objects);
+        view.deadline = self.deadline;
+        let devices = Devices::read(
+            &pod,
+            &view.requests,
+            view.args.binding_timeout,
+            self.objects,
+            &|_| false,
+        );
+        if devices.demand.is_some() || devices.refusal.is_some() {
+            return Placement::Unknown("resource claims are not simulated");
+        }
+        let Ok(volumes) = Volumes::read(&pod, self.objects, &|_| false) else {
+            return Placement::Unknown("its claims cannot be decoded");
+        };
+        view.volumes = volumes;
+        let (node, victims) = match decide::search(profile, &view, &self.cluster, 0, None) {
+            Ok(feasible) => {
+                let best = decide::best(
+                    profile,
+                    &view,
+                    &self.cluster,
+                    &feasible.nodes,
+                    None,
+                    &mut |_| 0,
+                );
+                (best.name.clone(), Vec::new())
+            }
+            Err(refusal) => {
+                let candidates = preemption::candidates(
+                    profile,
+                    &view,
+                    &self.cluster,
+                    &refusal,
+                    &self.budgets,
+                    0,
+                );
+                match candidates.ok().and_then(preemption::cheapest) {
+                    Some(victims) => (victims.node, victims.pods),
+                    None => return Placement::Unschedulable(explain::explain(&refusal, "")),
+                }
+            }
+        };
+        let preempted = Vec::from_iter(victims.iter().map(|victim| victim.name.clone()));
+        for name in &preempted {
+            self.remove(name);
+        }
+        self.undo.push((view.name.clone(), None));
+        self.cluster.assume(&view, &node);
+        Placement::Fits { node, preempted }
+    }
+}
+
+/// A taint that a node gets when its heartbeats stop.
+pub fn unreachable(effect: &str) -> Taint {
+    Taint {
+        key: UNREACHABLE.to_owned(),
+        effect: effect.to_owned(),
+        ..Taint::default()
+    }
+}
+
+fn replacement(old: &Pod) -> Pod {
+    let mut pod = old.clone();
+    pod.status = None;
+    pod.metadata.deletion_timestamp = None;
+    // No real pod has such a name.
+    pod.metadata.name.get_or_insert_default().push('+');
+    let spec = pod.spec.get_or_insert_default();
+    spec.node_name = None;
+    // It gets new ephemeral volumes wherever it runs.
+    spec.volumes
+        .get_or_insert_default()
+        .retain(|volume| volume.ephemeral.is_none());
+    pod
+}

@@ -1,0 +1,71 @@
+//! Gathers the inputs of a prediction of machine failures. Only the leader knows which voters are reachable.
+
+use super::problems::{MAX_DURATION, Problems};
+use caravel_api::ApiError;
+use caravel_apiserver::ui::MayList;
+use caravel_health::Request;
+use caravel_health::failure::{Question, Voter, predict};
+use caravel_peers::roster;
+use caravel_scheduler::Config;
+use caravel_scheduler::cache::deadline::Deadline;
+use caravel_store::Store;
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The part of a report's time in which it may simulate scheduling.
+const SIMULATION: Duration = Duration::from_secs(3);
+/// A voter that has not responded to the leader for this long counts as failed.
+const SILENT: Duration = Duration::from_secs(3);
+
+pub(super) async fn report(
+    problems: &Problems,
+    store: &Store,
+    scheduler: Arc<Config>,
+    machine: Option<String>,
+    may_list: MayList,
+) -> Result<Value, ApiError> {
+    let voters = voters(store);
+    let report = problems.in_turn(store, None, move |snapshot| {
+        let started = Instant::now();
+        let request = Request {
+            namespace: None,
+            now: caravel_api::time::now(),
+            may_list: &*may_list,
+            is_overdue: &|| started.elapsed() > MAX_DURATION,
+            certificates: &[],
+            failing_services: &BTreeSet::new(),
+        };
+        let question = Question {
+            machine: machine.as_deref(),
+            voters: &voters,
+            scheduler: &scheduler,
+            deadline: Deadline(Some(started + SIMULATION)),
+        };
+        serde_json::to_value(predict(&snapshot, &request, &question))
+    });
+    report.await
+}
+
+fn voters(store: &Store) -> Vec<Voter> {
+    let snapshot = store.snapshot();
+    let replicas = store
+        .members()
+        .list()
+        .into_iter()
+        .filter(|replica| replica.voter);
+    let voters = replicas.map(|replica| {
+        let member = roster::find(&snapshot, replica.id).ok().flatten();
+        Voter {
+            name: member.map_or_else(|| replica.id.to_string(), |member| member.name),
+            address: replica
+                .address
+                .parse::<SocketAddr>()
+                .map_or(replica.address, |address| address.ip().to_string()),
+            is_reachable: replica.silent.is_some_and(|silent| silent < SILENT),
+        }
+    });
+    voters.collect()
+}
