@@ -23,6 +23,8 @@ pub(crate) struct Observed {
     /// No container may run for now; those that do have at most so many seconds to stop.
     pub suspended: Option<i64>,
     pub permit: caravel_fencing::Permit,
+    /// The lease expired before the pod began to end, and it has not resumed since.
+    pub is_fenced: bool,
     /// Why the permit allows no start, if that is for an error.
     pub lease_problem: Option<String>,
     /// All containers are being killed, to be started again.

@@ -19,6 +19,7 @@ use super::observed::{Attempt, ImageState, Observed, Stage};
 use super::order::{self, Role, image};
 use super::phase::{self, Phase};
 use super::resize;
+use super::termination::FENCED;
 use crate::container::label::pod_format;
 use crate::pod::conditions::{self, Facts};
 
@@ -111,7 +112,8 @@ pub(crate) fn status(
         },
         disruption: (seen.termination.as_ref())
             .filter(|it| it.cause.is_disruption())
-            .map(|it| it.message.clone()),
+            .map(|it| it.message.clone())
+            .or_else(|| (seen.is_fenced && phase == Phase::Failed).then(|| FENCED.to_owned())),
         restarting: may_restart_all(spec).then_some(seen.restarting && !phase.over()),
         resize_pending: seen.resize.pending.clone().filter(|_| !phase.over()),
         is_resizing: !phase.over() && resize::is_in_progress(spec, seen),

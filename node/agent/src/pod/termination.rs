@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Seconds that a pod gets when the resource that it holds is needed now.
 pub(crate) const IMMEDIATE: i64 = 2;
 pub(crate) const DISRUPTION_REASON: &str = "TerminationByKubelet";
+pub(crate) const FENCED: &str = "The node's lease expired, so the pod was stopped";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Cause {

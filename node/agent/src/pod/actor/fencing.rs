@@ -8,6 +8,7 @@ use jiff::Timestamp;
 
 use super::Actor;
 use crate::pod::plan;
+use crate::pod::termination::FENCED;
 
 impl Actor {
     /// A mistyped value would otherwise show only when the machine dies.
@@ -40,20 +41,22 @@ impl Actor {
         let is_over = |permit| matches!(permit, Permit::Expired | Permit::Stopped);
         if is_over(permit) {
             if !is_over(self.seen.permit) && !self.seen.attempts.is_empty() {
-                let message = "The node's lease expired, so the pod was stopped";
                 tracing::warn!(
                     pod = self.pod.metadata.name,
                     namespace = self.pod.metadata.namespace,
-                    "{message}"
+                    "{FENCED}"
                 );
                 self.node
                     .events
-                    .pod(&self.pod, Kind::Warning, "Fenced", message);
+                    .pod(&self.pod, Kind::Warning, "Fenced", FENCED);
             }
             // The containers did not fail, so they restart without a back-off.
             for attempt in self.seen.attempts.values_mut().flatten() {
                 attempt.streak = 0;
             }
+        }
+        if self.seen.ending.is_none() && !caravel_pod::status::is_terminal(&self.pod) {
+            self.seen.is_fenced = is_over(permit);
         }
         self.seen.permit = permit;
         self.seen.lease_problem = problem.filter(|_| !permit.allows_starts());

@@ -166,3 +166,20 @@ fn claims_are_unprepared_before_the_phase_is_final() {
         assert_eq!(plan(&pod, &seen, at(2)), [step]);
     }
 }
+
+#[test]
+fn a_pod_that_fails_by_fencing_is_a_disruption_target() {
+    for (policy, is_fenced, expected) in [
+        ("Never", true, true),
+        ("Never", false, false),
+        ("Always", true, false),
+    ] {
+        let mut seen = with(ready(), "main", vec![ended(0, 0, 137, 0, 1)]);
+        seen.is_fenced = is_fenced;
+        let conditions = status(&one(policy), &seen, None, at(2)).conditions.unwrap();
+        let is_target = conditions
+            .iter()
+            .any(|condition| condition.type_ == "DisruptionTarget");
+        assert_eq!(is_target, expected, "{policy} {is_fenced}");
+    }
+}
