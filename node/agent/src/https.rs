@@ -16,6 +16,13 @@ use crate::config::{NodeConfig, rotation};
 
 /// Its components are [`listener`], [`Server::volume_purge`], [`Server::scraper`] and [`Server::load_watcher`].
 pub(crate) fn server(config: &NodeConfig, sources: Sources) -> Result<Server, MetricsError> {
+    let thresholds =
+        [Signal::NodeFs, Signal::ImageFs].map(|signal| config.eviction.hard.get(&signal).copied());
+    let disk_reserve = move |capacity: u64| {
+        let amounts = thresholds.iter().flatten();
+        let bytes = amounts.map(|amount| amount.of(capacity.cast_signed()));
+        bytes.max().unwrap_or(0).unsigned_abs()
+    };
     let settings = Settings {
         node: config.name.clone(),
         paths: NodePaths {
@@ -24,6 +31,7 @@ pub(crate) fn server(config: &NodeConfig, sources: Sources) -> Result<Server, Me
             data: config.data_dir.clone(),
             run: config.run_dir.clone(),
             cgroup_parent: config.cgroup_parent.clone(),
+            disk_reserve: std::sync::Arc::new(disk_reserve),
         },
         introspection: Introspection {
             started: caravel_host::clock::machine_now(),

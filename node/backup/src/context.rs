@@ -1,6 +1,7 @@
 //! The inputs of a running job: its node, its volume, and the link to its request.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ pub struct Node {
     pub kubelet_dir: PathBuf,
     pub run_dir: PathBuf,
     pub cgroup_parent: String,
+    /// The eviction threshold of the data directory's file system, from its capacity. Both are in bytes.
+    pub disk_reserve: Arc<dyn Fn(u64) -> u64 + Send + Sync>,
     pub pods: Pods,
 }
 

@@ -56,7 +56,7 @@ pub(crate) fn check_source(context: &Context<'_>) -> Result<Outcome, JobError> {
 
 pub(crate) fn check_target(context: &Context<'_>, bytes: u64) -> Result<Outcome, JobError> {
     check_tar(context)?;
-    check_space(&disk(context)?, bytes)?;
+    check_space(context, bytes)?;
     Ok(Outcome::Checked { bytes })
 }
 
@@ -168,10 +168,16 @@ fn disk(context: &Context<'_>) -> Result<PathBuf, JobError> {
     }
 }
 
-fn check_space(disk: &Path, needed: u64) -> Result<(), JobError> {
-    let space = rustix::fs::statvfs(disk.join(DIRECTORY)).or_else(|_| rustix::fs::statvfs(disk));
+/// A copy must not make the node evict pods.
+fn check_space(context: &Context<'_>, needed: u64) -> Result<(), JobError> {
+    let disk = disk(context)?;
+    let space = rustix::fs::statvfs(disk.join(DIRECTORY)).or_else(|_| rustix::fs::statvfs(&disk));
     let space = space.map_err(io("measure the free space"))?;
-    let free = space.f_bavail.saturating_mul(space.f_frsize);
+    let reserve = (context.node.disk_reserve)(space.f_blocks.saturating_mul(space.f_frsize));
+    let free = space
+        .f_bavail
+        .saturating_mul(space.f_frsize)
+        .saturating_sub(reserve);
     (needed <= free)
         .then_some(())
         .ok_or(JobError::NoSpace { needed, free })
@@ -194,7 +200,7 @@ fn create(
     };
     let build = || {
         discard().map_err(io("remove an interrupted copy"))?;
-        check_space(&disk, bytes)?;
+        check_space(context, bytes)?;
         if volume.node_path.is_some() {
             local_path::mark(&root).map_err(io("prepare the nodePath"))?;
         }

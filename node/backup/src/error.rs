@@ -43,7 +43,7 @@ pub enum JobError {
     Sparse(u64),
     #[error("a pod still uses the volume")]
     InUse,
-    #[error("the copy needs {}, but only {} are free", mib(*.needed), mib(*.free))]
+    #[error("the copy needs {}, but only {} are free above the eviction threshold", mib(*.needed), mib(*.free))]
     NoSpace { needed: u64, free: u64 },
     #[error("the copy differs from the source")]
     Mismatch,

@@ -102,6 +102,7 @@ fn dispatch(context: &Context<'_>, work: &Work, archive: OwnedFd) -> Result<Outc
         Work::Restore { repository, backup } => {
             copy::restore(context, &Restic::new(context, repository)?, backup)
         }
+        Work::Find => context.source().map(|_| Outcome::Checked { bytes: 0 }),
         Work::CheckSource => copy::check_source(context),
         Work::CheckTarget { bytes } => copy::check_target(context, *bytes),
         Work::Checksum => copy::checksum_of_source(context),

@@ -1,6 +1,6 @@
 //! Runs restic or tar on a tenant's files. The program dies with its job and with the daemon.
 //!
-//! It sees the volume as `./data`, in a mount namespace of its own, where the kernel follows no symlink (Linux 5.10) and opens no device.
+//! It sees the volume as `./data`, in a mount namespace of its own, where the kernel follows no symlink and opens no device.
 
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Read as _};

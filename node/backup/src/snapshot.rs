@@ -35,6 +35,7 @@ impl Snapshot {
         self.tag("consistent")?;
         Some(Backup {
             id: self.short_id.clone(),
+            volume: format!("{:.40}", self.hostname),
             time: self.time,
             bytes: self.tag("bytes=")?.parse().ok()?,
             pause_ms: self.tag("pause-ms=")?.parse().ok()?,

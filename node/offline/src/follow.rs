@@ -85,7 +85,9 @@ impl Clients {
                 };
                 poll(Api::namespaced(own, &pod.namespace), name, is_bound)
             }
-            Source::Volume(name) => poll::<PersistentVolume>(Api::all(own), name, |_| true),
+            Source::Volume(_, name) => poll::<PersistentVolume>(Api::all(own), name, |volume| {
+                !caravel_backup::operation::is_held(volume)
+            }),
             Source::RuntimeClass(name) => poll::<RuntimeClass>(Api::all(own), name, |_| true),
             Source::Token {
                 pod,

@@ -33,7 +33,8 @@ pub(crate) enum Source {
     Secret(String, String),
     /// Claims are not watched, so each pod has its own read: another claim may have taken the name.
     Claim(PodRef, String),
-    Volume(String),
+    /// Each pod has its own read here too, because a restore or a move changes the path.
+    Volume(PodRef, String),
     RuntimeClass(String),
     Token {
         pod: PodRef,
@@ -77,7 +78,7 @@ impl Source {
             Self::ConfigMap(namespace, name) => object::<ConfigMap>(namespace, name),
             Self::Secret(namespace, name) => object::<Secret>(namespace, name),
             Self::Claim(pod, name) => object::<PersistentVolumeClaim>(&pod.namespace, name),
-            Self::Volume(name) => format!("{}/{name}", list::<PersistentVolume>()),
+            Self::Volume(_, name) => format!("{}/{name}", list::<PersistentVolume>()),
             Self::RuntimeClass(name) => format!("{}/{name}", list::<RuntimeClass>()),
             Self::Token {
                 pod,
@@ -133,11 +134,17 @@ pub(crate) fn wanted(snapshot: &Snapshot, node: &str) -> BTreeSet<Source> {
     for pod in snapshot.objects::<Pod>(&Source::Pods.path()) {
         sources.extend(references(&pod));
     }
-    let claims = sources.iter().filter(|it| matches!(it, Source::Claim(..)));
-    let claims = claims.flat_map(|it| snapshot.objects::<PersistentVolumeClaim>(&it.path()));
-    let volumes = Vec::from_iter(claims.filter_map(|claim| claim.spec?.volume_name));
-    let volumes = volumes.into_iter().filter(|name| !name.is_empty());
-    sources.extend(volumes.map(Source::Volume));
+    let mut volumes = Vec::new();
+    for source in &sources {
+        if let Source::Claim(pod, _) = source {
+            for claim in snapshot.objects::<PersistentVolumeClaim>(&source.path()) {
+                let name = claim.spec.and_then(|spec| spec.volume_name);
+                let name = name.filter(|name| !name.is_empty());
+                volumes.extend(name.map(|name| Source::Volume(pod.clone(), name)));
+            }
+        }
+    }
+    sources.extend(volumes);
     sources
 }
 
@@ -238,5 +245,21 @@ mod tests {
             ]
         );
         assert!(!all.contains(&Source::IngressCertificates));
+    }
+
+    #[test]
+    fn a_new_pod_reads_its_volume_again() {
+        let pod = |uid: &str| {
+            json!({"metadata": {"namespace": "a", "name": uid, "uid": uid}, "spec": {
+                "containers": [], "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}],
+            }})
+        };
+        let snapshot = from_value(json!({
+            "/api/v1/pods": {"a/old": pod("old"), "a/new": pod("new")},
+            "/api/v1/namespaces/a/persistentvolumeclaims/data": {"a/data": {"spec": {"volumeName": "pv"}}},
+        }));
+        let mut sources = wanted(&snapshot.unwrap(), "n");
+        sources.retain(|source| matches!(source, Source::Volume(..)));
+        assert_eq!(sources.len(), 2);
     }
 }

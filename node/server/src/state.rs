@@ -49,4 +49,6 @@ pub struct NodePaths {
     /// Holds the Ingress proxy's sockets.
     pub run: PathBuf,
     pub cgroup_parent: String,
+    /// The eviction threshold of the data directory's file system, from its capacity. Both are in bytes.
+    pub disk_reserve: Arc<dyn Fn(u64) -> u64 + Send + Sync>,
 }

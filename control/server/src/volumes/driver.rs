@@ -11,6 +11,7 @@ use caravel_backup::operation::{Operation, Phase, Request};
 use caravel_backup::{LAST_BACKUP, LAST_PAUSE, mib};
 use caravel_controllers::storage::binding::annotate;
 use caravel_controllers::storage::local_path::{self, ON_NODE};
+use caravel_controllers::workload::pods::disrupted;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use tokio::time::sleep;
 
@@ -21,6 +22,7 @@ use super::record::Record;
 use super::repository;
 
 const RETRY: Duration = Duration::from_secs(3);
+const DELETE_ATTEMPTS: usize = 20;
 const POD_POLL: Duration = Duration::from_millis(250);
 
 /// Returns when the operation is no longer active.
@@ -84,7 +86,7 @@ async fn step(
             Phase::Switching,
             Some(jobs.copy(jobs.transfer(&observed.node, target).await?)?),
         ),
-        Step::Switch => return switch(record, operation, (observed.node, jobs.volume.path)).await,
+        Step::Switch => return switch(record, operation, jobs, observed.node).await,
         Step::Finish { deletes_source } => {
             return finish(record, volume, operation, observed, deletes_source).await;
         }
@@ -149,7 +151,9 @@ async fn list(
     let backups = match jobs.run(node, Work::List { repository }).await? {
         Outcome::Listed(backups)
             if backups.len() <= MAX_LISTED
-                && backups.iter().all(|backup| backup.id.len() <= 16) =>
+                && backups
+                    .iter()
+                    .all(|backup| backup.id.len() + backup.volume.len() <= 64) =>
         {
             backups
         }
@@ -166,6 +170,20 @@ async fn list(
 async fn delete_pods(record: &Record, pods: &[Arc<Pod>]) -> Result<(), StepError> {
     for pod in pods {
         let meta = &pod.metadata;
+        if meta.deletion_timestamp.is_some() {
+            continue;
+        }
+        let message = "its volume is being moved or restored";
+        let status = caravel_codec::to_value(&disrupted(
+            pod,
+            "DeletionByVolumeOperation",
+            message,
+            time::now(),
+        ));
+        record
+            .verbs
+            .update_status(Pod::resource_type(), meta.namespace(), status)
+            .await?;
         let options = DeleteOptions {
             uid: meta.uid.clone(),
             ..DeleteOptions::default()
@@ -191,12 +209,19 @@ async fn delete_pods(record: &Record, pods: &[Arc<Pod>]) -> Result<(), StepError
 async fn switch(
     record: &Record,
     operation: &Operation,
-    source: (String, String),
+    mut jobs: Jobs<'_>,
+    source: String,
 ) -> Result<(), StepError> {
     let copy = operation
         .copy
         .as_ref()
         .ok_or(StepError::Refused("no verified copy is recorded"))?;
+    let source = (
+        source,
+        std::mem::replace(&mut jobs.volume.path, copy.path.clone()),
+    );
+    // The node may have died since it verified the copy.
+    jobs.run(&operation.node, Work::Find).await?;
     let node = record
         .cluster()
         .get::<Node>(&ObjectName::cluster(operation.node.as_str()))?
@@ -251,13 +276,7 @@ async fn finish(
         Request::Restore { backup } => format!("restored backup {backup} on {target}"),
         _ => format!("moved from {source} to {target}, and verified"),
     };
-    let has_source = record
-        .cluster()
-        .entry(&Node::resource_type().key("", source))
-        .is_some();
-    if deletes_source && has_source {
-        Box::pin(record.verbs.remove_directory(source, path)).await?;
-    } else {
+    if !(deletes_source && delete_source(record, volume, target, source, path).await) {
         message += &format!("\nThe previous data stays on {source} until you delete {path}");
     }
     if !strays.is_empty() && !plan::is_ready(&record.cluster(), source) {
@@ -268,4 +287,27 @@ async fn finish(
     record
         .write(&message, |_, operation| operation.phase = Phase::Succeeded)
         .await
+}
+
+/// Deletes it only while the target has its copy. Gives up in the end, because an active operation holds back the volume's backups.
+async fn delete_source(
+    record: &Record,
+    volume: &PersistentVolume,
+    target: &str,
+    source: &str,
+    path: &str,
+) -> bool {
+    let jobs = Jobs::new(record, volume);
+    for _ in 0..DELETE_ATTEMPTS {
+        let has_copy = jobs.run(target, Work::Find).await.is_ok();
+        if has_copy
+            && Box::pin(record.verbs.remove_directory(source, path))
+                .await
+                .is_ok()
+        {
+            return true;
+        }
+        sleep(RETRY).await;
+    }
+    false
 }

@@ -103,6 +103,12 @@ fn check(
     source: &str,
 ) -> Result<(), &'static str> {
     let claim = claim_of(cluster, volume).ok_or("the volume is not a bound local-path volume")?;
+    let deletes_pods = matches!(operation.request, Request::Move | Request::Restore { .. });
+    if deletes_pods && dies_with_pod(&claim) {
+        return Err(
+            "the claim is being deleted or belongs to a pod, so stopping its pods would delete the data",
+        );
+    }
     let target = cluster.get::<Node>(&ObjectName::cluster(operation.node.as_str()));
     let target = target.ok().flatten().ok_or("the node does not exist")?;
     let is_placing = operation.phase == Phase::Running
@@ -123,6 +129,11 @@ fn check(
         }
     }
     Ok(())
+}
+
+fn dies_with_pod(claim: &PersistentVolumeClaim) -> bool {
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    claim.metadata.deletion_timestamp.is_some() || owners.any(|owner| owner.kind == "Pod")
 }
 
 /// The claim of a local-path volume, if it still exists.

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use caravel_api::storage::{annotation, volume_class};
-use caravel_api::{ObjectMetaExt as _, time};
+use caravel_api::{ObjectMetaExt as _, ObjectName, time};
 use caravel_backup::operation::{LISTING, OPERATION, Operation, Phase, Request};
 use caravel_backup::{Policy, last_backup};
 use caravel_controllers::cluster::{Cluster, decoded};
+use caravel_controllers::storage::indexes::claim_name;
 use caravel_controllers::storage::local_path::ON_NODE;
 use caravel_store::Index;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -16,10 +17,10 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::plan;
 
-/// No backup is scheduled on a node that has this many operations.
+/// No backup is scheduled on a node that has this many operations, or one of the same namespace.
 const MAX_PER_NODE: usize = 2;
 const MAX_PER_ROUND: usize = 32;
-/// After a failure, unless the interval is shorter. Each attempt may pause pods.
+/// The first wait after a failure. It doubles up to the interval, because each attempt may pause pods.
 const RETRY: Duration = Duration::from_secs(3600);
 
 static ACTIVE: Index<PersistentVolume> =
@@ -66,9 +67,13 @@ pub(super) fn begin_due(
         );
     }
     overdue.sort_by_key(|(since, _)| *since);
-    let mut load = BTreeMap::<&str, usize>::new();
-    for (_, operation) in active {
-        *load.entry(&operation.node).or_default() += 1;
+    let mut load = BTreeMap::<&str, Vec<String>>::new();
+    for (volume, operation) in active {
+        let volume = cluster.get::<PersistentVolume>(&ObjectName::cluster(volume.as_str()));
+        let claim = volume.ok().flatten().and_then(|volume| claim_name(&volume));
+        load.entry(&operation.node)
+            .or_default()
+            .push(claim.unwrap_or_default().namespace);
     }
     let begun = overdue.iter().filter_map(|(_, volume)| {
         let node = annotation(&volume.metadata, ON_NODE)?;
@@ -82,10 +87,12 @@ pub(super) fn begin_due(
                     .starts_with(&format!("{}-", owner.name))
         });
         let load = load.entry(node).or_default();
-        if is_ephemeral || *load >= MAX_PER_NODE || !plan::is_ready(cluster, node) {
+        let namespace = claim.metadata.namespace().to_owned();
+        let is_busy = load.len() >= MAX_PER_NODE || load.contains(&namespace);
+        if is_ephemeral || is_busy || !plan::is_ready(cluster, node) {
             return None;
         }
-        *load += 1;
+        load.push(namespace);
         let mut volume = PersistentVolume::clone(volume);
         Operation::new(caravel_host::random::value(), Request::Backup, node).record(&mut volume);
         Some(volume)
@@ -114,7 +121,10 @@ fn overdue_since(
     };
     let finished = operation.updated.unwrap_or(last);
     match (operation.phase, operation.request) {
-        (Phase::Failed, Request::Backup) => due(finished, interval.min(RETRY)),
+        (Phase::Failed, Request::Backup) => {
+            let overdue = Duration::try_from(finished.duration_since(regular)).unwrap_or_default();
+            due(finished, overdue.max(RETRY).min(interval))
+        }
         // A waiting command gets time to read the result.
         (Phase::Succeeded | Phase::Failed, _) => {
             due(finished, Duration::from_secs(5)).and(Some(regular))
@@ -138,7 +148,9 @@ mod tests {
             (24, Some(70), Some((Phase::Succeeded, 71)), Some(94)),
             (24, Some(70), Some((Phase::Running, 95)), None),
             (24, Some(70), Some((Phase::Failed, 100)), None),
-            (24, Some(70), Some((Phase::Failed, 98)), Some(99)),
+            (24, Some(70), Some((Phase::Failed, 94)), Some(95)),
+            (24, Some(70), Some((Phase::Failed, 98)), None),
+            (24, Some(1), Some((Phase::Failed, 75)), Some(99)),
         ] {
             let mut volume = PersistentVolume::default();
             volume.metadata.creation_timestamp = Some(time::time(hour(0)));

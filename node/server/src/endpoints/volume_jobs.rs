@@ -64,6 +64,7 @@ fn node(state: &State) -> Node {
         kubelet_dir: state.paths.kubelet.clone(),
         run_dir: state.paths.run.clone(),
         cgroup_parent: state.paths.cgroup_parent.clone(),
+        disk_reserve: state.paths.disk_reserve.clone(),
         pods: state.pods.clone(),
     }
 }

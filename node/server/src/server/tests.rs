@@ -126,6 +126,7 @@ impl Fixture {
         let settings = Settings {
             node: "n1".into(),
             paths: NodePaths {
+                disk_reserve: Arc::new(|_| 0),
                 kubelet: root.into(),
                 volumes: root.join("volumes"),
                 data: root.into(),

@@ -56,6 +56,8 @@ pub enum Work {
         repository: Repository,
         backup: String,
     },
+    /// Checks that the volume's directory exists.
+    Find,
     /// Checks that the volume can be exported, and returns its size.
     CheckSource,
     /// Checks that this many bytes can be imported.
@@ -115,6 +117,8 @@ pub enum Outcome {
 pub struct Backup {
     /// restic's short ID of the snapshot.
     pub id: String,
+    /// The PersistentVolume's name, which differs once the claim was created again.
+    pub volume: String,
     pub time: Timestamp,
     pub bytes: u64,
     pub pause_ms: u64,

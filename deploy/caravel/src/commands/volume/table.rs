@@ -58,10 +58,11 @@ pub(super) fn backups(backups: &[Backup]) -> String {
             time::since(backup.time, time::now()),
             mib(backup.bytes),
             format!("{} ms", backup.pause_ms),
+            backup.volume.clone(),
         ]
     };
     aligned(
-        ["ID", "TIME", "AGE", "SIZE", "PAUSED"],
+        ["ID", "TIME", "AGE", "SIZE", "PAUSED", "VOLUME"],
         backups.iter().map(row).collect(),
     )
 }
