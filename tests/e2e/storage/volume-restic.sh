@@ -1,0 +1,114 @@
+#!/usr/bin/env bash
+# A local volume is backed up at one instant, opened by plain restic, moved, and restored after its node and its claim are lost.
+# seconds: 60
+# tags: own-lab heavy
+# shellcheck disable=SC2154 # own_lab sets work
+source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
+source "$(dirname "${BASH_SOURCE[0]}")/volumes.bash"
+command -v restic > /dev/null || skip 'restic is not installed'
+own_lab --servers 1 --nodes 2
+
+volume() { "$CARAVEL" volume "$@"; }
+path() { # of the bound volume, as this machine sees it
+  kubectl get pv -o jsonpath='{range .items[?(@.status.phase=="Bound")]}{..matchFields[0].values[0]}{.spec.local.path}{end}' |
+    sed "s|/var/lib/caravel|/lib|; s|^|$LAB/hosts/|"
+}
+configure() { kubectl annotate --overwrite storageclass local-path "${@/#/caravel.io/backup-}" > /dev/null; }
+files() ( # DIRECTORY
+  cd "$1" && stat -c '%u:%g %a' . && getfattr -Rhd -m - db &&
+    find db -printf '%p %y %U:%G %m %n %l %Ts\n' -type f -exec sha256sum {} + | sort
+)
+freezer() { find /sys/fs/cgroup \( -path "*/pod$uid/freezer.state" -o -path "*/pod$uid/cgroup.freeze" \) -not -path '*/unified/*' 2> /dev/null || true; }
+
+mkdir "$work/backups"
+kubectl -n kube-system create secret generic backups --from-literal password=word
+configure "repository=$work/backups" secret=backups keep=1
+export RESTIC_REPOSITORY=$work/backups/default/data RESTIC_PASSWORD RESTIC_CACHE_DIR=$work/cache
+RESTIC_PASSWORD=$(printf default/data | openssl dgst -sha256 -hmac word -r | cut -d' ' -f1)
+kubectl cordon node-2
+create << END
+$(claim data local-path 64Mi)
+---
+{kind: StatefulSet, apiVersion: apps/v1, metadata: {name: db}, spec: {selector: {matchLabels: {app: db}}, template: {metadata: {labels: {app: db}},
+ spec: {terminationGracePeriodSeconds: 1, volumes: [{name: v, persistentVolumeClaim: {claimName: data}}],
+  containers: [{name: main, image: 'busybox:1.36', command: [httpd, -f, -h, /etc], volumeMounts: [{name: v, mountPath: /data}],
+   startupProbe: {tcpSocket: {port: 80}}, livenessProbe: {httpGet: {port: 80, path: /hosts}, periodSeconds: 1, timeoutSeconds: 3, failureThreshold: 1}}]}}}}
+END
+eventually 60 ready db-0
+kubectl uncordon node-2
+source=$(path) uid=$(kubectl get pod db-0 -o jsonpath='{.metadata.uid}')
+(
+  cd "$source" && mkdir -m 2750 db && chown 999:998 . db && chmod 750 . && cd db || exit
+  head -c 3M /dev/urandom > rows && chown 7:8 rows && chmod 4711 rows && setfattr -n user.colour -v blue rows && ln rows hard
+  ln -s "$work" outside && mkfifo fifo && mknod device c 1 3 && truncate -s 20M sparse && echo x > $'--odd\nname'
+)
+expected=$(files "$source")
+
+# The writer joins the container's cgroups, because the image has no program that maps a file.
+python3 -B "$(dirname "${BASH_SOURCE[0]}")/mapped_writer.py" "$source" &> /dev/null &
+writer=$!
+while read -r procs; do echo $writer > "$procs"; done < <(find /sys/fs/cgroup -path "*/pod$uid/*/cgroup.procs" 2> /dev/null || true)
+eventually 30 test -s "$source/written"
+
+configure max-pause=20ms
+shows 'so the pods were resumed' volume backup data
+is "$(volume list data | wc -l)" 1
+ok "a pass that exceeds the pause limit is not a backup"
+
+configure max-pause=5m
+state=$(freezer) name=$(kubectl get pvc data -o jsonpath='{.spec.volumeName}')
+"$CARAVEL" volume backup data > /dev/null &
+command=$!
+until [[ $(< "$state") =~ FROZEN|1 ]] && second_pass=$(pgrep -f "^restic .*--host $name "); do
+  kill -0 $command && pause 20 || die 'the pod was not paused'
+done
+kill -STOP "$second_pass"
+pause 5000 # Longer than the liveness probe's period and timeout.
+lacks 'Liveness probe' events_of db-0
+lab kill node-1
+kill $command
+eventually 30 grep -qE 'THAWED|0' "$state"
+lab start node-1
+watch_shows 180 'pods were paused for' events_of data
+gives 0 kubectl get pod db-0 -o jsonpath='{.status.containerStatuses[0].restartCount}'
+ok "probes spare a paused pod, it resumes when the daemon dies, and the backup finishes without its command"
+
+restic restore latest --tag consistent --target "$work/restored"
+is "$(files "$work/restored/data")" "$expected"
+[[ $(($(< "$work/restored/data/mapped") - $(< "$work/restored/data/written"))) == [01] ]] || die 'the files are of different instants'
+ok "plain restic restores equal files, all of one instant"
+
+kill $writer
+read -r _ _ backup _ < <(volume backup data)
+gives "nothing has changed since backup $backup; pods were paused for 0 ms" volume backup data
+is "$(find "$RESTIC_REPOSITORY"/{snapshots,locks} -type f | wc -l)" 1
+ok "old backups, drafts and stale locks are removed"
+
+gives 'moved from node-1 to node-2, and verified' volume move data --to node-2
+is "$(files "$(path)")" "$expected"
+[[ ! -e $source ]] || die 'the source was not deleted'
+eventually 60 ready db-0
+gives node-2 node_of db-0
+ok "the volume and its pod move"
+
+lab reboot --no-start node-2
+kubectl delete node node-2
+shows 'nothing was restored' volume restore data --to node-1
+shows "restored backup $backup on node-1" volume restore data --to node-1 --backup "$backup"
+is "$(files "$(path)")" "$expected"
+ok "a backup is restored without the volume's node, and only by its ID"
+
+kubectl delete pod db-0 --force --ignore-not-found 2> /dev/null
+eventually 60 ready db-0
+kubectl delete pvc data --wait=false
+shows 'would delete the data' volume restore data --backup "$backup"
+ok "pods are not stopped if their claim would be deleted with them"
+
+kubectl delete statefulset/db pod/db-0 --force --ignore-not-found 2> /dev/null
+kubectl delete pvc data --ignore-not-found
+claim data local-path 64Mi | create
+volume restore data --to node-1 --backup "$backup"
+is "$(files "$(path)")" "$expected"
+claim data local-path 64Mi | kubectl -n kube-public create -f -
+shows 'restic failed' volume restore data -n kube-public --to node-1 --backup "$backup"
+ok "a recreated claim gets its backup, and one in another namespace does not"
