@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::ensure;
 
 use crate::apps::{self, BROKEN_IMAGE};
+use crate::database;
 use crate::host::{HostId, system::now};
 use crate::node;
 use crate::objects::{Change, Objects, text};
@@ -16,6 +17,7 @@ use crate::world::{LEASE_WRITER, State};
 
 /// The lease, its margin and a pod's start, with a few seconds to spare.
 const FAILOVER: Duration = Duration::from_secs(35);
+const ELECTION: Duration = Duration::from_secs(8);
 /// A lease must outlast a node's outage of this length, such as a restart of its daemon.
 const BRIEF: Duration = Duration::from_secs(6);
 /// For this long, a fault can be the reason why a lease expires.
@@ -43,15 +45,16 @@ struct Outage {
 impl Fencing {
     pub fn observe_hosts(&mut self, state: &State, servers: u64) {
         let all_servers = || (1..=servers).map(HostId::Server);
+        let runs = |host: &HostId| {
+            state.components.contains_key(host) && state.paused_until.get(host) <= Some(&now())
+        };
         let is_up = |host: &HostId| {
             let connects = |other| state.network.connects(*host, other);
             let is_linked = match host {
-                HostId::Node(_) => all_servers().any(connects),
+                HostId::Node(_) => all_servers().filter(runs).any(connects),
                 _ => connects(HostId::User),
             };
-            is_linked
-                && state.components.contains_key(host)
-                && state.paused_until.get(host) <= Some(&now())
+            is_linked && runs(host)
         };
         for host in all_servers().chain((1..=NODES).map(HostId::Node)) {
             let mut outages = self.outages.iter_mut();
@@ -97,7 +100,9 @@ impl Fencing {
             _ => None,
         }));
         let home = state.databases[app].commits_on();
-        if let Some(node) = self.homes.remove(app).filter(|node| down.contains(node)) {
+        if let Some(node) = self.homes.remove(app).filter(|node| down.contains(node))
+            && is_established(state, app, node)
+        {
             self.stranded.insert(app.to_owned(), (node, now()));
         }
         let home = home.filter(|node| !down.contains(node));
@@ -110,7 +115,14 @@ impl Fencing {
             return Ok(());
         }
         let hindered_at = self.hindered_at.entry(app.to_owned()).or_default();
-        if down.len() > 1 || self.quorum_lost_at == Some(now()) || !can_run(&state.objects, app) {
+        let is_electing = self.outages.iter().any(|outage| {
+            matches!(outage.host, HostId::Server(_)) && now() <= outage.start + ELECTION
+        });
+        if is_electing
+            || down.len() > 1
+            || self.quorum_lost_at == Some(now())
+            || !can_run(&state.objects, app)
+        {
             *hindered_at = now();
         }
         let free_at = (state.write_faults.iter().map(|(_, _, end)| *end))
@@ -134,6 +146,14 @@ fn is_recent(at: Duration) -> bool {
     now() <= at + AFTERMATH
 }
 
+/// The successor of a pod that was ending anyway may be bound to the dead node, where no lease covers it.
+fn is_established(state: &State, app: &str, node: u64) -> bool {
+    state.objects.of_app("Pod", app).any(|pod| {
+        let mut runs = state.processes.runs(pod.uid(), database::PROGRAM);
+        pod.is_active() && runs.any(|run| run.node == node && !run.is_stopping)
+    })
+}
+
 /// A Node's deletion takes its Lease along.
 fn is_promised(state: &State, app: &str, node: u64) -> bool {
     let mut pods = state.objects.of_app("Pod", app);
@@ -148,7 +168,10 @@ fn can_run(objects: &Objects, app: &str) -> bool {
         limit.is_ok_and(|limit: usize| objects.list("Pod").count() < limit)
     });
     let workload = objects.get(apps::workload(app).kind(), app);
+    let nodes = objects.list("Node");
+    let untainted = nodes.filter(|node| node["spec"]["taints"][0].is_null());
     has_room
+        && untainted.count() > 1
         && workload.is_some_and(|workload| {
             let spec = &workload["spec"];
             !workload.is_terminating()
