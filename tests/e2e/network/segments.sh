@@ -121,8 +121,8 @@ shows 'is the key of node "node-2"' kubectl annotate --overwrite node node-3 "$k
 lab kill node-2
 kubectl annotate node node-2 "$key-"
 eventually 60 gives none wireguard_path node-1 node-2
-dropped() { on node-1 'nft list chain inet caravel-wg leaving' | grep -c 'packets [1-9]'; } # by how many rules
-is_dropped() { fails_in_pod from_pod on-1 "$(host_ip node-2)" "$port" && dropped; }
+dropped() { on node-1 'nft list chain inet caravel-wg leaving' | grep -c "$1.*packets [1-9]"; } # PATTERN: by how many such rules
+is_dropped() { fails_in_pod from_pod on-1 "$(host_ip node-2)" "$port" && dropped @nodes; }
 capture eventually 60 is_dropped
 gives 0 captured tcp port "$port" || die 'packets are in clear text'
 rm "$LAB/hosts/node-2/lib/node/wireguard/key"
@@ -137,7 +137,7 @@ leak() {
   for ip in "$near_four" "$near_six" "$(host_ip node-2)"; do
     on node-1 "nsenter --net=$netns curl -gs -m 1 --noproxy '*' http://$(bracketed "$ip"):$port/" || true
   done
-  (($(dropped) == 3))
+  (($(dropped daddr) == 3))
 }
 capture eventually 60 leak
 gives 0 captured tcp port "$port" || die 'packets are in clear text'
