@@ -143,6 +143,7 @@ bench: images build
 	@tests/bench/definitions
 	@tests/bench/ui
 	@tests/bench/neighbour
+	@tests/bench/dead-node
 
 chaos: images build
 	cargo build $(TEST_BUILD) --bin caravel-chaos --bin caravel

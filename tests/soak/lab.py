@@ -58,13 +58,13 @@ class Lab:
     def kubectl(self, *arguments: str) -> list[str]:
         return ["kubectl", f"--kubeconfig={self.dir}/kubeconfig.yaml", f"--cache-dir={self.work}/kubectl", *arguments]
 
-    def create(self, nodes: int, *flags: str) -> None:
-        self.command("up", "--isolated", f"--servers={len(SERVERS)}", f"--nodes={nodes}", *flags)
+    def create(self, nodes: int, *flags: str, servers: int = len(SERVERS)) -> None:
+        self.command("up", "--isolated", f"--servers={servers}", f"--nodes={nodes}", *flags)
         record = json.loads((self.dir / "lab.json").read_text())
         self.cgroup = f"caravel-lab-{record['id']}"
         self.addresses: dict[str, str] = {host["name"]: host["address"] for host in record["hosts"]}
         tls = self.credentials()
-        self.servers = {name: Server(f"{self.addresses[name]}:6443", tls) for name in SERVERS}
+        self.servers = {name: Server(f"{self.addresses[name]}:6443", tls) for name in SERVERS[:servers]}
         self.server = self.servers[STEADY_SERVER]
 
     def up(self, images: Path) -> None:

@@ -1,0 +1,1 @@
+"""PostgreSQL on a replicated volume, while its node fails."""
