@@ -106,7 +106,7 @@ pub(crate) async fn handle(
             forwarding::serve(state, namespace, pod, &query, request).await
         }
         ["upgrade", node, call] => upgrade::serve(state, &caller, (node, call), request).await,
-        ["shares"] => shares::serve(state, request).await,
+        ["shares"] => shares::serve(state, &caller, request).await,
         ["volumes", name] => volumes::serve(state, &method, name, &query).await,
         _ if path == caravel_backup::job::PATH => {
             crate::endpoints::volume_jobs::serve(state, &caller, request).await

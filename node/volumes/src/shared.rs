@@ -27,6 +27,7 @@ use crate::error::{Cause, io as failed};
 use crate::mounter::Mounter;
 
 pub use fuse::trim_log;
+pub(crate) use fuse::wait_until_responsive;
 
 const HOMES: &str = "volumes/caravel.io~shared-fs";
 const ROOT: &str = "share";

@@ -27,6 +27,7 @@ pub struct Space {
 /// # Errors
 /// The path does not exist, or is not a directory.
 pub fn of(directory: &Path) -> io::Result<Space> {
+    crate::shared::wait_until_responsive(directory);
     let it = rustix::fs::statvfs(directory)?;
     let found = directory.metadata()?;
     if !found.is_dir() {

@@ -52,6 +52,7 @@ pub fn sub_path(
 }
 
 fn bind(volume: &Path, sub: &str, target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
+    crate::shared::wait_until_responsive(&volume.join(sub));
     let part = match open_inside(volume, sub) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             make_inside(volume, sub).and_then(|()| open_inside(volume, sub))

@@ -51,10 +51,14 @@ watch_shows 30 'Multi-Attach error' events_of second
 watch_shows 30 'a shared volume needs a PersistentVolumeClaim' events_of inline
 kubectl patch pvc once --patch '{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}' > /dev/null
 watch_gives 30 2Gi kubectl get pvc once -o 'jsonpath={.status.capacity.storage}'
+shows 'only a server may use this path' api /api/v1/nodes/node-1/proxy/shares -X DELETE
 ok "each claim has a directory; ReadWriteMany is on two nodes, and ReadWriteOnce on one"
 
 hung=$(on node-1 "cat $(home_of a)/client.pid")
 kill -STOP "$hung"
+# A thread of the daemon that waited for the client could keep the daemon from exiting.
+api /api/v1/nodes/node-1/proxy/metrics > /dev/null
+eventually 30 pgrep --ns "$hung" --nslist net -x stat
 lab kill node-1
 lab start node-1
 mounts other many node-1 | create

@@ -14,8 +14,15 @@ gluster_wait() { # COMMAND...
 gluster_start() { # HOST
   local own=$LAB/gluster/$1
   mkdir -p "$own"/{state,log,brick} /var/lib/glusterd /var/log/glusterfs
+  printf '#!/bin/sh\necho gsyncd\n' > "$own/gsyncd"
+  chmod +x "$own/gsyncd"
   # shellcheck disable=SC2016 # for the host's shell
-  lab exec "$1" -- sh -ec 'mount --bind "$1/state" /var/lib/glusterd; mount --bind "$1/log" /var/log/glusterfs; glusterd' - "$own" < /dev/null
+  lab exec "$1" -- sh -ec '
+    mount --bind "$1/state" /var/lib/glusterd
+    mount --bind "$1/log" /var/log/glusterfs
+    # glusterd would start Python dozens of times to configure geo-replication.
+    for program in /usr/lib/*/glusterfs/gsyncd; do mount --bind "$1/gsyncd" "$program"; done
+    glusterd' - "$own" < /dev/null
 }
 
 gluster_up() { # HOST...

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use caravel_api::ApiError;
-use caravel_pod::shared_fs::{DirectoryRequest, Share};
+use caravel_pod::shared_fs::{DirectoryRequest, PROVISIONER, Share};
+use caravel_upgrade::protocol::ON_BEHALF_OF;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Secret};
@@ -80,6 +81,7 @@ impl Internal {
         let request = Request::builder()
             .method(method)
             .uri("/shares")
+            .header(ON_BEHALF_OF, PROVISIONER)
             .header(
                 header::HOST,
                 caravel_net::host_port(&endpoint.host, endpoint.port),

@@ -6,6 +6,7 @@
 mod tests;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use caravel_api::storage::PROVISIONED_BY;
 use caravel_api::{NodeName, ObjectMetaExt, time};
@@ -31,7 +32,9 @@ use crate::storage::matching::claim_spec;
 use crate::storage::reclaim;
 
 const RETRY_SECONDS: i64 = 15;
-/// The key in [`Plan::tried`].
+/// A node that has worked for this long counts as failed: its mount may hang.
+const NODE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The key in [`Plan::tried`] and [`Plan::waits`].
 const FAILURES: &str = "shared-fs";
 
 pub fn provision(
@@ -129,6 +132,11 @@ fn on_a_node(
     {
         times = times.wrapping_add(1);
         plan.actions = failed(error.to_string());
+    } else if context.last.waited.get(FAILURES) >= Some(&NODE_TIMEOUT) {
+        times = times.wrapping_add(1);
+        plan.actions = failed("a node has not finished within ten minutes; trying the next".into());
+    } else {
+        plan.waits.insert(FAILURES.into());
     }
     plan.tried.insert(
         FAILURES.into(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
 use caravel_host::blocking;
-use caravel_pod::shared_fs::{DRIVER, Share, is_exclusive};
+use caravel_pod::shared_fs::{DRIVER, Share, is_exclusive, is_read_only};
 use caravel_volumes::{Cause, Mounter, Operation, detached, shared};
 use k8s_openapi::api::core::v1::Pod;
 
@@ -41,7 +41,7 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     let mut share = Share::of_volume(spec)?;
     share
         .options
-        .extend(volume.read_only.then(|| "ro".to_owned()));
+        .extend((volume.read_only || is_read_only(spec)).then(|| "ro".to_owned()));
     let uid = pod.metadata.uid();
     let pod_dir = csi.settings.kubelet_dir.join("pods").join(uid);
     let target = shared::target(&pod_dir, &volume.name);

@@ -6,12 +6,21 @@ use caravel_volumes::shared::directory::{self, Change};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 
+use crate::auth::identity::Caller;
+use crate::endpoints::upgrade::administrator;
 use crate::message::{Body, RequestBody, text};
 use crate::state::State;
 
 const MAX_REQUEST: usize = 64 * 1024;
 
-pub(crate) async fn serve(state: &State, request: Request<RequestBody>) -> Response<Body> {
+pub(crate) async fn serve(
+    state: &State,
+    caller: &Caller,
+    request: Request<RequestBody>,
+) -> Response<Body> {
+    if administrator(caller, request.headers()).is_none() {
+        return text(StatusCode::FORBIDDEN, "only a server may use this path");
+    }
     let change = match *request.method() {
         Method::PUT => Change::Create,
         Method::DELETE => Change::Delete,

@@ -22,10 +22,13 @@ pub(super) fn glusterfs(share: &Share, servers: &[String]) -> ClientCommand {
         "--log-level=ERROR",
         // Otherwise close() returns before the writes, and an unmount drops them.
         "--xlator-option=*-write-behind.flush-behind=off",
-        // A connection that the client has closed is beyond an abort, and the kernel would retransmit its writes for minutes.
-        "--xlator-option=*-client-*.transport.tcp-user-timeout=10",
     ];
     let mut arguments = Vec::from(fixed.map(String::from));
+    // A connection that the client has closed is beyond an abort, so the kernel must drop its writes within fencing's margin.
+    // This also bounds a mount's wait for a dead brick.
+    if !options(share).any(|option| option.contains("tcp-user-timeout")) {
+        arguments.push("--xlator-option=*-client-*.transport.tcp-user-timeout=5".into());
+    }
     arguments.push(format!("--volfile-id={}", share.path));
     arguments.extend(
         servers

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::command::ClientCommand;
-use super::{ROOT, home, reset};
+use super::{HOMES, ROOT, home, reset};
 use crate::error::{Cause, io as failed};
 use crate::mounter::{KernelMounter, Mounter as _};
 
@@ -120,6 +120,23 @@ pub(super) fn abort(home: &Path) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::other("the client has not exited"))
+}
+
+/// Blocks until `path` responds, if it is behind one of these clients. A thread in a FUSE request cannot be killed, and would keep the
+/// daemon from exiting. So other processes go first.
+pub(crate) fn wait_until_responsive(path: &Path) {
+    let is_home = |above: &&Path| above.parent().is_some_and(|parent| parent.ends_with(HOMES));
+    // The outermost one: a subPath can have any name.
+    if path
+        .ancestors()
+        .filter(is_home)
+        .last()
+        .is_some_and(is_running)
+    {
+        for option in ["-f", "-t"] {
+            let _ = Command::new("stat").arg(option).arg(path).output();
+        }
+    }
 }
 
 /// Empties the log of the client behind `target` if it is too large.

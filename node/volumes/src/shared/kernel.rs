@@ -34,6 +34,7 @@ impl Clients for KernelMounter {
             set_flags(share, &root).map_err(failed("apply mountOptions to", &root))?;
             File::create(home.join(LIVE)).map_err(failed("write in", home))?;
         }
+        fuse::wait_until_responsive(&root);
         open_mount(&root).map_err(failed("open", &root))
     }
 

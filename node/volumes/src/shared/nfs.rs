@@ -73,13 +73,22 @@ pub(super) fn abort(root: &Path) -> io::Result<()> {
         }
         status.is_some_and(|status| status.success())
     });
-    let reset = Command::new("ss")
-        .args(["--kill", "--tcp", "--numeric", "dst", &server.to_string()])
-        .output()?;
-    if is_clean && reset.status.success() {
+    // `ss` lists the connections that it has reset, and silently skips the others.
+    let is_reset = !lists_connections(server, "-Htn")? || lists_connections(server, "-HtnK")?;
+    if is_clean && is_reset {
         return Ok(());
     }
     Err(io::Error::other("the NFS client may have writes left"))
+}
+
+fn lists_connections(server: SocketAddr, options: &str) -> io::Result<bool> {
+    let output = Command::new("ss")
+        .args([options, "dst", &server.to_string()])
+        .output()?;
+    if !output.status.success() {
+        return Err(io::Error::other(format!("ss failed: {}", output.status)));
+    }
+    Ok(!output.stdout.is_empty())
 }
 
 /// It succeeds once no file is open for writing and no page is dirty, and otherwise needs no server. A process, since it can block for ever.

@@ -82,6 +82,19 @@ fn cephs_key_is_validated_and_stays_off_the_command_line() {
 }
 
 #[test]
+fn mount_options_replace_glusters_tcp_timeout() {
+    for (option, seconds) in [("acl", "5"), ("xlator-option=*.tcp-user-timeout=30", "30")] {
+        let mut share = share();
+        share.options = vec![option.into()];
+        let arguments = command::glusterfs(&share, &[]).arguments;
+        let timeouts = arguments
+            .iter()
+            .filter_map(|argument| Some(argument.split_once("timeout=")?.1));
+        assert_eq!(Vec::from_iter(timeouts), [seconds]);
+    }
+}
+
+#[test]
 fn a_client_that_mounts_nothing_is_an_error() {
     for (program, expected) in [
         ("sh", "sh could not mount: no such volume"),

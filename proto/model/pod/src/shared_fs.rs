@@ -58,6 +58,19 @@ pub fn is_exclusive(volume: &PersistentVolumeSpec) -> bool {
     !modes.any(|mode| mode.ends_with("Many"))
 }
 
+/// Whether pods may only read the volume.
+pub fn is_read_only(volume: &PersistentVolumeSpec) -> bool {
+    has_mode(volume, "ReadOnlyMany") && !has_mode(volume, "ReadWriteMany")
+}
+
+fn has_mode(volume: &PersistentVolumeSpec, wanted: &str) -> bool {
+    volume
+        .access_modes
+        .iter()
+        .flatten()
+        .any(|mode| mode == wanted)
+}
+
 impl Share {
     /// # Errors
     /// Names the first parameter that is unknown or invalid.
@@ -72,6 +85,12 @@ impl Share {
             volume.volume_mode.as_deref() != Some("Block"),
             "volumeMode",
             "Filesystem",
+        )?;
+        // A pod does not say which mode it uses, so nothing would keep a second writer out.
+        require(
+            !(is_read_only(volume) && has_mode(volume, "ReadWriteOnce")),
+            "accessModes",
+            "either ReadWriteOnce or ReadOnlyMany",
         )?;
         let csi = volume.csi.clone().unwrap_or_default();
         let mut attributes = csi.volume_attributes.unwrap_or_default();

@@ -6,9 +6,20 @@ use crate::engine::controller::Controller;
 use crate::engine::outcomes::{Attempt, Outcomes, Verb};
 use crate::settings::Settings;
 use crate::storage::{claim, volume};
-use crate::testing::{cluster, decide_deferred};
+use crate::testing::{cluster, decide_deferred, plan_waited};
 
 const PARAMETERS: &str = "type: glusterfs, servers: s, path: p";
+
+fn with_nodes(objects: String) -> Vec<String> {
+    let node = |(name, ready)| {
+        format!(
+            "{{apiVersion: v1, kind: Node, metadata: {{name: {name}, labels: {{rack: {name}}}}}, status: {{conditions: [{{type: Ready, status: '{ready}'}}]}}}}"
+        )
+    };
+    let mut all = Vec::from([("n0", "Unknown"), ("n1", "True"), ("n2", "True")].map(node));
+    all.push(objects);
+    all
+}
 
 /// The first word of each action, or the node that it is sent to.
 async fn steps(
@@ -17,14 +28,7 @@ async fn steps(
     objects: String,
     refusal: Option<(Verb, ApiError)>,
 ) -> String {
-    let node = |(name, ready)| {
-        format!(
-            "{{apiVersion: v1, kind: Node, metadata: {{name: {name}, labels: {{rack: {name}}}}}, status: {{conditions: [{{type: Ready, status: '{ready}'}}]}}}}"
-        )
-    };
-    let mut all = Vec::from([("n0", "Unknown"), ("n1", "True"), ("n2", "True")].map(node));
-    all.push(objects);
-    let (store, _) = cluster(&all).await;
+    let (store, _) = cluster(&with_nodes(objects)).await;
     let refused =
         Vec::from_iter(refusal.map(|(verb, error)| (Attempt { verb, object: None }, error)));
     let last = Outcomes {
@@ -61,6 +65,7 @@ async fn a_volume_is_created_after_its_directory() {
         ("", "", "", Some(ApiError::unavailable("no client")), "event n2 create event"),
         ("", &rack("n2"), "", None, "n2 create event"),
         ("", &rack("n0"), "", None, "event"),
+        ("", "", "accessModes: [ReadWriteOnce, ReadOnlyMany]", None, "event"),
         ("resturl: x", "", "", None, "event"),
         ("", "", "volumeMode: Block", None, "event"),
         ("", "", "dataSource: {kind: PersistentVolumeClaim, name: b}", None, "event"),
@@ -73,6 +78,11 @@ async fn a_volume_is_created_after_its_directory() {
 {{apiVersion: v1, kind: PersistentVolumeClaim, spec: {{storageClassName: s, {claim}}},
               metadata: {{name: c, namespace: a, uid: u, annotations: {{volume.kubernetes.io/storage-provisioner: caravel.io/shared-fs}}}}}}"
         );
+        if expected == "n1 create event" {
+            let late =
+                plan_waited(600, &claim::CONTROLLER, "a/c", &with_nodes(objects.clone())).await;
+            assert!(late.contains("a shared directory on n2"), "{late}");
+        }
         let refusal = error.map(|error| (Verb::Provision, error));
         let found = steps(&claim::CONTROLLER, "a/c", objects, refusal).await;
         assert_eq!(found, expected, "{parameter}{class}{claim}");
