@@ -1,5 +1,5 @@
 #!/bin/bash
-# NFS volumes on Debian's NFS server, and a server that stops answering.
+# NFS volumes and a shared class on Debian's NFS server, and a server that stops answering.
 # images: nginx
 # shellcheck source=deploy/vm/lib.bash
 source /opt/vm/lib.bash
@@ -84,5 +84,48 @@ is "$(kubectl exec newest -- cat /data/part/file) $(kubectl exec v4 -- cat /data
 kubectl delete pod v4 newest waiting --timeout=120s > /dev/null
 kubectl delete pvc/{v3,v4,newest,disk} pv/{v3,v4,newest} --timeout=120s > /dev/null
 is "$(grep -c kubernetes.io~nfs /proc/mounts || true) $(< $share/part/file)" '0 shared' 'mounts left, and the data'
-systemctl stop nfs-server
 say 'the server is back: its pods continue with their data'
+
+kubectl create --validate=false -f - > /dev/null <<END
+---
+{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: nfs}, provisioner: caravel.io/shared-fs,
+ parameters: {type: nfs, servers: $server, path: $share}, mountOptions: [noatime]}
+---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: once},
+ spec: {storageClassName: nfs, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+END
+user writer once 'securityContext: {fsGroup: 4000}'
+user neighbour once
+ready writer neighbour
+has "$(options writer)" noatime,vers=4.2
+kubectl exec writer -- sh -c 'echo committed > /data/file'
+file=$(echo $share/pvc-*_default_once/file)
+is "$(stat -c %g "$file") $(kubectl exec neighbour -- cat /data/file)" '4000 committed'
+say 'a shared class gives a claim its own directory'
+
+kubectl annotate pod writer caravel.io/fencing=lease > /dev/null
+uid=$(kubectl get pod writer -o 'jsonpath={.metadata.uid}')
+until_ok 120 prints "$uid" kubectl -n kube-node-lease get lease caravel-vm -o yaml
+# The write is made during the outage, on a file that is already open.
+kubectl exec writer -- sh -c 'exec 3<> /data/file; read -r line <&3
+  (until [ -e /go ]; do sleep 1; done; echo stale >&3; rm /go; sleep 3600) > /dev/null 2>&1 &'
+nft 'table inet outage { chain in { type filter hook input priority -500; tcp dport 2049 drop; }; }'
+kubectl exec writer -- touch /go
+until_ok 60 kubectl exec writer -- test ! -e /go
+live=$(ls /var/lib/kubelet/pods/"$uid"/volumes/caravel.io~shared-fs/*/live)
+kill -STOP "$(daemon)"
+aborted=yes
+until_ok 120 test ! -e "$live" || aborted=no
+nft delete table inet outage
+kill -CONT "$(daemon)"
+is $aborted yes 'the mount was aborted'
+until_ok 300 kubectl exec neighbour -- touch /data/other
+sync
+is "$(< "$file")" committed 'the write of the fenced pod'
+say "fencing discards a pod's dirty pages, and another pod's mount continues"
+
+kubectl delete pod/{writer,neighbour} pvc/once storageclass/nfs --ignore-not-found --timeout=180s > /dev/null
+until_ok 180 test ! -e "${file%/*}"
+until_ok 60 awk '/caravel.io~shared-fs/ { exit 1 }' /proc/mounts
+systemctl stop nfs-server
+say 'the directory is deleted with its claim'
