@@ -1,6 +1,6 @@
 //! Chooses the pod for each attempt of a request. A retry goes to another node, and a pod that could not be reached is avoided.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -35,7 +35,8 @@ pub(crate) struct Failures {
     /// Spares healthy Services the lock.
     exist: AtomicBool,
     avoided_until: Mutex<BTreeMap<SocketAddr, Instant>>,
-    unreachable: Mutex<BTreeSet<SocketAddr>>,
+    /// Sorted.
+    unreachable: Mutex<Box<[SocketAddr]>>,
 }
 
 impl Failures {
@@ -54,15 +55,16 @@ impl Failures {
         self.change(|pods| pods.retain(|pod, _| endpoints.binary_search(pod).is_ok()));
     }
 
-    pub fn set_unreachable(&self, pods: &[SocketAddr]) {
-        *self.unreachable.lock() = pods.iter().copied().collect();
+    pub fn set_unreachable(&self, mut pods: Vec<SocketAddr>) {
+        pods.sort_unstable();
+        *self.unreachable.lock() = pods.into();
     }
 
     /// It polls, so that fast requests share no lock between workers.
     pub async fn until_unreachable(&self, pod: SocketAddr) {
         loop {
             tokio::time::sleep(RECHECK).await;
-            if self.unreachable.lock().contains(&pod) {
+            if self.unreachable.lock().binary_search(&pod).is_ok() {
                 return;
             }
         }
@@ -141,6 +143,7 @@ impl<'a> Pods<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
 
     fn addresses() -> Vec<SocketAddr> {
         Vec::from_iter((0..4).map(|pod| ([10, 0, 0, pod], 80).into()))

@@ -23,8 +23,6 @@ pub(crate) struct Upstream {
     pub addresses: Vec<SocketAddr>,
     /// A hash of each one's node.
     pub nodes: Box<[u32]>,
-    /// The pods that were left out because their nodes are unreachable.
-    pub unreachable: Vec<SocketAddr>,
     /// Whether they speak HTTP/2 without TLS.
     pub h2c: bool,
     /// Whether an autoscaler starts a pod when a request waits for one.
@@ -143,26 +141,32 @@ fn resolve(
     load: Arc<Load>,
     port: &Port,
 ) -> Arc<Upstream> {
+    let mut unreachable = Vec::new();
     let upstream = match names.target(index, &load.service, port) {
-        None => upstream(index, &load.service, port).unwrap_or_default(),
+        None => upstream(index, &load.service, port, &mut unreachable).unwrap_or_default(),
         // Its requests count for the alias, so they could not wake the other Service.
         Some(Target::Service(service, port)) => Upstream {
             can_sleep: false,
-            ..upstream(index, &service, &port).unwrap_or_default()
+            ..upstream(index, &service, &port, &mut unreachable).unwrap_or_default()
         },
         Some(Target::External(external)) => Upstream {
             external: Some(external),
             ..Upstream::default()
         },
     };
-    load.failures.set_unreachable(&upstream.unreachable);
+    load.failures.set_unreachable(unreachable);
     load.publish(upstream.can_sleep, &upstream.addresses);
     Arc::new(Upstream { load, ..upstream })
 }
 
 /// Ready pods, or if there are none, those that still serve while they terminate. A Service that can sleep waits for a new pod instead.
-/// Pods on unreachable nodes count only if no other does.
-fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> Option<Upstream> {
+/// Pods on unreachable nodes count only if no other does, and are otherwise added to `unreachable`.
+fn upstream(
+    index: &ServiceIndex,
+    service_name: &ObjectName,
+    wanted: &Port,
+    unreachable: &mut Vec<SocketAddr>,
+) -> Option<Upstream> {
     let service = index.service(service_name)?;
     let ports = service.spec.as_ref()?.ports.iter().flatten();
     let mut ports = ports.filter(|port| port.protocol.as_deref().is_none_or(|it| it == "TCP"));
@@ -211,7 +215,6 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
     }
     let best = candidates.iter().map(|(rank, _)| *rank).max();
     let mut pods = Vec::new();
-    let mut unreachable = Vec::new();
     for (rank @ (is_reachable, _), pod) in candidates {
         if Some(rank) == best {
             pods.push(pod);
@@ -228,7 +231,6 @@ fn upstream(index: &ServiceIndex, service_name: &ObjectName, wanted: &Port) -> O
     Some(Upstream {
         addresses: pods.iter().map(|(address, _)| *address).collect(),
         nodes: pods.iter().map(|(_, node)| *node).collect(),
-        unreachable,
         h2c,
         can_sleep,
         ..Upstream::default()
