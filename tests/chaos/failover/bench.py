@@ -13,6 +13,7 @@ from lab import NODES, Lab, run
 
 from failover.cluster import Cluster, Fault, manifest
 from failover.database import under_load
+from failover.verdict import outage
 
 PORTS = {"the Service": 30080, "the Ingress proxy": 80}
 # In seconds. A slower request counts as failed.
@@ -57,7 +58,7 @@ def measure(lab: Lab, *, timers_only: bool) -> dict[str, float]:
         cluster.inject(Fault.POWER_CUT, node)
         figures = {}
         for path, load in loads.items():
-            figures[f"seconds of failing requests through {path}"] = max([cut, *load.result()]) - cut
+            figures[f"seconds of failing requests through {path}"] = outage(cut, load.result())
             figures[f"failed requests through {path}"] = len(load.result())
         until("a commit", lambda: database.first_commit(cut, others) or time.monotonic() > cut + COMMIT_TIMEOUT, math.inf)
         commit = database.first_commit(cut, others)

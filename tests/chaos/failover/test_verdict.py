@@ -2,7 +2,7 @@
 
 import unittest
 
-from failover.verdict import Commit, lost_commits, second_writers
+from failover.verdict import Commit, lost_commits, outage, second_writers
 
 
 def history(instances: str) -> list[Commit]:
@@ -17,3 +17,7 @@ class Verdicts(unittest.TestCase):
     def test_a_replaced_instance_must_not_commit(self) -> None:
         for instances, has_two in [("aaa", False), ("aabbc", False), ("aaba", True), ("abca", True)]:
             self.assertEqual(bool(second_writers(history(instances))), has_two, instances)
+
+    def test_an_outage_is_a_run_of_failures(self) -> None:
+        for failures, seconds in [([9.0], 0), ([11.0, 12], 2), ([11.0, 12, 70], 2), ([11.0, 12, 70, 71], 3)]:
+            self.assertEqual(outage(10, failures), seconds, failures)

@@ -1,7 +1,10 @@
-"""Judges the commits that PostgreSQL acknowledged. Each one increments a counter, and stores a row with the counter's value."""
+"""Judges what the clients saw. Each commit increments a counter, and stores a row with the counter's value."""
 
 from dataclasses import dataclass
 from itertools import groupby, pairwise
+
+# So many seconds without a failed request end an outage.
+RECOVERED_AFTER = 2
 
 
 @dataclass(frozen=True)
@@ -33,3 +36,9 @@ def second_writers(commits: list[Commit]) -> list[str]:
         if commit.instance in replaced:
             return [f"two writers: {commit.node} acknowledged number {commit.number} after {before.node} had taken over"]
     return []
+
+
+def outage(cut: float, failures: list[float]) -> float:
+    """The seconds during which requests kept failing after `cut`. A single late failure adds nothing."""
+    times = [cut, *(sent for sent in failures if sent > cut)]
+    return sum(later - earlier for earlier, later in pairwise(times) if later - earlier < RECOVERED_AFTER)
