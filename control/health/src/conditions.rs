@@ -6,11 +6,14 @@ use crate::report::Severity::{self, Problem, Warning};
 use crate::scan::{BRIEF, GRACE, STARTING, Scan};
 use caravel_api::time;
 use caravel_store::Entry;
+use k8s_openapi::api::core::v1::NodeSpec;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 /// Seconds by which a deletion may be overdue.
 pub(crate) const TERMINATING: i64 = 300;
+
+const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// The built-in kinds that only their conditions describe.
 const BUILT_IN: [&str; 3] = [
@@ -45,13 +48,15 @@ struct Status {
 }
 
 pub(crate) fn check_nodes(scan: &Scan<'_>) {
-    for (entry, node) in scan.objects::<AnyObject>("nodes") {
+    for (entry, node) in scan.objects::<Object<NodeSpec, AnyStatus>>("nodes") {
         let about = scan.reference(entry);
         let conditions = &node.status.conditions;
         let is_pressure = |name: &str| name.ends_with("Pressure") || name == "NetworkUnavailable";
         let pressure = conditions
             .iter()
             .find(|condition| condition.status == "True" && is_pressure(&condition.r#type));
+        let mut taints = node.spec.taints.iter().flatten();
+        let is_out_of_service = taints.any(|taint| taint.key == OUT_OF_SERVICE);
         match (conditions.get("Ready"), pressure) {
             (None, _) => scan.add(Finding::problem(
                 &about,
@@ -67,6 +72,13 @@ pub(crate) fn check_nodes(scan: &Scan<'_>) {
                 &pressure.r#type,
                 &pressure.message,
             )),
+            _ if is_out_of_service => {
+                let cause = format!(
+                    "It is Ready, but its taint keeps pods away. If the machine is back, run `kubectl taint node {} {OUT_OF_SERVICE}-`.",
+                    about.name
+                );
+                scan.add(Finding::warning(&about, "OutOfService", cause));
+            }
             _ => {}
         }
     }

@@ -1,11 +1,24 @@
-//! Finds claims that are lost or unbound, and volumes that could not be reclaimed.
+//! Finds claims that are lost or unbound, volumes that could not be reclaimed, and wrong backup settings.
 
 use crate::events;
 use crate::object::Object;
-use crate::report::Finding;
+use crate::report::{Finding, Fix, Reference};
 use crate::scan::{BRIEF, GRACE, Scan};
+use caravel_backup::Policy;
 use caravel_store::Entry;
+use k8s_openapi::api::storage::v1::StorageClass;
 use serde::Deserialize;
+
+const BACKUP_PREFIX: &str = "caravel.io/backup-";
+/// The annotations that [`Policy::of`] reads.
+const BACKUP_SETTINGS: [&str; 6] = [
+    "repository",
+    "secret",
+    "interval",
+    "keep",
+    "keep-daily",
+    "max-pause",
+];
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -21,6 +34,16 @@ struct Status {
 }
 
 pub(crate) fn check(scan: &Scan<'_>) {
+    for entry in scan.list("storageclasses.storage.k8s.io") {
+        let about = scan.reference(entry);
+        let class = scan.decode::<StorageClass>(entry);
+        if let Some(finding) = class.and_then(|class| backup_settings(&about, &class)) {
+            scan.add(Finding {
+                fix: Fix::Edit(about),
+                ..finding
+            });
+        }
+    }
     for resource in ["persistentvolumeclaims", "persistentvolumes"] {
         for (entry, object) in scan.objects::<Object<Spec, Status>>(resource) {
             let about = scan.reference(entry);
@@ -39,6 +62,20 @@ pub(crate) fn check(scan: &Scan<'_>) {
             }
         }
     }
+}
+
+fn backup_settings(about: &Reference, class: &StorageClass) -> Option<Finding> {
+    if let Err(error) = Policy::of(class) {
+        let cause = format!("All backups fail: {error}.");
+        return Some(Finding::problem(about, "InvalidBackupPolicy", cause));
+    }
+    let unknown = class.metadata.annotations.as_ref()?.keys().find(|name| {
+        name.strip_prefix(BACKUP_PREFIX)
+            .is_some_and(|setting| !BACKUP_SETTINGS.contains(&setting))
+    })?;
+    let known = BACKUP_SETTINGS.join(", ");
+    let cause = format!("The annotation {unknown} has no effect. The settings are: {known}.");
+    Some(Finding::warning(about, "UnknownBackupSetting", cause))
 }
 
 fn unbound(scan: &Scan<'_>, entry: &Entry, unchanged: i64) -> Option<Finding> {

@@ -165,8 +165,11 @@ impl Volume {
             "",
             volume_class(&self.object),
         );
-        let policy =
-            class.and_then(|class| Policy::of(&*scan.decode::<StorageClass>(class)?).ok()?);
+        let class = class.and_then(|class| scan.decode::<StorageClass>(class));
+        let (policy, invalid) = match class.map_or(Ok(None), |class| Policy::of(&class)) {
+            Ok(policy) => (policy, None),
+            Err(error) => (None, Some(error)),
+        };
         let age = last_backup(&self.object).map(|time| scan.age(Some(time)).max(0));
         let interval = policy
             .as_ref()
@@ -175,6 +178,7 @@ impl Volume {
         let outcome = match age {
             None => Outcome::OnlyCopy,
             Some(age) if age.unsigned_abs() / 2 > interval.unwrap_or(DAY) => Outcome::OldBackup,
+            Some(_) if invalid.is_some() => Outcome::OldBackup,
             Some(_) => Outcome::BackedUp,
         };
         let mut detail = match age {
@@ -192,9 +196,13 @@ impl Volume {
             detail +=
                 " The repository is a directory, which helps only if another machine stores it.";
         }
+        if let Some(error) = &invalid {
+            detail += &format!(" All backups fail: {error}.");
+        }
         let is_built_in = annotation(&self.object.metadata, PROVISIONED_BY) == Some(LOCAL_PATH);
         let claim = format!("{} -n {}", self.claim.name, self.claim.namespace);
         let remedy = match outcome {
+            _ if invalid.is_some() => "correct the annotation of its StorageClass".to_owned(),
             // A claim that was created again keeps the backups of its earlier volume.
             Outcome::OnlyCopy if is_down && policy.is_some() => format!(
                 "bring the machine back, or look for earlier backups: `caravel volume list {claim}`"
@@ -203,7 +211,7 @@ impl Volume {
                 format!("bring the machine back, or give the data up: `kubectl delete pvc {claim}`")
             }
             _ if is_down => format!(
-                "bring the machine back, or lose the later writes: `caravel volume restore {claim} --to NODE`"
+                "bring the machine back, or lose the later writes: `caravel volume restore {claim} --to NODE --backup ID`, with an ID from `caravel volume list {claim}`"
             ),
             Outcome::BackedUp => String::new(),
             _ if policy.is_some() => format!("`caravel volume backup {claim}`"),

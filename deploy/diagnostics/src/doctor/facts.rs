@@ -188,9 +188,16 @@ async fn nodes(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<NodeFacts>> {
 
 /// The node says when it renewed its lease, and the server when it took that.
 fn ahead(lease: &Lease) -> Option<i64> {
-    let renewed = lease.spec.as_ref()?.renew_time.as_ref()?.0;
+    let spec = lease.spec.as_ref()?;
+    // A revocation clears the holder, and is no renewal even under the same field manager.
+    spec.holder_identity.as_ref()?;
+    let renewed = spec.renew_time.as_ref()?.0;
     let writes = lease.metadata.managed_fields.iter().flatten();
     let taken = writes
+        .filter(|write| {
+            let fields = write.fields_v1.as_ref();
+            fields.is_some_and(|fields| fields.0["f:spec"]["f:renewTime"].is_object())
+        })
         .filter_map(|write| Some(write.time.as_ref()?.0))
         .max()?;
     Some(renewed.as_millisecond() - taken.as_millisecond())
@@ -233,4 +240,28 @@ pub fn lacking() -> Vec<(String, String)> {
         return Vec::new();
     }
     check::lacking()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_a_renewal_shows_the_clock_of_a_node() {
+        for (holder, field, expected) in [
+            (Some("a"), "f:renewTime", Some(-21_000)),
+            (Some("a"), "f:leaseTransitions", Some(0)),
+            (None, "f:renewTime", None),
+        ] {
+            let lease = json!({
+                "metadata": {"managedFields": [
+                    {"time": "2027-01-01T00:00:00Z", "fieldsV1": {"f:spec": {"f:renewTime": {}}}},
+                    {"time": "2027-01-01T00:00:21Z", "fieldsV1": {"f:spec": {field: {}}}},
+                ]},
+                "spec": {"holderIdentity": holder, "renewTime": "2027-01-01T00:00:00.000000Z"},
+            });
+            assert_eq!(ahead(&serde_json::from_value(lease).unwrap()), expected);
+        }
+    }
 }

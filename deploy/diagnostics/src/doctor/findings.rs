@@ -501,9 +501,12 @@ fn backups(facts: &Facts, found: &mut Findings) {
     let Some(health) = seen.next() else { return };
     let now = u64::try_from(facts.now).unwrap_or(0);
     let message = match &health.last_snapshot {
-        None => "no snapshot has been saved since the cluster was created or restored".to_owned(),
+        None => {
+            "no snapshot of the cluster's datastore has been saved since it was created or restored"
+                .to_owned()
+        }
         Some(saved) if now.saturating_sub(saved.created) > BACKUP => format!(
-            "the newest snapshot is {} days old",
+            "the newest snapshot of the cluster's datastore is {} days old",
             now.saturating_sub(saved.created) / 86_400
         ),
         Some(_) => return,

@@ -285,3 +285,10 @@ fn rejected_credentials_are_not_blamed_on_the_servers() {
     facts.members = Err(refusal);
     assert!(findings(&facts)[0].message.contains("credentials"));
 }
+
+#[test]
+fn a_missing_snapshot_is_not_mistaken_for_a_volume_backup() {
+    let mut facts = healthy();
+    facts.servers[0].health.as_mut().unwrap().last_snapshot = None;
+    assert!(findings(&facts)[0].message.contains("cluster's datastore"));
+}
