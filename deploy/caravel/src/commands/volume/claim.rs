@@ -45,6 +45,14 @@ pub(super) fn node_of(volume: &PersistentVolume) -> Option<&str> {
         .filter(|_| annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH))
 }
 
+/// Accepts a claim as kubectl names it.
+fn without_kind(claim: &str) -> &str {
+    match claim.split_once('/') {
+        Some(("pvc" | "persistentvolumeclaim" | "persistentvolumeclaims", name)) => name,
+        _ => claim,
+    }
+}
+
 impl Claim {
     /// A claim that waits for its first pod gets an empty volume on `bind_to`.
     pub async fn find(args: ClaimArgs, bind_to: Option<&str>) -> Result<Self> {
@@ -54,7 +62,7 @@ impl Claim {
             .namespace
             .or(kubeconfig.namespace.clone())
             .unwrap_or_else(|| "default".to_owned());
-        let name = args.claim;
+        let name = without_kind(&args.claim).to_owned();
         let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace);
         let deadline = Instant::now() + PATIENCE;
         let mut is_selected = false;
@@ -229,5 +237,20 @@ impl Claim {
             }
         }
         bail!("the PersistentVolume keeps changing: try again")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_claim_may_be_named_with_its_kind() {
+        for (argument, name) in [
+            ("pvc", "pvc"),
+            ("pvc/data", "data"),
+            ("persistentvolumeclaim/data", "data"),
+            ("pv/data", "pv/data"),
+        ] {
+            assert_eq!(super::without_kind(argument), name);
+        }
     }
 }
