@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use caravel_api::csi::attachment_name;
+use caravel_api::csi::{attachment_name, split_unique_name};
 use caravel_node_state::api::code;
+use caravel_pod::shared_fs::DRIVER;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{Patch, PatchParams};
@@ -43,12 +44,14 @@ pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
     }
 }
 
-/// A release that timed out may still arrive. Its precondition must fail then, so a report of volumes in use always changes the Node.
+/// A release that timed out may still arrive. Its precondition must fail then, so a report of shared volumes in use always changes the Node.
 fn report(node: &Node, in_use: &BTreeSet<String>) -> Value {
     let version = &node.metadata.resource_version;
     let mut patch =
         json!({"metadata": {"resourceVersion": version}, "status": {"volumesInUse": in_use}});
-    if !in_use.is_empty() && listed(node) == *in_use {
+    let is_shared =
+        |name: &String| split_unique_name(name).is_some_and(|(driver, _)| driver == DRIVER);
+    if in_use.iter().any(is_shared) && listed(node) == *in_use {
         patch["metadata"]["annotations"] = json!({CONFIRMED: version});
     }
     patch
@@ -126,11 +129,18 @@ mod tests {
 
     #[test]
     fn a_report_has_a_precondition_and_defeats_a_late_release() {
-        let node = json!({"metadata": {"resourceVersion": "7"}, "status": {"volumesInUse": ["a"]}});
-        let node: Node = serde_json::from_value(node).unwrap();
-        let release = report(&node, &BTreeSet::new());
-        assert_eq!(release["metadata"], json!({"resourceVersion": "7"}));
-        let repeated = report(&node, &listed(&node));
-        assert_eq!(repeated["metadata"]["annotations"][CONFIRMED], "7");
+        for (driver, confirmed) in [(DRIVER, Some("7")), ("csi.example.com", None)] {
+            let name = caravel_api::csi::unique_name(driver, "a");
+            let node =
+                json!({"metadata": {"resourceVersion": "7"}, "status": {"volumesInUse": [name]}});
+            let node: Node = serde_json::from_value(node).unwrap();
+            let release = report(&node, &BTreeSet::new());
+            assert_eq!(release["metadata"], json!({"resourceVersion": "7"}));
+            let repeated = report(&node, &listed(&node));
+            assert_eq!(
+                repeated["metadata"]["annotations"][CONFIRMED].as_str(),
+                confirmed
+            );
+        }
     }
 }
