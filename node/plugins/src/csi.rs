@@ -8,6 +8,7 @@ mod client;
 pub(crate) mod driver;
 pub(crate) mod error;
 mod expand;
+mod fs_group;
 mod maintain;
 mod node_info;
 mod publish;
@@ -115,6 +116,10 @@ impl Csi {
         all.filter(|used| used.attached)
             .map(Use::unique_name)
             .collect()
+    }
+
+    fn is_ready(&self, used: &Use) -> bool {
+        used.ready_in.as_ref() == Some(&self.settings.boot_id)
     }
 
     fn uses_of(&self, uid: &str) -> BTreeMap<PathBuf, Use> {

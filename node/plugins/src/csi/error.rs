@@ -63,6 +63,8 @@ pub enum CsiError {
     InlineShare,
     #[error("an earlier pod on this node has not unmounted the volume yet")]
     Predecessor,
+    #[error("apply fsGroup: {0}")]
+    FsGroup(#[source] io::Error),
     #[error("a {0} can mount at most {1} shared volumes")]
     TooManyShares(&'static str, usize),
     #[error(transparent)]

@@ -14,7 +14,6 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::client::TIMEOUT;
 use super::error::CsiError;
-use super::publish::is_ready;
 use super::{Csi, driver};
 use super::{Use, expand, request, volume};
 use crate::claims;
@@ -51,7 +50,7 @@ impl Csi {
 }
 
 fn is_published(csi: &Csi, uid: &str, target: &Path) -> bool {
-    (csi.uses_of(uid).get(target)).is_some_and(|used| is_ready(csi, used) || used.driver == DRIVER)
+    (csi.uses_of(uid).get(target)).is_some_and(|used| csi.is_ready(used) || used.driver == DRIVER)
 }
 
 /// `size` is the claim's capacity in the round before.

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use caravel_api::ObjectMetaExt;
 use caravel_host::spawn_blocking;
 use caravel_kubelet::csi::{Publish, Stage};
-use caravel_node_state::events::Kind;
 use caravel_pod::shared_fs::DRIVER;
 use caravel_volumes::{KernelMounter, Mounter as _, Objects};
 use k8s_openapi::api::core::v1::Pod;
@@ -16,7 +15,7 @@ use super::client::{Driver, TIMEOUT};
 use super::error::CsiError;
 use super::volume::{self, Volume};
 use super::{Csi, driver};
-use super::{Use, attachment, expand, request, shared};
+use super::{Use, attachment, expand, fs_group, request, shared};
 use crate::socket::call;
 
 impl Csi {
@@ -60,36 +59,12 @@ impl Csi {
     }
 }
 
-pub(super) fn is_ready(csi: &Csi, used: &Use) -> bool {
-    used.ready_in.as_ref() == Some(&csi.settings.boot_id)
-}
-
 /// Mounts can vanish without a reboot, and a container would then write to the node's own disk.
 fn is_usable(csi: &Csi, target: &Path, used: &Use) -> bool {
     if used.driver == DRIVER {
-        return is_ready(csi, used) && shared::is_usable(csi, target);
+        return csi.is_ready(used) && shared::is_usable(csi, target);
     }
-    is_ready(csi, used) && (!used.mounted || is_mounted(target))
-}
-
-/// This runs outside the shared thread pool: the volume's server may be dead.
-pub(super) async fn apply_fs_group(csi: &Csi, pod: &Pod, volume: &Volume, target: &Path) {
-    if request::fs_group(pod).is_none() {
-        return;
-    }
-    let applied = loop {
-        let (path, pod) = (target.to_owned(), pod.clone());
-        let apply = move || caravel_volumes::apply_fs_group(&path, &pod);
-        match caravel_volumes::detached(caravel_volumes::Operation::FsGroup, target, apply).await {
-            Some(result) => break result,
-            None => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
-        }
-    };
-    // As in the kubelet, the pod starts anyway: NFS servers that squash root refuse this.
-    if let Err(error) = applied {
-        let message = format!("applyFSGroup failed for volume {:?}: {error}", volume.name);
-        csi.events.pod(pod, Kind::Warning, "FailedFSGroup", message);
-    }
+    csi.is_ready(used) && (!used.mounted || is_mounted(target))
 }
 
 /// Also true if the mount table cannot be read.
@@ -168,7 +143,8 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
     progress.publish(volume, message).await.map_err(set_up)?;
     let policy = spec.fs_group_policy.as_deref();
     if volume.gets_group(&features, policy) {
-        apply_fs_group(csi, pod, volume, &target).await;
+        // The pod starts anyway: NFS servers that squash root refuse this.
+        let _ = fs_group::apply(csi, pod, volume, &target).await;
     }
     progress.used.mounted = is_mounted(&target);
     expand::if_pending(csi, pod, volume, &driver, &features).await;

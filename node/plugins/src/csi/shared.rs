@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::error::CsiError;
 use super::volume::Volume;
-use super::{Csi, Use, attachment, publish, request};
+use super::{Csi, Use, attachment, fs_group, request};
 
 /// Each mount can have a process, whose memory counts against no pod.
 const MAX_PER_POD: usize = 16;
@@ -48,7 +48,7 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     // Containers that start at the same time all find the mount broken.
     let _guard = csi.locks.lock(&target.to_string_lossy()).await;
     let recorded = csi.uses_of(uid).remove(&target);
-    if recorded.is_some_and(|used| publish::is_ready(csi, &used)) && is_usable(csi, &target) {
+    if recorded.is_some_and(|used| csi.is_ready(&used)) && is_usable(csi, &target) {
         return Ok(target);
     }
     let mut used = Use {
@@ -69,8 +69,12 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     let mount =
         move |target: &Path, mounter: &dyn Mounter| shared::mount(&share, &secret, target, mounter);
     run(csi, &target, mount).await?;
-    if volume.gets_group(&[], None) {
-        publish::apply_fs_group(csi, pod, volume, &target).await;
+    if is_exclusive(spec)
+        && !volume.read_only
+        && let Err(error) = fs_group::apply(csi, pod, volume, &target).await
+        && fs_group::is_retryable(error.kind())
+    {
+        return Err(CsiError::FsGroup(error));
     }
     used.ready_in = Some(csi.settings.boot_id.clone());
     csi.record(uid, &target, &used).await?;

@@ -1,0 +1,58 @@
+//! Applies a pod's `fsGroup` to a mounted volume.
+
+use std::io::ErrorKind::{self, PermissionDenied, ReadOnlyFilesystem, Unsupported};
+use std::path::Path;
+
+use caravel_node_state::events::Kind;
+use k8s_openapi::api::core::v1::Pod;
+
+use super::volume::Volume;
+use super::{Csi, request};
+
+/// This runs outside the shared thread pool: the volume's server may be dead.
+pub(super) async fn apply(
+    csi: &Csi,
+    pod: &Pod,
+    volume: &Volume,
+    target: &Path,
+) -> std::io::Result<()> {
+    if request::fs_group(pod).is_none() {
+        return Ok(());
+    }
+    let applied = loop {
+        let (path, pod) = (target.to_owned(), pod.clone());
+        let apply = move || caravel_volumes::apply_fs_group(&path, &pod);
+        match caravel_volumes::detached(caravel_volumes::Operation::FsGroup, target, apply).await {
+            Some(result) => break result,
+            None => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
+        }
+    };
+    if let Err(error) = &applied {
+        let message = format!("applyFSGroup failed for volume {:?}: {error}", volume.name);
+        csi.events.pod(pod, Kind::Warning, "FailedFSGroup", message);
+    }
+    applied
+}
+
+/// A file system that refuses the change, such as an export that squashes root, will refuse it again.
+pub(super) fn is_retryable(kind: ErrorKind) -> bool {
+    !matches!(kind, PermissionDenied | ReadOnlyFilesystem | Unsupported)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outage_is_retried_and_a_refusal_is_not() {
+        for (kind, expected) in [
+            (PermissionDenied, false),
+            (ReadOnlyFilesystem, false),
+            (Unsupported, false),
+            (ErrorKind::NotConnected, true),
+            (ErrorKind::TimedOut, true),
+        ] {
+            assert_eq!(is_retryable(kind), expected, "{kind}");
+        }
+    }
+}
