@@ -1,5 +1,6 @@
 //! Controllers of what outlives pods: volumes, the claims that they are bound to, and the directories of local-path.
 
+mod actions;
 pub mod attach;
 pub mod binding;
 pub mod claim;

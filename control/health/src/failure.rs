@@ -13,7 +13,7 @@ use caravel_scheduler::Config;
 use caravel_scheduler::cache::deadline::Deadline;
 use caravel_scheduler::failover::Simulation;
 use caravel_store::Snapshot;
-pub use quorum::Voter;
+pub use machine::Voter;
 pub use report::{Impact, MachineReport, Outcome, Report};
 use std::collections::BTreeSet;
 

@@ -4,6 +4,7 @@
 //! pure); `setup` puts them there and returns where each volume lies; `teardown` removes them and never
 //! deletes through a mount. The kernel's mount table is an edge: `Mounter`, with a fake.
 
+mod clients;
 pub mod content;
 mod deadline;
 mod device;

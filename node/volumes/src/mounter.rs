@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
+use crate::clients::Clients;
 use crate::deadline::{self, Operation};
 use crate::error::Cause;
 use crate::quota;
-use crate::shared::Clients;
 
 /// The argument of [`Mounter::with_deadline`].
 pub type Work = Box<dyn FnOnce(&dyn Mounter) -> Result<(), Cause> + Send>;

@@ -12,7 +12,6 @@ mod reset;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
@@ -26,27 +25,13 @@ use rustix::io::Errno;
 use crate::error::{Cause, io as failed};
 use crate::mounter::Mounter;
 
+pub use crate::clients::{Clients, Secret};
 pub use fuse::trim_log;
 pub(crate) use fuse::wait_until_responsive;
 
 const HOMES: &str = "volumes/caravel.io~shared-fs";
 const ROOT: &str = "share";
 const TARGET: &str = "mount";
-
-/// The data of a class's Secret.
-pub type Secret = BTreeMap<String, String>;
-
-/// The clients of shared file systems, by their homes: an edge with a fake.
-pub trait Clients {
-    /// Starts a client unless a live one exists, and opens the root of its file system.
-    fn connect(&self, share: &Share, secret: &Secret, home: &Path) -> Result<File, Cause>;
-    /// False once the client has exited or was aborted. Never waits for a server.
-    fn is_live(&self, home: &Path) -> bool;
-    /// Stops the client. Success means that it has no writes left.
-    fn disconnect(&self, home: &Path) -> io::Result<()>;
-    /// Discards the client's pending writes, and makes later ones fail. Never waits for a server.
-    fn abort(&self, home: &Path) -> io::Result<()>;
-}
 
 /// Where the pod's containers find the PersistentVolume.
 pub fn target(pod_dir: &Path, volume: &str) -> PathBuf {

@@ -14,11 +14,11 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::cluster::{Cluster, decoded};
-use crate::engine::action::{Action, Plan, name_of, reference};
+use crate::engine::action::{Action, Plan, name_of};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::engine::events::EventRecord;
 use crate::query::mentions;
 use crate::query::summary::versions;
+use crate::storage::actions::{event, warning};
 use crate::storage::binding::{self, annotate};
 use crate::storage::{indexes, local_path, matching, shared_fs};
 use crate::workload::pods;
@@ -36,8 +36,6 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The `source` of events about volumes and claims.
-pub const COMPONENT: &str = "persistentvolume-controller";
 /// A claim that waits is told of again before its events are forgotten.
 const TELL_AGAIN: i64 = 1800;
 
@@ -113,24 +111,6 @@ fn reconcile(
         }
         (Some(_), Some(volume)) => Ok(requested(&claim, &volume, context)),
     }
-}
-
-pub(crate) fn event(claim: &PersistentVolumeClaim, reason: &str, message: String) -> Action {
-    Action::Emit(EventRecord::normal(
-        reference(claim),
-        COMPONENT,
-        reason,
-        message,
-    ))
-}
-
-pub(crate) fn warning(claim: &PersistentVolumeClaim, reason: &str, message: String) -> Action {
-    Action::Emit(EventRecord::warning(
-        reference(claim),
-        COMPONENT,
-        reason,
-        message,
-    ))
 }
 
 fn told(claim: &PersistentVolumeClaim, phase: &str) -> Plan {

@@ -27,14 +27,12 @@ use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::ReconcileContext;
 use crate::engine::outcomes::Verb;
 use crate::query::summary::{Summaries, Summary};
+use crate::storage::actions::{FINALIZER, event, warning};
 use crate::storage::binding::{annotate, unannotate};
-use crate::storage::claim::{event, warning};
 use crate::storage::matching::{self, claim_spec};
 
 pub use ledger::{Fit, Ledger, ON_NODE, Request};
 
-/// Holds a volume that is to be deleted until its directory is.
-pub const FINALIZER: &str = "kubernetes.io/pv-controller";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Before a volume is tried again that no pod waits for.
 const AGAIN: i64 = 15;

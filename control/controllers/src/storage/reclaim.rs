@@ -10,12 +10,11 @@ use caravel_store::Undecodable;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 
 use crate::cluster::Cluster;
-use crate::engine::action::{Action, Plan, reference};
+use crate::engine::action::{Action, Plan};
 use crate::engine::controller::ReconcileContext;
-use crate::engine::events::EventRecord;
 use crate::engine::outcomes::Verb;
-use crate::storage::claim::COMPONENT;
-use crate::storage::local_path::{FINALIZER, ON_NODE};
+use crate::storage::actions::{FINALIZER, failed, remove_object};
+use crate::storage::local_path::ON_NODE;
 use crate::storage::{binding, recycler, shared_fs};
 
 /// The volume with the deletion finalizer added or removed, where it does not match the reclaim policy.
@@ -88,15 +87,6 @@ pub fn released(
     }
 }
 
-/// The volume as one that could not be reclaimed, told once.
-pub(crate) fn failed(volume: &PersistentVolume, reason: &str, message: &str) -> Plan {
-    let Some(told) = binding::volume_in(volume, "Failed", message) else {
-        return Plan::nothing();
-    };
-    let event = EventRecord::warning(reference(volume), COMPONENT, reason, message);
-    Plan::of(vec![Action::update_status(&told), Action::Emit(event)])
-}
-
 fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileContext<'_>) -> Plan {
     let provisioner = annotation(&volume.metadata, PROVISIONED_BY);
     let spec = volume.spec.clone().unwrap_or_default();
@@ -135,20 +125,4 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
     }
     plan.actions.extend(remove_object(volume));
     plan
-}
-
-/// The writes that follow the deletion of the volume's data.
-pub(super) fn remove_object(volume: &PersistentVolume) -> Vec<Action> {
-    let mut actions = Vec::new();
-    let mut free = volume.clone();
-    let finalizers = free.metadata.finalizers.get_or_insert_default();
-    let held = finalizers.len();
-    finalizers.retain(|finalizer| finalizer != FINALIZER);
-    if finalizers.len() < held {
-        actions.push(Action::update(&free));
-    }
-    if volume.metadata.deletion_timestamp.is_none() {
-        actions.push(Action::delete(volume));
-    }
-    actions
 }

@@ -15,8 +15,8 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, ReconcileContext};
 use crate::engine::events::EventRecord;
-use crate::storage::claim::COMPONENT;
-use crate::storage::{binding, reclaim};
+use crate::storage::actions::{self, COMPONENT};
+use crate::storage::binding;
 use crate::workload::{adoption, pods};
 
 const NAMESPACE: &str = "default";
@@ -46,7 +46,7 @@ pub fn recycle(
 ) -> Result<Plan, Undecodable> {
     let Some(wanted) = pod(volume) else {
         let why = "No recycler plugin found for the volume!";
-        return Ok(reclaim::failed(volume, "VolumeFailedRecycle", why));
+        return Ok(actions::failed(volume, "VolumeFailedRecycle", why));
     };
     let name = wanted.metadata.name().to_owned();
     let Some(pod) = cluster.get::<Pod>(&ObjectName::new(NAMESPACE, name))? else {
@@ -82,7 +82,7 @@ pub fn recycle(
                 .as_ref()
                 .and_then(|status| status.message.clone())
                 .unwrap_or_else(|| "the recycler pod could not empty the volume".to_owned());
-            let mut plan = reclaim::failed(
+            let mut plan = actions::failed(
                 volume,
                 "VolumeFailedRecycle",
                 &format!("Recycle failed: {why}"),

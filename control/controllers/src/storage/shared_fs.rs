@@ -25,11 +25,10 @@ use crate::engine::controller::ReconcileContext;
 use crate::engine::events::EventRecord;
 use crate::engine::outcomes::Verb;
 use crate::query::summary::{Summaries, Summary};
+use crate::storage::actions::{self, COMPONENT, FINALIZER, event, warning};
 use crate::storage::binding::annotate;
-use crate::storage::claim::{COMPONENT, event, warning};
-use crate::storage::local_path::{FINALIZER, directory};
+use crate::storage::local_path::directory;
 use crate::storage::matching::claim_spec;
-use crate::storage::reclaim;
 
 const RETRY_SECONDS: i64 = 15;
 /// A node that has worked for this long counts as failed: its mount may hang.
@@ -82,7 +81,7 @@ pub fn delete(
     context: &ReconcileContext<'_>,
 ) -> Plan {
     const REASON: &str = "VolumeFailedDelete";
-    let then = reclaim::remove_object(volume);
+    let then = actions::remove_object(volume);
     if then.is_empty() {
         return Plan::nothing();
     }
@@ -98,7 +97,7 @@ pub fn delete(
             REASON,
             why,
         ))],
-        _ => reclaim::failed(volume, REASON, &why).actions,
+        _ => actions::failed(volume, REASON, &why).actions,
     };
     let spec = volume.spec.clone().unwrap_or_default();
     on_a_node(cluster, spec, Verb::Discard, context, failed, then)

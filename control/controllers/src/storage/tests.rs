@@ -342,7 +342,7 @@ fn the_deletion_finalizer_follows_the_reclaim_policy() {
         let volume: PersistentVolume = serde_json::from_value(json!({
             "metadata": {
                 "annotations": {"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"},
-                "finalizers": Vec::from_iter(held.then_some(super::local_path::FINALIZER)),
+                "finalizers": Vec::from_iter(held.then_some(super::actions::FINALIZER)),
                 "deletionTimestamp": deleted.then_some("2026-01-01T00:00:00Z"),
             },
             "spec": {

@@ -17,7 +17,7 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan, name_of, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-use crate::storage::claim::{COMPONENT, warning};
+use crate::storage::actions::{COMPONENT, warning};
 use crate::storage::indexes::{claim_name, unbound_claims, volumes_of};
 use crate::storage::{binding, matching, reclaim, recycler};
 

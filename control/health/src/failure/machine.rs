@@ -1,10 +1,16 @@
 //! The machines that can fail: nodes, and servers that are not nodes.
 
-use super::quorum::Voter;
 use crate::scan::Scan;
 use caravel_api::ObjectMetaExt as _;
 use k8s_openapi::api::core::v1::Node;
 use std::sync::Arc;
+
+pub struct Voter {
+    pub name: String,
+    /// Its IP address.
+    pub address: String,
+    pub is_reachable: bool,
+}
 
 pub(super) struct Machine {
     pub name: String,

@@ -1,15 +1,8 @@
 //! Decides whether a majority of the voters remains without a machine.
 
-use super::machine::Machine;
+use super::machine::{Machine, Voter};
 use super::report::{Impact, Outcome};
 use crate::report::{Reference, count};
-
-pub struct Voter {
-    pub name: String,
-    /// Its IP address.
-    pub address: String,
-    pub is_reachable: bool,
-}
 
 /// `None` for a machine without a voter.
 pub(super) fn impact(machine: &Machine, voters: &[Voter]) -> Option<Impact> {

@@ -25,13 +25,10 @@ use tokio_util::sync::CancellationToken;
 use crate::host::HostId;
 use crate::story::{Invariant, Setup};
 use crate::world::World;
+pub use machine::name;
 
 /// A server's own timeouts are shorter.
 const TIMEOUT: Duration = Duration::from_secs(120);
-
-pub fn name(id: u64) -> String {
-    format!("node-{id}")
-}
 
 /// Runs until its host crashes, or an essential component ends.
 pub async fn run(world: World, id: u64, setup: Setup) -> anyhow::Result<()> {

@@ -24,6 +24,10 @@ use crate::story::Invariant;
 const SHARE: &str = "../share";
 const PULL: Duration = Duration::from_secs(2);
 
+pub fn name(id: u64) -> String {
+    format!("node-{id}")
+}
+
 pub struct Machine {
     pub runtime: Arc<Fake>,
     pub enforcer: Arc<FakeEnforcer>,
@@ -45,7 +49,7 @@ impl Machine {
         programs: impl Programs + 'static,
         sabotage: Option<Invariant>,
     ) -> Self {
-        let root = parent.join(super::name(node));
+        let root = parent.join(name(node));
         for directory in ["data", "kubelet", "run", "log/pods", SHARE] {
             fs::create_dir_all(root.join(directory)).expect("the temporary directory is writable");
         }
