@@ -131,8 +131,8 @@ impl JoinService {
         })
     }
 
-    /// What no node may be taken for.
-    fn others(&self, from: Option<IpAddr>) -> InUse {
+    /// What no node may be taken for. Of the nodes, it has only those that can conflict with the claimed names and addresses.
+    fn others(&self, from: Option<IpAddr>, claimed: &[String], addresses: &[IpAddr]) -> InUse {
         let snapshot = self.store.snapshot();
         let (mut names, mut servers) = (self.names.clone(), Vec::from_iter(self.api_address));
         for member in roster::living(&snapshot).unwrap_or_default() {
@@ -163,7 +163,7 @@ impl JoinService {
             domain: self.cluster.domain.clone(),
             ..InUse::default()
         };
-        for node in snapshot.all::<Node>(None).flatten() {
+        for node in in_use::rivals(&snapshot, claimed, addresses) {
             in_use::add_node(&mut others, &node);
         }
         others
@@ -284,7 +284,8 @@ impl Join for JoinService {
             from,
             known: renews && is_valid,
         };
-        let addresses = claims::granted(&claim, &self.others(from)).map_err(|refusal| {
+        let others = self.others(from, &[claim.node.to_owned()], &addresses);
+        let addresses = claims::granted(&claim, &others).map_err(|refusal| {
             tracing::warn!(node, ?from, %refusal, "a join was refused");
             refused(&refusal)
         })?;

@@ -1,11 +1,41 @@
 //! Sorts addresses into those that identify a machine, and those that may be a router's.
 
 use super::claims::InUse;
+use caravel_store::{Index, Snapshot};
 use k8s_openapi::api::core::v1::Node;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
+use std::sync::Arc;
 
 /// A node cannot give itself this label.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+
+static BY_CLAIM: Index<Node> = Index::new(|node| {
+    let mut own = InUse::default();
+    add_node(&mut own, node);
+    let mut terms = Vec::from_iter(own.aliases.first().map(|_| CONTROL_PLANE.to_owned()));
+    for (name, addresses) in own.nodes.into_iter().chain(own.external) {
+        terms.push(name);
+        terms.extend(addresses.iter().map(IpAddr::to_string));
+    }
+    terms
+});
+
+/// The nodes that hold one of the names or addresses, or an alias of a server.
+pub(super) fn rivals(
+    snapshot: &Snapshot,
+    names: &[String],
+    addresses: &[IpAddr],
+) -> Vec<Arc<Node>> {
+    let mut terms = [names, &[CONTROL_PLANE.to_owned()]].concat();
+    terms.extend(addresses.iter().map(|it| it.to_canonical().to_string()));
+    let mut found = BTreeMap::new();
+    for term in &terms {
+        let entries = snapshot.lookup(&BY_CLAIM, None, term);
+        found.extend(entries.map(|entry| (&entry.key, entry)));
+    }
+    Vec::from_iter(found.into_values().flat_map(|entry| entry.decode::<Node>()))
+}
 
 pub(super) fn add_node(others: &mut InUse, node: &Node) {
     let addresses = |kind: &str| -> Vec<IpAddr> {
@@ -77,6 +107,34 @@ mod tests {
             known: words.contains(&"known"),
         };
         format!("{:?}", granted(&claim, &cluster()))
+    }
+
+    #[tokio::test]
+    async fn a_claim_reads_only_the_nodes_that_it_can_conflict_with() {
+        let store = caravel_store::Store::memory().await.unwrap();
+        let executor = caravel_controllers::fake::FakeExecutor::new(store.clone());
+        for (name, label, number, ready) in [
+            ("a", "x", 1, "True"),
+            ("b", "x", 2, "True"),
+            ("down", "x", 3, "False"),
+            ("server", CONTROL_PLANE, 4, "False"),
+        ] {
+            let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {label: ""}}, "status": {
+                "addresses": [{"type": "InternalIP", "address": format!("10.0.0.{number}")}, {"type": "ExternalIP", "address": format!("2001:DB8::{number}")}],
+                "conditions": [{"type": "Ready", "status": ready}]}});
+            executor.put(&node).await.unwrap();
+        }
+        for (name, address, expected) in [
+            ("new", "10.0.0.9", "server"),
+            ("down", "10.0.0.3", "server"),
+            ("a", "10.0.0.1", "a server"),
+            ("b", "::ffff:10.0.0.1", "a b server"),
+            ("new", "2001:db8::2", "b server"),
+        ] {
+            let nodes = rivals(&store.snapshot(), &[name.to_owned()], &[ip(address)]);
+            let names = Vec::from_iter(nodes.iter().flat_map(|it| it.metadata.name.as_deref()));
+            assert_eq!(names.join(" "), expected, "{name} at {address}");
+        }
     }
 
     #[test]

@@ -42,7 +42,8 @@ impl Issuer for ClusterIssuer {
             key_encipherment: has("key encipherment"),
         };
         if approved.serves {
-            may_serve(request, &self.join.others(None))?;
+            let others = self.join.others(None, &request.dns_names, &request.ips);
+            may_serve(request, &others)?;
         }
         let signed = self
             .join
