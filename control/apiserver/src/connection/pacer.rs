@@ -17,6 +17,7 @@ use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
 use crate::connection::body::{Body, BoxError};
 use crate::request::holder::Holder;
@@ -29,8 +30,10 @@ const WRITE: usize = 8 << 10;
 /// Tasks in the runtime's global queue, which takes the overflow of the workers' own, at which a round is put off.
 const BACKLOG: usize = 64;
 /// So that streams advance however many short requests there are.
-const MAX_PAUSES: usize = 20;
+const MAX_PAUSE: Duration = Duration::from_millis(20);
 const PAUSE: Duration = Duration::from_millis(1);
+/// A small write after this long without data is free. Otherwise the bookmarks and heartbeats of idle streams fill the queue.
+const IDLE: Duration = Duration::from_secs(3);
 
 pub(crate) struct Pacer {
     budget: usize,
@@ -106,6 +109,7 @@ impl Pacer {
             class,
             holder,
             turn: None,
+            idle_since: None,
         };
         paced.boxed_unsync()
     }
@@ -134,12 +138,7 @@ impl Pacer {
                 // The resumed streams run first, and the sockets are polled.
                 tokio::task::yield_now().await;
                 // A yield does not wait for the whole queue.
-                for _ in 0..MAX_PAUSES {
-                    if runtime.global_queue_depth() < BACKLOG {
-                        break;
-                    }
-                    tokio::time::sleep(PAUSE).await;
-                }
+                pause_while(|| runtime.global_queue_depth() >= BACKLOG).await;
             }
         }
     }
@@ -166,12 +165,21 @@ impl Pacer {
     }
 }
 
+/// The limit is a time and not a count, because a busy runtime ends each sleep late.
+async fn pause_while(is_busy: impl Fn() -> bool) {
+    let start = Instant::now();
+    while is_busy() && start.elapsed() < MAX_PAUSE {
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
 struct Paced {
     body: Body,
     pacer: Arc<Pacer>,
     class: Class,
     holder: Holder,
     turn: Option<oneshot::Receiver<()>>,
+    idle_since: Option<Instant>,
 }
 
 impl http_body::Body for Paced {
@@ -186,10 +194,16 @@ impl http_body::Body for Paced {
             let _ = ready!(Pin::new(turn).poll(context));
             self.turn = None;
         }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
+            self.idle_since.get_or_insert_with(Instant::now);
+            return Poll::Pending;
+        };
+        let idle_since = self.idle_since.take();
+        let was_idle = idle_since.is_some_and(|since| since.elapsed() >= IDLE);
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
             && !self.body.is_end_stream()
+            && (!was_idle || data.len() > WRITE)
         {
             self.turn = self.pacer.charge(data.len(), self.class, &self.holder);
         }
@@ -261,6 +275,32 @@ mod tests {
                 "{streams}: {written}"
             );
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_bookmark_does_not_delay_the_next_event() {
+        for (silence, size, expected) in [(IDLE, 100, 2), (IDLE, PIECE, 1), (IDLE / 2, 100, 1)] {
+            let pacer = Arc::new(Pacer::new(1));
+            pacer.state.lock().used = BUDGET;
+            let (sender, pieces) = futures::channel::mpsc::unbounded::<Bytes>();
+            let frames = StreamBody::new(pieces.map(|piece| Ok(Frame::data(piece))));
+            let mut body = pacer.pace(frames.boxed_unsync(), Class::Watch, Holder::Server);
+            assert!(body.frame().now_or_never().is_none());
+            tokio::time::advance(silence).await;
+            for _ in 0..3 {
+                sender.unbounded_send(vec![0; size].into()).unwrap();
+            }
+            let written = std::iter::from_fn(|| body.frame().now_or_never()).count();
+            assert_eq!(written, expected, "{size} bytes after {silence:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_sleep_uses_up_the_pause() {
+        let mut pause = Box::pin(pause_while(|| true));
+        assert!(pause.as_mut().now_or_never().is_none());
+        tokio::time::sleep(MAX_PAUSE).await;
+        assert!(pause.now_or_never().is_some());
     }
 
     #[test]
