@@ -20,7 +20,7 @@ use caravel_client::{Credential, Kubeconfig};
 use caravel_host::DedicatedThread;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::json;
-use tokio::sync::watch;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -35,6 +35,8 @@ const CLIENTS: usize = 8;
 const NODES_PER_NAMESPACE: usize = 100;
 /// Applications are created as long as fewer pods than this are waiting to run.
 const PENDING: usize = 2_000;
+/// How many nodes of a full cluster open their watches at a time.
+const OPENING: usize = 128;
 /// The time for all nodes to become current after a failure.
 const RECOVERY: Duration = Duration::from_secs(240);
 
@@ -55,7 +57,7 @@ pub struct Args {
     /// The length of the steady state
     #[arg(long)]
     window_seconds: u64,
-    /// Skip the steady state, and open the feeds only once the cluster is full
+    /// Skip the steady state, and add the Services, the budgets and most watches only once all pods run
     #[arg(long)]
     failures_only: bool,
     /// Starts the server again, with the same data
@@ -77,7 +79,7 @@ pub async fn run(args: Args) -> Result<()> {
         server,
         token: token.trim().parse()?,
         nodes: args.nodes,
-        feeds_open: watch::Sender::new(!args.failures_only),
+        openings: Semaphore::new(if args.failures_only { 0 } else { args.nodes }),
         leases: DedicatedThread::start("leases")?,
     });
     let workloads = Arc::new(Workloads {
@@ -94,13 +96,13 @@ pub async fn run(args: Args) -> Result<()> {
     let are_light = args.nodes > node::MAX_WITH_ALL_CONNECTIONS;
     phases.end("join", json!({"light_nodes": are_light}))?;
 
-    fill(&admin, &workloads).await?;
+    fill(&admin, &workloads, args.failures_only).await?;
     phases.end("fill", json!({}))?;
 
     if args.failures_only {
-        cluster.feeds_open.send_replace(true);
+        open_watches(&cluster).await;
         until_current(&nodes, marker(&admin).await?).await;
-        phases.end("snapshots", json!({}))?;
+        phases.end("watches", json!({}))?;
     }
     let mut churn = JoinSet::new();
     churn.spawn(grow(admin.clone(), workloads));
@@ -140,13 +142,24 @@ fn admin(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {
     }))
 }
 
-/// Returns when every pod runs.
-async fn fill(admin: &Client, workloads: &Workloads) -> Result<()> {
+async fn open_watches(cluster: &Cluster) {
+    for opened in 1..=cluster.nodes {
+        cluster.openings.add_permits(1);
+        let complete = opened.saturating_sub(OPENING);
+        until(|| STATS.watches.get() >= cluster.nodes + complete * (watches::PER_NODE - 1)).await;
+    }
+}
+
+/// Returns when every pod runs. A Service or a budget that comes after its pods is reconciled once, and not for each of them.
+async fn fill(admin: &Client, workloads: &Workloads, pods_first: bool) -> Result<()> {
     let until_running = |pods: usize| until(move || STATS.running.get() >= pods);
     let creations = stream::iter(0..workloads.applications).map(async |index| {
         until_running((index * workloads.replicas).saturating_sub(PENDING)).await;
         if index % 1_000 == 999 {
             eprintln!("{} pods are running", STATS.running.get());
+        }
+        if !pods_first {
+            workloads.expose(admin, index).await?;
         }
         workloads.create(admin, index).await
     });
@@ -155,6 +168,16 @@ async fn fill(admin: &Client, workloads: &Workloads) -> Result<()> {
         .try_collect::<()>()
         .await?;
     until_running(workloads.applications * workloads.replicas).await;
+    if pods_first {
+        let services = stream::iter(0..workloads.applications).map(async |index| {
+            workloads.expose(admin, index).await?;
+            workloads.until_exposed(admin, index).await
+        });
+        services
+            .buffer_unordered(4 * CLIENTS)
+            .try_collect::<()>()
+            .await?;
+    }
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use caravel_host::DedicatedThread;
 use caravel_rpc::cluster::v1::SignNodeRequest;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -38,8 +38,8 @@ pub struct Cluster {
     pub server: SocketAddr,
     pub token: JoinToken,
     pub nodes: usize,
-    /// Nodes follow the feed once this is true.
-    pub feeds_open: watch::Sender<bool>,
+    /// A node watches only its pods until it gets a permit.
+    pub openings: Semaphore,
     /// As on a real node, watches cannot delay the Lease.
     pub leases: DedicatedThread,
 }
@@ -68,7 +68,8 @@ pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     let shares_connections = cluster.nodes > MAX_WITH_ALL_CONNECTIONS;
     let kube = agent.kube();
     let (sender, events) = mpsc::channel(256);
-    let mut tasks = watches::open(&name, kube.clone(), &target, shares_connections, sender).await;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(watches::bound_pods(name.clone(), kube.clone(), sender));
     // The nodes of a real cluster start at different times.
     let offset = index as f64 / cluster.nodes as f64;
     let renewals = renew(Client::new(&target), name.clone(), offset);
@@ -79,10 +80,12 @@ pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     }
     tasks.spawn(pods::run(agent, subnet, events));
     let revision = Arc::<AtomicU64>::default();
-    let feed = watches::feed(kube, revision.clone(), index == DECODING_NODE);
-    let mut feeds_open = cluster.feeds_open.subscribe();
+    let feed = watches::feed(kube.clone(), revision.clone(), index == DECODING_NODE);
+    let node = name.clone();
     tasks.spawn(async move {
-        if feeds_open.wait_for(|open| *open).await.is_ok() {
+        if let Ok(permit) = cluster.openings.acquire().await {
+            permit.forget();
+            let _watches = watches::open(&node, kube, &target, shares_connections).await;
             feed.await;
         }
     });

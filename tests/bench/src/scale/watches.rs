@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use super::client::{Client, Target};
 use super::stats::STATS;
 
-/// The streams of [`open`], and the feed.
+/// The streams of [`open`], [`bound_pods`] and [`feed`].
 pub const PER_NODE: usize = 12;
 const POLICY_RETRY: Duration = Duration::from_millis(500);
 
@@ -49,14 +49,11 @@ pub async fn open(
     agent: kube::Client,
     target: &Target,
     shares_connections: bool,
-    pods: mpsc::Sender<PodEvent>,
 ) -> JoinSet<()> {
     let named = |name: &str| Config::default().fields(&format!("metadata.name={name}"));
-    let bound = Config::default().fields(&format!("spec.nodeName={node}"));
     let api = NodeApi::connect(Arc::new(OneServer(agent.clone())), Transport::Multiplexed).await;
     let mut tasks = JoinSet::new();
     tasks.spawn(policies(agent.clone()));
-    tasks.spawn(bound_pods(api.clone(), bound, pods));
     tasks.spawn(Reflector::<Node>::named(api.clone(), node).run().map(drop));
     tasks.spawn(Reflector::<ServiceCIDR>::new(api.clone()).run().map(drop));
     tasks.spawn(Reflector::<StorageClass>::new(api).run().map(drop));
@@ -103,7 +100,9 @@ pub async fn feed(client: kube::Client, revision: Arc<AtomicU64>, decodes: bool)
 }
 
 /// Retries as the agent does.
-async fn bound_pods(api: NodeApi, config: Config, consumer: mpsc::Sender<PodEvent>) {
+pub async fn bound_pods(node: String, agent: kube::Client, consumer: mpsc::Sender<PodEvent>) {
+    let api = NodeApi::connect(Arc::new(OneServer(agent)), Transport::Multiplexed).await;
+    let config = Config::default().fields(&format!("spec.nodeName={node}"));
     let mut relists = Relists::default();
     loop {
         let mut events = Api::<Pod>::all(api.client())

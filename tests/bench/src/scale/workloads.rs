@@ -1,5 +1,7 @@
 //! The applications of the large cluster: each is a Deployment, a Service and a PodDisruptionBudget in a namespace with a quota.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use serde_json::json;
 
@@ -21,6 +23,11 @@ impl Workloads {
         format!("tenant-{}", application % self.namespaces)
     }
 
+    fn path(&self, application: usize, group: &str, resource: &str) -> String {
+        let namespace = self.namespace(application);
+        format!("{group}/namespaces/{namespace}/{resource}")
+    }
+
     pub async fn create_namespaces(&self, client: &Client) -> Result<()> {
         for name in (0..self.namespaces).map(|index| self.namespace(index)) {
             let namespace =
@@ -36,10 +43,7 @@ impl Workloads {
     }
 
     pub async fn create(&self, client: &Client, index: usize) -> Result<()> {
-        let namespace = self.namespace(index);
         let name = format!("app-{index}");
-        let path =
-            |group: &str, resource: &str| format!("{group}/namespaces/{namespace}/{resource}");
         let labels = json!({"app": name});
         let mut pod = pod_spec("100m");
         // Pods leave a failed node as soon as it is tainted.
@@ -51,23 +55,50 @@ impl Workloads {
             let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": {"storageClassName": "",
                 "accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}});
             client
-                .post(&path("/api/v1", "persistentvolumeclaims"), &claim)
+                .post(
+                    &self.path(index, "/api/v1", "persistentvolumeclaims"),
+                    &claim,
+                )
                 .await?;
             pod["volumes"] =
                 json!([{"name": "data", "persistentVolumeClaim": {"claimName": name}}]);
         }
-        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {"selector": labels, "ports": [{"port": 80}]}});
-        client.post(&path("/api/v1", "services"), &service).await?;
-        let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": name},
-            "spec": {"maxUnavailable": 1, "selector": {"matchLabels": labels}}});
-        client
-            .post(&path("/apis/policy/v1", "poddisruptionbudgets"), &budget)
-            .await?;
         let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
             "spec": {"replicas": self.replicas, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}});
         client
-            .post(&path("/apis/apps/v1", "deployments"), &deployment)
+            .post(
+                &self.path(index, "/apis/apps/v1", "deployments"),
+                &deployment,
+            )
             .await
+    }
+
+    /// Creates an application's Service and budget.
+    pub async fn expose(&self, client: &Client, index: usize) -> Result<()> {
+        let name = format!("app-{index}");
+        let labels = json!({"app": name});
+        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {"selector": labels, "ports": [{"port": 80}]}});
+        client
+            .post(&self.path(index, "/api/v1", "services"), &service)
+            .await?;
+        let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": name},
+            "spec": {"maxUnavailable": 1, "selector": {"matchLabels": labels}}});
+        client
+            .post(
+                &self.path(index, "/apis/policy/v1", "poddisruptionbudgets"),
+                &budget,
+            )
+            .await
+    }
+
+    /// Waits for the application's EndpointSlice.
+    pub async fn until_exposed(&self, client: &Client, index: usize) -> Result<()> {
+        let slices = self.path(index, "/apis/discovery.k8s.io/v1", "endpointslices");
+        let path = format!("{slices}?labelSelector=kubernetes.io/service-name%3Dapp-{index}");
+        while client.get(&path).await?["items"][0].is_null() {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        Ok(())
     }
 
     /// Adds one pod to an application.
