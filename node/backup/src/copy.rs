@@ -240,3 +240,45 @@ fn create(
         has_quota: directory.is_limited,
     }))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use caravel_backup::job::Volume;
+    use caravel_node_state::pods::Pods;
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::context::{Control, Node};
+
+    #[test]
+    fn a_copy_leaves_the_eviction_threshold_free() {
+        let disk = tempfile::tempdir().unwrap();
+        let check = |reserve: fn(u64) -> u64| {
+            let context = Context {
+                node: &Node {
+                    data_dir: disk.path().to_owned(),
+                    kubelet_dir: PathBuf::new(),
+                    run_dir: PathBuf::new(),
+                    cgroup_parent: String::new(),
+                    disk_reserve: Arc::new(reserve),
+                    pods: Pods::default(),
+                },
+                volume: &Volume {
+                    name: String::new(),
+                    path: String::new(),
+                    node_path: None,
+                    capacity: 1,
+                    copy: String::new(),
+                },
+                control: &Control::default(),
+                pausing: &Mutex::new(()),
+            };
+            check_space(&context, 1)
+        };
+        check(|_| 0).unwrap();
+        let refused = check(|capacity| capacity);
+        assert!(matches!(refused, Err(JobError::NoSpace { free: 0, .. })));
+    }
+}

@@ -295,3 +295,44 @@ async fn open_feed(
     });
     Ok(changes.boxed())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use caravel_backup::operation::{Operation, Phase, Request};
+    use kube::client::Body;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_volume_is_read_again_while_its_path_may_change() {
+        for (phase, expected) in [(Phase::Switching, 2), (Phase::Succeeded, 1)] {
+            let mut volume = PersistentVolume::default();
+            Operation {
+                phase,
+                ..Operation::new(1, Request::Move, "n")
+            }
+            .record(&mut volume);
+            let json = caravel_codec::to_vec(&volume);
+            let service = tower::service_fn(move |_: http::Request<Body>| {
+                let response = http::Response::new(Body::from(json.clone()));
+                ready(Ok::<_, Infallible>(response))
+            });
+            let client = Client::new(service, "default");
+            let clients = Clients {
+                node: "n".into(),
+                own: client.clone(),
+                ingress: client,
+            };
+            let pod = PodRef {
+                namespace: "a".into(),
+                name: "db".into(),
+                uid: "1".into(),
+            };
+            let changes = clients.follow(&Source::Volume(pod, "pv".into()));
+            let reads = changes.take_until(sleep(RETRY * 3 / 2)).count().await;
+            assert_eq!(reads, expected, "{phase:?}");
+        }
+    }
+}

@@ -28,7 +28,7 @@ clients() { # NODE
   gluster_class kept 'reclaimPolicy: Retain'
   gluster_class wrong | sed 's/path: shared/path: none/'
   claim once shared 1Gi
-  claim many kept 1Gi | sed s/ReadWriteOnce/ReadWriteMany/
+  claim many kept 1Gi | sed 's/ReadWriteOnce/&, ReadWriteMany/'
   claim wrong wrong 1Gi
 } | create
 watch_shows 60 'glusterfs could not mount: ' events_of wrong
@@ -36,7 +36,7 @@ kubectl delete pvc wrong > /dev/null
 kubectl wait --for=jsonpath='{.status.phase}'=Bound --timeout=60s pvc/once pvc/many > /dev/null
 {
   mounts first once node-1 'securityContext: {runAsUser: 999, fsGroup: 4000}'
-  mounts a many node-1
+  mounts a many node-1 'securityContext: {fsGroup: 4000}'
   mounts b many node-2
   pod inline 'csi: {driver: shared-fs.caravel.io}' 'nodeName: node-2'
 } | create
@@ -46,6 +46,7 @@ inside first 'echo committed > /data/file'
 inside a 'echo both > /data/file'
 gives both inside b 'cat /data/file'
 gives 4000 stat -c %g "$brick"/pvc-*_default_once/file
+gives 0 stat -c %g "$brick"/pvc-*_default_many/file
 shows noexec inside first 'grep /data /proc/mounts'
 watch_shows 30 'Multi-Attach error' events_of second
 watch_shows 30 'a shared volume needs a PersistentVolumeClaim' events_of inline
@@ -90,3 +91,18 @@ gives both cat "$brick"/pvc-*_default_many/file
 eventually 30 gives 0 clients node-2
 lacks shared-fs on node-2 'cat /proc/mounts'
 ok "Delete removes the directory and Retain keeps it; no client or mount is left"
+
+retained=$(basename "$brick"/pvc-*_default_many)
+kubectl delete pv "${retained%%_*}" --timeout=60s > /dev/null
+create << END
+---
+{kind: PersistentVolume, apiVersion: v1, metadata: {name: static}, spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Gi},
+ csi: {driver: shared-fs.caravel.io, volumeHandle: $retained,
+  volumeAttributes: {type: glusterfs, servers: '$(cut -d, -f3 "$LAB/gluster/servers")', path: shared}}}}
+$(claim static '' 1Gi 'volumeName: static')
+END
+watch_gives 30 Bound kubectl get pvc static -o 'jsonpath={.status.phase}'
+mounts static static node-2 'securityContext: {fsGroup: 5000}' | create
+ready static
+gives 5000 stat -c %g "$brick/$retained/file"
+ok "fsGroup applies to a ReadWriteOnce volume without an fsType"

@@ -14,6 +14,11 @@ path() { # of the bound volume, as this machine sees it
     sed "s|/var/lib/caravel|/lib|; s|^|$LAB/hosts/|"
 }
 configure() { kubectl annotate --overwrite storageclass local-path "${@/#/caravel.io/backup-}" > /dev/null; }
+resume_move() { # ID NODE PHASE FIELDS: records a move as a former leader would have left it
+  kubectl annotate --overwrite pv "$name" \
+    "caravel.io/volume-operation={\"id\": $1, \"request\": \"Move\", \"node\": \"$2\", \"phase\": \"$3\", $4}" > /dev/null
+}
+operation() { kubectl get pv "$name" -o 'jsonpath={.metadata.annotations.caravel\.io/volume-operation}'; }
 files() ( # DIRECTORY
   cd "$1" && stat -c '%u:%g %a' . && getfattr -Rhd -m - db &&
     find db -printf '%p %y %U:%G %m %n %l %Ts\n' -type f -exec sha256sum {} + | sort
@@ -84,16 +89,34 @@ gives "nothing has changed since backup $backup; pods were paused for 0 ms" volu
 is "$(find "$RESTIC_REPOSITORY"/{snapshots,locks} -type f | wc -l)" 1
 ok "old backups, drafts and stale locks are removed"
 
+version=$(kubectl get pod db-0 -o jsonpath='{.metadata.resourceVersion}')
 gives 'moved from node-1 to node-2, and verified' volume move data --to node-2
 is "$(files "$(path)")" "$expected"
 [[ ! -e $source ]] || die 'the source was not deleted'
+shows DeletionByVolumeOperation api "/api/v1/namespaces/default/pods?watch=true&resourceVersion=$version&timeoutSeconds=1"
 eventually 60 ready db-0
 gives node-2 node_of db-0
 ok "the volume and its pod move"
 
+target=$(path) old_path=/var/lib/caravel/volumes/${source##*/}
+resume_move 1 node-1 Switching "\"copy\": {\"path\": \"$old_path\", \"hasQuota\": false}"
+watch_shows 30 "$old_path does not exist" operation
+gives "$target" path
+mkdir "$source"
+mv "$target" "$target.away"
+resume_move 2 node-2 Cleaning "\"source\": [\"node-1\", \"$old_path\"]"
+pause 2000 # The leader does not report its attempts.
+[[ -d $source ]] || die 'the only copy was deleted'
+mv "$target.away" "$target"
+watch_shows 30 Succeeded operation
+[[ ! -e $source ]] || die 'the source was not deleted once the copy was back'
+ok "a move neither switches to a missing copy nor deletes its source"
+
 lab reboot --no-start node-2
 kubectl delete node node-2
-shows 'nothing was restored' volume restore data --to node-1
+listing=$(volume restore data --to node-1 2>&1) || true
+has "$listing" 'nothing was restored'
+has "$listing" "$name"
 shows "restored backup $backup on node-1" volume restore data --to node-1 --backup "$backup"
 is "$(files "$(path)")" "$expected"
 ok "a backup is restored without the volume's node, and only by its ID"

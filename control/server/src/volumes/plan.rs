@@ -221,4 +221,15 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn a_claim_dies_with_the_pod_that_owns_it() {
+        for (kind, expected) in [("Pod", true), ("StatefulSet", false)] {
+            let owner =
+                serde_json::json!({"apiVersion": "v1", "kind": kind, "name": "db", "uid": "1"});
+            let claim = serde_json::json!({"metadata": {"ownerReferences": [owner]}});
+            let claim: PersistentVolumeClaim = serde_json::from_value(claim).unwrap();
+            assert_eq!(dies_with_pod(&claim), expected, "{kind}");
+        }
+    }
 }

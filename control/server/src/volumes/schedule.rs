@@ -135,6 +135,11 @@ fn overdue_since(
 
 #[cfg(test)]
 mod tests {
+    use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY};
+    use caravel_controllers::fake::FakeExecutor;
+    use caravel_store::Store;
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -171,6 +176,39 @@ mod tests {
             }
             let since = overdue_since(&volume, Duration::from_secs(interval * 3600), hour(100));
             assert_eq!(since, expected.map(hour), "{last:?} {operation:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_namespace_has_one_backup_at_a_time_on_a_node() {
+        let mut objects = vec![
+            json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"},
+                "status": {"conditions": [{"type": "Ready", "status": "True"}]}}),
+            json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": LOCAL_PATH, "metadata": {"name": "local",
+                "annotations": {"caravel.io/backup-repository": "/backups", "caravel.io/backup-secret": "backups"}}}),
+        ];
+        for (namespace, name, day) in [("a", "a1", 1), ("a", "a2", 2), ("b", "b1", 3)] {
+            let claim = json!({"namespace": namespace, "name": name, "uid": name});
+            let created = format!("2027-01-0{day}T00:00:00Z");
+            objects.extend([
+                json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": claim}),
+                json!({"apiVersion": "v1", "kind": "PersistentVolume",
+                    "metadata": {"name": name, "creationTimestamp": created, "annotations": {PROVISIONED_BY: LOCAL_PATH, ON_NODE: "n"}},
+                    "spec": {"storageClassName": "local", "local": {"path": "/data"}, "claimRef": claim}}),
+            ]);
+        }
+        let store = Store::memory().await.unwrap();
+        let executor = FakeExecutor::new(store.clone());
+        for object in &objects {
+            executor.put(object).await.unwrap();
+        }
+        let cluster = Cluster::from(store.snapshot());
+        let now: Timestamp = "2027-02-01T00:00:00Z".parse().unwrap();
+        let running = ("a2".to_owned(), Operation::new(1, Request::Backup, "n"));
+        for (active, expected) in [(None, "a1 b1"), (Some(running), "b1")] {
+            let begun = begin_due(&cluster, active.as_slice(), now);
+            let names = Vec::from_iter(begun.iter().map(|volume| volume.metadata.name()));
+            assert_eq!(names.join(" "), expected);
         }
     }
 }
