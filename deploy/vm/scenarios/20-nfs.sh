@@ -106,9 +106,9 @@ say 'a shared class gives a claim its own directory'
 kubectl annotate pod writer caravel.io/fencing=lease > /dev/null
 uid=$(kubectl get pod writer -o 'jsonpath={.metadata.uid}')
 until_ok 120 prints "$uid" kubectl -n kube-node-lease get lease caravel-vm -o yaml
-# The write is made during the outage, on a file that is already open.
+# The write is made during the outage, on a file that is already open. Closing any copy of its descriptor would wait for the server.
 kubectl exec writer -- sh -c 'exec 3<> /data/file; read -r line <&3
-  (until [ -e /go ]; do sleep 1; done; echo stale >&3; rm /go; sleep 3600) > /dev/null 2>&1 &'
+  (until [ -e /go ]; do sleep 1; done; echo stale; rm /go; sleep 3600) >&3 2> /dev/null &'
 nft 'table inet outage { chain in { type filter hook input priority -500; tcp dport 2049 drop; }; }'
 kubectl exec writer -- touch /go
 until_ok 60 kubectl exec writer -- test ! -e /go
