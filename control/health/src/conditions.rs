@@ -6,7 +6,6 @@ use crate::report::Severity::{self, Problem, Warning};
 use crate::scan::{BRIEF, GRACE, STARTING, Scan};
 use caravel_api::time;
 use caravel_store::Entry;
-use k8s_openapi::api::core::v1::NodeSpec;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -45,6 +44,17 @@ struct Status {
     conditions: Conditions,
     /// Of a Gateway.
     listeners: Vec<AnyStatus>,
+}
+
+#[derive(Default, Deserialize)]
+struct NodeSpec {
+    taints: Option<Vec<Taint>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Taint {
+    key: String,
 }
 
 pub(crate) fn check_nodes(scan: &Scan<'_>) {
