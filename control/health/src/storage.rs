@@ -4,21 +4,12 @@ use crate::events;
 use crate::object::Object;
 use crate::report::{Finding, Fix, Reference};
 use crate::scan::{BRIEF, GRACE, Scan};
-use caravel_backup::Policy;
+use caravel_backup::{Policy, SETTINGS};
 use caravel_store::Entry;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde::Deserialize;
 
 const BACKUP_PREFIX: &str = "caravel.io/backup-";
-/// The annotations that [`Policy::of`] reads.
-const BACKUP_SETTINGS: [&str; 6] = [
-    "repository",
-    "secret",
-    "interval",
-    "keep",
-    "keep-daily",
-    "max-pause",
-];
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -69,11 +60,10 @@ fn backup_settings(about: &Reference, class: &StorageClass) -> Option<Finding> {
         let cause = format!("All backups fail: {error}.");
         return Some(Finding::problem(about, "InvalidBackupPolicy", cause));
     }
-    let unknown = class.metadata.annotations.as_ref()?.keys().find(|name| {
-        name.strip_prefix(BACKUP_PREFIX)
-            .is_some_and(|setting| !BACKUP_SETTINGS.contains(&setting))
-    })?;
-    let known = BACKUP_SETTINGS.join(", ");
+    let mut names = class.metadata.annotations.as_ref()?.keys();
+    let unknown =
+        names.find(|name| name.starts_with(BACKUP_PREFIX) && !SETTINGS.contains(&name.as_str()))?;
+    let known = SETTINGS.join(", ").replace(BACKUP_PREFIX, "");
     let cause = format!("The annotation {unknown} has no effect. The settings are: {known}.");
     Some(Finding::warning(about, "UnknownBackupSetting", cause))
 }

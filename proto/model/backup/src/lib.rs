@@ -9,7 +9,7 @@ use caravel_api::storage::annotation;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
-pub use policy::{Policy, PolicyError, REPOSITORY};
+pub use policy::{Policy, PolicyError, REPOSITORY, SETTINGS};
 pub use retention::Retention;
 
 /// On a PersistentVolume: everything that was written before this time is in a backup.

@@ -13,6 +13,8 @@ const INTERVAL: &str = "caravel.io/backup-interval";
 const KEEP: &str = "caravel.io/backup-keep";
 const KEEP_DAILY: &str = "caravel.io/backup-keep-daily";
 const MAX_PAUSE: &str = "caravel.io/backup-max-pause";
+/// The annotations that [`Policy::of`] reads.
+pub const SETTINGS: [&str; 6] = [REPOSITORY, SECRET, INTERVAL, KEEP, KEEP_DAILY, MAX_PAUSE];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
