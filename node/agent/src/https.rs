@@ -3,6 +3,7 @@
 //! Those never include a credential, or a URL, which may contain one.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use caravel_api::Quantity;
 use caravel_client::Credential;
@@ -16,13 +17,6 @@ use crate::config::{NodeConfig, rotation};
 
 /// Its components are [`listener`], [`Server::volume_purge`], [`Server::scraper`] and [`Server::load_watcher`].
 pub(crate) fn server(config: &NodeConfig, sources: Sources) -> Result<Server, MetricsError> {
-    let thresholds =
-        [Signal::NodeFs, Signal::ImageFs].map(|signal| config.eviction.hard.get(&signal).copied());
-    let disk_reserve = move |capacity: u64| {
-        let amounts = thresholds.iter().flatten();
-        let bytes = amounts.map(|amount| amount.of(capacity.cast_signed()));
-        bytes.max().unwrap_or(0).unsigned_abs()
-    };
     let settings = Settings {
         node: config.name.clone(),
         paths: NodePaths {
@@ -31,7 +25,7 @@ pub(crate) fn server(config: &NodeConfig, sources: Sources) -> Result<Server, Me
             data: config.data_dir.clone(),
             run: config.run_dir.clone(),
             cgroup_parent: config.cgroup_parent.clone(),
-            disk_reserve: std::sync::Arc::new(disk_reserve),
+            disk_reserve: disk_reserve(&config.eviction.hard),
         },
         introspection: Introspection {
             started: caravel_host::clock::machine_now(),
@@ -47,6 +41,16 @@ pub(crate) fn server(config: &NodeConfig, sources: Sources) -> Result<Server, Me
         serving_certificate_expiry: rotation::expiry(&config.serving_cert),
     };
     Server::new(settings, sources)
+}
+
+/// Maps a disk's capacity to the larger of its hard eviction thresholds, in bytes.
+fn disk_reserve(hard: &BTreeMap<Signal, Amount>) -> Arc<dyn Fn(u64) -> u64 + Send + Sync> {
+    let thresholds = [Signal::NodeFs, Signal::ImageFs].map(|signal| hard.get(&signal).copied());
+    Arc::new(move |capacity: u64| {
+        let amounts = thresholds.iter().flatten();
+        let bytes = amounts.map(|amount| amount.of(capacity.cast_signed()));
+        bytes.max().unwrap_or(0).unsigned_abs()
+    })
 }
 
 pub(crate) fn listener(config: &NodeConfig, server: &Server) -> Component {
@@ -168,4 +172,24 @@ fn flags(config: &NodeConfig) -> BTreeMap<&'static str, String> {
         ),
         ("eviction-hard", Vec::from_iter(hard).join(",")),
     ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_disk_reserve_is_the_larger_hard_threshold() {
+        for (thresholds, expected) in [
+            ("memory.available<500,nodefs.inodesFree<50%", 0),
+            ("nodefs.available<10%,imagefs.available<15%", 150),
+            ("nodefs.available<200,imagefs.available<15%", 200),
+        ] {
+            let hard = BTreeMap::from_iter(thresholds.split(',').map(|threshold| {
+                let (signal, amount) = Signal::split(threshold, '<').unwrap();
+                (signal, amount.parse::<Amount>().unwrap())
+            }));
+            assert_eq!(disk_reserve(&hard)(1000), expected, "{thresholds}");
+        }
+    }
 }

@@ -19,6 +19,7 @@ resume_move() { # ID NODE PHASE FIELDS: records a move as a former leader would 
     "caravel.io/volume-operation={\"id\": $1, \"request\": \"Move\", \"node\": \"$2\", \"phase\": \"$3\", $4}" > /dev/null
 }
 operation() { kubectl get pv "$name" -o 'jsonpath={.metadata.annotations.caravel\.io/volume-operation}'; }
+missed_twice() { (($(grep -cF "$2 does not exist" "$LAB/logs/$1.log") >= 2)); } # NODE DIRECTORY
 files() ( # DIRECTORY
   cd "$1" && stat -c '%u:%g %a' . && getfattr -Rhd -m - db &&
     find db -printf '%p %y %U:%G %m %n %l %Ts\n' -type f -exec sha256sum {} + | sort
@@ -105,7 +106,7 @@ gives "$target" path
 mkdir "$source"
 mv "$target" "$target.away"
 resume_move 2 node-2 Cleaning "\"source\": [\"node-1\", \"$old_path\"]"
-pause 2000 # The leader does not report its attempts.
+eventually 30 missed_twice node-2 "${target##*/}" # The second attempt shows that the first has finished.
 [[ -d $source ]] || die 'the only copy was deleted'
 mv "$target.away" "$target"
 watch_shows 30 Succeeded operation

@@ -6,7 +6,7 @@ use std::time::Duration;
 use caravel_api::storage::SIZE_ENFORCED;
 use caravel_api::{Kind as _, ObjectMetaExt as _, ObjectName, time};
 use caravel_apiserver::DeleteOptions;
-use caravel_backup::job::{MAX_LISTED, Outcome, Work};
+use caravel_backup::job::{Backup, MAX_LISTED, Outcome, Work};
 use caravel_backup::operation::{Operation, Phase, Request};
 use caravel_backup::{LAST_BACKUP, LAST_PAUSE, mib};
 use caravel_controllers::storage::binding::annotate;
@@ -149,14 +149,7 @@ async fn list(
 ) -> Result<(), StepError> {
     let (repository, _) = repository::of(&record.cluster(), volume)?;
     let backups = match jobs.run(node, Work::List { repository }).await? {
-        Outcome::Listed(backups)
-            if backups.len() <= MAX_LISTED
-                && backups
-                    .iter()
-                    .all(|backup| backup.id.len() + backup.volume.len() <= 64) =>
-        {
-            backups
-        }
+        Outcome::Listed(backups) if fits_in_record(&backups) => backups,
         _ => return Err(StepError::Protocol),
     };
     record
@@ -165,6 +158,14 @@ async fn list(
             operation.backups.clone_from(&backups);
         })
         .await
+}
+
+/// A node supplies the listing, which is stored in an annotation.
+fn fits_in_record(backups: &[Backup]) -> bool {
+    backups.len() <= MAX_LISTED
+        && backups
+            .iter()
+            .all(|backup| backup.id.len() + backup.volume.len() <= 64)
 }
 
 async fn delete_pods(record: &Record, pods: &[Arc<Pod>]) -> Result<(), StepError> {
@@ -310,4 +311,78 @@ async fn delete_source(
         sleep(RETRY).await;
     }
     false
+}
+
+#[cfg(test)]
+mod tests {
+    use caravel_auth::UserInfo;
+    use caravel_backup::operation::OPERATION;
+    use caravel_store::Store;
+    use futures::FutureExt as _;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::simulation::{Nodes, Server};
+
+    /// Its cluster has no nodes and no pods.
+    async fn record() -> Record {
+        let store = Store::memory().await.unwrap();
+        let server = Server::start(store.clone(), Nodes::default())
+            .await
+            .unwrap();
+        Record {
+            store,
+            verbs: server.api().internal(UserInfo::apiserver(), None),
+            volume: "v".to_owned(),
+            annotation: OPERATION,
+            id: 1,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deleting_the_source_gives_up_on_an_unreachable_node() {
+        let record = record().boxed_local().await;
+        let volume = PersistentVolume::default();
+        let mut deleting = delete_source(&record, &volume, "b", "a", "/data").boxed_local();
+        assert!(
+            timeout(RETRY * 2, &mut deleting).await.is_err(),
+            "it did not retry"
+        );
+        assert_eq!(timeout(RETRY * 100, deleting).await, Ok(false));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_terminating_pod_is_left_alone() {
+        let record = record().boxed_local().await;
+        for is_terminating in [true, false] {
+            // The pod is not stored, so a write to its status fails.
+            let mut pod = Pod::default();
+            pod.metadata.namespace = Some("default".to_owned());
+            pod.metadata.name = Some("p".to_owned());
+            pod.metadata.deletion_timestamp = is_terminating.then(|| time::time(time::now()));
+            let pods = [Arc::new(pod)];
+            let result = delete_pods(&record, &pods).boxed_local().await;
+            assert_eq!(result.is_ok(), is_terminating, "{result:?}");
+        }
+    }
+
+    #[test]
+    fn a_listing_is_limited_in_entries_and_in_bytes_of_names() {
+        for (count, id, volume, expected) in [
+            (MAX_LISTED, 8, 56, true),
+            (MAX_LISTED + 1, 8, 56, false),
+            (1, 8, 57, false),
+            (1, 9, 56, false),
+        ] {
+            let backup = Backup {
+                id: "1".repeat(id),
+                volume: "v".repeat(volume),
+                time: time::now(),
+                bytes: 0,
+                pause_ms: 0,
+            };
+            let backups = vec![backup; count];
+            assert_eq!(fits_in_record(&backups), expected, "{count} {id} {volume}");
+        }
+    }
 }

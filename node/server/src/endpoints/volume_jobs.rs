@@ -148,3 +148,16 @@ fn spawn(
     })?;
     Ok((guard, result))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::tests::Fixture;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_gets_the_configured_disk_reserve() {
+        let fixture = Fixture::start(&[]).await;
+        let reserve = node(&fixture.state).disk_reserve;
+        assert!(Arc::ptr_eq(&reserve, &fixture.state.paths.disk_reserve));
+    }
+}
