@@ -10,8 +10,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use chacha20poly1305::XChaCha20Poly1305;
-use chacha20poly1305::aead::KeyInit;
+use caravel_cipher::Cipher;
 use rand::RngCore;
 use sha2::{Digest, Sha256};
 
@@ -43,14 +42,14 @@ pub enum KeyError {
 
 struct Held {
     bytes: [u8; KEY],
-    cipher: XChaCha20Poly1305,
+    cipher: Cipher,
 }
 
 impl Held {
     fn new(bytes: [u8; KEY]) -> Self {
         Held {
             bytes,
-            cipher: XChaCha20Poly1305::new(&bytes.into()),
+            cipher: Cipher::new(bytes),
         }
     }
 }
@@ -109,7 +108,7 @@ impl KeyRing {
         self.current
     }
 
-    pub(crate) fn cipher(&self, id: u32) -> Option<&XChaCha20Poly1305> {
+    pub(crate) fn cipher(&self, id: u32) -> Option<&Cipher> {
         self.keys.get(&id).map(|held| &held.cipher)
     }
 

@@ -4,10 +4,9 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use caravel_cipher::{Cipher, NONCE};
 use caravel_client::fence::Cluster;
 use caravel_host::files;
-use chacha20poly1305::aead::{Aead as _, KeyInit as _, Payload};
-use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use serde::{Deserialize, Serialize};
 
 use crate::snapshot::Snapshot;
@@ -19,7 +18,6 @@ pub const KEY_FILE: &str = "/etc/caravel/offline-cache.key";
 
 /// Also the associated data.
 const HEADER: &[u8] = b"caravel-offline-cache 1\n";
-const NONCE: usize = 24;
 const MAX_BYTES: usize = 128 << 20;
 /// What the owner leaves to the sections.
 pub(crate) const CAPACITY: usize = MAX_BYTES - 1024;
@@ -67,15 +65,15 @@ impl CacheFile {
         let mut bytes = Vec::new();
         let read = file.take(2 * MAX_BYTES as u64).read_to_end(&mut bytes);
         read.map_err(LoadError::Read)?;
-        let envelope = bytes.strip_prefix(HEADER);
-        let envelope = envelope.and_then(|rest| rest.split_at_checked(NONCE));
-        let (nonce, msg) = envelope.ok_or(LoadError::Format)?;
+        if !bytes.starts_with(HEADER) || bytes.len() < HEADER.len() + NONCE {
+            return Err(LoadError::Format);
+        }
         let cipher = self.cipher();
         let cipher = cipher.map_err(|error| LoadError::Key(self.key.clone(), error))?;
-        let json = cipher.decrypt(XNonce::from_slice(nonce), Payload { msg, aad: HEADER });
-        let json = json.map_err(|_| LoadError::Decrypt)?;
+        let json = cipher.decrypt(HEADER, &mut bytes[HEADER.len()..]);
+        let json = json.ok_or(LoadError::Decrypt)?;
         let content: Content<Owner, Snapshot> =
-            serde_json::from_slice(&json).map_err(|_| LoadError::Format)?;
+            serde_json::from_slice(json).map_err(|_| LoadError::Format)?;
         if Some(&content.owner) != owner {
             return Err(LoadError::Foreign(content.owner));
         }
@@ -92,20 +90,15 @@ impl CacheFile {
     }
 
     fn try_save(&self, owner: &Owner, sections: &Snapshot) -> io::Result<()> {
-        let json = serde_json::to_vec(&Content { owner, sections })?;
+        let mut json = serde_json::to_vec(&Content { owner, sections })?;
         if json.len() > MAX_BYTES {
             let message = format!("it would exceed {} MiB", MAX_BYTES >> 20);
             return Err(io::Error::other(message));
         }
         let cipher = self.cipher().or_else(|_| self.create_key())?;
         let nonce: [u8; NONCE] = caravel_host::random::value();
-        let payload = Payload {
-            msg: &json,
-            aad: HEADER,
-        };
-        let encrypted = cipher.encrypt(XNonce::from_slice(&nonce), payload);
-        let encrypted = encrypted.map_err(|_| io::Error::other("encryption failed"))?;
-        replace(&self.path, &[HEADER, &nonce, &encrypted])
+        let tag = cipher.encrypt(&nonce, HEADER, &mut json);
+        replace(&self.path, &[HEADER, &nonce, &json, &tag])
     }
 
     pub(crate) fn exists(&self) -> bool {
@@ -124,21 +117,21 @@ impl CacheFile {
         Ok(())
     }
 
-    fn cipher(&self) -> io::Result<XChaCha20Poly1305> {
+    fn cipher(&self) -> io::Result<Cipher> {
         let mut key = [0; 32];
         let text = fs::read_to_string(&self.key)?;
         hex::decode_to_slice(text.trim(), &mut key).map_err(io::Error::other)?;
-        Ok(XChaCha20Poly1305::new(&key.into()))
+        Ok(Cipher::new(key))
     }
 
-    fn create_key(&self) -> io::Result<XChaCha20Poly1305> {
+    fn create_key(&self) -> io::Result<Cipher> {
         let key: [u8; 32] = caravel_host::random::value();
         let created = fs::create_dir_all(directory(&self.key))
             .and_then(|()| replace(&self.key, &[hex::encode(key).as_bytes(), b"\n"]));
         created.map_err(|error| {
             io::Error::other(format!("create its key {}: {error}", self.key.display()))
         })?;
-        Ok(XChaCha20Poly1305::new(&key.into()))
+        Ok(Cipher::new(key))
     }
 }
 

@@ -7,8 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use chacha20poly1305::aead::AeadInPlace;
-use chacha20poly1305::{Tag, XNonce};
+use caravel_cipher::{NONCE, TAG};
 use parking_lot::RwLock;
 use rand::RngCore;
 
@@ -17,8 +16,6 @@ use crate::keys::{KEY, KeyError};
 
 /// Layout of the envelope: version, key id, nonce, ciphertext, tag.
 const VERSION: u8 = 1;
-const NONCE: usize = 24;
-const TAG: usize = 16;
 const HEADER: usize = 1 + 4 + NONCE;
 
 /// Why a encrypted record cannot be opened.
@@ -128,13 +125,7 @@ impl Encryptor {
         let cipher = ring
             .cipher(ring.current())
             .expect("a ring always holds its current key");
-        let tag = cipher
-            .encrypt_in_place_detached(
-                XNonce::from_slice(&nonce),
-                &place(tree, key),
-                &mut encrypted[HEADER..],
-            )
-            .expect("records are far shorter than the cipher's limit of 256 GiB");
+        let tag = cipher.encrypt(&nonce, &place(tree, key), &mut encrypted[HEADER..]);
         encrypted.extend_from_slice(&tag);
         encrypted
     }
@@ -151,15 +142,13 @@ impl Encryptor {
             Some(&other) => return Err(EncryptionError::Version(other)),
         }
         let id = key_of(&encrypted).ok_or(EncryptionError::Broken)?;
-        let nonce = *XNonce::from_slice(&encrypted[5..HEADER]);
-        let tag = *Tag::from_slice(&encrypted[encrypted.len() - TAG..]);
-        encrypted.truncate(encrypted.len() - TAG);
         self.ring
             .read()
             .cipher(id)
             .ok_or(EncryptionError::NoKey(id))?
-            .decrypt_in_place_detached(&nonce, &place(tree, key), &mut encrypted[HEADER..], &tag)
-            .map_err(|_| EncryptionError::Broken)?;
+            .decrypt(&place(tree, key), &mut encrypted[HEADER - NONCE..])
+            .ok_or(EncryptionError::Broken)?;
+        encrypted.truncate(encrypted.len() - TAG);
         encrypted.drain(..HEADER);
         Ok(encrypted)
     }
