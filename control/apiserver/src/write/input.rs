@@ -1,7 +1,9 @@
 //! The object that a caller in this process creates or replaces.
 
 use caravel_api::{ApiError, ObjectMetaExt, ResourceType};
+use caravel_host::blocking_if_large;
 use caravel_registry::Object;
+use caravel_schema::patch::weight;
 use serde_json::Value;
 
 /// An object for [`Internal`](crate::Internal), typed or as a value.
@@ -27,7 +29,7 @@ impl From<Value> for Input {
         let name = value["metadata"]["name"].as_str().unwrap_or_default();
         Self {
             name: name.to_owned(),
-            json: value.to_string().into_bytes(),
+            json: blocking_if_large(weight(&value), move || value.to_string().into_bytes()),
             typed: None,
         }
     }

@@ -11,6 +11,8 @@ pub mod strategic;
 
 use thiserror::Error;
 
+pub use budget::weight;
+
 /// Why a patch was refused. `code()` is the HTTP status that upstream answers.
 #[derive(Debug, Error, PartialEq)]
 pub enum PatchError {

@@ -7,7 +7,7 @@ use serde_json::Value;
 pub(super) struct Budget(usize);
 
 /// About the length of a value as JSON. Lists and objects count for more, as they do in memory.
-pub(super) fn weight(value: &Value) -> usize {
+pub fn weight(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len() + 3,
         Value::Array(items) => 8 + items.iter().map(weight).sum::<usize>(),
