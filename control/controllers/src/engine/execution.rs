@@ -189,7 +189,9 @@ fn batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
         && bytes < BATCH_BYTES
         && let Some(action) = rest.next().map(Action::built)
     {
-        if size > 1
+        // Measuring an object encodes it, which is needless for the last one.
+        if batch.len() + 1 < size
+            && rest.size_hint().1 != Some(0)
             && let Action::Create { object, .. } | Action::Update { object, .. } = &action
         {
             bytes += object.size();
