@@ -16,6 +16,8 @@ host_architecture() { architecture "$(uname -m)"; }
 machine() { if [[ $1 == arm64 ]]; then echo aarch64; else echo x86_64; fi; } # ARCH: as `uname -m` and RPM name it
 rust_target() { echo "$(machine "$1")-unknown-linux-gnu"; }                  # ARCH
 
+# With LTO, the linker finds libc's sync_file_range before the store's replacement in barrier.c, and rejects the second one.
+static_link_flag() { echo -Wl,-z,muldefs,--defsym=sync_file_range=fdatasync; }
 is_static() { [[ $(readelf --program-headers --dynamic "$1" 2> /dev/null) != *@(INTERP|NEEDED)* ]]; } # PROGRAM
 architecture_of() { # PROGRAM: a script has this machine's
   case $(LC_ALL=C readelf --file-header "$1" 2> /dev/null | sed -n 's/^ *Machine: *//p') in

@@ -27,6 +27,13 @@ calls prerm upgrade 0.3.0 > /dev/null
 [[ $(calls postrm remove) == daemon-reload ]]
 echo 'ok   a package upgrade restarts the running daemons, and a removal stops them'
 
+# The order is that of a build with LTO. The real sync_file_range would refuse these flags.
+echo 'int sync_file_range(int, long, long, unsigned); int main(void) { return sync_file_range(1, 0, 0, -1); }' > "$work/sync.c"
+cc -static -o "$work/sync" "$work/sync.c" -lc "$scripts/../../control/store/src/disk/backend/sled/barrier.c" \
+  "$(source "$scripts/lib.bash" && static_link_flag)"
+"$work/sync" > "$work/synced"
+echo "ok   a static program flushes by fdatasync, also if libc is linked first"
+
 # A wrapper stands in for the program: a debug build takes long to compress.
 printf '#!/bin/sh\nexec "%s" "$@"\n' "$CARAVEL" > "$work/program"
 chmod +x "$work/program"
