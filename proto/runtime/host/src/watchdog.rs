@@ -25,7 +25,7 @@ const PERIOD: libc::timespec = libc::timespec {
 const FRAMES: usize = 400;
 
 static REPORTS: OnceLock<File> = OnceLock::new();
-/// Where a position-independent program is mapped, which differs from process to process.
+/// Where the program is mapped, which differs from process to process.
 static LOAD_ADDRESS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
@@ -49,11 +49,7 @@ fn start(reports: &Path) -> io::Result<()> {
         libc::dladdr((&raw const REPORTS).cast(), &mut info);
         info
     };
-    // SAFETY: a program's mapping starts with its ELF header.
-    let header = unsafe { program.dli_fbase.cast::<libc::Elf64_Ehdr>().as_ref() };
-    if header.is_some_and(|header| header.e_type == libc::ET_DYN) {
-        LOAD_ADDRESS.store(program.dli_fbase as usize, Ordering::Relaxed);
-    }
+    LOAD_ADDRESS.store(program.dli_fbase as usize, Ordering::Relaxed);
     // The first call loads the unwinder, which a signal handler must not do.
     backtrace(&mut [0; FRAMES]);
     // SAFETY: all zeros are a valid `sigaction`, and the handler neither allocates nor locks.
