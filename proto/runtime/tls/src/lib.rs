@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ConfigBuilder, ServerConfig, WantsVerifier};
 use tokio::net::TcpStream;
@@ -24,7 +25,11 @@ pub type Stream = tokio_rustls::client::TlsStream<TcpStream>;
 #[must_use]
 #[allow(deprecated)] // ring has no post-quantum key exchange: docs/status.md.
 pub fn provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    CryptoProvider {
+        // rustls prefers P-384, which takes most of a handshake's CPU time. After a restart, every node connects at once.
+        kx_groups: vec![X25519, SECP256R1, SECP384R1],
+        ..rustls::crypto::ring::default_provider()
+    }
 }
 
 /// A client's configuration, with TLS 1.2 and 1.3.
@@ -54,4 +59,16 @@ pub async fn connect(config: Arc<ClientConfig>, host: &str, port: u16) -> io::Re
     stream.set_nodelay(true)?;
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(config).connect(name, stream).await
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::NamedGroup::{X25519, secp256r1, secp384r1};
+
+    #[test]
+    fn the_curves_are_in_the_order_of_go() {
+        let groups = super::provider().kx_groups;
+        let names: Vec<_> = groups.iter().map(|group| group.name()).collect();
+        assert_eq!(names, [X25519, secp256r1, secp384r1]);
+    }
 }
