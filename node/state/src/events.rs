@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use caravel_api::time;
+use caravel_api::{generate, time};
 use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
@@ -21,11 +21,11 @@ const QUEUE: usize = 1024;
 const REMEMBERED: usize = 4096;
 /// The maximum length of a message, in bytes.
 const MESSAGE: usize = 1024;
-/// Events about one object: so many in a row, then one in each period.
+/// Events of one type about one object: so many in a row, then one in each period.
 const BURST: u32 = 25;
 const PERIOD: Duration = Duration::from_secs(300);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
     Normal,
     Warning,
@@ -175,15 +175,15 @@ impl EventWriter {
 struct Recorder {
     known: HashMap<(String, String, String, String), (String, i32)>,
     /// By the uid of an object: when it has its whole burst again.
-    refilled: HashMap<String, Instant>,
+    refilled: HashMap<(String, Kind), Instant>,
 }
 
 impl Recorder {
-    fn allows(&mut self, uid: &str, now: Instant) -> bool {
+    fn allows(&mut self, uid: &str, kind: Kind, now: Instant) -> bool {
         if self.refilled.len() >= REMEMBERED {
             self.refilled.clear();
         }
-        let refilled = self.refilled.entry(uid.to_owned()).or_insert(now);
+        let refilled = self.refilled.entry((uid.to_owned(), kind)).or_insert(now);
         let next = now.max(*refilled) + PERIOD;
         let allowed = next <= now + PERIOD * BURST;
         if allowed {
@@ -207,7 +207,7 @@ impl Recorder {
             reason.clone(),
             message.clone(),
         );
-        if !self.allows(&key.0, Instant::now()) {
+        if !self.allows(&key.0, kind, Instant::now()) {
             // Counted all the same: the next one that is written has the true number.
             self.known
                 .entry(key)
@@ -229,10 +229,9 @@ impl Recorder {
             }
             return;
         }
-        let name = format!(
-            "{}.{:x}",
-            about.name.clone().unwrap_or_default(),
-            time::now_micro().as_nanosecond()
+        let name = generate::event_name(
+            about.name.as_deref().unwrap_or_default(),
+            time::now_micro().as_nanosecond(),
         );
         let event = Event {
             metadata: ObjectMeta {
@@ -285,7 +284,11 @@ mod tests {
     #[test]
     fn a_burst_and_then_one_in_each_period() {
         let (mut recorder, now) = (Recorder::default(), Instant::now());
-        let mut written = |uid, at| (0..100).filter(|_| recorder.allows(uid, at)).count();
+        let mut written = |uid, at| {
+            (0..100)
+                .filter(|_| recorder.allows(uid, Kind::Normal, at))
+                .count()
+        };
         assert_eq!(
             [
                 written("a", now),
@@ -294,5 +297,6 @@ mod tests {
             ],
             [25, 1, 25]
         );
+        assert!(recorder.allows("a", Kind::Warning, now));
     }
 }

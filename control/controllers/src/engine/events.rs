@@ -1,14 +1,14 @@
 //! Correlates Events: deduplication, aggregation of similar ones, and the spam filter.
 //!
 //! Follows `k8s.io/client-go/tools/record/events_cache.go`: a repeated event increments a count;
-//! ten similar ones in ten minutes are combined; one source may emit a burst of 25 for one object,
+//! ten similar ones in ten minutes are combined; one source may emit a burst of 25 of each type for one object,
 //! and then one in 5 minutes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::hash::{BuildHasher, Hash, RandomState};
 
-use caravel_api::{ObjectName, time};
+use caravel_api::{ObjectName, generate, time};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -160,7 +160,9 @@ impl<V> BoundedMap<V> {
 impl Correlator {
     /// Decides what to write. `nonce` makes the name of a new Event unique (upstream: the time in nanoseconds).
     pub fn correlate(&mut self, record: &EventRecord, now: Timestamp, nonce: u64) -> EventWrite {
-        let object_key = self.hasher.hash_one(record.source_and_object());
+        let object_key = self
+            .hasher
+            .hash_one((record.source_and_object(), record.warning));
         let bucket = self.buckets.entry(object_key, || Bucket {
             tokens: SPAM_BURST,
             filled: now,
@@ -168,14 +170,12 @@ impl Correlator {
         let elapsed = (now.as_second() - bucket.filled.as_second()).max(0);
         bucket.tokens = (bucket.tokens + elapsed as f64 * SPAM_PER_SECOND).min(SPAM_BURST);
         bucket.filled = now;
-        if bucket.tokens < 1.0 {
-            return EventWrite::Spam;
+        let is_spam = bucket.tokens < 1.0;
+        if !is_spam {
+            bucket.tokens -= 1.0;
         }
-        bucket.tokens -= 1.0;
 
-        let similar_key = self
-            .hasher
-            .hash_one((object_key, record.warning, &record.reason));
+        let similar_key = self.hasher.hash_one((object_key, &record.reason));
         let (messages, last) = self
             .similar
             .entry(similar_key, || (Vec::with_capacity(1), now));
@@ -208,21 +208,16 @@ impl Correlator {
             .clone()
             .filter(|namespace| !namespace.is_empty())
             .unwrap_or_else(|| "default".to_owned());
-        let fresh = || {
-            ObjectName::new(
-                namespace,
-                format!(
-                    "{}.{nonce:x}",
-                    record.about.name.as_deref().unwrap_or_default()
-                ),
-            )
-        };
+        let object = record.about.name.as_deref().unwrap_or_default();
         let seen = self.seen.entry(key, || RecordedEvent {
             count: 0,
-            name: fresh(),
+            name: ObjectName::new(namespace, generate::event_name(object, nonce)),
             first: now,
         });
-        seen.count += 1;
+        seen.count = seen.count.saturating_add(1);
+        if is_spam {
+            return EventWrite::Spam;
+        }
         let event = Box::new(event(record, seen, message, now));
         if seen.count == 1 {
             EventWrite::New(event)
@@ -324,6 +319,12 @@ mod tests {
             assert_ne!(told(&mut correlator, "a", 1), "spam");
         }
         assert_eq!(told(&mut correlator, "a", 2), "spam");
-        assert_ne!(told(&mut correlator, "a", 302), "spam");
+        let warning = EventRecord {
+            warning: true,
+            ..record("a")
+        };
+        let now = Timestamp::from_second(2).unwrap();
+        assert_ne!(correlator.correlate(&warning, now, 2), EventWrite::Spam);
+        assert_eq!(told(&mut correlator, "a", 302), "again n/p.1 x27 a");
     }
 }

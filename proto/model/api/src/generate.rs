@@ -19,6 +19,16 @@ pub fn name(base: &str) -> String {
     format!("{}{}", &base[..end], suffix(5))
 }
 
+/// The name of an Event about `object`. Not every object's name makes a valid one.
+pub fn event_name(object: &str, nonce: impl std::fmt::LowerHex) -> String {
+    let name = format!("{object}.{nonce:x}");
+    if crate::names::dns_subdomain(&name).is_empty() {
+        name
+    } else {
+        uuid()
+    }
+}
+
 /// Random characters that are safe in any name.
 pub fn suffix(length: usize) -> String {
     let mut random = caravel_host::random::rng();
@@ -47,6 +57,15 @@ pub fn safe_encode(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_object_can_have_events() {
+        assert_eq!(event_name("web", 255), "web.ff");
+        for object in ["", "system:node", &"x".repeat(253)] {
+            let problems = crate::names::dns_subdomain(&event_name(object, 255));
+            assert!(problems.is_empty(), "{object}: {problems:?}");
+        }
+    }
 
     #[test]
     fn names_fit_and_hold_no_vowels() {
