@@ -230,7 +230,7 @@ pub fn of_object(resource_type: &ResourceType, object: &dyn Any, now: Timestamp)
     if let Some(claim) = object.downcast_ref::<PersistentVolumeClaim>() {
         let class = format!("{}.storageclass.storage.k8s.io", claim_class(claim));
         used.insert(format!("{class}/persistentvolumeclaims"), one);
-        if let Some(size) = claimed(claim).remove("storage") {
+        if let Some(size) = storage(claim) {
             used.insert("requests.storage".into(), size);
             used.insert(format!("{class}/requests.storage"), size);
         }
@@ -269,6 +269,19 @@ pub(super) fn devices(claim: &ResourceClaim) -> ResourceList {
     used
 }
 
+/// A request may be lowered during an expansion, but the volume still grows to what was allocated.
+fn storage(claim: &PersistentVolumeClaim) -> Option<Quantity> {
+    let requested = claimed(claim).remove("storage")?;
+    let status = claim.status.as_ref();
+    let allocated = status.and_then(|status| status.allocated_resources.as_ref());
+    let allocated = resources::read(allocated).remove("storage");
+    Some(
+        allocated
+            .filter(|size| *size > requested)
+            .unwrap_or(requested),
+    )
+}
+
 pub fn claimed(claim: &PersistentVolumeClaim) -> ResourceList {
     resources::read(
         claim
@@ -297,6 +310,21 @@ pub fn by_quota_names(requests: ResourceList, limits: ResourceList) -> ResourceL
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_claim_uses_the_larger_of_its_request_and_its_allocation() {
+        let kind = <PersistentVolumeClaim as caravel_api::Kind>::resource_type();
+        for (allocated, expected) in [
+            (json!({}), 2),
+            (json!({"storage": "1"}), 2),
+            (json!({"storage": "100"}), 100),
+        ] {
+            let claim = json!({"spec": {"resources": {"requests": {"storage": "2"}}}, "status": {"allocatedResources": allocated}});
+            let claim: PersistentVolumeClaim = serde_json::from_value(claim).unwrap();
+            let used = of_object(kind, &claim, Timestamp::UNIX_EPOCH);
+            assert_eq!(used["requests.storage"], Quantity::from_value(expected));
+        }
+    }
 
     #[test]
     fn a_claim_counts_for_every_attributes_class_that_it_names() {
