@@ -36,22 +36,25 @@ type Cost = [usize; COLUMNS.len()];
 #[rustfmt::skip]
 const EXPECTED: &[(&str, Cost)] = &[
     ("create, protobuf",            [   1,    1,    0,    0,    1,  333,   97]),
-    ("create by a controller",      [   0,    1,    0,    0,    0,  246,   75]),
+    ("create by a controller",      [   0,    2,    0,    0,    0,  254,   79]),
     ("create, JSON",                [   1,    1,    0,    0,    0,  319,   92]),
     ("bind",                        [   0,    2,    0,    1,    0,  206,   72]),
     ("status patch, creating",      [   1,    2,    0,    1,    0,  607,  140]),
     ("status patch, running",       [   1,    2,    0,    1,    0,  692,  164]),
-    ("status by a controller",      [   0,    2,    0,    1,    0,  285,  101]),
+    ("status by a controller",      [   0,    3,    0,    1,    0,  312,  112]),
     ("get, JSON",                   [   0,    0,    0,    0,    0,   46,    8]),
     ("get again, protobuf",         [   0,    0,    0,    0,    0,   49,    8]),
     ("list 27, JSON",               [   0,    0,    0,    0,    0,   74,  104]),
     ("list 27 again, protobuf",     [   0,    0,    0,    0,    0,   91,  123]),
     ("create, 10 JSON watches",     [   1,    1,    0,    0,    0,  323,   95]),
     ("create, 10 protobuf watches", [   1,    1,    0,    0,    1,  328,   96]),
+    ("renew a Lease",               [   1,    2,    1,    1,    0,  245,   53]),
+    ("delete",                      [   0,    0,    0,    1,    0,  201,   56]),
 ];
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const JSON: &str = "application/json";
+const MERGE: &str = "application/merge-patch+json";
 const STRATEGIC: &str = "application/strategic-merge-patch+json";
 const POD: &str = include_str!("../../../../tests/bench/requests/pod.json");
 const CREATING: &str = include_str!("../../../../tests/bench/requests/status-creating.json");
@@ -144,11 +147,13 @@ async fn writes(api: &Arc<ApiServer>, costs: &mut Costs, round: usize) {
     costs.measure("create, protobuf", send(api, create)).await;
 
     let typed: Pod = caravel_codec::from_slice(pod(&format!("typed-{round}")).as_bytes()).unwrap();
-    let create = internal.create(
-        Pod::resource_type(),
-        "default",
-        Box::new(typed) as Box<dyn Object>,
-    );
+    let typed: Box<dyn Object> = Box::new(typed);
+    // The call itself encodes, before its future is polled.
+    let create = async {
+        internal
+            .create(Pod::resource_type(), "default", typed)
+            .await
+    };
     costs
         .measure("create by a controller", create)
         .await
@@ -181,11 +186,26 @@ async fn writes(api: &Arc<ApiServer>, costs: &mut Costs, round: usize) {
         Box::new(caravel_codec::from_value(&ask(api, "GET", &path, "").await.1).unwrap());
     typed.metadata.managed_fields = None;
     typed.status.as_mut().unwrap().reason = Some("NodeLost".into());
-    let update = internal.update_status(Pod::resource_type(), "default", typed as Box<dyn Object>);
+    let update = async {
+        internal
+            .update_status(Pod::resource_type(), "default", typed as Box<dyn Object>)
+            .await
+    };
     costs
         .measure("status by a controller", update)
         .await
         .unwrap();
+}
+
+async fn renewal(api: &Arc<ApiServer>, costs: &mut Costs, round: usize) {
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
+    let lease = format!(
+        r#"{{"metadata":{{"name":"n{round}"}},"spec":{{"holderIdentity":"n","renewTime":"2020-01-01T00:00:00.000000Z"}}}}"#
+    );
+    send(api, request("POST", leases, JSON, lease)).await;
+    let patch = r#"{"spec":{"renewTime":"2020-01-01T00:00:10.000000Z"}}"#;
+    let patch = request("PATCH", &format!("{leases}/n{round}"), MERGE, patch);
+    costs.measure("renew a Lease", send(api, patch)).await;
 }
 
 async fn reads(api: &Arc<ApiServer>, costs: &mut Costs) {
@@ -243,6 +263,11 @@ async fn each_operation_has_its_expected_cost() {
         reads(&api, &mut costs).await;
     }
     deliveries(&api, &mut costs).await;
+    for round in 0..ROUNDS {
+        renewal(&api, &mut costs, round).await;
+        let delete = request("DELETE", &format!("{PODS}/typed-{round}"), JSON, "");
+        costs.measure("delete", send(&api, delete)).await;
+    }
 
     println!("{COLUMNS:?}");
     let mut changed = Vec::new();
