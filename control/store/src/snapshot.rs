@@ -175,6 +175,17 @@ impl Snapshot {
         self.state.get(self.state.key_of(&Uid::from(uid))?).cloned()
     }
 
+    /// As [`Self::on_node`], but it looks up only the keys in `range`.
+    pub fn on_node_in<'a>(
+        &'a self,
+        node: &str,
+        range: &'a KeyRange,
+    ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
+        let keys = self.state.on_node(node).filter(|key| range.contains(key));
+        keys.inspect(|_| visits::count())
+            .filter_map(|key| self.state.get(key))
+    }
+
     /// What `spec.nodeName` binds to a node.
     pub fn on_node(&self, node: &str) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
         self.state

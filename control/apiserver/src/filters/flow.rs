@@ -8,10 +8,11 @@ mod accounts;
 mod config;
 mod fair;
 mod metrics;
+mod relists;
 pub(crate) mod schema;
 
 use crate::request::info::RequestInfo;
-use crate::request::retry_after::RetryAfter;
+use crate::request::retry_after::{RetryAfter, too_many_requests};
 use accounts::{AccountFlows, OwnFlow};
 use caravel_api::{ApiError, Revision};
 use caravel_auth::UserInfo;
@@ -21,6 +22,7 @@ use config::{Config, Version};
 use fair::{Arrival, SeatPool, Ticket};
 use metrics::{Labels, Metrics, labels};
 use parking_lot::{Mutex, RwLock};
+use relists::{Relists, TimedOut};
 use schema::Schema;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -45,6 +47,7 @@ pub(crate) struct Flow {
     metrics: Metrics,
     hasher: RandomState,
     accounts: AccountFlows,
+    relists: Relists,
     /// By priority level.
     retry_after: Mutex<HashMap<String, RetryAfter>>,
 }
@@ -89,6 +92,7 @@ impl Flow {
             metrics: Metrics::new(registry)?,
             hasher: RandomState::new(),
             accounts: AccountFlows::default(),
+            relists: Relists::default(),
             retry_after: Mutex::default(),
         };
         flow.apply(&flow.config.read().2);
@@ -168,6 +172,14 @@ impl Flow {
                 }
             }
             let flow = self.hasher.hash_one((&schema.name, flow));
+            let _turn = if continues {
+                None
+            } else {
+                self.relists.enter(user, info).await.map_err(|TimedOut| {
+                    self.metrics.rejected(labels, "time-out");
+                    too_many_requests(1)
+                })?
+            };
             Some(self.seat(&schema.level, flow, continues, labels).await?)
         };
         Ok(Permit {
@@ -395,6 +407,33 @@ mod tests {
             &registry,
             "apiserver_flowcontrol_rejected_requests_total{flow_schema=\"global-default\",priority_level=\"global-default\",reason=\"queue-full\"} 100"
         ));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_lists_of_many_nodes_wait_and_only_a_flood_is_rejected() {
+        // Nodes, the lists of each, how long one takes in ms, and whether any is rejected.
+        for (nodes, lists, time, is_rejected) in [
+            (1000, 5, 20, false),
+            (1, 1000, 20, true),
+            (1000, 5, 1000, true),
+        ] {
+            let flow = Arc::new(flow().0);
+            let mut requests = tokio::task::JoinSet::new();
+            for index in 0..nodes * lists {
+                let (flow, node) = (flow.clone(), UserInfo::node(&format!("n{}", index % nodes)));
+                requests.spawn(async move {
+                    let permit = enter(&flow, &node, &pods("a")).await;
+                    tokio::time::sleep(Duration::from_millis(time)).await;
+                    permit.is_err()
+                });
+            }
+            let rejected = requests.join_all().await;
+            assert_eq!(
+                rejected.contains(&true),
+                is_rejected,
+                "{nodes} {lists} {time}"
+            );
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -82,10 +82,7 @@ impl RbacView for View<'_> {
 impl NodeView for View<'_> {
     fn any_pod_on(&self, node: &str, namespace: Option<&str>, test: &dyn Fn(&Pod) -> bool) -> bool {
         let pods = Pod::resource_type().prefix(namespace);
-        let bound = self
-            .0
-            .on_node(node)
-            .filter(|entry| pods.contains(&entry.key));
+        let bound = self.0.on_node_in(node, &pods);
         bound.filter_map(decoded::<Pod>).any(|pod| test(&pod))
     }
 
