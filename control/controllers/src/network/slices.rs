@@ -27,7 +27,8 @@ use crate::query::summary::entries;
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice",
     identity: "endpointslice-controller",
-    workers: 5,
+    // More than the workloads' controllers have: after a failure, traffic matters more than their status.
+    workers: 32,
     wakes: &[
         on::<Service>(itself),
         on::<Pod>(backends::of_pod),

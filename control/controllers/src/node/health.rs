@@ -22,7 +22,8 @@ use crate::query::summary::{Summaries, Summary};
 pub const CONTROLLER: Controller = Controller {
     name: "node-health",
     identity: IDENTITY,
-    workers: 4,
+    // A node's pods are marked one commit at a time, and a zone has hundreds of nodes.
+    workers: 32,
     wakes: &[on::<Node>(itself), on::<Lease>(of_lease)],
     reconcile,
 };

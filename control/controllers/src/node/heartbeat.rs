@@ -15,6 +15,10 @@ use crate::node::revocation;
 
 const HAS_LEASE: &str = "has a Lease";
 const LOST_LEASE: &str = "lost its Lease";
+const RECONNECTING: &str = "reconnecting";
+/// After a restart, all nodes connect at once. A new leader allows this many more seconds for each `RECONNECTING_NODES`.
+const RECONNECTING_SECONDS: i64 = 10;
+const RECONNECTING_NODES: usize = 500;
 
 /// The time after which the node counts as unreachable. Keeps its timers running in `plan`.
 pub(super) fn deadline(
@@ -60,5 +64,13 @@ pub(super) fn deadline(
         .map_or(0, |stamp| stamp.0.as_second());
     let reported = changed.min(started(&format!("status of {stamp}")));
 
-    time::after(renewed.max(reported), context.settings.node_grace_seconds)
+    let mut heard = renewed.max(reported);
+    let steps = cluster.count_of(Node::resource_type(), None) / RECONNECTING_NODES;
+    if steps > 0 {
+        heard = heard.max(time::after(
+            started(RECONNECTING),
+            RECONNECTING_SECONDS * steps as i64,
+        ));
+    }
+    time::after(heard, context.settings.node_grace_seconds)
 }

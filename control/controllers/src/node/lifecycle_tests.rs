@@ -136,6 +136,18 @@ async fn a_node_has_the_grace_period_to_replace_a_deleted_lease() {
 }
 
 #[tokio::test]
+async fn a_new_leader_gives_many_nodes_longer_to_reconnect() {
+    let nodes = Vec::from_iter((0..500).map(|index| node(&format!("n{index}"), "Ready=True")));
+    let snapshot = cluster(&nodes).await.0.snapshot();
+    let (controller, settings) = (&health::CONTROLLER, &Settings::default());
+    for (seconds, is_alive) in [(60, true), (61, false)] {
+        let last = after(seconds, decide(controller, &snapshot, "n0", settings));
+        let plan = decide_deferred(900, &last, controller, &snapshot, "n0", settings);
+        assert_eq!(plan.actions.is_empty(), is_alive, "{seconds} s");
+    }
+}
+
+#[tokio::test]
 async fn taints_follow_the_conditions_and_the_zone() {
     const UP: &str = "Ready=True";
     const DOWN: &str = "Ready=False";
