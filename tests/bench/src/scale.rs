@@ -123,11 +123,17 @@ pub async fn run(args: Args) -> Result<()> {
     let mut figures = json!({});
     let restart = failures::recover(&admin, &nodes, killed, &mut figures);
     let restart = timeout(RECOVERY, restart).await;
-    figures["not_ready"] = json!(not_ready(&admin).await.ok());
+    let not_ready = not_ready(&admin).await.ok();
+    figures["not_ready"] = json!(not_ready);
     phases.end("restart", figures)?;
     server.kill().await?;
     zone.context("not every node is current after the zone failed")??;
-    restart.context("not every node is current after the restart")?
+    restart.context("not every node is current after the restart")??;
+    ensure!(
+        not_ready == Some(args.nodes - nodes.len()),
+        "healthy nodes are NotReady"
+    );
+    Ok(())
 }
 
 fn admin(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {

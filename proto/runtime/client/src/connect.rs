@@ -162,7 +162,8 @@ fn kube_config(config: &Config, server: &str) -> Result<kube::Config, ConnectErr
     Ok(kube)
 }
 
-fn with_retries<S, B>(stack: ClientBuilder<S>) -> Result<kube::Client, ConnectError>
+/// Finishes a client: it retries after 429 and 503, and honours `Retry-After`.
+pub fn with_retries<S, B>(stack: ClientBuilder<S>) -> Result<kube::Client, ConnectError>
 where
     S: Service<Request<Body>, Response = Response<B>, Error = BoxError> + Send + 'static,
     S::Future: Send,

@@ -7,11 +7,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use caravel_auth::certificate::parse_pem;
+use caravel_client::connect::with_retries;
+use futures::TryFutureExt as _;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, combinators::UnsyncBoxBody};
 use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use kube::client::ClientBuilder;
 use rustls::pki_types::{PrivateKeyDer, ServerName, pem::PemObject as _};
 use serde_json::Value;
 use tokio::net::{TcpSocket, TcpStream};
@@ -126,8 +129,13 @@ impl Client {
     /// This connection, for the code of a real node.
     pub fn kube(self: &Arc<Self>) -> kube::Client {
         let client = self.clone();
-        let service = tower::service_fn(move |request| client.clone().forward(request));
-        kube::Client::new(service, "default")
+        let service = tower::service_fn(move |request| {
+            client
+                .clone()
+                .forward(request)
+                .map_err(tower::BoxError::from)
+        });
+        with_retries(ClientBuilder::new(service, "default")).expect("its back-off is valid")
     }
 
     async fn forward(
