@@ -3,7 +3,6 @@
 # time, so a change in the machine's speed affects both.
 # shellcheck shell=bash disable=SC2154,SC2034 # variables are shared with tests/bench/run and kubernetes.bash
 
-# The lists need the pods of `pod-json`.
 compare_default='pod-json list-json list-protobuf pod-protobuf status get watch'
 declare -A compare_loads=(
   [pod-json]='seed-pods --clients 32 --count 4000'
@@ -55,6 +54,7 @@ bench_compare() {
   read -ra loads <<< "${LOADS:-$compare_default}"
   for load in "${loads[@]}"; do
     [[ ${compare_loads[$load]:-} ]] || { echo "'$load' is not one of these loads: ${!compare_loads[*]}"; return 1; }
+    [[ $load != list-* || ${loads[*]} == *pod-json*"$load"* ]] || { echo "'$load' needs the pods of 'pod-json' before it"; return 1; }
   done
   bench_program || return
   section "The server's CPU time per operation in us, beside $OLD"
