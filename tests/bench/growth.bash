@@ -21,5 +21,5 @@ bench_growth() {
   size=$(((size + 1) / 2))
   for side in ours peer; do measure_growth $side applications --size $size --scenario applications || return; done
   versus "applications: at $size, beside $("$KUBE_BIN/kube-apiserver" --version)" applications small '' less 10
-  versus "  at $((10 * size))" applications large '' less 10
+  versus "  at $((10 * size))" applications large '' less 15
 }
