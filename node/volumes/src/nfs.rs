@@ -4,7 +4,7 @@
 //! taken that the server has, as `mount.nfs` does. A path that is already mounted is not touched: its server may be down.
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
 use std::time::Duration;
 
@@ -116,7 +116,7 @@ fn reach(server: &str, port: u16) -> io::Result<SocketAddr> {
 }
 
 fn ping(address: SocketAddr) -> io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, ANSWERS_WITHIN)?;
+    let mut stream = caravel_host::net::connect_blocking(address, ANSWERS_WITHIN)?;
     stream.set_read_timeout(Some(ANSWERS_WITHIN))?;
     stream.write_all(PING.map(u32::to_be_bytes).as_flattened())?;
     // The record mark, the call's ID, and REPLY.

@@ -73,7 +73,11 @@ impl Peer<'_> {
             (false, true) => SockRef::from(&socket).set_ttl_v4(ttl)?,
             (false, false) => SockRef::from(&socket).set_unicast_hops_v6(ttl)?,
         }
-        let stream = timeout(CONNECT, socket.connect(self.address)).await??;
+        let stream = timeout(
+            CONNECT,
+            caravel_host::net::connect_socket(socket, self.address),
+        )
+        .await??;
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_recv_buffer_size(RECEIVE_BUFFER)?;
         Ok(stream)

@@ -44,7 +44,7 @@ fn enter_and_connect(netns: Option<PathBuf>, port: u16) -> Result<std::net::TcpS
         nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET)
             .map_err(DialError::EnterNamespace)?;
     }
-    let connect = |address| std::net::TcpStream::connect_timeout(&address, TIMEOUT);
+    let connect = |address| caravel_host::net::connect_blocking(address, TIMEOUT);
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     // If both families fail, users expect the IPv4 error.
     let stream = connect(address).or_else(|source| {

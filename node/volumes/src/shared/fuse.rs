@@ -149,13 +149,13 @@ pub fn trim_log(target: &Path) {
 
 /// Polls, and returns whether the condition held before the deadline.
 pub(super) fn wait(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
-    let mut pause = Duration::from_millis(2);
+    let mut backoff =
+        caravel_host::Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
     while Instant::now() < deadline {
         if condition() {
             return true;
         }
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(Duration::from_millis(50));
+        std::thread::sleep(backoff.next_delay());
     }
     false
 }

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::ToSocketAddrs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -66,7 +66,8 @@ fn reachable_first(share: &Share) -> Vec<String> {
             .to_socket_addrs()
             .into_iter()
             .flatten();
-        addresses.any(|address| TcpStream::connect_timeout(&address, CONNECTS_WITHIN).is_ok())
+        addresses
+            .any(|address| caravel_host::net::connect_blocking(address, CONNECTS_WITHIN).is_ok())
     };
     let mut servers = share.servers.clone();
     servers.rotate_left(share.servers.iter().position(is_reachable).unwrap_or(0));

@@ -1,15 +1,34 @@
-//! Opens outgoing TCP connections.
+//! Opens outgoing TCP connections. A simulated host never reaches the real network.
 
 use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::net::{TcpSocket, TcpStream, ToSocketAddrs};
 
 use crate::per_host::is_simulated;
 
-/// Tries each address that `address` resolves to. The caller sets the deadline. A simulated host never reaches the real network.
+/// Tries each address that `address` resolves to. The caller sets the deadline.
 pub async fn connect(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
+    require_network()?;
+    TcpStream::connect(address).await
+}
+
+/// Connects a socket on which the caller has set options.
+pub async fn connect_socket(socket: TcpSocket, address: SocketAddr) -> io::Result<TcpStream> {
+    require_network()?;
+    socket.connect(address).await
+}
+
+/// For a thread outside the async runtime.
+pub fn connect_blocking(address: SocketAddr, timeout: Duration) -> io::Result<std::net::TcpStream> {
+    require_network()?;
+    std::net::TcpStream::connect_timeout(&address, timeout)
+}
+
+fn require_network() -> io::Result<()> {
     if is_simulated() {
         return Err(io::ErrorKind::NetworkUnreachable.into());
     }
-    TcpStream::connect(address).await
+    Ok(())
 }
