@@ -9,6 +9,7 @@ mod resources;
 mod template;
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use caravel_api::selector::Selector as LabelSelector;
 use caravel_api::{Catalog, ResourceType, ResourceTypeRef};
@@ -71,6 +72,15 @@ impl Rules {
 
     /// As prometheus-adapter's own defaults: rates of what ends in `_total`, the rest as it is; and the same of external metrics.
     pub fn defaults(source: Source) -> Self {
+        // The simulation starts many servers in one process, and the regular expressions are slow to compile.
+        static OF_NODES: LazyLock<Rules> = LazyLock::new(|| Rules::parse_defaults(Source::Nodes));
+        match source {
+            Source::Nodes => OF_NODES.clone(),
+            Source::Prometheus => Self::parse_defaults(source),
+        }
+    }
+
+    fn parse_defaults(source: Source) -> Self {
         // Nodes read every 15 s, a Prometheus mostly once in 30 or 60.
         let rate = match source {
             Source::Nodes => "1m",

@@ -319,11 +319,11 @@ impl Backend for Powered {
             return self.flush();
         }
         platter.reach(self.power)?;
-        for write in std::mem::take(&mut platter.unflushed) {
-            match write {
-                Write::Append(_) => platter.durable.write(write),
-                other => platter.unflushed.push(other),
-            }
+        let Platter {
+            unflushed, durable, ..
+        } = &mut *platter;
+        for write in unflushed.extract_if(.., |write| matches!(write, Write::Append(_))) {
+            durable.write(write);
         }
         Ok(())
     }
