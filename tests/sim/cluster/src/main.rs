@@ -50,6 +50,9 @@ enum Cli {
         /// The first seed.
         #[arg(long, default_value_t = 1)]
         from: u64,
+        /// Start no further seed after this much CPU time.
+        #[arg(long)]
+        cpu_seconds: Option<u64>,
         #[command(flatten)]
         options: search::Options,
     },
@@ -75,11 +78,15 @@ fn main() -> anyhow::Result<ExitCode> {
         Cli::Seeds {
             count,
             from,
+            cpu_seconds,
             options,
         } => {
             let stories =
                 (from..=u64::MAX).map(|seed| (format!("seed {seed}"), generate::story(seed)));
-            search::run(stories.take(count), &options)
+            let has_time = |_: &_| {
+                cpu_seconds.is_none_or(|limit| host::system::cpu_of_children().as_secs() < limit)
+            };
+            search::run(stories.take(count).take_while(has_time), &options)
         }
         Cli::Files { files, options } => {
             let mut stories = Vec::new();
@@ -105,6 +112,9 @@ fn play_here(story: Story, trace: bool) -> anyhow::Result<bool> {
     if trace {
         let logs = tracing_subscriber::fmt().with_ansi(false);
         logs.with_env_filter(EnvFilter::from_default_env()).init();
+    } else {
+        // Without a subscriber, each span takes a slower path to the `log` crate.
+        tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::new())?;
     }
     let scratch = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
     let (directory, leftover) = (scratch.path().canonicalize()?, scratch.path().to_owned());

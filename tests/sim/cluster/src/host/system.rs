@@ -28,6 +28,17 @@ pub fn kill_after(seconds: u32) {
     unsafe { libc::alarm(seconds) };
 }
 
+/// The CPU time of the child processes that have ended.
+pub fn cpu_of_children() -> Duration {
+    // SAFETY: all fields are integers, and the call writes one such struct.
+    let usage = unsafe {
+        let mut usage = std::mem::zeroed::<libc::rusage>();
+        libc::getrusage(libc::RUSAGE_CHILDREN, &raw mut usage);
+        usage
+    };
+    Duration::from_secs((usage.ru_utime.tv_sec + usage.ru_stime.tv_sec).unsigned_abs())
+}
+
 /// The true time since the start of the run.
 pub fn now() -> Duration {
     CLOCKS.get().map_or(Duration::ZERO, |(elapsed, _)| elapsed)
