@@ -20,6 +20,7 @@ use caravel_apiserver::ApiServer;
 use caravel_auth::UserInfo;
 use caravel_controllers::Cluster;
 use caravel_store::Epoch;
+use caravel_supervisor::{busy, restart_on_panic};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -54,7 +55,7 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
             let task = earlier.remove(&key).filter(|task| !task.is_finished());
             running.insert(
                 key,
-                task.unwrap_or_else(|| tasks.spawn(driver::run(record))),
+                task.unwrap_or_else(|| tasks.spawn(restart_on_panic(record, driver::run))),
             );
         }
         earlier.values().for_each(AbortHandle::abort);
@@ -62,6 +63,7 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
             next_schedule = Instant::now() + SCHEDULE_INTERVAL;
             let now = caravel_api::time::now();
             for volume in caravel_host::blocking(|| schedule::begin_due(&cluster, &active, now)) {
+                let _round = busy();
                 if let Err(error) = verbs
                     .update(
                         PersistentVolume::resource_type(),

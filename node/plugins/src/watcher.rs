@@ -12,7 +12,7 @@ use caravel_host::Backoff;
 use caravel_kubelet::registration::registration_client::RegistrationClient;
 use caravel_kubelet::registration::{Empty, Info, Outcome};
 use caravel_node_state::events::Events;
-use caravel_supervisor::{Component, busy};
+use caravel_supervisor::{Component, busy, restart_on_panic};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::task::{AbortHandle, JoinSet};
@@ -59,13 +59,10 @@ impl PluginWatcher {
             for (_, task) in known.extract_if(.., |socket, _| !found.contains(socket)) {
                 task.abort();
             }
-            // A task that has panicked restarts alone, so that one plugin cannot deregister the others.
-            for ((path, ..), _) in known.extract_if(.., |_, task| task.is_finished()) {
-                tracing::error!(socket = %path.display(), "a plugin's task panicked and is restarted");
-            }
             while running.try_join_next().is_some() {}
             for socket in found {
-                let task = register_with_retries(self.clone(), socket.0.clone());
+                let task =
+                    restart_on_panic((self.clone(), socket.0.clone()), register_with_retries);
                 known.entry(socket).or_insert_with(|| running.spawn(task));
             }
             drop(round);
@@ -94,7 +91,7 @@ fn scan(directory: &Path, depth: usize, found: &mut Vec<Socket>) {
     }
 }
 
-async fn register_with_retries(watcher: Arc<PluginWatcher>, socket: PathBuf) {
+async fn register_with_retries((watcher, socket): (Arc<PluginWatcher>, PathBuf)) {
     let mut backoff = Backoff::new(SCAN, MAX_BACKOFF);
     loop {
         match register(&watcher, &socket).await {

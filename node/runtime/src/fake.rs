@@ -22,6 +22,14 @@ pub trait Programs: Send + Sync {
         Ok(())
     }
 
+    /// Runs before a container's state is read.
+    async fn before_state(&self) {}
+
+    /// Runs before the containers are listed.
+    fn before_list(&self) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
     /// Only SIGKILL ends a container by itself. For any other exit, call [`Fake::finish`].
     fn signal(&self, _id: &str, _signal: i32) {}
 
@@ -118,6 +126,15 @@ impl Fake {
                 container.state = ContainerState::Interrupted(exit(started, 255, None));
             }
         }
+    }
+
+    fn state_of(&self, id: &str) -> Result<ContainerState, RuntimeError> {
+        let state = self.state.lock();
+        let container = state
+            .containers
+            .get(id)
+            .ok_or_else(|| RuntimeError::NoContainer(id.to_owned()))?;
+        Ok(container.state.clone())
     }
 
     fn end(&self, id: &str, code: i32, signal: Option<i32>) {
@@ -220,15 +237,12 @@ impl Runtime for Fake {
     }
 
     async fn state(&self, id: &str) -> Result<ContainerState, RuntimeError> {
-        let state = self.state.lock();
-        let container = state
-            .containers
-            .get(id)
-            .ok_or_else(|| RuntimeError::NoContainer(id.to_owned()))?;
-        Ok(container.state.clone())
+        self.programs.before_state().await;
+        self.state_of(id)
     }
 
     async fn list(&self) -> Result<Vec<Container>, RuntimeError> {
+        self.programs.before_list()?;
         Ok(self.state.lock().containers.values().cloned().collect())
     }
 
@@ -237,7 +251,7 @@ impl Runtime for Fake {
     }
 
     async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError> {
-        if self.state(id).await?.is_running() {
+        if self.state_of(id)?.is_running() {
             self.programs.signal(id, signal);
         }
         if signal == libc::SIGKILL {
@@ -247,7 +261,7 @@ impl Runtime for Fake {
     }
 
     async fn remove(&self, id: &str) -> Result<(), RuntimeError> {
-        if self.state(id).await.is_ok() {
+        if self.state_of(id).is_ok() {
             self.signal(id, libc::SIGKILL).await?;
         }
         self.state.lock().containers.remove(id);
@@ -255,7 +269,7 @@ impl Runtime for Fake {
     }
 
     async fn exec(&self, id: &str, spec: ExecSpec) -> Result<Session, RuntimeError> {
-        if !self.state(id).await?.is_running() {
+        if !self.state_of(id)?.is_running() {
             return Err(RuntimeError::NotRunning(id.to_owned()));
         }
         Ok(Session {
@@ -274,11 +288,11 @@ impl Runtime for Fake {
     }
 
     async fn stats(&self, id: &str) -> Result<Stats, RuntimeError> {
-        self.state(id).await.map(|_| self.programs.stats(id))
+        self.state_of(id).map(|_| self.programs.stats(id))
     }
 
     async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
-        self.state(id).await.map(|_| Written::default())
+        self.state_of(id).map(|_| Written::default())
     }
 
     async fn pod_stats(&self, pod_uid: &str) -> Result<Stats, RuntimeError> {

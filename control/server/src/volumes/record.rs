@@ -14,6 +14,7 @@ use super::error::StepError;
 const MAX_MESSAGE: usize = 1024;
 const MAX_CONFLICTS: usize = 8;
 
+#[derive(Clone)]
 pub(super) struct Record {
     pub store: Store,
     pub verbs: Internal,

@@ -89,6 +89,15 @@ impl Fault {
                 problem,
                 "remove the cause, and it recovers by itself; see `journalctl -u 'caravel*'` on that machine. Report a panic as a bug",
             ),
+            None if status.task_panics > 0 => fault(
+                Severity::Notice,
+                "component-restarted",
+                format!(
+                    "has restarted one object's task {} time(s) after a panic",
+                    status.task_panics
+                ),
+                "see `journalctl -u 'caravel*'` on that machine, and report the panic as a bug",
+            ),
             None if status.restarts > 0 => fault(
                 Severity::Notice,
                 "component-restarted",
@@ -161,6 +170,15 @@ mod tests {
             });
             assert_eq!(found, Vec::from_iter(expected), "{state}");
         }
+    }
+
+    #[test]
+    fn the_panic_of_one_objects_task_is_reported() {
+        let status = from_value(json!({"name": "pods", "state": "running", "taskPanics": 2}));
+        assert_eq!(
+            Fault::of(&status.unwrap()).unwrap().message,
+            "component pods has restarted one object's task 2 time(s) after a panic"
+        );
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use caravel_host::Backoff;
 use caravel_node_state::api::Api;
+use caravel_supervisor::restart_on_panic;
 use futures::StreamExt;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -134,13 +135,13 @@ impl WatchManager {
         while running.try_join_next().is_some() {}
         for key in held {
             open.entry(key.clone()).or_insert_with(|| {
-                let (api, known) = (api.clone(), self.known.clone());
-                running.spawn(async move {
+                let inputs = (api.clone(), self.known.clone(), key);
+                running.spawn(restart_on_panic(inputs, |(api, known, key)| async move {
                     match key.kind {
                         Kind::ConfigMap => follow::<ConfigMap>(&api, &known, &key).await,
                         Kind::Secret => follow::<Secret>(&api, &known, &key).await,
                     }
-                })
+                }))
             });
         }
     }

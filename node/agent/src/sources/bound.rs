@@ -10,7 +10,6 @@ mod statics;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +20,8 @@ use caravel_node_state::events::Kind;
 use caravel_node_state::pods::is_static;
 use caravel_node_state::reflector::{RESUME_DELAY, Relists};
 use caravel_runtime::{Container, Runtime, RuntimeError, Sandbox};
-use caravel_supervisor::busy;
-use futures::{FutureExt, StreamExt};
+use caravel_supervisor::{busy, isolated};
+use futures::StreamExt;
 use indexmap::IndexMap;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -323,9 +322,9 @@ impl Bound {
         actor.show_if_running();
         let (sender, receiver) = watch::channel(update);
         self.actors.insert(uid.clone(), sender);
+        let run = isolated(actor.run(receiver));
         self.running.spawn(async move {
-            let run = AssertUnwindSafe(Box::pin(actor.run(receiver)));
-            let panicked = run.catch_unwind().await.is_err();
+            let panicked = run.await.is_none();
             if panicked {
                 tracing::error!(uid, "a pod's actor panicked and will be restarted");
                 tokio::time::sleep(RESTART).await;
@@ -340,7 +339,13 @@ impl Bound {
         let runtime = &self.inputs.runtime;
         let (Ok(mut containers), Ok(sandboxes)) = (runtime.list().await, runtime.sandboxes().await)
         else {
-            return tracing::error!(uid, "the runtime cannot be read: restart the daemon");
+            tracing::error!(uid, "cannot read the runtime to restart a pod's actor");
+            self.actors.insert(uid.clone(), watch::Sender::new(update));
+            self.running.spawn(async move {
+                tokio::time::sleep(RESTART).await;
+                (uid, true)
+            });
+            return;
         };
         containers.retain(|container| container.spec.pod_uid == uid);
         if !containers.is_empty() {

@@ -36,7 +36,7 @@ impl Failure {
         }
     }
 
-    fn from_panic(payload: &(dyn Any + Send)) -> Self {
+    pub(crate) fn from_panic(payload: &(dyn Any + Send)) -> Self {
         let formatted = payload.downcast_ref::<String>().map(String::as_str);
         let message = formatted.or(payload.downcast_ref::<&str>().copied());
         Self::Panicked(message.unwrap_or("no message").to_owned())

@@ -4,6 +4,7 @@ mod component;
 mod failure;
 #[cfg(any(test, feature = "test-hooks"))]
 mod faults;
+mod isolation;
 mod metrics;
 mod monitor;
 mod status;
@@ -15,6 +16,7 @@ mod tests;
 
 pub use component::Component;
 pub use failure::{BoxError, Failure, Outcome};
+pub use isolation::{isolated, restart_on_panic};
 pub use monitor::{Busy, busy, busy_for, monitored};
 pub use status::{State, Status};
 pub use statuses::Statuses;

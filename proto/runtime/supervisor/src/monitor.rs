@@ -38,6 +38,7 @@ struct Record {
     started: Option<Instant>,
     restarts: u64,
     panics: u64,
+    task_panics: u64,
     failures_in_a_row: u32,
     last_failure: Option<String>,
     /// The deadline of each round in progress.
@@ -61,6 +62,11 @@ impl Monitor {
 
     pub fn current() -> Option<Arc<Self>> {
         CURRENT.try_with(Arc::clone).ok()
+    }
+
+    /// Makes the rounds of `work` count as this component's.
+    pub fn scope<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
     }
 
     /// Runs `work` as this component's. Each poll is a round, which finds a deadlock or an endless loop.
@@ -97,6 +103,14 @@ impl Monitor {
         record.failures_in_a_row
     }
 
+    pub fn record_task_panic(&self, failure: &Failure) {
+        let summary = failure.summary();
+        tracing::error!("a task of the component {} {summary}", self.name);
+        let mut record = self.record.lock();
+        record.task_panics += 1;
+        record.last_failure = Some(summary);
+    }
+
     pub fn status(&self) -> Status {
         let record = self.record.lock();
         let now = Instant::now();
@@ -112,6 +126,7 @@ impl Monitor {
             auxiliary: self.is_auxiliary,
             restarts: record.restarts,
             panics: record.panics,
+            task_panics: record.task_panics,
             crash_looping: record.recent_failures() >= CRASH_LOOP,
             last_failure: record.last_failure.clone(),
         }

@@ -31,6 +31,8 @@ pub struct Status {
     pub restarts: u64,
     /// How many of the restarts followed a panic.
     pub panics: u64,
+    /// The panics that restarted only one object's task.
+    pub task_panics: u64,
     /// It has failed three times in a row, and has not run for a minute since.
     pub crash_looping: bool,
     pub last_failure: Option<String>,

@@ -16,7 +16,7 @@ use crate::statuses::Statuses;
 
 /// How long graceful components may take to finish.
 const GRACE: Duration = Duration::from_secs(10);
-const RESTART: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+pub(crate) const RESTART: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// An essential component has ended.
 #[derive(Debug, thiserror::Error)]

@@ -80,6 +80,14 @@ impl Faults {
                 None
             }),
             Fault::Starts { seconds } => cluster.world.lock().starts_fail_until = after(seconds),
+            Fault::Runtime {
+                node,
+                hangs,
+                seconds,
+            } => {
+                let fault = (hangs, after(seconds));
+                cluster.world.lock().runtime_faults.insert(node, fault);
+            }
             Fault::Pressure { node, seconds } => {
                 *cluster.world.lock().machines[&node]
                     .hardware

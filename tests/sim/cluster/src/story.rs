@@ -158,6 +158,12 @@ pub enum Fault {
     Starts {
         seconds: u64,
     },
+    /// Reading a container's state hangs, or else it panics and listing the containers fails.
+    Runtime {
+        node: u64,
+        hangs: bool,
+        seconds: u64,
+    },
     /// The machine has almost no free memory.
     Pressure {
         node: u64,

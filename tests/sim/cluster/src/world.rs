@@ -58,6 +58,8 @@ pub struct State {
     /// The hosts whose daemons have exited by themselves.
     pub exits: Vec<(HostId, Exit)>,
     pub starts_fail_until: Duration,
+    /// For each node, whether its runtime hangs or fails, and until when.
+    pub runtime_faults: BTreeMap<u64, (bool, Duration)>,
     pub storage_lost_until: BTreeMap<u64, Duration>,
     pub panicked_at: Option<Duration>,
     /// When a user last acted, or a fault other than a wrong clock began.

@@ -18,6 +18,7 @@ impl Actor {
         let mut ended = Vec::new();
         for (name, attempts) in &mut self.seen.attempts {
             for attempt in attempts.iter_mut().filter(|a| a.running()) {
+                let _round = caravel_supervisor::busy();
                 let state = match self.executors.containers.runtime().state(&attempt.id).await {
                     Ok(state) => state,
                     Err(caravel_runtime::RuntimeError::NoContainer(_)) => ContainerState::Lost,

@@ -15,6 +15,7 @@ use crate::apps::{self, AUTOSCALED};
 use crate::database;
 use crate::host::{HostId, system::now};
 use crate::objects::count;
+use crate::story::INJECTED;
 use crate::world::World;
 
 #[derive(Clone)]
@@ -42,6 +43,15 @@ impl NodePrograms {
             .lock()
             .network
             .schedule(now() + delay, HostId::Node(node), exit);
+    }
+
+    fn runtime_fault(&self) -> Option<(bool, Duration)> {
+        // The invariants read the runtime too, from outside any host.
+        if !caravel_host::is_simulated() {
+            return None;
+        }
+        let fault = self.world.lock().runtime_faults.get(&self.node).copied();
+        fault.filter(|(_, end)| now() < *end)
     }
 
     fn with<T>(&self, id: &str, change: impl FnOnce(&mut Process) -> T) -> Option<T> {
@@ -104,6 +114,21 @@ impl Programs for NodePrograms {
             .running
             .insert(spec.id.clone(), process);
         Ok(())
+    }
+
+    async fn before_state(&self) {
+        match self.runtime_fault() {
+            Some((true, end)) => sleep(end - now()).await,
+            Some((false, _)) => panic!("{INJECTED}"),
+            None => {}
+        }
+    }
+
+    fn before_list(&self) -> Result<(), RuntimeError> {
+        match self.runtime_fault() {
+            Some((false, _)) => Err(RuntimeError::Refused(INJECTED.into())),
+            _ => Ok(()),
+        }
     }
 
     fn signal(&self, id: &str, signal: i32) {

@@ -38,6 +38,8 @@
 [28,{"fault":"panic","host":{"node":1},"component":33}]
 [28,{"fault":"panic","host":{"node":1},"component":34}]
 [28,{"fault":"panic","host":{"node":1},"component":35}]
+[30,{"fault":"panic","host":"leader","component":9}]
+[30,{"fault":"panic","host":"leader","component":8}]
 [30,{"fault":"panic","host":"leader","component":7}]
 [30,{"fault":"panic","host":"leader","component":6}]
 [30,{"fault":"panic","host":"leader","component":5}]
