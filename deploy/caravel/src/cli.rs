@@ -52,7 +52,7 @@ use std::path::PathBuf;
 #[command(
     name = "caravel",
     version,
-    about = "A Kubernetes-compatible cluster in one program",
+    about = "A Kubernetes-compatible cluster in one binary",
     args_override_self = true,
     propagate_version = true
 )]
@@ -115,7 +115,7 @@ pub enum Command {
     /// Back up, restore and move local volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// List and delete the objects of a stopped server, also if they do not fit in its memory.
+    /// List and delete the objects of a stopped server, even if they do not fit in its memory.
     #[command(subcommand)]
     Datastore(DatastoreCommand),
     /// Manage the servers of the cluster (Raft members).

@@ -11,7 +11,7 @@ pub struct DoctorArgs {
     /// Output format.
     #[arg(long, short, value_enum, default_value_t = Output::Table)]
     pub output: Output,
-    /// Show only what the failure of this machine, or of each, would cost.
+    /// Show only the predicted impact of a failure of this machine, or of each machine.
     #[arg(long, value_name = "MACHINE", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["bundle", "network"])]
     pub what_if: Option<String>,
     /// Also write a support bundle to this file, with secrets redacted.

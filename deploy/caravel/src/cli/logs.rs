@@ -20,7 +20,7 @@ pub struct LogsArgs {
     /// Search all namespaces, regardless of --namespace.
     #[arg(long, short = 'A')]
     pub all_namespaces: bool,
-    /// Keep printing new lines, also those of new pods, until interrupted.
+    /// Keep printing new lines, including those of new pods, until interrupted.
     #[arg(long, short, conflicts_with = "until")]
     pub follow: bool,
     /// Only pods with these labels, such as app=web.

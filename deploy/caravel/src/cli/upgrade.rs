@@ -56,7 +56,7 @@ pub struct ApplyArgs {
     /// Run the check and print the plan, but change nothing.
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask for confirmation. It is asked only on a terminal.
+    /// Skip the confirmation prompt, which appears only on a terminal.
     #[arg(long, short)]
     pub yes: bool,
 }
