@@ -16,7 +16,7 @@ const POLL: Duration = Duration::from_millis(100);
 /// What only the leader runs, by name.
 pub(crate) type Components = [(&'static str, Arc<Progress>); 2];
 
-const REMEDY: &str = "see the server's log. If the old program has the same fault, upgrade by hand";
+const REMEDY: &str = "see the server's log. If the old binary has the same fault, upgrade by hand";
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TrialError {
@@ -74,7 +74,7 @@ pub(crate) async fn run(
         match next(led, &components, &statuses.list()) {
             Step::Fail(error) => return Err(error),
             Step::Pass if !has_passed => {
-                tracing::info!("the new program has led the cluster on trial");
+                tracing::info!("the new binary has passed its trial as the leader");
                 caravel_upgrade::readiness::has_led();
                 has_passed = true;
             }

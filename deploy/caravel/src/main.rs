@@ -51,7 +51,7 @@ fn main() -> ExitCode {
     }
     caravel_upgrade::supervisor::restore_process_name();
     if let Some(order) = caravel_upgrade::supervisor::Order::received() {
-        let supervised = order.supervise().context("go back to the old program");
+        let supervised = order.supervise().context("roll back to the old binary");
         return supervised.unwrap_or_else(|error| fail(&error));
     }
     let role = commands::install::settings::role(&args);

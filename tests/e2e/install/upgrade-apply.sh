@@ -70,9 +70,9 @@ has "$(< "$work/failed")" 'no machine was restarted: node node-1'
 sed -i '$d' "$LAB/hosts/node-1/etc/config.yaml"
 ok "a wrong file, a user who is not an administrator and a configuration that would not start are refused"
 
-fails 'the new program exited (exit status: 3). It runs its old program again' "$faulty"
+fails 'the new binary exited (exit status: 3). It runs its old binary again' "$faulty"
 has "$(< "$work/failed")" 'Stopped after 0 of 4 machines'
-fails 'node node-1: the new program was not confirmed within 10 s' "$faulty" --timeout 10s --skip server-1,server-2,server-3
+fails 'node node-1: the new binary was not confirmed within 10 s' "$faulty" --timeout 10s --skip server-1,server-2,server-3
 for host in "${hosts[@]}"; do runs "$host" "$CARAVEL"; done
 shows 'an upgrade was rolled back' "$CARAVEL" doctor
 ok "a server that exits and a node that hangs go back to their old program, and stop the upgrade"
@@ -105,7 +105,7 @@ for host in "${hosts[@]}"; do
   cmp "$new" "$LAB/hosts/$host/bin/caravel"
   is "$(ls -A "$LAB/hosts/$host/bin")" caravel
 done
-for server in server-{1,2,3}; do shows 'has led the cluster on trial' cat "$LAB/logs/$server.log"; done
+for server in server-{1,2,3}; do shows 'has passed its trial as the leader' cat "$LAB/logs/$server.log"; done
 only_new_services() { # NODE: DNS, the Ingress proxy and the API load balancer are replaced, and the old ones reaped
   local service
   for service in dns ingress balancer; do

@@ -22,7 +22,7 @@ pub fn start(command: &Command) -> anyhow::Result<Option<&'static Installer>> {
     };
     if let Some(reason) = installer::rollback() {
         let message = format!("an upgrade was rolled back: {reason}");
-        let remedy = "the new program's log precedes this start; run `caravel upgrade apply` again";
+        let remedy = "the new binary's log precedes this start; run `caravel upgrade apply` again";
         Warning::notice(message, remedy).until_restart();
     }
     Ok(Some(installer::start(Settings {
@@ -61,8 +61,8 @@ pub async fn run(
     if let Err(error) = result {
         tracing::warn!("shutting down for an upgrade: {}", describe(&error));
     }
-    tracing::info!("starting the new program on trial");
-    Err(order.execute()).context("start the new program's supervisor")
+    tracing::info!("starting the new binary on trial");
+    Err(order.execute()).context("start the new binary's supervisor")
 }
 
 /// Completes when a server is to shut down.

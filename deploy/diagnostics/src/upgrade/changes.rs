@@ -172,7 +172,7 @@ pub const CHANGES: &[Change] = &[
         "0.4.0",
         "Service",
         |service| matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer"),
-        "it also answers on 127.0.0.1, and a load balancer without a pool on the nodes' other private addresses",
+        "it is also served on 127.0.0.1, and a load balancer without a pool on the nodes' other private addresses",
     ),
     (
         "0.4.0",

@@ -119,7 +119,7 @@ pub fn judge(facts: &Facts, report: &mut Report) {
     let level = Level::told(facts.healths().map(|it| it.level).max().unwrap_or(0));
     if level > Level::HIGHEST {
         let most = Level::HIGHEST;
-        let why = format!("the datastore is of level {level}, and this program reads up to {most}");
+        let why = format!("the datastore is of level {level}, and this binary reads up to {most}");
         add(Blocker, "datastore-level", &why);
     } else if level < Level::HIGHEST {
         let why = "once all servers are upgraded, the datastore switches to a format that the running release cannot read";

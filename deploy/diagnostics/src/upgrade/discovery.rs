@@ -206,7 +206,7 @@ impl Extensions {
                 || self.0.contains(&format!("{version}.{group}"));
             if !stays {
                 let why =
-                    "this program does not serve it: update the manifests and clients that use it";
+                    "this binary does not serve it: update the manifests and clients that use it";
                 let subject = format!("{api_version} {plural}");
                 report.add(Severity::Warning, "removed-api", subject, why);
             }

@@ -67,7 +67,7 @@ const GENERAL: &[(&str, &str)] = &[
     ),
     (
         "0.5.0",
-        "repair or delete HTTPRoutes with the reason UnsupportedValue or BudgetExceeded: what their redirects and rules without backends may match gets 500",
+        "repair or delete HTTPRoutes with the reason UnsupportedValue or BudgetExceeded: requests that may match their redirects and rules without backends get 500",
     ),
     (
         "0.5.0",
@@ -79,7 +79,7 @@ const GENERAL: &[(&str, &str)] = &[
     ),
     (
         "0.5.0",
-        "with pod-encryption, a node whose WireGuard does not answer at its node IP is dialed at its bridge address: label it trusted-address if a hostNetwork pod listens only on the node IP, or on port 53 or 9153",
+        "with pod-encryption, a node whose WireGuard does not respond at its node IP is dialed at its bridge address: label it trusted-address if a hostNetwork pod listens only on the node IP, or on port 53 or 9153",
     ),
     (
         "0.5.0",
@@ -91,7 +91,7 @@ const GENERAL: &[(&str, &str)] = &[
     ),
     (
         "0.5.0",
-        "the proxy keeps the spelling of header names, passes on 1xx responses and any Upgrade, and answers 502 for a transfer coding other than chunked",
+        "the proxy keeps the spelling of header names, passes on 1xx responses and any Upgrade, and returns 502 for a transfer coding other than chunked",
     ),
 ];
 

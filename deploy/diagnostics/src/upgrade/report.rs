@@ -82,7 +82,7 @@ impl Report {
             text.unwrap_or_else(|| "none seen".to_owned())
         };
         let mut text = format!(
-            "Program: {}\nServers: {}\nNodes:   {}\nObjects: {} checked\n\n",
+            "Binary:  {}\nServers: {}\nNodes:   {}\nObjects: {} checked\n\n",
             Version::own(),
             versions(&self.servers),
             versions(&self.nodes),
@@ -103,7 +103,7 @@ impl Report {
         }
         let verdict = if self.is_blocked() { "cannot" } else { "can" };
         text + &format!(
-            "This program {verdict} take over the cluster. Blockers: {}, warnings: {}, changes: {}.\n",
+            "This binary {verdict} take over the cluster. Blockers: {}, warnings: {}, changes: {}.\n",
             self.count(Severity::Blocker),
             self.count(Severity::Warning),
             self.count(Severity::Change)

@@ -218,7 +218,7 @@ impl Installer {
             if self.running()? == checksum {
                 return Ok(());
             }
-            let why = "that program is not uploaded and verified";
+            let why = "that binary is not uploaded and verified";
             return Err(CallError::Refused(why.to_owned()));
         }
         self.order.get_or_init(|| Order {
@@ -236,7 +236,9 @@ impl Installer {
 
     fn confirm(&self, checksum: &Checksum) -> Result<(), CallError> {
         if self.running()? != checksum {
-            return Err(CallError::Refused("another program runs".to_owned()));
+            return Err(CallError::Refused(
+                "a different binary is running".to_owned(),
+            ));
         }
         if self.must_lead() {
             // The command of release 0.4.0 repeats the call, but would stop at a refusal.

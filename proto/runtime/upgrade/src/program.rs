@@ -59,15 +59,15 @@ pub fn architecture(head: &[u8]) -> Result<&'static str, &'static str> {
         return match head.get(MACHINE) {
             Some([0x3e, 0]) => Ok("x86_64"),
             Some([0xb7, 0]) => Ok("aarch64"),
-            _ => Err("is a program for an unsupported architecture"),
+            _ => Err("is a binary for an unsupported architecture"),
         };
     }
     Err(match head {
         [b'!', b'<', b'a', b'r', b'c', b'h', ..] | [0xed, 0xab, 0xee, 0xdb, ..] => {
             "is a package: install it on each machine with the package manager"
         }
-        [0x1f, 0x8b, ..] => "is a compressed archive: unpack it, and name the program in it",
-        _ => "is not a Linux program",
+        [0x1f, 0x8b, ..] => "is a compressed archive: unpack it, and name the binary in it",
+        _ => "is not a Linux binary",
     })
 }
 
@@ -83,8 +83,8 @@ mod tests {
             (&b"\x7fELF"[..], "unsupported architecture"),
             (b"!<arch>\ndebian-binary", "is a package"),
             (b"\x1f\x8b\x08", "archive"),
-            (b"<!DOCTYPE html>", "not a Linux program"),
-            (b"", "not a Linux program"),
+            (b"<!DOCTYPE html>", "not a Linux binary"),
+            (b"", "not a Linux binary"),
         ] {
             assert!(architecture(head).unwrap_err().contains(expected));
         }

@@ -34,7 +34,7 @@ pub fn watch_panics(find: impl Fn() -> Option<String> + Send + Sync + 'static) {
 pub(crate) fn check_panics() -> Result<(), CallError> {
     match FIND_PANIC.get().and_then(|find| find()) {
         Some(name) => Err(CallError::Refused(format!(
-            "the component {name} panicked on trial: see the node's log. The old program returns when the timeout ends; if it has the same fault, upgrade by hand"
+            "the component {name} panicked on trial: see the node's log. The old binary is restored when the timeout expires; if it has the same fault, upgrade by hand"
         ))),
         None => Ok(()),
     }

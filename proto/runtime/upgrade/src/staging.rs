@@ -70,7 +70,7 @@ impl Staging {
 
     pub fn write(&self, offset: u64, size: u64, chunk: &[u8]) -> Result<(), CallError> {
         if chunk.len() > CHUNK || offset + chunk.len() as u64 > size {
-            let why = "the part is too large, or ends after the program";
+            let why = "the part is too large, or extends past the end of the binary";
             return Err(CallError::Invalid(why.to_owned()));
         }
         let file = File::options().write(true).open(self.program());
@@ -101,7 +101,7 @@ impl Staging {
     pub fn install(&self) -> io::Result<()> {
         caravel_host::files::rename(self.program(), &self.installed)?;
         if let Err(error) = caravel_host::files::flush_directory(self.parent()) {
-            tracing::warn!(%error, "a power failure may bring the old program back");
+            tracing::warn!(%error, "a power failure may bring the old binary back");
         }
         Ok(())
     }

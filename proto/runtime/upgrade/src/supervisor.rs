@@ -73,7 +73,7 @@ impl Order {
                 format!("install {}: {error}", self.staging.installed.display())
             }
             Ok(Outcome::Failed(reason)) => reason,
-            Err(error) => format!("start the new program: {error}"),
+            Err(error) => format!("start the new binary: {error}"),
         };
         let reason = reason.replace('\0', "");
         Err(daemon(RUNNING.as_ref()).env(ROLLBACK, reason).exec())
@@ -102,11 +102,11 @@ impl Order {
                 return Ok(Outcome::Terminated);
             }
             status = child.wait() => {
-                Outcome::Failed(format!("the new program exited ({}){}", status?, self.last_error()))
+                Outcome::Failed(format!("the new binary exited ({}){}", status?, self.last_error()))
             }
             _ = confirmed.recv() => Outcome::Confirmed,
             () = tokio::time::sleep(self.timeout) => {
-                Outcome::Failed(format!("the new program was not confirmed within {} s", self.timeout.as_secs()))
+                Outcome::Failed(format!("the new binary was not confirmed within {} s", self.timeout.as_secs()))
             }
         };
         send(&child, Signal::SIGTERM);

@@ -25,7 +25,7 @@ use std::time::Instant;
 
 const RESUME: &str = "run the same command again to resume";
 const INTERRUPTED: &str = "interrupted. Run the same command again to resume, and keep this first snapshot. \
-    Otherwise a machine that is on trial goes back to its old program after --timeout";
+    Otherwise a machine that is on trial rolls back to its old binary after --timeout";
 
 /// What the steps share.
 struct Upgrade {

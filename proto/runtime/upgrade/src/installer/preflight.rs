@@ -18,7 +18,7 @@ pub(super) async fn run(program: &Path) -> Result<String, CallError> {
     command.stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(TIMEOUT, command.output()).await;
     let output = output.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let output = output.map_err(|error| CallError::Io("run the new program".to_owned(), error))?;
+    let output = output.map_err(|error| CallError::Io("run the new binary".to_owned(), error))?;
     let text = |bytes: &[u8]| -> String {
         let text = String::from_utf8_lossy(bytes);
         text.trim().chars().take(MAX_TEXT).collect()
@@ -27,7 +27,7 @@ pub(super) async fn run(program: &Path) -> Result<String, CallError> {
         return Ok(text(&output.stdout));
     }
     Err(CallError::Refused(format!(
-        "the new program cannot start on this machine ({}): {}",
+        "the new binary cannot start on this machine ({}): {}",
         output.status,
         text(&output.stderr)
     )))

@@ -74,7 +74,7 @@ async fn only_a_whole_and_verified_program_is_started() {
     let machine = Machine::new(false);
     machine.upload(WORKS, 0, &WORKS[..5]).await.unwrap();
     assert_refused(machine.upload(WORKS, 6, &WORKS[6..]).await, "only 5 bytes");
-    assert_refused(machine.upload(WORKS, 5, WORKS).await, "ends after");
+    assert_refused(machine.upload(WORKS, 5, WORKS).await, "past the end");
     assert_refused(machine.upload(b"other", 2, b"her").await, "another upgrade");
     for _ in 0..2 {
         machine.upload(WORKS, 5, &WORKS[5..]).await.unwrap();
@@ -96,7 +96,7 @@ async fn a_bad_program_is_deleted() {
     for (program, sent, expected) in [
         (WORKS, &WORKS[..9], "has the SHA-256"),
         (fails, fails, "(exit status: 1): unknown key"),
-        (b"#!/absent\n", b"#!/absent\n", "run the new program"),
+        (b"#!/absent\n", b"#!/absent\n", "run the new binary"),
     ] {
         let machine = Machine::new(false);
         machine.upload(program, 0, sent).await.unwrap();

@@ -34,7 +34,7 @@ pub async fn to_all(upgrade: &Upgrade, machines: &[&Machine]) -> anyhow::Result<
         uploaded.with_context(|| machine.to_string())
     });
     uploads.await?;
-    upgrade.report("Each machine has verified the program's checksum, and its own configuration");
+    upgrade.report("Each machine has verified the binary's checksum, and its own configuration");
     Ok(())
 }
 
@@ -57,7 +57,7 @@ pub async fn to_one(
     for offset in (present..size).step_by(CHUNK) {
         let mut chunk = vec![0; CHUNK.min(usize::try_from(size - offset)?)];
         let read = program.file.read_exact_at(&mut chunk, offset);
-        read.context("read the program")?;
+        read.context("read the binary")?;
         let part = Call::Upload {
             checksum: checksum.clone(),
             offset,

@@ -100,7 +100,7 @@ fn decide(machine: &Machine, target: &Target, skipped: &[String]) -> Action {
     match (checksum == Some(&status.sha256), &status.obstacle) {
         (true, _) if status.on_trial => Action::Upgrade,
         (true, _) => Action::Current,
-        _ if status.on_trial => Action::Blocked("it has another program on trial".to_owned()),
+        _ if status.on_trial => Action::Blocked("it has another binary on trial".to_owned()),
         (_, Some(obstacle)) if obstacle.intended => Action::Skip(obstacle.message.clone()),
         (_, Some(obstacle)) => Action::Blocked(obstacle.message.clone()),
         _ if checksum.is_none() => {
@@ -193,7 +193,7 @@ impl Plan {
         let skipped = self.with(|it| matches!(it, Action::Skip(_))).count();
         match self.machines.len() - skipped {
             0 => anyhow::bail!(
-                "every machine is skipped: on each one, install the newer package or replace the program"
+                "every machine is skipped: on each one, install the newer package or replace the binary"
             ),
             _ if skipped == 0 => Ok(format!("All machines run this build of {version}.")),
             done => Ok(format!(

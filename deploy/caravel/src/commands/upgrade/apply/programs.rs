@@ -71,7 +71,7 @@ impl Programs {
         let here = std::env::consts::ARCH;
         let local = by_architecture.get(here).map(|it| it.path.clone());
         let local = local.with_context(|| {
-            format!("the new program runs the check here, so also name its file for {here}")
+            format!("the new binary runs the check here, so also name its file for {here}")
         })?;
         let version = version(&local).await;
         Ok(Self {

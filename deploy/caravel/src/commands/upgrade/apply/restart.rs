@@ -92,9 +92,9 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
         }
     }
     let outlook = if is_confirmed {
-        "It passed its trial, so it may have installed the new program"
+        "It passed its trial, so it may have installed the new binary"
     } else {
-        "It goes back to its old program by itself"
+        "It rolls back to its old binary automatically"
     };
     let complaint = complaint.unwrap_or(state);
     anyhow::bail!("it did not return: {complaint}. {outlook}")
@@ -104,7 +104,7 @@ fn rolled_back(status: &Status, state: &str) -> String {
     let reason = status.rollback.as_deref();
     let reason = reason.unwrap_or("the daemon was restarted during the trial");
     let reason: String = plain(reason).chars().take(1200).collect();
-    format!("{reason}. It runs its old program again (last state: {state})")
+    format!("{reason}. It runs its old binary again (last state: {state})")
 }
 
 /// A server that responds works. A node must also run containers, and report that it is Ready.
