@@ -54,7 +54,7 @@ pub(crate) fn malformed(error: &caravel_store::RecordError) -> Status {
 }
 
 pub(crate) fn late() -> Status {
-    Status::deadline_exceeded("the server did not answer in time")
+    Status::deadline_exceeded("the server did not respond in time")
 }
 
 /// Whether a forwarded write may have happened. Only a peer that answered knows that it did not: the client's side calls a
@@ -73,7 +73,9 @@ pub(crate) fn forwarded(status: &Status) -> ForwardError {
 /// A consensus that has stopped.
 pub(crate) fn stopped(error: &dyn std::fmt::Display) -> Status {
     let error = AnyError::error(error.to_string());
-    Status::unavailable(format!("this server no longer takes part: {error}"))
+    Status::unavailable(format!(
+        "this server no longer participates in Raft: {error}"
+    ))
 }
 
 #[cfg(test)]

@@ -213,7 +213,7 @@ impl GrpcTransport {
         let keys = answer.keys.into_iter().map(|(id, key)| {
             let key: [u8; 32] = key
                 .try_into()
-                .map_err(|_| Status::internal("a key of another length than 32 bytes"))?;
+                .map_err(|_| Status::internal("a key must be 32 bytes long"))?;
             Ok((id, key))
         });
         Ok((keys.collect::<Result<_, Status>>()?, current))
@@ -311,10 +311,10 @@ impl GrpcTransport {
                     blocking(|| assembly.push(&frame)).map_err(damaged)?;
                 }
                 Some(snapshot_part::Part::End(_)) => break,
-                None => return Err(Status::aborted("the state broke off")),
+                None => return Err(Status::aborted("the state transfer was interrupted")),
             }
         }
-        let meta = meta.ok_or_else(|| Status::data_loss("the state has no head"))?;
+        let meta = meta.ok_or_else(|| Status::data_loss("the state transfer has no header"))?;
         let image = blocking(|| assembly.finish()).map_err(damaged)?;
         Ok(Received { meta, image })
     }

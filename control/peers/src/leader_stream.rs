@@ -99,7 +99,7 @@ async fn broken(peer: Peer, look: LeaderProbe) {
         if refuses(&leader.address).await {
             tracing::info!(
                 leader = from,
-                "the leader's process has ended: asking for votes"
+                "the leader's process has exited: starting an election"
             );
             return peer.leader_ended(from).await;
         }

@@ -102,7 +102,7 @@ impl PeerServer {
             self.looks.tasks.wait().await;
         };
         if tokio::time::timeout(DRAIN, all).await.is_err() {
-            tracing::debug!("calls of other servers were cut off");
+            tracing::debug!("calls from other servers were aborted");
         }
     }
 }
@@ -148,7 +148,7 @@ pub fn serve(
         // The socket was registered with the runtime that bound it.
         let listener = match listener.into_std().and_then(TcpListener::from_std) {
             Ok(listener) => listener,
-            Err(error) => return tracing::error!(%error, "the peers' port cannot be served"),
+            Err(error) => return tracing::error!(%error, "cannot serve the peer port"),
         };
         // Accepted sockets inherit it.
         if let Err(error) = SockRef::from(&listener).set_tcp_user_timeout(Some(UNACKNOWLEDGED)) {
@@ -159,7 +159,7 @@ pub fn serve(
             .serve_with_incoming_shutdown(connections, ended.cancelled_owned())
             .await;
         if let Err(error) = served {
-            tracing::error!(%error, "the peers' port ended");
+            tracing::error!(%error, "the peer listener failed");
         }
     });
     let ended = stop.clone();

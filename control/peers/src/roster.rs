@@ -41,17 +41,17 @@ impl Member {
 /// Why the roster was not read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RosterError {
-    #[error("the roster's record of server {0} cannot be read")]
+    #[error("the member record of server {0} cannot be read")]
     Unreadable(u64),
     #[error("server {0} was removed from the cluster. Join again as a new server, with a token")]
     Removed(u64),
     #[error(
-        "server {0} is known with another disk. A server whose disk was lost must join again as a new one, with a token"
+        "server {0} is registered with a different disk. A server whose disk was lost must join again as a new one, with a token"
     )]
     OtherDisk(u64),
-    #[error("there is no server {0} on the roster")]
+    #[error("there is no server {0} in the member list")]
     Unknown(u64),
-    #[error("too many servers join at once; try again")]
+    #[error("too many servers are joining at once; try again")]
     Busy,
     #[error(transparent)]
     NoQuorum(#[from] NoQuorum),

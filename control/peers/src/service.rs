@@ -44,7 +44,7 @@ impl PeerService {
 
     fn check<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         Caller::check(request, self.membership.store()).inspect_err(|status| {
-            tracing::debug!(%status, "a call of another server was refused");
+            tracing::debug!(%status, "a call from another server was refused");
         })
     }
 
@@ -101,10 +101,12 @@ impl PeerService {
                 Ok(Some(SnapshotPart {
                     part: Some(Part::End(sent)),
                 })) => return transfer.finish(sent).map_err(refused),
-                Ok(Some(_)) => return Err(Status::invalid_argument("a part out of place")),
+                Ok(Some(_)) => {
+                    return Err(Status::invalid_argument("a snapshot part is out of order"));
+                }
                 Ok(None) => {
                     self.incoming.keep(transfer);
-                    return Err(Status::aborted("the snapshot broke off"));
+                    return Err(Status::aborted("the snapshot transfer was interrupted"));
                 }
                 Err(status) => {
                     self.incoming.keep(transfer);
@@ -177,7 +179,7 @@ impl PeerRpc for PeerService {
                     .ok()
                     .and_then(|frame| followed(&peer, &frame.body).ok());
                 if read.is_none() {
-                    tracing::debug!(from = caller.from, "a stream of appends broke off");
+                    tracing::debug!(from = caller.from, "a replication stream was interrupted");
                 }
                 read
             })
@@ -234,7 +236,9 @@ impl PeerRpc for PeerService {
             part: Some(Part::Begin(begin)),
         }) = parts.message().await?
         else {
-            return Err(Status::invalid_argument("a snapshot begins with its head"));
+            return Err(Status::invalid_argument(
+                "a snapshot must begin with its header",
+            ));
         };
         let head = followed(&self.peer, &begin.head);
         let head: SnapshotHead = head.map_err(|error| malformed(&error))?;
@@ -269,7 +273,7 @@ impl PeerRpc for PeerService {
         };
         tracing::warn!(
             to = caller.from,
-            "a server lost its objects and gets this one's"
+            "sending this server's objects to a server that lost its own"
         );
         Ok(Response::new(
             parts(&[], &head, image.frames(), 0).map(Ok).boxed(),
@@ -306,7 +310,7 @@ impl PeerRpc for PeerService {
     async fn keys(&self, request: Request<KeysRequest>) -> Result<Response<KeysResponse>, Status> {
         let caller = self.check(&request)?;
         let (keys, current) = self.membership.store().keys();
-        tracing::info!(to = caller.from, "handed the key ring to another server");
+        tracing::info!(to = caller.from, "sent the key ring to another server");
         let keys = keys.into_iter().map(|(id, key)| (id, key.to_vec()));
         Ok(Response::new(KeysResponse {
             keys: keys.collect(),
@@ -332,7 +336,7 @@ impl PeerRpc for PeerService {
         let HoldKeyRequest { id, key } = request.into_inner();
         let key: [u8; 32] = key
             .try_into()
-            .map_err(|_| Status::invalid_argument("a key has 32 bytes"))?;
+            .map_err(|_| Status::invalid_argument("a key must be 32 bytes long"))?;
         let store = self.membership.store().clone();
         let held = caravel_host::try_spawn_blocking(move || store.hold_key(id, key)).await;
         match held {
@@ -346,7 +350,7 @@ impl PeerRpc for PeerService {
         tracing::info!(
             from = caller.from,
             key = id,
-            "holds a key that was handed over"
+            "received an encryption key from another server"
         );
         Ok(Response::new(HoldKeyResponse {}))
     }
@@ -422,7 +426,11 @@ impl PeerRpc for PeerService {
             Some(Change::Remove(id)) => here.remove(id).await.map(|()| 0),
             Some(Change::Promote(id)) => here.promote(id).await.map(|()| 0),
             Some(Change::Lead(id)) => here.lead((id != 0).then_some(id)).await,
-            None => return Err(Status::invalid_argument("no change is asked for")),
+            None => {
+                return Err(Status::invalid_argument(
+                    "the request specifies no membership change",
+                ));
+            }
         };
         let leader = done.map_err(|error| changed(&error))?;
         Ok(Response::new(ChangeResponse { leader }))

@@ -317,7 +317,7 @@ async fn strangers_and_refilled_disks_are_refused() {
     // A server's own certificate on a disk that was wiped and filled anew, and one under another's number.
     let wiped = Server::start(&authority, 2, Some(cluster)).await;
     let refused = wiped.transport.keys(&to).await.unwrap_err();
-    assert!(refused.message().contains("another disk"), "{refused}");
+    assert!(refused.message().contains("a different disk"), "{refused}");
     let mut lies = servers[1].store.identity();
     lies.node = 3;
     let issued = authority.issue_peer(2).unwrap();

@@ -152,7 +152,7 @@ fn length(from: &mut impl Read, sum: &mut Sha256) -> Result<u32, BackupError> {
 
 fn exact(from: &mut impl Read, into: &mut [u8], sum: &mut Sha256) -> Result<(), BackupError> {
     from.read_exact(into).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => BackupError::Damaged("it ends early"),
+        io::ErrorKind::UnexpectedEof => BackupError::Damaged("it is truncated"),
         _ => BackupError::Io(error),
     })?;
     sum.update(&*into);
@@ -340,7 +340,7 @@ pub(crate) fn write(
 fn answered(reply: &mut oneshot::Receiver<io::Result<()>>) -> Result<(), BackupError> {
     reply
         .try_recv()
-        .map_err(|_| BackupError::Io(io::Error::other("the disk did not answer")))?
+        .map_err(|_| BackupError::Io(io::Error::other("the disk did not respond")))?
         .map_err(BackupError::Io)
 }
 

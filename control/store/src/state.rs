@@ -66,9 +66,7 @@ pub(crate) enum NotDone {
     #[error(transparent)]
     Conflict(#[from] Conflict),
     /// What it changes is not what its author saw at that very revision: this replica has another state than the others.
-    #[error(
-        "{0} is not what others have at its revision: this replica's state differs from theirs"
-    )]
+    #[error("{0} differs from other replicas at its revision: this replica's state has diverged")]
     Differs(Key),
 }
 

@@ -350,7 +350,7 @@ impl Store {
             };
             if !matches!(led, Ok(Ok(_))) {
                 return Err(OpenError::Raft(
-                    "this server could not make itself the leader in time".into(),
+                    "this server could not become the leader in time".into(),
                 ));
             }
         }
@@ -584,7 +584,7 @@ impl Store {
         if let Some(ended) = ended
             && timeout(SHUTDOWN_WITHIN, ended).await.is_err()
         {
-            tracing::warn!("the store's disk thread did not end in time");
+            tracing::warn!("the store's disk thread did not exit in time");
         }
     }
 }

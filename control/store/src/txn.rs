@@ -200,7 +200,7 @@ pub enum CommitError {
     #[error("no quorum of servers can be reached")]
     NoQuorum,
     /// Too many writes are under way. Nothing was changed; try again later.
-    #[error("too many writes are under way")]
+    #[error("too many writes are in flight")]
     Busy,
     /// The leader's disk is full; the text names it. Nothing was changed.
     #[error("{0}")]
@@ -209,7 +209,7 @@ pub enum CommitError {
     #[error("the object is larger than {limit} bytes", limit = MAX_OBJECT)]
     TooLarge,
     /// The epoch of `commit_under` is over. Nothing was changed.
-    #[error("this server's leadership has ended")]
+    #[error("this server is no longer the leader")]
     Deposed,
 }
 

@@ -76,7 +76,7 @@ own start node-1
 kubectl create deployment later --image=busybox:1.36 -- sleep 3600 > /dev/null
 kubectl rollout status deployment/later --timeout=60s > /dev/null
 ok "the leader was killed: another leads, and a node that was told of nobody else starts pods, and itself again"
-has "$("$CARAVEL" member transfer-leadership "$first" 2>&1 || true)" 'does not answer'
+has "$("$CARAVEL" member transfer-leadership "$first" 2>&1 || true)" 'does not respond'
 own start "$first"
 eventually 60 kubectl --server "https://$(address "$first"):6443" get configmap after-the-leader
 ok "it came back"

@@ -82,8 +82,8 @@ fn without_majority(voters: impl Iterator<Item = u64>, full: &BTreeSet<u64>) -> 
         all => ("disks of servers", format!("{} are", all.join(" and "))),
     };
     Some(format!(
-        "the {servers} {short} full: there is no majority of servers with room for more. Writes are refused until there is; \
-         remove files there or enlarge those disks, and the servers go on by themselves",
+        "the {servers} {short} full: there is no majority of servers with free space. Writes are refused until there is; \
+         remove files there or enlarge those disks, and the servers recover automatically",
     ))
 }
 
@@ -137,7 +137,7 @@ impl Alarm {
         self.0.short.load(Ordering::Relaxed).then(|| {
             format!(
                 "the disk of this server is full: there is no room in {} for {} MiB more. Writes are refused until there is; \
-                 remove files from that disk or enlarge it, and the server goes on by itself",
+                 remove files from that disk or enlarge it, and the server recovers automatically",
                 self.0.dir.display(),
                 RUNWAY >> 20
             )
@@ -159,9 +159,9 @@ impl Alarm {
         }
         let dir = self.0.dir.display();
         if short {
-            tracing::error!(%dir, ?room, "the disk is full: writes are refused until there is room");
+            tracing::error!(%dir, ?room, "the disk is full: writes are refused until space is freed");
         } else {
-            tracing::info!(%dir, "there is room on the disk again");
+            tracing::info!(%dir, "the disk has free space again");
         }
     }
 }

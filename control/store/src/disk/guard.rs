@@ -84,7 +84,7 @@ impl Guard {
         let (sequence, slot, now) = newest.ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                "neither of its two records is whole",
+                "neither of its two records is intact",
             )
         })?;
         // A process that was killed may have left it unsynced, and the other slot is written next.

@@ -265,7 +265,7 @@ impl Writer {
     }
 
     fn fail(&mut self, error: &io::Error) {
-        tracing::error!(%error, "writing to the store's disk failed; this server stops taking part");
+        tracing::error!(%error, "writing to the store's disk failed; this server stops participating in Raft");
         self.failed = Some(format!("the store's disk failed: {error}"));
     }
 
@@ -550,7 +550,7 @@ pub(crate) fn open_log_entry(
     if entry.log_id.index == index {
         Ok(entry)
     } else {
-        Err(bad("it belongs elsewhere".into()))
+        Err(bad("it is stored under the wrong index".into()))
     }
 }
 

@@ -334,7 +334,7 @@ fn open_backend(
         Witness::ToMake(path) if log_end > 0 || vote.is_some() => {
             return Err(damaged(
                 &path,
-                "it is missing, so nothing tells whether the database is whole".into(),
+                "it is missing, so the database's integrity cannot be verified".into(),
             ));
         }
         Witness::ToMake(path) => {
@@ -358,9 +358,7 @@ fn open_backend(
                 )));
             }
             if vote < said.vote {
-                return Err(wrong(
-                    "it has forgotten a vote that this server gave".into(),
-                ));
+                return Err(wrong("it has lost a vote that this server cast".into()));
             }
             Some(guard)
         }
@@ -376,7 +374,7 @@ fn open_backend(
     let written = applied.as_ref().ok().and_then(|applied| applied.log_id);
     let loaded = match &applied {
         Ok(applied) if applied.log_id < purged => Err(invalid(
-            "its objects are older than its log reaches back".into(),
+            "its objects are older than the start of its log".into(),
         )),
         Ok(applied) => load_state(
             &mut *backend,

@@ -30,7 +30,7 @@ pub enum RecordError {
         "the record is of version {0}, which this release does not know. Start the release that wrote it, or a newer one"
     )]
     Version(u8),
-    #[error("the record ends early or has an unknown part")]
+    #[error("the record is truncated or has an unknown part")]
     Malformed,
     #[error("the record's object cannot be read: {0}")]
     Object(#[from] caravel_api::MetaError),

@@ -126,7 +126,7 @@ fn install(writer: &mut Writer, received: Received) -> io::Result<()> {
     while writer.step() {}
     installed
         .try_recv()
-        .map_err(|_| io::Error::other("the disk did not answer"))??;
+        .map_err(|_| io::Error::other("the disk did not respond"))??;
     tracing::warn!(
         objects,
         "repaired: the objects were copied from another server"

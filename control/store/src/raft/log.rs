@@ -195,7 +195,7 @@ impl LogStore {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!(
-                    "the log has a hole: {} of {wanted} entries from {from}",
+                    "the log has a gap: {} of {wanted} entries from {from}",
                     entries.len()
                 ),
             ));

@@ -140,7 +140,7 @@ impl Machine {
                 EntryPayload::Normal(Command::Raise(raise)) => {
                     if raise.epoch == under {
                         state.raise(raise.to);
-                        tracing::info!(level = %state.level(), "the level of the cluster");
+                        tracing::info!(level = %state.level(), "raised the level of the cluster");
                     }
                     Outcomes::default()
                 }

@@ -64,9 +64,9 @@ pub enum RaiseError {
         "the level of the cluster stays at {level}: server {server} supports no more. Start the newer release there, or remove it"
     )]
     Unsupported { server: u64, level: Level },
-    #[error("the level of the cluster stays as it is: server {0} did not say what it supports")]
+    #[error("the level of the cluster stays as it is: server {0} did not report what it supports")]
     Unheard(u64),
-    #[error("this server's leadership has ended")]
+    #[error("this server is no longer the leader")]
     Deposed,
     #[error("the outcome is unknown: the level may have been raised")]
     Unknown,

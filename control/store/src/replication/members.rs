@@ -67,10 +67,10 @@ pub enum MemberError {
     NotLeader(Option<Target>),
     #[error("there is no member {0}")]
     Unknown(u64),
-    #[error("another change of the membership is under way; try again when it is done")]
+    #[error("another membership change is in progress; try again when it is done")]
     Busy,
     #[error(
-        "without server {id}, only {living} of {voters} voters would be reachable, which is no majority. Start or remove the unreachable servers first"
+        "without server {id}, only {living} of {voters} voters would be reachable, which is not a majority. Start or remove the unreachable servers first"
     )]
     Majority {
         id: u64,
@@ -91,7 +91,7 @@ pub enum MemberError {
     },
     #[error("no other voter is reachable to become the leader")]
     Nobody,
-    #[error("server {0} does not answer: it cannot take the leadership")]
+    #[error("server {0} does not respond: it cannot become the leader")]
     Silent(u64),
     #[error("the outcome is unknown: {0}")]
     Unsettled(String),
@@ -294,7 +294,7 @@ impl Members {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => {
                     return Err(MemberError::Unsettled(format!(
-                        "server {to} did not take the leadership in time"
+                        "server {to} did not become the leader in time"
                     )));
                 }
             }

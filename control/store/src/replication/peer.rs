@@ -70,7 +70,7 @@ impl Peer {
     /// (`Store::failure`) rather than go on without.
     pub fn halt(&self, why: &dyn std::fmt::Display) {
         self.halt.now(format!(
-            "another server sent what this release does not know: {why}"
+            "another server sent a message that this release cannot decode: {why}"
         ));
     }
 

@@ -31,7 +31,7 @@ const HEADER: usize = 8;
 pub enum TransferError {
     #[error("the snapshot's bytes are damaged")]
     Damaged,
-    #[error("the snapshot ends early: {found} of {expected} objects")]
+    #[error("the snapshot is truncated: {found} of {expected} objects")]
     Short { found: u64, expected: u64 },
     #[error(
         "the snapshot is of a version that this release does not know. Use the release that made it, or a newer one"

@@ -176,7 +176,7 @@ async fn an_entry_that_cannot_be_applied_stops_the_replica_and_is_not_skipped() 
             Level::FIRST,
             "was proposed while the cluster was at level 1",
         ),
-        (Level::SPLICES, "this replica's state differs from theirs"),
+        (Level::SPLICES, "this replica's state has diverged"),
     ] {
         let (mut disk, last) = used(level).await;
         let index = last.index + 1;

@@ -147,8 +147,8 @@ fn failed(error: sled::Error) -> io::Error {
         sled::Error::Io(error) => error,
         sled::Error::Corruption { at, .. } => damaged(match at {
             // Only what it appends to is read by position.
-            Some(at) => format!("its file db is not as it was written at byte {}", at.lid()),
-            None => "one of its files (conf, db, snap.*) is not as it was written".to_owned(),
+            Some(at) => format!("its file db is corrupt at byte {}", at.lid()),
+            None => "one of its files (conf, db, snap.*) is corrupt".to_owned(),
         }),
         other => io::Error::other(other.to_string()),
     }
@@ -475,7 +475,7 @@ impl Backend for SledBackend {
             let files = [&self.disk.file].into_iter().chain(self.log.growing());
             let rooms = files.map(|file| {
                 runway(file).unwrap_or_else(|error| {
-                    tracing::debug!(%error, "the room on the disk is not known");
+                    tracing::debug!(%error, "cannot determine the free disk space");
                     DiskSpace::Enough
                 })
             });

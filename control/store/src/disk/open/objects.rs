@@ -101,7 +101,7 @@ fn redo_log(
     tracing::info!(
         from = next,
         end,
-        "objects were being written: their log is redone"
+        "a write of objects was interrupted: replaying the log"
     );
     while next < end {
         let first = next;

@@ -76,7 +76,7 @@ impl Disk {
             .map_err(|error| match error {
                 // Its settings, which are never changed, are read as others; sled blames another version of itself.
                 sled::Error::Unsupported(why) => {
-                    damaged(format!("its file conf is not as it was written: {why}"))
+                    damaged(format!("its file conf is corrupt: {why}"))
                 }
                 // It names the file that it cannot lock.
                 sled::Error::Io(error) if error.raw_os_error().is_none() => {

@@ -49,7 +49,7 @@ impl<K> Joiner<K> {
             .ok_or_else(|| damaged("a record is too short".into()))?;
         if header[0] != VERSION {
             return Err(damaged(format!(
-                "a record has version {}, which this program does not know",
+                "a record has version {}, which this binary does not support",
                 header[0]
             )));
         }
@@ -62,10 +62,10 @@ impl<K> Joiner<K> {
         let (_, left, record) = self
             .open
             .as_mut()
-            .ok_or_else(|| damaged("a piece has no beginning".into()))?;
+            .ok_or_else(|| damaged("a record's first chunk is missing".into()))?;
         *left = left
             .checked_sub(1)
-            .ok_or_else(|| damaged("a record has too many pieces".into()))?;
+            .ok_or_else(|| damaged("a record has too many chunks".into()))?;
         record.extend_from_slice(value);
         let count = 1 + record.len().saturating_sub(1).div_euclid(PIECE) as u32;
         Ok(self.take(count))
@@ -78,7 +78,7 @@ impl<K> Joiner<K> {
 
     pub fn end(&self) -> io::Result<()> {
         if self.open.is_some() {
-            Err(damaged("a record lacks pieces".into()))
+            Err(damaged("a record is missing chunks".into()))
         } else {
             Ok(())
         }
