@@ -28,7 +28,7 @@ pub enum QueryError {
     TooMany(#[from] TooMany),
     #[error(transparent)]
     Prometheus(#[from] PrometheusError),
-    #[error("not every node has told of these series yet; try again in a few seconds")]
+    #[error("not every node has reported these series yet; try again in a few seconds")]
     NotYet,
     #[error("the metric has more series than the namespace's limits allow")]
     TooLarge,
@@ -75,7 +75,7 @@ impl Adapter {
     }
 
     pub fn of_prometheus(rules: Rules, prometheus: Prometheus) -> Self {
-        let listed = Err("Prometheus was not asked yet".to_owned());
+        let listed = Err("Prometheus has not been queried yet".to_owned());
         Self::new(rules, From::Prometheus(prometheus, RwLock::new(listed)))
     }
 
@@ -203,7 +203,7 @@ impl Adapter {
                     *self.catalogue.lock() = None;
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the metrics that Prometheus has cannot be listed");
+                    tracing::warn!(%error, "cannot list the metrics in Prometheus");
                     // An older list is better than none.
                     let mut families = families.write();
                     if families.is_err() {

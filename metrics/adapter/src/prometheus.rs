@@ -36,17 +36,17 @@ pub struct PrometheusConfig {
 
 #[derive(Debug, thiserror::Error)]
 pub enum PrometheusError {
-    #[error("--prometheus-url {0:?} is no address such as http://prometheus:9090")]
+    #[error("--prometheus-url {0:?} is not a valid URL, such as http://prometheus:9090")]
     Url(String),
     #[error("read {0}")]
     File(PathBuf, #[source] std::io::Error),
     #[error("read --prometheus-ca-file")]
     Tls(#[from] caravel_http::TlsError),
-    #[error("ask Prometheus: {0}")]
+    #[error("query Prometheus: {0}")]
     Asked(String),
-    #[error("Prometheus refuses: {0}")]
+    #[error("Prometheus rejected the query: {0}")]
     Refused(String),
-    #[error("no answer from Prometheus within {0:?}")]
+    #[error("no response from Prometheus within {0:?}")]
     Late(Duration),
 }
 
@@ -80,7 +80,7 @@ impl Prometheus {
             }
             Data::Scalar(point) => Ok(Value::Number(value(&point))),
             Data::Matrix(_) | Data::String(_) => Err(PrometheusError::Refused(format!(
-                "{text} gives no number for each series"
+                "{text} does not return an instant vector or a scalar"
             ))),
         }
     }

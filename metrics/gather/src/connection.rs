@@ -22,7 +22,7 @@ pub(crate) enum ScrapeError {
     Http(String, #[source] hyper::Error),
     #[error("{0}: {1}")]
     Status(String, StatusCode),
-    #[error("{0}: the answer is longer than {1} bytes")]
+    #[error("{0}: the response is longer than {1} bytes")]
     TooLong(String, usize),
     #[error("{0}: {1}")]
     Body(String, #[source] Box<dyn std::error::Error + Send + Sync>),

@@ -222,7 +222,7 @@ async fn round(
         let outcome = timeout_at(until, asked).await.unwrap_or_else(|_| {
             // Cut off in the middle of something.
             *connection = None;
-            Err(format!("no answer within {within:?}"))
+            Err(format!("no response within {within:?}"))
         });
         tell(&node.name, reading.path(), &outcome, silent);
         if outcome.is_err() {
@@ -234,8 +234,8 @@ async fn round(
 /// Says once that a node fell silent, and once that it is back.
 fn tell(node: &str, path: &str, outcome: &Result<(), String>, silent: &mut bool) {
     match outcome {
-        Err(why) if !*silent => tracing::info!(node, path, why, "a node's metrics cannot be read"),
-        Ok(()) if *silent => tracing::info!(node, path, "a node's metrics can be read again"),
+        Err(why) if !*silent => tracing::info!(node, path, why, "cannot scrape a node's metrics"),
+        Ok(()) if *silent => tracing::info!(node, path, "a node's metrics can be scraped again"),
         _ => {}
     }
     *silent = outcome.is_err();

@@ -111,7 +111,7 @@ impl Page {
             if TARGET_LABELS.contains(&&*labels[index].0) {
                 labels[index].0 = exported(&labels, &labels[index].0).into();
             } else if labels[index].0 == NAME {
-                return Err(BadPage(format!("label {NAME} is not for pods to set")));
+                return Err(BadPage(format!("label {NAME} is reserved")));
             }
         }
         let pairs = labels.iter().map(|(k, v)| (&**k, &**v)).collect();
@@ -120,7 +120,7 @@ impl Page {
         match self.samples.entry(series) {
             Entry::Occupied(there) if same(*there.get(), value) => Ok(()),
             Entry::Occupied(there) => Err(BadPage(format!(
-                "series {} is there twice, with different values",
+                "series {} appears twice, with different values",
                 there.key()
             ))),
             Entry::Vacant(_) if full => Err(BadPage(format!("more than {} series", self.most))),

@@ -67,8 +67,13 @@ impl Target {
                 Scheme::Https => 443,
             })),
         };
-        let port = port
-            .ok_or_else(|| refusal(PORT, annotation(PORT).unwrap_or_default(), "no port number"))?;
+        let port = port.ok_or_else(|| {
+            refusal(
+                PORT,
+                annotation(PORT).unwrap_or_default(),
+                "not a valid port number",
+            )
+        })?;
         let path = annotation(PATH).unwrap_or("/metrics");
         if path.bytes().any(|b| b <= b' ' || b == 0x7f || b == b'#') {
             return Err(refusal(PATH, path, "no path"));
@@ -171,7 +176,7 @@ mod tests {
             (
                 &[asked, ("port", "web")],
                 None,
-                "annotation prometheus.io/port: \"web\" is no port number",
+                "annotation prometheus.io/port: \"web\" is not a valid port number",
             ),
             (
                 &[asked, ("path", "/a b")],

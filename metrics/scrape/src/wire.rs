@@ -151,7 +151,7 @@ impl Answer {
                 };
             }
             if overhead > MOST_OVERHEAD {
-                return Err("the answer has too many parts".into());
+                return Err("the response has too many parts".into());
             }
         }
         Self::decode(body).map_err(|error| error.to_string())

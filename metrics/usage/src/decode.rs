@@ -67,7 +67,7 @@ pub(crate) fn page(body: &[u8], now: i64) -> Result<Page<'_>, Unreadable> {
         let Some((family, of_node)) = family(line) else {
             continue;
         };
-        let bad = || Unreadable(format!("line {number} is no sample"));
+        let bad = || Unreadable(format!("line {number} is not a valid sample"));
         let line = std::str::from_utf8(line).map_err(|_| bad())?;
         let (labels, value, at) = split(line).ok_or_else(bad)?;
         let sample = if of_node {
@@ -130,8 +130,9 @@ fn by_pod<'a>(containers: &[(&'a str, Sample)]) -> Result<Vec<PodPoints<'a>>, Un
                 label(labels, "container")?,
             ))
         })();
-        let (namespace, pod, container) =
-            names.ok_or_else(|| Unreadable(format!("no container's labels: {labels}")))?;
+        let (namespace, pod, container) = names.ok_or_else(|| {
+            Unreadable(format!("the labels do not identify a container: {labels}"))
+        })?;
         named.push((namespace, pod, container, sample.complete()));
     }
     named.sort_unstable_by_key(|(namespace, pod, container, _)| (*namespace, *pod, *container));
@@ -206,7 +207,7 @@ pod_cpu_usage_seconds_total{namespace="n",pod="p"} 2.5 2000
         for value in ["NaN", "+Inf", "-1", "", "x", "1 2 3", "1 x", "\u{1}"] {
             let text = format!("up 1\nnode_cpu_usage_seconds_total {value}\n");
             let refused = page(text.as_bytes(), 9).unwrap_err();
-            assert_eq!(refused.0, "line 2 is no sample", "{value:?}");
+            assert_eq!(refused.0, "line 2 is not a valid sample", "{value:?}");
         }
         for labels in [
             "",

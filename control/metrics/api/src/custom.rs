@@ -230,7 +230,7 @@ impl CustomMetrics {
             }
             // Upstream wants a value for each object, too.
             Value::Number(_) => Err(ApiError::internal(
-                "unable to fetch metrics: the rule's query gives one number, not one for each object",
+                "unable to fetch metrics: the rule's query returns a scalar, not a value for each object",
             )),
         }
     }

@@ -108,7 +108,7 @@ impl ComputedApi for ResourceMetrics {
         let selected = Selected::parse(asked, what)?;
         if !self.progress.is_known() {
             return Err(ApiError::unavailable(
-                "this server leads since a moment ago and is still gathering the nodes' metrics; try again in a few seconds",
+                "this server has just become the leader and is still gathering the nodes' metrics; try again in a few seconds",
             ));
         }
         let look = UsageView {

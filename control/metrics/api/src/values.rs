@@ -65,12 +65,12 @@ pub(crate) fn catalogue(
     // A Prometheus knows at once; nodes have to be asked first.
     if adapter.nodes().is_some() && !progress.is_known() {
         return Err(ApiError::unavailable(
-            "this server leads since a moment ago and is still asking the nodes for metrics; try again in a few seconds",
+            "this server has just become the leader and is still scraping the nodes; try again in a few seconds",
         ));
     }
-    adapter.catalogue().map_err(|why| {
-        ApiError::unavailable(format!("it is not known which metrics there are: {why}"))
-    })
+    adapter
+        .catalogue()
+        .map_err(|why| ApiError::unavailable(format!("cannot list the available metrics: {why}")))
 }
 
 /// The metric's own selector, in the form of an object.

@@ -263,7 +263,7 @@ async fn a_prometheus_as_the_source() {
         unknown,
         json!([
             503,
-            "it is not known which metrics there are: Prometheus was not asked yet"
+            "cannot list the available metrics: Prometheus has not been queried yet"
         ])
     );
 
@@ -286,7 +286,6 @@ async fn a_prometheus_as_the_source() {
         () = prometheus(listener, says) => unreachable!(),
         () = adapter.follow() => unreachable!(),
     };
-    let message =
-        "Internal error occurred: unable to fetch metrics: Prometheus refuses: query timed out";
+    let message = "Internal error occurred: unable to fetch metrics: Prometheus rejected the query: query timed out";
     assert_eq!(answer, json!([500, message]));
 }

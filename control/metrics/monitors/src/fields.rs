@@ -31,25 +31,25 @@ impl Finding {
 
 /// Fields without which a page can still be read, and what holds instead.
 const IGNORED: &[(&str, &str)] = &[
-    ("interval", "pages are read every 15s"),
-    ("scrapeTimeout", "a page may take 5s"),
+    ("interval", "targets are scraped every 15s"),
+    ("scrapeTimeout", "the scrape timeout is 5s"),
     (
         "honorTimestamps trackTimestampsStaleness",
-        "timestamps in pages are not used",
+        "scraped timestamps are not used",
     ),
     (
         "followRedirects",
         "redirects are followed within the same address and port",
     ),
-    ("enableHttp2", "pages are read by HTTP/1.1"),
-    ("filterRunning", "only running pods are read"),
+    ("enableHttp2", "targets are scraped over HTTP/1.1"),
+    ("filterRunning", "only running pods are scraped"),
     (
         "scrapeProtocols fallbackScrapeProtocol scrapeClassicHistograms scrapeNativeHistograms",
         "formats are fixed",
     ),
     (
         "nativeHistogramBucketLimit nativeHistogramMinBucketFactor convertClassicHistogramsToNHCB",
-        "only classic histograms are read",
+        "only classic histograms are scraped",
     ),
     (
         "targetLimit labelLimit labelNameLengthLimit labelValueLengthLimit bodySizeLimit",

@@ -280,9 +280,9 @@ impl Selection {
 /// Why a selected target is not scraped.
 #[derive(Debug, thiserror::Error)]
 enum TargetError {
-    #[error("the same page is already read for {0}")]
+    #[error("the same metrics endpoint is already scraped for {0}")]
     Duplicate(String),
-    #[error("a pod has more than {MOST_PAGES_OF_POD} pages")]
+    #[error("a pod has more than {MOST_PAGES_OF_POD} metrics endpoints")]
     PodIsFull,
     #[error(
         "the pods' namespace has used up its share of a node's {MOST_BYTES_OF_NODE} bytes of targets"

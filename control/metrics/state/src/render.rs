@@ -30,7 +30,7 @@ pub async fn with_snapshot<T: Send + 'static>(
     let turn = TURN.acquire().await.map_err(ApiError::internal)?;
     if !*store.contact().borrow() {
         return Err(ApiError::unavailable(
-            "this server is not in touch with a majority of the servers; ask another",
+            "this server cannot reach a majority of the servers; try another server",
         ));
     }
     let snapshot = store.snapshot();

@@ -80,9 +80,7 @@ impl<'a> Reader<'a> {
     fn sum(&mut self) -> Result<Query, BadQuery> {
         self.depth += 1;
         if self.depth > DEEPEST {
-            return Err(BadQuery(format!(
-                "more than {DEEPEST} brackets within each other"
-            )));
+            return Err(BadQuery(format!("more than {DEEPEST} nested parentheses")));
         }
         let mut left = self.product()?;
         loop {
@@ -222,7 +220,7 @@ impl<'a> Reader<'a> {
         let selector = self.matchers(name)?;
         if selector.exactly(NAME).is_none_or(str::is_empty) {
             return Err(BadQuery(
-                "a series must be called by its whole name here".into(),
+                "a selector must have an exact metric name here".into(),
             ));
         }
         Ok(selector)
@@ -319,7 +317,7 @@ impl<'a> Reader<'a> {
             total = number.saturating_mul(*ms).saturating_add(total);
         }
         if total == 0 {
-            return Err(self.wrong("a length of time such as 2m"));
+            return Err(self.wrong("a duration such as 2m"));
         }
         if total > LONGEST_MS {
             let said = &start[..start.len() - self.rest.len()];
@@ -452,7 +450,7 @@ mod tests {
             ("rate(a)", "! expected [ at \")\""),
             (
                 r#"{__name__=~"a.*"}"#,
-                "! a series must be called by its whole name here",
+                "! a selector must have an exact metric name here",
             ),
             ("sum(a", "! expected ), not the end"),
             (
@@ -468,7 +466,7 @@ mod tests {
             ),
             (&"a+".repeat(100_000), "! more than 256 operands"),
             (r#"a{namespace="x",namespace="y"}"#, " 0 pod=false"),
-            (&"(".repeat(40), "! more than 32 brackets within each other"),
+            (&"(".repeat(40), "! more than 32 nested parentheses"),
         ] {
             let told = match query(text) {
                 Ok(query) => {

@@ -244,7 +244,7 @@ impl<'de> Deserialize<'de> for Filter {
         match (given(is), given(is_not)) {
             (Some(regex), None) => Ok(Self(regex, true)),
             (None, Some(regex)) => Ok(Self(regex, false)),
-            _ => Err(D::Error::custom("a filter has either is or isNot")),
+            _ => Err(D::Error::custom("a filter must have either is or isNot")),
         }
     }
 }
@@ -310,7 +310,7 @@ impl<'de> Deserialize<'de> for NameText {
             (true, 2) => "$1".into(),
             (true, _) => {
                 return Err(D::Error::custom(
-                    "`matches` has several groups: say what the name is by `as`",
+                    "`matches` has several groups: set the metric name with `as`",
                 ));
             }
         };

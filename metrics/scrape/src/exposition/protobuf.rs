@@ -18,7 +18,7 @@ pub(crate) enum Field<'a> {
 
 impl<'a> Field<'a> {
     fn text(self) -> Result<&'a str, BadPage> {
-        std::str::from_utf8(self.bytes()).map_err(|_| cut("a name that is no UTF-8"))
+        std::str::from_utf8(self.bytes()).map_err(|_| cut("a name is not valid UTF-8"))
     }
 
     pub(crate) fn bytes(self) -> &'a [u8] {
@@ -39,7 +39,7 @@ impl<'a> Field<'a> {
 }
 
 fn cut(what: &str) -> BadPage {
-    BadPage(format!("this is no protobuf of metrics: {what}"))
+    BadPage(format!("invalid protobuf metrics: {what}"))
 }
 
 pub(super) fn parse(mut body: &[u8], page: &mut Page) -> Result<(), BadPage> {
@@ -58,7 +58,7 @@ fn family(message: &[u8], page: &mut Page) -> Result<(), BadPage> {
         }
     }
     if name.is_empty() {
-        return Err(cut("a family without a name"));
+        return Err(cut("a metric family has no name"));
     }
     if name.len() > Series::LONGEST {
         return Err(BadPage(format!(
@@ -200,7 +200,7 @@ fn field<'a>(message: &mut &'a [u8]) -> Result<(u64, Field<'a>), BadPage> {
         1 => Field::Double(f64::from_le_bytes(fixed(message)?)),
         2 => Field::Bytes(delimited(message)?),
         5 => Field::Double(f32::from_le_bytes(fixed(message)?).into()),
-        _ => return Err(cut("an unknown kind of field")),
+        _ => return Err(cut("unknown wire type")),
     };
     Ok((key >> 3, field))
 }
@@ -209,7 +209,7 @@ fn delimited<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], BadPage> {
     let length = usize::try_from(varint(rest)?).unwrap_or(usize::MAX);
     let (message, after) = rest
         .split_at_checked(length)
-        .ok_or_else(|| cut("it breaks off"))?;
+        .ok_or_else(|| cut("the message is truncated"))?;
     *rest = after;
     Ok(message)
 }
@@ -217,7 +217,7 @@ fn delimited<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], BadPage> {
 fn fixed<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], BadPage> {
     let (bytes, after) = rest
         .split_first_chunk::<N>()
-        .ok_or_else(|| cut("it breaks off"))?;
+        .ok_or_else(|| cut("the message is truncated"))?;
     *rest = after;
     Ok(*bytes)
 }
@@ -225,12 +225,14 @@ fn fixed<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], BadPage> {
 fn varint(rest: &mut &[u8]) -> Result<u64, BadPage> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
-        let (byte, after) = rest.split_first().ok_or_else(|| cut("it breaks off"))?;
+        let (byte, after) = rest
+            .split_first()
+            .ok_or_else(|| cut("the message is truncated"))?;
         *rest = after;
         number |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             return Ok(number);
         }
     }
-    Err(cut("a number without end"))
+    Err(cut("a varint is not terminated"))
 }

@@ -34,7 +34,7 @@ fn text() {
         ("a 1\na 1\n", "a 1"),
         (
             "a 1\na 2\n",
-            "! line 2: series a is there twice, with different values",
+            "! line 2: series a appears twice, with different values",
         ),
         (
             "a{pod=\"p\",exported_pod=\"q\"} 1\n",
@@ -56,16 +56,19 @@ fn text() {
         ("a 0x1\n", "! line 1: expected the value of a at \"0x1\""),
         (
             "a 1 2 3\n",
-            "! line 1: expected a time or the line's end after the value of a, not \"2\"",
+            "! line 1: expected a timestamp or the end of the line after the value of a, not \"2\"",
         ),
-        ("a{b=\"c} 1\n", "! line 1: the value of label b has no end"),
+        (
+            "a{b=\"c} 1\n",
+            "! line 1: the value of label b has no closing quote",
+        ),
         (
             "a{b=\"c\" d=\"e\"} 1\n",
             "! line 1: expected a comma or } after label b",
         ),
         (
             "a{__name__=\"b\"} 1\n",
-            "! line 1: label __name__ is not for pods to set",
+            "! line 1: label __name__ is reserved",
         ),
         (
             "a{b=\"1\",b=\"2\"} 1\n",
@@ -79,9 +82,9 @@ fn text() {
         );
     }
     let cut = read(Format::Text, b"a 12\nb 34", false);
-    assert_eq!(cut, "! line 2: the page breaks off here");
+    assert_eq!(cut, "! line 2: the response is truncated");
     let binary = read(Format::Text, b"a 1\n\xff\xfe\n", true);
-    assert_eq!(binary, "! line 2: this is no text in UTF-8");
+    assert_eq!(binary, "! line 2: invalid UTF-8");
 }
 
 #[test]
@@ -91,11 +94,11 @@ fn open_metrics() {
             "# TYPE a counter\na_total 5 1700000000.5 # {trace=\"x\"} 1 1700000000\nb 1 # {} 2\n# EOF\n",
             "a_total 5\nb 1",
         ),
-        ("a 1\n", "! the page breaks off: it has no # EOF"),
-        ("# EOF\na 1\n", "! line 2: there is more after # EOF"),
+        ("a 1\n", "! the response is truncated: it has no # EOF"),
+        ("# EOF\na 1\n", "! line 2: unexpected data after # EOF"),
         (
             "a 1 x\n# EOF\n",
-            "! line 1: expected a time or the line's end after the value of a, not \"x\"",
+            "! line 1: expected a timestamp or the end of the line after the value of a, not \"x\"",
         ),
     ] {
         assert_eq!(
@@ -154,7 +157,7 @@ fn protobuf() {
         "a_total{code=\"200\"} 7\nh_bucket{le=\"+Inf\"} 3\nh_bucket{le=\"0.5\"} 2\nh_count 3\nh_sum 1.25"
     );
     let cut = read(Format::Protobuf, &page[..page.len() - 3], true);
-    assert_eq!(cut, "! this is no protobuf of metrics: it breaks off");
+    assert_eq!(cut, "! invalid protobuf metrics: the message is truncated");
 }
 
 /// Text of the characters in `of`.

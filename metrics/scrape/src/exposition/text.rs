@@ -17,19 +17,19 @@ pub(super) fn parse(
             .iter()
             .filter(|b| **b == b'\n')
             .count();
-        BadPage(format!("line {line}: this is no text in UTF-8"))
+        BadPage(format!("line {line}: invalid UTF-8"))
     })?;
     let mut ended = false;
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let at = |what: String| BadPage(format!("line {}: {what}", index + 1));
         if ended {
-            return Err(at("there is more after # EOF".into()));
+            return Err(at("unexpected data after # EOF".into()));
         }
         let (line, cut) = line
             .strip_suffix('\n')
             .map_or((line, true), |line| (line, false));
         if cut && !whole {
-            return Err(at("the page breaks off here".into()));
+            return Err(at("the response is truncated".into()));
         }
         let line = line.trim_matches([' ', '\t']);
         if open_metrics && line == "# EOF" {
@@ -41,7 +41,7 @@ pub(super) fn parse(
         }
     }
     if open_metrics && !ended {
-        return Err(BadPage("the page breaks off: it has no # EOF".into()));
+        return Err(BadPage("the response is truncated: it has no # EOF".into()));
     }
     Ok(())
 }
@@ -76,7 +76,7 @@ fn sample(line: &str, open_metrics: bool) -> Result<(&str, Labels<'_>, f64), Str
     let exemplar = open_metrics && token(more).0.starts_with('#');
     if !good || !(token(more).0.is_empty() || exemplar) {
         return Err(format!(
-            "expected a time or the line's end after the value of {name}, not {}",
+            "expected a timestamp or the end of the line after the value of {name}, not {}",
             shown(time)
         ));
     }
@@ -99,8 +99,8 @@ fn labels(mut rest: &str) -> Result<(Labels<'_>, &str), String> {
             .map(|after| after.trim_start_matches([' ', '\t']))
             .and_then(|after| after.strip_prefix('"'))
             .ok_or_else(|| format!("expected =\" after label {name}"))?;
-        let (value, after) =
-            string(quoted).ok_or_else(|| format!("the value of label {name} has no end"))?;
+        let (value, after) = string(quoted)
+            .ok_or_else(|| format!("the value of label {name} has no closing quote"))?;
         push_label(&mut labels, name.into(), value).map_err(|BadPage(why)| why)?;
         rest = after.trim_start_matches([' ', '\t']);
         if let Some(after) = rest.strip_prefix(',') {

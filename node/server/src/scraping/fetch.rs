@@ -23,7 +23,7 @@ pub(super) enum FetchError {
     Request(#[from] http::Error),
     #[error(transparent)]
     Client(#[from] ClientError),
-    #[error("no whole answer within {} s", TIMEOUT.as_secs())]
+    #[error("no complete response within {} s", TIMEOUT.as_secs())]
     Timeout,
     #[error("more than {MAX_REDIRECTS} redirects")]
     TooManyRedirects,
@@ -31,7 +31,7 @@ pub(super) enum FetchError {
     Redirect(String),
     #[error("server returned HTTP status {0}")]
     Status(StatusCode),
-    #[error("the answer is packed by {0}, which was not asked for")]
+    #[error("the response has the Content-Encoding {0}, which was not requested")]
     Encoding(String),
     #[error("more than {} MiB", MAX_BYTES >> 20)]
     TooLarge,

@@ -118,7 +118,10 @@ impl Proxy {
                 "Requests that Ingresses and Gateways routed to a Service.",
             ),
             (RECEIVED, "The same requests, counted when they arrive."),
-            (SECONDS, "Time until the heads of their responses."),
+            (
+                SECONDS,
+                "Time until the response headers of those requests.",
+            ),
             (IN_FLIGHT, "Requests in flight, integrated over time."),
         ];
         for (wanted, help) in kinds.into_iter().filter(|_| !traffic.is_empty()) {

@@ -118,7 +118,7 @@ impl Scraper {
         tracing::debug!(
             pod = pod.metadata.name,
             why = message,
-            "a pod's metrics cannot be read"
+            "cannot scrape a pod's metrics"
         );
         if is_event_due {
             self.events

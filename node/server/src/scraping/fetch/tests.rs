@@ -75,7 +75,7 @@ async fn responses_are_read_or_rejected() {
         (
             "HTTP/1.1 200 OK\r\ncontent-encoding: gzip\r\ncontent-length: 1\r\n\r\nx",
             false,
-            "the answer is packed by gzip, which was not asked for",
+            "the response has the Content-Encoding gzip, which was not requested",
         ),
         (
             "HTTP/1.1 200 OK\r\n\r\n aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
