@@ -198,7 +198,7 @@ impl Ledger {
         let hosts = wanted.hosts_digest();
         let same = self.orders.iter().filter(|order| order.hosts == hosts);
         let until = same.filter_map(|order| order.retry_at).max()?;
-        (until > now).then(|| (until, "the CA has asked to wait".to_owned()))
+        (until > now).then(|| (until, "the CA requested a delay".to_owned()))
     }
 
     /// Until when a limit forbids an order, and which. The tenant can end a back-off, but none of these.

@@ -33,7 +33,7 @@ const SLOW: Duration = Duration::from_millis(50);
 const PAUSE: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
-const RESERVED: &str = "it waits for an unfinished order that has one of its hosts";
+const RESERVED: &str = "waiting for an unfinished order that has one of its hosts";
 const NO_ACCOUNT: &str = "the cluster has no ACME account, so no certificate is ordered. \
     Set acme-directory (such as letsencrypt) and acme-email in each server's config.yaml, and restart it";
 

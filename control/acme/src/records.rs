@@ -33,7 +33,7 @@ fn parse<T: DeserializeOwned + Default>(entry: &Arc<Entry>, label: &str) -> T {
     let object = entry.decode::<ConfigMap>().unwrap_or_default();
     let json = object.data.as_ref().and_then(|data| data.get(KEY));
     let parsed = serde_json::from_str(json.map_or("", String::as_str));
-    let log = |error: &_| tracing::warn!(key = %entry.key, %error, "an ACME record is damaged, and starts anew");
+    let log = |error: &_| tracing::warn!(key = %entry.key, %error, "an ACME record is damaged, and is reset");
     parsed.inspect_err(log).unwrap_or_default()
 }
 

@@ -196,7 +196,7 @@ async fn retry_after_outlasts_leaders_and_the_retry_annotation() {
     world.ingress("shop", "limited.test", "again").await;
     has(
         &world.settle("shop").await,
-        "CertificateDelayed: Secret tls: the CA has asked to wait",
+        "CertificateDelayed: Secret tls: the CA requested a delay",
     );
     assert_eq!(world.orders().len(), 1);
     world.ingress("other", "b.test", "").await;

@@ -153,7 +153,7 @@ fn name_problem(secret: &str, host: &str) -> Option<Problem> {
     let shown = abbreviated(host);
     if host.starts_with("*.") {
         let why =
-            "HTTP-01 cannot prove a wildcard. List each host, or use cert-manager with DNS-01";
+            "HTTP-01 cannot validate a wildcard. List each host, or use cert-manager with DNS-01";
         Some(("WildcardNotSupported", format!("{shown}: {why}")))
     } else if !names::dns_subdomain(host).is_empty() {
         Some((INVALID, format!("{shown:?} is not a DNS name")))
@@ -219,7 +219,7 @@ mod tests {
             ("Gateway", Frontend::Ingress, "a.test", Other, Own, ""),
             ("Gateway", own_address(), "a.test", Nobody, Other, "another namespace has a certificate"),
             ("Gateway", own_address(), "A.test.", Nobody, Nobody, "is not a DNS name"),
-            ("Ingress", Frontend::Ingress, "*.test", Own, Nobody, "cannot prove a wildcard"),
+            ("Ingress", Frontend::Ingress, "*.test", Own, Nobody, "cannot validate a wildcard"),
         ];
         for (kind, frontend, host, ingress, certificate, expected) in cases {
             let requester = requester(kind, frontend, vec![("tls".into(), vec![host.into()])]);

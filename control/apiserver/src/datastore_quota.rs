@@ -132,7 +132,7 @@ fn check(ledger: &Ledger, growth: &Growth, snapshot: &Snapshot) -> Result<(), Ap
         total + ledger.total * limit.servers,
     ) {
         return Err(ApiError::too_many_requests(
-            "The writes under way may fill the datastore, please try again later.",
+            "The writes in flight may fill the datastore, please try again later.",
             1,
         ));
     }

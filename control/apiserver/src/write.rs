@@ -139,7 +139,7 @@ impl Writer<'_> {
             Err(CommitError::Unknown) => Err(ApiError::timeout_unknown()),
             Err(CommitError::NoQuorum) => Err(freshness::no_quorum(NoQuorum)),
             Err(CommitError::Busy) => Err(ApiError::too_many_requests(
-                "Too many writes are under way, please try again later.",
+                "Too many writes are in flight, please try again later.",
                 1,
             )),
             Err(CommitError::Full(why)) => Err(ApiError::insufficient_storage(why)),

@@ -28,7 +28,7 @@ pub const DEFAULT_ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    #[error("cluster authority: {0}")]
+    #[error("cluster CA: {0}")]
     Certificate(#[from] CertificateError),
     #[error("service-account signing key: {0}")]
     Token(#[from] TokenError),

@@ -101,10 +101,10 @@ impl std::fmt::Debug for Ca {
 impl Ca {
     pub fn create(name: &str, now: SystemTime) -> Result<Self, CertificateError> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
-            .map_err(while_("make an authority's key"))?;
+            .map_err(while_("generate a CA key"))?;
         let cert = ca_params(name, now)
             .self_signed(&key)
-            .map_err(while_("sign an authority's certificate"))?;
+            .map_err(while_("sign a CA certificate"))?;
         Self::load(&cert.pem(), &key.serialize_pem())
     }
 
@@ -138,13 +138,13 @@ impl Ca {
     }
 
     pub fn load(cert_pem: &str, key_pem: &str) -> Result<Self, CertificateError> {
-        let key = KeyPair::from_pem(key_pem).map_err(while_("read an authority's key"))?;
+        let key = KeyPair::from_pem(key_pem).map_err(while_("read a CA key"))?;
         let der = parse_pem(cert_pem)
             .into_iter()
             .next()
-            .ok_or(CertificateError::NoPem("the authority's certificate"))?;
-        let issuer = Issuer::from_ca_cert_der(&der, key)
-            .map_err(while_("read an authority's certificate"))?;
+            .ok_or(CertificateError::NoPem("the CA certificate"))?;
+        let issuer =
+            Issuer::from_ca_cert_der(&der, key).map_err(while_("read a CA certificate"))?;
         Ok(Self {
             cert_pem: cert_pem.to_owned(),
             key_pem: key_pem.to_owned(),
@@ -171,8 +171,8 @@ impl Ca {
         now: SystemTime,
         ttl: Duration,
     ) -> Result<Issued, CertificateError> {
-        let key =
-            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(while_("make a key"))?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .map_err(while_("generate a key"))?;
         let cert = params(profile, NotBefore::Epoch, now, ttl)?
             .signed_by(&key, &self.issuer)
             .map_err(while_("sign a certificate"))?;
@@ -210,12 +210,12 @@ impl Ca {
 /// A new key and a request for it: what a joining node sends.
 pub fn signing_request(name: &str) -> Result<(String, String), CertificateError> {
     let key =
-        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(while_("make a key"))?;
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(while_("generate a key"))?;
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(name, None);
     let request = params
         .serialize_request(&key)
-        .map_err(while_("make a signing request"))?;
+        .map_err(while_("create a signing request"))?;
     Ok((
         key.serialize_pem(),
         request.pem().map_err(while_("encode a signing request"))?,

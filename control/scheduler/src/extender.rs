@@ -74,7 +74,7 @@ pub async fn rank(
             )
             .await;
         let answer =
-            answer.inspect_err(|error| tracing::warn!(error, "an extender's scores are left out"));
+            answer.inspect_err(|error| tracing::warn!(error, "an extender's scores are ignored"));
         for host in answer.iter().flat_map(items) {
             if let Some(total) = scores.get_mut(text(host, "Host")) {
                 let score = field(host, "Score").as_i64().unwrap_or(0);

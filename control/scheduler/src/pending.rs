@@ -140,7 +140,7 @@ fn notes(pod: &Pod, config: &Config) -> Vec<String> {
     }
     for extender in config.extenders_of(pod) {
         notes.push(format!(
-            "extender {} was not asked, and may refuse more nodes",
+            "extender {} was not called, and may refuse more nodes",
             extender.url
         ));
     }

@@ -428,7 +428,7 @@ async fn restore<K: Kind>(
         Ok(_) => Ok(()),
         Err(error) if error.is_already_exists() => Ok(()),
         Err(error) => Err(error)
-            .with_context(|| format!("keep the default {} {name}", resource_type.singular)),
+            .with_context(|| format!("reconcile the default {} {name}", resource_type.singular)),
     }
 }
 

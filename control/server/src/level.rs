@@ -25,7 +25,7 @@ pub(crate) async fn follow(membership: Membership) {
                 }
                 said = why;
             }
-            Err(error) => tracing::warn!("raising the level: {error}"),
+            Err(error) => tracing::warn!("cannot raise the cluster's level: {error}"),
         }
         tokio::time::sleep(LOOK).await;
     }

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 /// Servers that were admitted and not removed. What cannot be read is left out, and said.
 pub(crate) fn servers(store: &Store) -> Vec<Server> {
     let on_roster = roster::living(&store.snapshot()).unwrap_or_else(|error| {
-        tracing::warn!(%error, "read the roster of servers");
+        tracing::warn!(%error, "read the member list");
         Vec::new()
     });
     let silent: BTreeMap<u64, _> = store

@@ -71,7 +71,7 @@ impl Collector for StoreMetrics {
             ),
             counter(
                 "caravel_raft_forwards_settled_total",
-                "How often this server read from the log what became of writes that a leader never answered.",
+                "Times that this server recovered the outcome of forwarded writes from the log because the leader did not respond.",
                 status.settled as f64,
             ),
             gauge(
@@ -81,7 +81,7 @@ impl Collector for StoreMetrics {
             ),
             gauge(
                 "caravel_raft_purged_index",
-                "The last entry that this server's log no longer has.",
+                "The last entry that was purged from this server's log.",
                 status.purged as f64,
             ),
             histogram(
@@ -111,7 +111,7 @@ impl Collector for StoreMetrics {
             ),
             histogram(
                 "caravel_watch_delay_seconds",
-                "How long a change waits until a watcher takes it.",
+                "How long a change waits until a watcher receives it.",
                 &status.watch_delays,
             ),
             gauge(

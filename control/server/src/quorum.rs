@@ -270,7 +270,7 @@ async fn mended(
                 Ok(received) => received,
                 Err(status) => {
                     said.now_and_then(|| {
-                        tracing::warn!(server = target.id, reason = %status.message(), "no objects from there: start that server, or restore a snapshot if no other has any");
+                        tracing::warn!(server = target.id, reason = %status.message(), "cannot get the objects from a peer: start that server, or restore a snapshot if no other has any");
                     });
                     continue;
                 }

@@ -102,7 +102,7 @@ async fn an_order_is_resumed_after_an_outage() {
         assert_eq!(is_counted, request == "certificate");
         world.ingress("shop", "a.test", "again").await;
         has(&world.settle("shop").await, "CertificateDelayed");
-        assert_eq!(world.failing(), "the CA has asked to wait");
+        assert_eq!(world.failing(), "the CA requested a delay");
         world.set_time(if request == "order" { 4 * HOUR } else { MINUTE });
         world.finishes_its_only_order().await;
     }))
@@ -200,7 +200,7 @@ async fn an_open_order_never_shares_a_proof_with_another_namespace() {
     world.ingress("other", "a.test", "").await;
     has(
         &world.settle("other").await,
-        "waits for an unfinished order",
+        "waiting for an unfinished order",
     );
     let snapshot = world.store.snapshot();
     assert_eq!(

@@ -31,7 +31,7 @@ pub(super) fn holds(
         .ok_or_else(ApiError::no_such_resource)?;
     if entry.meta.generation != known.generation {
         return Err(ApiError::unavailable(format!(
-            "the definition of {} changed while this request was on its way; try again",
+            "the CRD of {} changed while this request was in flight; try again",
             known.name
         )));
     }

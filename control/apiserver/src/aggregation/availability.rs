@@ -171,7 +171,7 @@ async fn resources(server: &ApiServer, api: &APIService) -> Result<Arc<[Value]>,
             .map_err(|error| {
                 (
                     "FailedDiscoveryCheck",
-                    format!("the answer is no APIResourceList: {error}"),
+                    format!("the response is not a valid APIResourceList: {error}"),
                 )
             })?;
     Ok(list
@@ -208,5 +208,5 @@ async fn get(server: &ApiServer, api: &APIService, path: String) -> Result<Bytes
     };
     timeout(WITHIN, Box::pin(asked))
         .await
-        .map_err(|_| failed("no answer in time".into()))?
+        .map_err(|_| failed("the request timed out".into()))?
 }

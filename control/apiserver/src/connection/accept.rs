@@ -97,7 +97,7 @@ pub(crate) async fn sweep(api: Arc<ApiServer>) {
         if ended > 0 {
             tracing::warn!(
                 answers = ended,
-                "ended answers whose clients do not take them"
+                "aborted responses that clients stopped reading"
             );
         }
     }

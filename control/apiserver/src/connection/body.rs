@@ -38,7 +38,7 @@ pub enum ReadError {
     /// Larger than this limit.
     #[error("limit is {0}")]
     TooLarge(usize),
-    #[error("the sender's request bodies take too much memory")]
+    #[error("the client's request bodies use too much memory")]
     OverShare,
     /// Not complete in time.
     #[error("request body was not received within {} s", BODY_DEADLINE.as_secs())]

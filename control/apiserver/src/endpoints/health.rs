@@ -63,7 +63,7 @@ const READY: &[Check] = &[
         if *api.store.contact().borrow() {
             Ok(())
         } else {
-            Err("no leader with a majority of the servers is in touch")
+            Err("no contact with a leader that has quorum")
         }
     }),
     ("shutdown", |api| {

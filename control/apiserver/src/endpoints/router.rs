@@ -421,7 +421,7 @@ async fn part_of(
             .await
         }
         _ => Err(ApiError::not_implemented(format!(
-            "the subresource {}/{} is not offered yet",
+            "the subresource {}/{} is not supported yet",
             resource_type.plural, sub.name
         ))),
     }

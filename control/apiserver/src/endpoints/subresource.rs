@@ -195,7 +195,7 @@ pub(crate) async fn bind(
             let mut object = current.copy();
             let pod = object
                 .typed_mut::<Pod>()
-                .ok_or_else(|| ApiError::internal("a binding of what is no pod"))?;
+                .ok_or_else(|| ApiError::internal("the object to bind is not a Pod"))?;
             let name = &target.name;
             let refuse = |why: String| {
                 ApiError::new(
@@ -290,7 +290,7 @@ pub(crate) async fn finalize_to(
                 .clone_from(&wanted.metadata.resource_version);
             let namespace = object
                 .typed_mut::<Namespace>()
-                .ok_or_else(|| ApiError::internal("finalize of what is no namespace"))?;
+                .ok_or_else(|| ApiError::internal("the object to finalize is not a Namespace"))?;
             let finalizers = wanted
                 .spec
                 .as_ref()

@@ -201,7 +201,7 @@ fn in_touch(api: &ApiServer, context: &RequestContext) -> Result<(), ApiError> {
         return Ok(());
     }
     Err(ApiError::unavailable(
-        "this server is not in touch with a majority of the servers; ask another",
+        "this server cannot reach a majority of the servers; try another server",
     ))
 }
 

@@ -22,9 +22,9 @@ static BINDINGS: Index<RoleBinding> = Index::new(|binding| {
 });
 
 fn decoded<K: Kind>(entry: &Arc<Entry>) -> Option<Arc<K>> {
-    let object = entry.decode().inspect_err(
-        |error| tracing::error!(%error, "an object that decides access cannot be read"),
-    );
+    let object = entry
+        .decode()
+        .inspect_err(|error| tracing::error!(%error, "cannot decode an access control object"));
     object.ok()
 }
 

@@ -237,7 +237,7 @@ pub(crate) async fn forward_over(
         let Some(client) = client else {
             return Err(KubeletError::Request(
                 node.host.clone(),
-                "the node switched protocols unasked".into(),
+                "the node switched protocols without an upgrade request".into(),
             ));
         };
         accept::tunnel(client, hyper::upgrade::on(&mut response), slot);

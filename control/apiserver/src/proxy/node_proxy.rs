@@ -65,7 +65,7 @@ fn passed_on(mut response: Response<Body>) -> Response<Body> {
 fn container(pod: &Pod, asked: Option<&str>) -> Result<String, ApiError> {
     let name = pod.metadata.name();
     let Some(spec) = pod.spec.as_ref() else {
-        return Err(ApiError::internal("a pod without a spec"));
+        return Err(ApiError::internal("the pod has no spec"));
     };
     let mains: Vec<&str> = spec
         .containers
@@ -219,7 +219,7 @@ pub(crate) async fn log(
     Err(match status {
         // The node's refusals are the user's: upstream passes its words on as a bad request.
         StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND => ApiError::bad_request(said),
-        _ => ApiError::internal(format!("the node answered {status}: {said}")),
+        _ => ApiError::internal(format!("the node responded with {status}: {said}")),
     })
 }
 

@@ -116,7 +116,7 @@ impl Internal {
                 is_limited,
             }),
             StatusCode::NOT_FOUND => Err(ApiError::internal(format!(
-                "node {name:?} is of a release without local-path volumes"
+                "node {name:?} runs a release without local-path volumes"
             ))),
             _ => Err(ApiError::internal(format!("node {name:?}: {said}"))),
         }

@@ -95,7 +95,7 @@ pub(super) fn reason(status: &HorizontalPodAutoscalerStatus, why: Option<&str>) 
         (Some(why), Some(limited)) => format!("{why}; {limited}"),
         (Some(why), None) => why.to_owned(),
         (None, _) => (failed.or(inactive).or(limited).or(stabilized))
-            .unwrap_or("the metrics ask for the current number of replicas")
+            .unwrap_or("the metrics recommend the current number of replicas")
             .to_owned(),
     }
 }
@@ -169,7 +169,7 @@ mod tests {
             (
                 vec![],
                 None,
-                "the metrics ask for the current number of replicas",
+                "the metrics recommend the current number of replicas",
             ),
         ] {
             let conditions = conditions

@@ -129,7 +129,9 @@ const NO_SOURCE: &str = "the metric has no source of its type";
 fn samples(reading: &Result<Reading, String>) -> Result<Samples, String> {
     match reading {
         Ok(Reading::Pods(samples)) => Ok(samples.clone()),
-        Ok(Reading::Value(_)) => Err("one value was read where each pod has one".to_owned()),
+        Ok(Reading::Value(_)) => {
+            Err("expected a value for each pod, but got a single value".to_owned())
+        }
         Err(error) => Err(error.clone()),
     }
 }
@@ -137,7 +139,9 @@ fn samples(reading: &Result<Reading, String>) -> Result<Samples, String> {
 fn value(reading: &Result<Reading, String>) -> Result<i64, String> {
     match reading {
         Ok(Reading::Value(value)) => Ok(*value),
-        Ok(Reading::Pods(_)) => Err("values of pods were read where there is one".to_owned()),
+        Ok(Reading::Pods(_)) => {
+            Err("expected a single value, but got a value for each pod".to_owned())
+        }
         Err(error) => Err(error.clone()),
     }
 }

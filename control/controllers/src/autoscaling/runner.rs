@@ -207,7 +207,7 @@ async fn evaluate_guarded(
         Ok(Err(_)) => "it panicked, which is a bug",
         Err(_) => "it took too long",
     };
-    tracing::error!(autoscaler = %name, "a look at an autoscaler was given up: {why}");
+    tracing::error!(autoscaler = %name, "an autoscaler's evaluation was aborted: {why}");
     let next = shared.tuning.period;
     (name, Some(Evaluated { memory: None, next }))
 }

@@ -41,7 +41,7 @@ pub async fn run_controllers(
     tracing::info!(
         ?epoch,
         controllers = controllers.len(),
-        "this server leads: starting the controllers"
+        "this server is the leader: starting the controllers"
     );
     let mut tasks = Tasks::default();
     let leader = Arc::new(Leadership {

@@ -140,7 +140,7 @@ impl Wakes {
                     match catch_unwind(AssertUnwindSafe(|| (wake.keys)(changed))) {
                         Ok(more) => keys.extend(more),
                         Err(_) => {
-                            tracing::error!(key = %changed.entry.key, "a controller's wake panicked; this is a bug")
+                            tracing::error!(key = %changed.entry.key, "a controller's event handler panicked; this is a bug")
                         }
                     }
                 }

@@ -124,9 +124,7 @@ async fn until_watch_expires(
         .await
         .is_err()
     {
-        tracing::warn!(
-            "the scheduler fell behind the store's changes and looks at everything again"
-        );
+        tracing::warn!("the scheduler's watch fell behind the store: relisting");
     }
 }
 
@@ -344,7 +342,7 @@ fn ended(
             let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
             scheduler.ended(&pod, outcome, &context.store.snapshot(), Instant::now());
         }),
-        Err(error) => tracing::error!(%error, "a write ended badly"),
+        Err(error) => tracing::error!(%error, "a write task failed"),
     }
 }
 

@@ -21,11 +21,11 @@ pub async fn post(client: &reqwest::Client, url: &str, arguments: Value) -> Resu
     while let Some(chunk) = response.chunk().await.map_err(causes)? {
         bytes.extend_from_slice(&chunk);
         if bytes.len() > MAX_ANSWER {
-            return Err(format!("the answer is longer than {MAX_ANSWER} bytes"));
+            return Err(format!("the response is longer than {MAX_ANSWER} bytes"));
         }
     }
     let answer = serde_json::from_slice(&bytes)
-        .map_err(|error| format!("the answer is not JSON: {error}"))?;
+        .map_err(|error| format!("the response is not JSON: {error}"))?;
     match text(&answer, "Error") {
         "" => Ok(answer),
         error => Err(shortened(error)),

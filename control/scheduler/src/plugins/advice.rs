@@ -59,7 +59,7 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
     let mut advice = Vec::new();
     if node.pods.len() as i64 >= node.max_pods {
         advice.push(format!(
-            "the node takes {} pods: move one away",
+            "the node allows at most {} pods: move one away",
             node.max_pods
         ));
     }
@@ -92,7 +92,7 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
         advice.extend(
             node.coming
                 .iter()
-                .map(|other| format!("room here is reserved for nominated pod {}", other.name)),
+                .map(|other| format!("capacity here is reserved for nominated pod {}", other.name)),
         );
     }
     advice

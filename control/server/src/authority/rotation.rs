@@ -78,11 +78,11 @@ fn may_finish(
     }
     if let Some(nodes) = named(&status.nodes, |state| state == State::OldCertificates) {
         return Err(format!(
-            "these nodes have no certificates of the new CA yet: {nodes}. Start, upgrade or delete them; with --force they must join again"
+            "these nodes have no certificates from the new CA yet: {nodes}. Start, upgrade or delete them; with --force they must join again"
         ));
     }
     match locks_out_caller {
-        true => Err("your own certificate is of the old CA and would be refused: use a fresh copy of a server's /etc/caravel/kubeconfig.yaml".into()),
+        true => Err("your own certificate was issued by the old CA and would be refused: use a fresh copy of a server's /etc/caravel/kubeconfig.yaml".into()),
         false => Ok(()),
     }
 }

@@ -89,7 +89,7 @@ impl Remote {
             "{name:?} is not the name of a snapshot in {folder}: see `caravel snapshot list --s3`"
         );
         let file = NamedTempFile::with_suffix(format!("-{}", name.replace('/', "-")));
-        let file = file.context("create a temporary file; TMPDIR chooses where")?;
+        let file = file.context("create a temporary file; TMPDIR sets its directory")?;
         let done = self.client.get(&self.config.key(name), file.path()).await;
         done.with_context(|| self.doing("download", name))?;
         Ok(file)

@@ -101,7 +101,7 @@ async fn resources(api: &ApiServer, group: &dyn ComputedApi, version: &str) -> (
         let mut list: Value = serde_json::from_slice(&body).map_err(ApiError::internal)?;
         match list["resources"].take() {
             Value::Array(resources) => Ok(resources),
-            _ => Err(ApiError::internal("no list of resources")),
+            _ => Err(ApiError::internal("the response has no resource list")),
         }
     };
     match tokio::time::timeout(WITHIN, asked).await {
@@ -111,7 +111,11 @@ async fn resources(api: &ApiServer, group: &dyn ComputedApi, version: &str) -> (
             (resources, true)
         }
         failed => {
-            tracing::debug!(path, ?failed, "the leader did not tell its resources");
+            tracing::debug!(
+                path,
+                ?failed,
+                "cannot get the resource list from the leader"
+            );
             (told.map(|(_, told)| told).unwrap_or_default(), false)
         }
     }

@@ -40,7 +40,7 @@ pub(crate) async fn to_leader(
         LeaderLocation::At(address) if !is_forwarded(context) => address,
         LeaderLocation::At(_) | LeaderLocation::Nobody => {
             return Err(ApiError::unavailable(
-                "the servers are agreeing on a leader, which alone knows this; try again in a moment",
+                "only the leader can serve this request, and a leader election is in progress; try again in a moment",
             ));
         }
     };
@@ -56,7 +56,7 @@ pub(super) async fn get(
     headers: HeaderMap,
 ) -> Result<Response<Body>, ApiError> {
     let failed = |why: &dyn std::fmt::Display| {
-        ApiError::unavailable(format!("ask the server that leads: {why}"))
+        ApiError::unavailable(format!("forward the request to the leader: {why}"))
     };
     let mut request = Request::get(target)
         .body(empty())
@@ -82,7 +82,7 @@ pub(super) async fn get(
     };
     let (parts, body) = tokio::time::timeout(WITHIN, asked)
         .await
-        .map_err(|_| failed(&"it did not answer in time"))??;
+        .map_err(|_| failed(&"it did not respond in time"))??;
     let mut response = Response::new(full(body));
     *response.status_mut() = parts.status;
     for name in [CONTENT_TYPE, RETRY_AFTER, WARNING] {

@@ -60,7 +60,7 @@ pub(super) fn show(
 fn only(answer: ComputedResponse) -> Result<Vec<u8>, ApiError> {
     let item = answer.items.into_iter().next();
     item.map(|item| item.object)
-        .ok_or_else(|| ApiError::internal("an answer without its object"))
+        .ok_or_else(|| ApiError::internal("the response has no object"))
 }
 
 /// An object with its kind before the rest.

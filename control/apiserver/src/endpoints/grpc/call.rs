@@ -76,7 +76,7 @@ impl StreamedResponse {
 /// The server that a call came to.
 pub(super) fn server<T>(request: &Request<T>) -> Result<Arc<ApiServer>, Status> {
     let api = request.extensions().get::<Arc<ApiServer>>().cloned();
-    api.ok_or_else(|| Status::internal("the call came to no server"))
+    api.ok_or_else(|| Status::internal("the call is not associated with an API server"))
 }
 
 /// One HTTP request to be made.
@@ -161,7 +161,7 @@ pub(super) async fn whole(body: Body) -> Result<Bytes, Status> {
             format!("the response is larger than {MAX_RESPONSE} bytes; list in pages"),
         )),
         Ok(Err(error)) => Err(Status::internal(error.to_string())),
-        Err(_) => Err(Status::deadline_exceeded("the response did not end")),
+        Err(_) => Err(Status::deadline_exceeded("timed out reading the response")),
     }
 }
 

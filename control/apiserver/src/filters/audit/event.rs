@@ -193,7 +193,7 @@ impl Event {
         if self.response_status.is_none() && stage != Stage::RequestReceived {
             self.annotations.insert(
                 "caravel.dev/outcome".into(),
-                "the client went away before it was answered".to_owned(),
+                "the client disconnected before the response was sent".to_owned(),
             );
         }
         // Strings, numbers and valid JSON only: nothing in it can fail to be JSON.

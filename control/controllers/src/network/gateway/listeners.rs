@@ -94,7 +94,7 @@ impl<'a> Listener<'a> {
             |it: &spec::Reference| kinds.iter().any(|kind| it.is(GROUP, kind.name()));
         if !spec.allowed_routes.kinds.iter().all(is_supported) {
             let why = format!(
-                "allowedRoutes names a kind that {} does not carry",
+                "allowedRoutes names a kind that {} does not support",
                 spec.protocol
             );
             listener

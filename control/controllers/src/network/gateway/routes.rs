@@ -103,7 +103,8 @@ pub fn reconcile(
     if let (Some(refusal), Some(Config::Route(closed))) = (&mut refusal, &config)
         && !closed.rules.is_empty()
     {
-        refusal.message += ". What its redirects and its rules without backends may match gets 500";
+        refusal.message +=
+            ". Requests that may match its redirects or its rules without backends get 500";
     }
     let statuses = attachments.iter().map(|(reference, attached)| {
         let refusal = attached.as_ref().err().or(refusal.as_ref());

@@ -176,7 +176,7 @@ impl<'a> Frontend<'a> {
     ) -> Option<Problem> {
         let (name, addresses) = (&self.name.name, self.addresses());
         let said = self.service.as_deref().and_then(balancer::condition);
-        let said = said.map_or("it waits for a load balancer", |it| &it.message);
+        let said = said.map_or("waiting for a load balancer", |it| &it.message);
         let is_assigned = |text: &&str| text.parse().is_ok_and(|ip| addresses.contains(&ip));
         let mut refusals = context.last.refused.iter();
         let refused = refusals.find(|(attempt, _)| {
