@@ -62,7 +62,7 @@ pub enum PeerError {
     Refused,
     #[error("cannot be reached: {0}")]
     Unreachable(String),
-    #[error("broke off its response: {0}")]
+    #[error("aborted its response: {0}")]
     Broken(String),
     #[error("sent damaged data: {0}")]
     Damaged(String),

@@ -34,6 +34,6 @@ pub(crate) fn serving(account: Arc<Account>, work: impl Future + Send + 'static)
 /// Runs `work` as a task, so that a large Ingress holds up neither connections nor certificates. It ends with the future.
 pub(crate) async fn source(work: impl Future<Output = ()> + Send + 'static) {
     if let Err(error) = tokio_util::task::AbortOnDropHandle::new(caravel_host::spawn(work)).await {
-        tracing::error!(%error, "the proxy no longer follows the cluster");
+        tracing::error!(%error, "the proxy no longer watches the cluster");
     }
 }

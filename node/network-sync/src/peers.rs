@@ -189,7 +189,7 @@ fn notice(names: &BTreeSet<String>) -> Option<Warning> {
     let names = Vec::from_iter(names.iter().map(String::as_str)).join(", ");
     (!names.is_empty()).then(|| {
         Warning::notice(
-            format!("Services avoid the nodes that no longer answer this node's probes: {names}"),
+            format!("Services avoid the nodes that no longer respond to this node's probes: {names}"),
             "if they are running, check the pod network with `caravel doctor --network`, and allow ICMP echo between the nodes",
         )
     })

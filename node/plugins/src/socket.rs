@@ -59,7 +59,8 @@ pub(crate) async fn call<Q, A, F: Future<Output = Result<Response<A>, Status>>>(
 ) -> Result<A, RpcError> {
     let mut request = Request::new(message);
     request.set_timeout(limit);
-    let timed_out = || Status::deadline_exceeded(format!("no answer within {} s", limit.as_secs()));
+    let timed_out =
+        || Status::deadline_exceeded(format!("no response within {} s", limit.as_secs()));
     let started = tokio::time::Instant::now();
     match tokio::time::timeout(limit, Box::pin(method(request))).await {
         Ok(Ok(response)) => Ok(response.into_inner()),

@@ -137,7 +137,10 @@ impl<'a> External<'a> {
         let why = last_error(&std::fs::read_to_string(log).unwrap_or_default());
         let _ = std::fs::remove_file(log);
         match why {
-            _ if !has_ended => Err(failed(&format!("no answer within {} s", TIMEOUT.as_secs()))),
+            _ if !has_ended => Err(failed(&format!(
+                "no response within {} s",
+                TIMEOUT.as_secs()
+            ))),
             _ if status.success() => Ok(()),
             Some(why) => Err(failed(&format!("{why:.900}"))),
             None => Err(failed(&status)),

@@ -19,7 +19,7 @@ pub(crate) async fn admit(
 ) -> Result<Caller, Response<Body>> {
     let unauthorized = || text(StatusCode::UNAUTHORIZED, "Unauthorized");
     let review_failed = |error: access::AccessError| {
-        tracing::warn!(%error, "a request to this node could not be judged");
+        tracing::warn!(%error, "cannot authenticate or authorize a request to this node");
         text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string())
     };
     let caller = match (certificate, identity::bearer(request.headers())) {

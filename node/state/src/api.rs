@@ -114,7 +114,7 @@ impl Api {
                 self.fail_over().await;
                 Err(kube::Error::Service(
                     format!(
-                        "the API server did not answer within {} s",
+                        "the API server did not respond within {} s",
                         deadline.as_secs()
                     )
                     .into(),

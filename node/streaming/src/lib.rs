@@ -33,11 +33,11 @@ pub enum StreamError {
     Upgrade(#[from] hyper::Error),
     #[error("the client did not open its streams within {0:?}")]
     NoStreams(std::time::Duration),
-    #[error("the client broke the protocol: {0}")]
+    #[error("the client violated the protocol: {0}")]
     Protocol(String),
     #[error("connection: {0}")]
     Io(#[from] std::io::Error),
-    #[error("the client has gone")]
+    #[error("the client disconnected")]
     Gone,
 }
 

@@ -242,7 +242,7 @@ fn token(
     let token = match objects.tokens.get(&request(source)) {
         Some(Ok(token)) => token.clone(),
         Some(Err(why)) => return Err(Cause::Token(why.clone())),
-        None => return Err(Cause::Token("it was not asked for".to_owned())),
+        None => return Err(Cause::Token("it was not requested".to_owned())),
     };
     let Access { mode, user } = mode.with(None, source.user);
     let user = user.or_else(|| common_user(pod));

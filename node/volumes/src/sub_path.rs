@@ -62,7 +62,7 @@ fn bind(volume: &Path, sub: &str, target: &Path, mounter: &dyn Mounter) -> Resul
     .map_err(failed("open subPath", &volume.join(sub)))?;
     let is_dir = File::from(part.try_clone().map_err(failed("open", volume))?)
         .metadata()
-        .map_err(failed("look at", volume))?
+        .map_err(failed("stat", volume))?
         .is_dir();
     // The part that an earlier start bound may have been replaced since, as a ConfigMap's files are.
     mounter.unmount(target).map_err(failed("unmount", target))?;

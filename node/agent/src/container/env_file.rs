@@ -153,7 +153,7 @@ fn parse(text: &str, mut found: impl FnMut(&str, String)) -> Result<(), SyntaxEr
         }
         let (name, rest) = line.split_once('=').ok_or_else(|| invalid("missing '='"))?;
         if name.is_empty() || name.ends_with(blank) {
-            return Err(invalid("a name must stand directly before '='"));
+            return Err(invalid("a name must come directly before '='"));
         }
         let mut value = String::new();
         // As in a shell, a space after `=` ends the value.

@@ -17,7 +17,7 @@ pub(crate) enum HandlerError {
         name: String,
         source: Box<kube::Error>,
     },
-    #[error("no runtime for {handler:?} is configured: this node has {}; link its program as {}/{handler}", names.join(", "), directory.display())]
+    #[error("no runtime for {handler:?} is configured: this node has {}; link its binary as {}/{handler}", names.join(", "), directory.display())]
     Unknown {
         handler: String,
         names: Vec<String>,

@@ -69,7 +69,7 @@ pub(crate) struct FetchError {
 pub(crate) enum TokenError {
     #[error("{}", caravel_node_state::api::message(.0))]
     Request(Box<kube::Error>),
-    #[error("the API server's answer holds no token")]
+    #[error("the API server's response has no token")]
     Missing,
 }
 

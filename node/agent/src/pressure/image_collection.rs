@@ -217,7 +217,7 @@ impl ImageCollector {
             .filter(|image| plan.images.contains(&image.id))
             .flat_map(|image| image.references)
             .collect();
-        tracing::info!(wanted = plan.wanted, images = ?references, "the image file system is above its high threshold: images are taken away");
+        tracing::info!(wanted = plan.wanted, images = ?references, "the image file system is above its high threshold: removing unused images");
         let store = self.images.clone();
         let freed = spawn_blocking(move || {
             for reference in &references {
@@ -226,7 +226,7 @@ impl ImageCollector {
             store.gc(&usage.layers)
         })
         .await?;
-        tracing::info!(freed, "images taken away");
+        tracing::info!(freed, "removed unused images");
         Ok((freed < plan.wanted).then(|| format!(
         "Failed to garbage collect required amount of images. Attempted to free {} bytes, but only found {} bytes eligible to free.",
         plan.wanted, plan.eligible

@@ -65,7 +65,7 @@ pub(crate) struct PodSource {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("read what the container runtime has")]
+#[error("read the container runtime's state")]
 pub(crate) struct RecoveryError(#[from] RuntimeError);
 
 impl PodSource {
@@ -281,7 +281,7 @@ impl Bound {
             let nodes = caravel_client::Api::<Node>::all(self.inputs.api.client());
             match self.inputs.api.request(nodes.get(name)).await {
                 Ok(newest) => refusal = admission::admit(pod, &newest, &others, sysctls).err()?,
-                Err(error) => tracing::warn!(%error, "the node's own object not read"),
+                Err(error) => tracing::warn!(%error, "cannot read this node's Node object"),
             }
         }
         tracing::info!(pod = %pod_format(pod), reason = refusal.reason, refusal.message, "pod refused");
@@ -426,7 +426,7 @@ impl Bound {
                 pod = metadata.name,
                 namespace = metadata.namespace,
                 uid,
-                "pod is no longer known: taking it down"
+                "pod is no longer known: terminating it"
             );
             let pod = Pod {
                 metadata,

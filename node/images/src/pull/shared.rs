@@ -27,7 +27,7 @@ use crate::unpack::Names;
 const ABSENT: &str =
     "none shares the image; a node shares only what it got with embedded-registry on";
 const ONLY_SOURCES: &str =
-    "; only nodes with the label node-restriction.kubernetes.io/image-source are asked for a tag";
+    "; only nodes with the label node-restriction.kubernetes.io/image-source are queried for a tag";
 
 /// `stated`: the digest that a registry has resolved the tag to.
 pub(super) async fn pull(

@@ -28,7 +28,7 @@ pub(crate) enum RegistryError {
     Token(#[source] Box<RegistryError>),
     #[error("the response holds no token")]
     NoToken,
-    #[error("the registry asks for the password at {0}, which is not HTTPS")]
+    #[error("the registry requests the password at {0}, which is not HTTPS")]
     PlainRealm(String),
     #[error("the response is longer than {MAX_DOCUMENT} bytes")]
     TooLong,
@@ -36,7 +36,7 @@ pub(crate) enum RegistryError {
     TooSlow,
     #[error("the layer is shorter than its manifest says")]
     Truncated,
-    #[error("the response has another range than was requested")]
+    #[error("the response has a different range than was requested")]
     Range,
     #[error("{0} is not a valid URL")]
     Url(String),

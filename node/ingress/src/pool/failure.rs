@@ -23,7 +23,7 @@ pub(crate) enum Failure {
     Unreachable(SocketAddr),
     #[error("TLS handshake with {0}: {1}")]
     Tls(SocketAddr, Arc<BoxError>),
-    #[error("{0} did not begin to speak HTTP/2")]
+    #[error("{0} did not start HTTP/2")]
     NoHttp2(SocketAddr),
     #[error("all connections to {0} are at its stream limit")]
     StreamLimit(SocketAddr),
@@ -77,7 +77,7 @@ impl Failure {
             Self::NoHttp2(_) => "the backend does not speak HTTP/2\n",
             Self::StreamLimit(_) => "the backend is at its limit of HTTP/2 streams\n",
             Self::Http { .. } if self.is_final() => {
-                "the backend's response is not valid HTTP, or its head is too large\n"
+                "the backend's response is not valid HTTP, or its headers are too large\n"
             }
             Self::Http { .. } => "the backend closed the connection without a response\n",
         }

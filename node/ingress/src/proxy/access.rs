@@ -142,7 +142,7 @@ impl Access<'_> {
             (StatusCode::FORBIDDEN, _) => Page::new(status, "403 forbidden\n").into(),
             _ => Page::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
-                "the authentication service answered neither 2xx, 401 nor 403\n",
+                "the authentication service returned a status other than 2xx, 401 or 403\n",
             )
             .into(),
         };

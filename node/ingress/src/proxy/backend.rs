@@ -134,7 +134,7 @@ impl Call<'_> {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let upgrade = upgrade.ok_or(Page::new(
                 StatusCode::BAD_GATEWAY,
-                "the backend switched protocols unasked\n",
+                "the backend switched protocols without an upgrade request\n",
             ))?;
             let upgraded = hyper::upgrade::on(&mut response);
             let (head, lease) = response.into_parts();

@@ -19,7 +19,7 @@ pub enum DeviceError {
         "requested number of devices unavailable. Requested: {requested}, Available: {available}"
     )]
     Unavailable { requested: usize, available: usize },
-    #[error("the plugin's answer is empty")]
+    #[error("the plugin's response is empty")]
     EmptyResponse,
     #[error(transparent)]
     Dra(#[from] DraError),

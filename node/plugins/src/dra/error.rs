@@ -32,7 +32,7 @@ pub enum DraError {
         claim: String,
         source: Box<DraError>,
     },
-    #[error("the driver's answer leaves it out")]
+    #[error("the driver's response omits it")]
     Skipped,
     /// The driver's own message about the claim.
     #[error("{0:.900}")]

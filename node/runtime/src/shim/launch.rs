@@ -77,7 +77,7 @@ pub fn launch(
     mount_root(dir, layer, spec, &rootfs, mapper.as_ref())
         .map_err(|error| format!("failed to mount rootfs: {error}"))?;
     let mut spec = image_volumes::mount(spec, &rootfs, layer, sandbox.host_id(0))
-        .map_err(|error| format!("failed to make the image's volumes: {error}"))?;
+        .map_err(|error| format!("failed to create the image's volumes: {error}"))?;
     let external = External::of(sandbox, dir);
     let devices = match external.is_none() && mapper.is_none() {
         true => volumes::relocate_devices(&mut spec),
@@ -126,7 +126,7 @@ pub fn launch(
         let _ = std::fs::remove_file(&console_path);
     }
     // Before start: it cannot have been reaped yet.
-    let process = Process::of(pid).ok_or("the container's process ended before it was started")?;
+    let process = Process::of(pid).ok_or("the container's process exited before it was started")?;
     if let Err(error) = Hierarchy::detect().confine_memory(group, spec.resources.memory_limit) {
         // The shim's standard error is shim.log. A full disk must not fail the start either.
         _ = writeln!(io::stderr(), "warning: failed to limit swap: {error}");
@@ -151,8 +151,9 @@ pub fn launch(
     match created {
         Created::By(runtime) => runtime.start()?,
         Created::Here(mut container, diagnosis) => {
-            fence_off_devices(&oci, group)
-                .map_err(|error| format!("failed to fence off the machine's devices: {error}"))?;
+            fence_off_devices(&oci, group).map_err(|error| {
+                format!("failed to deny access to the machine's devices: {error}")
+            })?;
             volumes::finish(pid, spec, &devices)
                 .map_err(|error| format!("failed to finish the mounts: {error}"))?;
             (container.start()).map_err(|error| diagnosis.explain(&error))?;

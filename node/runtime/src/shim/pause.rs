@@ -45,7 +45,7 @@ fn begin(dir: &Path) -> std::io::Result<Process> {
     let mut told = String::new();
     reader.read_to_string(&mut told)?;
     let pid: i32 = told.parse().map_err(|_| std::io::Error::other(told))?;
-    let process = Process::of(pid).ok_or_else(|| std::io::Error::other("it ended at once"))?;
+    let process = Process::of(pid).ok_or_else(|| std::io::Error::other("it exited immediately"))?;
     crate::sandbox::keep(format!("/proc/{pid}/ns/pid").as_ref(), &dir.join("pid"))?;
     write_atomic(&dir.join(paths::SHIM), &serde_json::to_vec(&process)?)?;
     Ok(process)

@@ -152,7 +152,9 @@ fn attempt(
             "write in a container",
             io::Error::from_raw_os_error(errno),
         )),
-        other => Err(TrialError::Start(format!("its process ended as {other:?}"))),
+        other => Err(TrialError::Start(format!(
+            "its process exited with {other:?}"
+        ))),
     }
 }
 

@@ -42,7 +42,7 @@ impl Helper {
             }
         };
         if bytes.is_empty() {
-            return Err(io::Error::other("the exec helper ended without a word"));
+            return Err(io::Error::other("the exec helper exited without a report"));
         }
         Ok((serde_json::from_slice(&bytes)?, fds.pop()))
     }

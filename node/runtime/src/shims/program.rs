@@ -18,7 +18,7 @@ static DIRECTORY: OnceLock<OwnedFd> = OnceLock::new();
 
 pub fn command(program: &Path) -> Command {
     let path = read_only(program).unwrap_or_else(|error| {
-        tracing::warn!(%error, "the program is not run from a read-only mount");
+        tracing::warn!(%error, "the binary is not run from a read-only mount");
         program.to_owned()
     });
     let mut command = Command::new(path);

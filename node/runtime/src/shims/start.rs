@@ -57,7 +57,7 @@ impl Shims {
         serde_json::from_slice(&report.map_err(RuntimeError::io(running))?).map_err(|_| {
             let log = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
             let last: String = log.chars().take(500).collect();
-            RuntimeError::Refused(format!("the shim ended without a report: {last}"))
+            RuntimeError::Refused(format!("the shim exited without a report: {last}"))
         })
     }
 }

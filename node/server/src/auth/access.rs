@@ -16,9 +16,9 @@ use super::identity::Caller;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AccessError {
-    #[error("ask the API server about a token: {0}")]
+    #[error("send a TokenReview to the API server: {0}")]
     Token(#[source] kube::Error),
-    #[error("ask the API server about access: {0}")]
+    #[error("send a SubjectAccessReview to the API server: {0}")]
     Subject(#[source] kube::Error),
 }
 

@@ -139,7 +139,7 @@ async fn only_the_api_server_and_authorized_users_are_served() {
             None,
             Some("broken"),
             "GET /metrics",
-            "500 ask the API server about a token: ServiceError: gone".into(),
+            "500 send a TokenReview to the API server: ServiceError: gone".into(),
         ),
         (
             Some(&user),

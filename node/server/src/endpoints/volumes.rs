@@ -23,7 +23,7 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, thiserror::Error)]
 enum LocationError {
-    #[error("the address of node {requested:?} leads to node {node:?}")]
+    #[error("the address of node {requested:?} routes to node {node:?}")]
     OtherNode { requested: String, node: String },
     #[error("{0} is not in this node's volume directory: remove it by hand")]
     OtherDirectory(String),

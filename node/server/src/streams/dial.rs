@@ -23,7 +23,7 @@ pub(super) enum DialError {
         address: SocketAddr,
         source: io::Error,
     },
-    #[error("the dialling thread ended")]
+    #[error("the dial thread exited")]
     ThreadEnded(#[from] oneshot::error::RecvError),
     #[error(transparent)]
     Io(#[from] io::Error),

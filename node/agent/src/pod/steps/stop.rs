@@ -98,7 +98,7 @@ pub(crate) async fn stop(
     ) {
         if Instant::now() > end {
             return Err(RuntimeError::Refused(format!(
-                "container {} did not end after SIGKILL",
+                "container {} did not exit after SIGKILL",
                 order.id
             )));
         }

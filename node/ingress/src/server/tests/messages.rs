@@ -41,7 +41,7 @@ async fn messages_change_only_as_they_must() {
         ("GET / HTTP/1.1\r\nx-aMz: 1", "x-aMz: 1", "200 OK\r\nx-amz-meta: 1", "x-amz-meta: 1"),
         ("GET /a/./b/../%7Ec?/./ HTTP/1.1", "GET /a/%7Ec?/./ ", "204 None", "204 None"),
         ("GET / HTTP/1.1\r\nUpgrade: DERP", "Upgrade: DERP", "101 Go\r\nUpgrade: DERP\r\n\r\nraw", "\r\n\r\nraw"),
-        ("GET / HTTP/1.1\r\nUpgrade: a, H2C", "GET", "101 Go\r\nUpgrade: h2c", "switched protocols unasked"),
+        ("GET / HTTP/1.1\r\nUpgrade: a, H2C", "GET", "101 Go\r\nUpgrade: h2c", "switched protocols without an upgrade request"),
         ("GET / HTTP/1.1", "GET", "103 Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 204 None", "link: </a>\r\n\r\nHTTP/1.1 204"),
         ("GET / HTTP/1.1", "GET", "200 OK\r\nContent-Length: 2, 2\r\n\r\nok", "Content-Length: 2\r\n"),
         ("GET / HTTP/1.1", "GET", "200 OK\r\nTransfer-Encoding: gzip, chunked", "unknown Transfer-Encoding"),
