@@ -34,7 +34,7 @@ pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
     Ok(address
         .with_context(|| {
             format!(
-                "this machine has no route to {}, so its own address cannot be guessed",
+                "this machine has no route to {}, so its own address cannot be detected",
                 towards.ip()
             )
         })?

@@ -159,7 +159,7 @@ impl Renewal<'_> {
             match renewed {
                 Ok(new) => return new,
                 Err(error) => {
-                    tracing::warn!("no certificates of the new CA yet: {}", describe(&error))
+                    tracing::warn!("no certificates from the new CA yet: {}", describe(&error))
                 }
             }
         }

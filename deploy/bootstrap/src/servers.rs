@@ -141,7 +141,7 @@ impl Servers {
             if self.urls == urls {
                 continue;
             }
-            tracing::info!(servers = ?urls, "the cluster's servers");
+            tracing::info!(servers = ?urls, "the list of servers has changed");
             listed.send_replace(urls.clone());
             self.urls = urls;
             caravel_host::blocking(|| self.save());

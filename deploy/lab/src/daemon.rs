@@ -20,7 +20,7 @@ pub const TOKEN_FILE: &str = "/etc/caravel/join-token";
 
 /// This program, also when its file has been replaced by a newer build since it started.
 pub fn program() -> anyhow::Result<PathBuf> {
-    let exe = std::env::current_exe().context("find this program")?;
+    let exe = std::env::current_exe().context("find this binary's path")?;
     Ok(exe
         .to_str()
         .and_then(|e| e.strip_suffix(" (deleted)"))

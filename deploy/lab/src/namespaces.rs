@@ -52,7 +52,7 @@ fn attempt(
             let flags = NAMESPACES
                 .iter()
                 .fold(CloneFlags::CLONE_FS, |all, (_, flag)| all | *flag);
-            unshare(flags).context("make namespaces (a lab needs root)")?;
+            unshare(flags).context("create namespaces (a lab needs root)")?;
             prepare()?;
             ready.send(gettid())?;
             // Until they are pinned, only this thread keeps the namespaces.

@@ -182,7 +182,7 @@ async fn build(
     host::create_pins(layout)?;
     for member in &record.hosts {
         host::create(layout, &record, member)
-            .with_context(|| format!("make the host {}", member.name))?;
+            .with_context(|| format!("create the host {}", member.name))?;
         let extra = options.lines(&record, member);
         daemon::configure(layout, &record, member, options.features, &extra)?;
         if options.cni == Some(Cni::Bridge) {

@@ -32,7 +32,7 @@ fn remedy(error: &rustls::Error) -> Option<&'static str> {
             Some("this machine's clock or the server's is wrong: synchronize both with NTP")
         }
         UnknownIssuer | BadSignature => Some(
-            "the server has another CA than this node: to join its cluster, delete tls in node-data-dir and restart with a new token",
+            "the server has a different CA than this node: to join its cluster, delete tls in node-data-dir and restart with a new token",
         ),
         _ => None,
     }

@@ -182,7 +182,7 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         );
     }
     let machine = Machine {
-        program: std::env::current_exe().context("find this program's file")?,
+        program: std::env::current_exe().context("find this binary's path")?,
         systemd: Path::new("/run/systemd/system").is_dir(),
         packaged: PACKAGED_UNITS
             .iter()

@@ -45,7 +45,7 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
             eprintln!(
                 "The token expires in {ttl}. Run this as root on the new machine, in the folder with the release files:\n\n    \
                  CARAVEL_TOKEN={token} sh install.sh up --join={urls}{shared}\n\n\
-                 If that machine already has the program:\n\n    caravel install up {flags}\n\n\
+                 If that machine already has the binary:\n\n    caravel install up {flags}\n\n\
                  For a server that runs no pods, replace `up` with `server`.\n\
                  For a server in the foreground, without a systemd unit:\n"
             );

@@ -154,7 +154,7 @@ pub async fn join_and_run(
         stop.cancel();
         if let Err(error) = running.await {
             tracing::warn!(
-                "the daemon under the old certificates: {}",
+                "the daemon failed while stopping to load new certificates: {}",
                 describe(&error)
             );
         }

@@ -110,6 +110,6 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
 
 /// The machine's name, as a node's or server's: lower case.
 pub fn host_name() -> anyhow::Result<String> {
-    let name = nix::unistd::gethostname().context("read the machine's name")?;
+    let name = nix::unistd::gethostname().context("read the hostname")?;
     Ok(name.to_string_lossy().to_ascii_lowercase())
 }

@@ -48,8 +48,8 @@ pub fn cells(resource_type: &ResourceType, object: &Value, now: Timestamp) -> Ve
 pub fn of_scale(scale: &Value, now: Timestamp) -> (Vec<Value>, Vec<Value>) {
     let columns = [
         NAME,
-        Column::number("Desired", "The number of replicas that are wanted."),
-        Column::number("Available", "The number of replicas that there are."),
+        Column::number("Desired", "The desired number of replicas."),
+        Column::number("Available", "The current number of replicas."),
         AGE,
     ];
     let cells = vec![

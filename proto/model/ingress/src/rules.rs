@@ -341,7 +341,7 @@ impl<'a> Compiler<'a> {
             Ok(pattern) => pattern,
             Err(why) => {
                 let effect = if options.is_guarded() {
-                    "what it may guard gets 403"
+                    "requests that it may protect get 403"
                 } else {
                     "it is not served"
                 };

@@ -186,7 +186,10 @@ async fn probe_with(url: String, ca: String, server: &KnownServer) {
         namespace: None,
     };
     let Ok(client) = connect::client(&config, &url) else {
-        tracing::warn!(url, "the server cannot be asked whether it is ready");
+        tracing::warn!(
+            url,
+            "cannot create a client to check the server's readiness"
+        );
         return;
     };
     let mut missed = 0;

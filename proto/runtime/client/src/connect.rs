@@ -214,7 +214,10 @@ async fn first_reachable(servers: &[String]) -> Result<String, ConnectError> {
         match tokio::time::timeout(PROBE, caravel_host::net::connect(&address)).await {
             Ok(Ok(_)) => return Ok(server.clone()),
             Ok(Err(error)) => refused.push(format!("{server}: {error}")),
-            Err(_) => refused.push(format!("{server}: no answer within {} s", PROBE.as_secs())),
+            Err(_) => refused.push(format!(
+                "{server}: no response within {} s",
+                PROBE.as_secs()
+            )),
         }
     }
     Err(if refused.is_empty() {

@@ -2,7 +2,7 @@
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error("no API server answered: {0}")]
+    #[error("no API server responded: {0}")]
     NoServer(String),
     #[error("no API server is configured")]
     NoServers,

@@ -42,7 +42,7 @@ async fn first(config: &Config) -> Result<(String, Channel), ConnectError> {
             }
             Ok(Err(error)) => failed.push(format!("{server}: {}", cause(&error))),
             Err(_) => failed.push(format!(
-                "{server}: no answer within {} s",
+                "{server}: no response within {} s",
                 CONNECT.as_secs()
             )),
         }

@@ -32,14 +32,14 @@ pub enum JoinError {
     #[error("{0} cannot be reached: {1}")]
     Unreachable(String, String),
     #[error(
-        "{0} is not the cluster that the token names, or its certificate does not fit its address: {1}"
+        "{0} is not the cluster that the token names, or its certificate does not match its address: {1}"
     )]
     WrongCluster(String, Box<rustls::Error>),
     #[error(
         "the certificate of {0} is refused ({1}), so this machine's clock or that server's is wrong"
     )]
     Clock(String, Box<rustls::Error>),
-    #[error("{server} says: {message}")]
+    #[error("{server} responded: {message}")]
     Later { server: String, message: String },
     #[error("{0} belongs to a cluster that was replaced by a restore or reset")]
     Replaced(String),
@@ -186,7 +186,7 @@ where
             Err(_) => {
                 last = JoinError::Unreachable(
                     server.clone(),
-                    format!("no answer within {} s", DEADLINE.as_secs()),
+                    format!("no response within {} s", DEADLINE.as_secs()),
                 )
             }
         }
@@ -216,7 +216,7 @@ async fn channel(
         .map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))?;
     let connector = pinned(ca_hash, shown).map_err(|e| JoinError::Refused {
         server: server.to_owned(),
-        message: format!("the certificate to show cannot be used: {e}"),
+        message: format!("the client certificate cannot be used: {e}"),
     })?;
     let tls = connector.connect(name, tcp).await;
     let tls = tls.map_err(|error| JoinError::of_handshake(server, &error))?;
@@ -225,7 +225,7 @@ async fn channel(
     let connector = tower::service_fn(move |_: http::Uri| {
         let connection = connection
             .take()
-            .ok_or_else(|| std::io::Error::other("the connection has ended"));
+            .ok_or_else(|| std::io::Error::other("the connection was closed"));
         async move { connection }
     });
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"))

@@ -21,7 +21,7 @@ pub enum Failure {
     Error(BoxError),
     #[error("it returned unexpectedly")]
     Returned,
-    #[error("it waits for a component that has ended")]
+    #[error("it waits for a component that has stopped")]
     NeverStarts,
 }
 

@@ -10,7 +10,7 @@ use crate::monitor::monitored;
 pub struct Tasks(JoinSet<TaskEnded>);
 
 #[derive(Debug, thiserror::Error)]
-#[error("the task {name} ended")]
+#[error("the task {name} exited")]
 pub struct TaskEnded {
     pub name: &'static str,
     #[source]

@@ -47,12 +47,8 @@ pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
         let hinted = config_file::hint::for_flag(&cli, command, &error);
         anyhow::anyhow!(hinted.unwrap_or_else(|| config_file::one_line(&error)))
     })?;
-    let (_, given) = matches
-        .subcommand()
-        .context("a command was given, and is not found")?;
-    let daemon = cli
-        .find_subcommand(command)
-        .context("no such part of the program")?;
+    let (_, given) = matches.subcommand().context("the subcommand is missing")?;
+    let daemon = cli.find_subcommand(command).context("unknown subcommand")?;
     let mut settings = Mapping::new();
     for arg in daemon.get_arguments().chain(cli.get_arguments()) {
         let id = arg.get_id().as_str();

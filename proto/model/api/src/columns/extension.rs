@@ -16,12 +16,16 @@ pub(crate) const PRINTERS: Printers = &[
 const DEFINITION: Printer = Printer {
     columns: &[
         NAME,
-        Column::text("Scope", "Whether its objects lie in namespaces."),
+        Column::text("Scope", "Whether its objects are namespaced."),
         Column::text("Versions", "The versions that are served."),
         CREATED_AT,
         Column::text("Group", "The API group.").wide(),
         Column::text("Kind", "The kind of its objects.").wide(),
-        Column::text("ShortNames", "What kubectl takes for the plural.").wide(),
+        Column::text(
+            "ShortNames",
+            "Short names that kubectl accepts for the resource.",
+        )
+        .wide(),
         Column::text("Established", "Whether the kind is served.").wide(),
     ],
     cells: |definition, _| {
@@ -55,8 +59,8 @@ const DEFINITION: Printer = Printer {
 const API_SERVICE: Printer = Printer {
     columns: &[
         NAME,
-        Column::text("Service", "Who serves this group version."),
-        Column::text("Available", "Whether it answers."),
+        Column::text("Service", "The Service that serves this group version."),
+        Column::text("Available", "Whether the API is available."),
         AGE,
     ],
     cells: |api, now| {

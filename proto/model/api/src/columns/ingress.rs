@@ -56,7 +56,10 @@ fn hosts(ingress: &Value) -> String {
 const CLASS: Printer = Printer {
     columns: &[
         NAME,
-        Column::text("Controller", "Who serves Ingresses of this class."),
+        Column::text(
+            "Controller",
+            "The controller that serves Ingresses of this class.",
+        ),
         Column::text("Parameters", "The object that configures it."),
         AGE,
     ],

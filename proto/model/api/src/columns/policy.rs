@@ -100,7 +100,7 @@ const PRIORITY: Printer = Printer {
             )
         },
         AGE,
-        Column::text("PreemptionPolicy", "Whether its pods displace others."),
+        Column::text("PreemptionPolicy", "Whether its pods preempt others."),
     ],
     cells: |class, now| {
         vec![

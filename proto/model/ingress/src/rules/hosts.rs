@@ -109,8 +109,7 @@ impl<'a> Compiler<'a> {
             }
         }
         if !entries.0.is_empty() {
-            let message =
-                "a rule that is not served has an access rule: what it may guard gets 403";
+            let message = "a rule that is not served has an access rule: requests that it may protect get 403";
             self.report("PathClosed", message.into());
         }
         for (host, entry) in entries.0 {
