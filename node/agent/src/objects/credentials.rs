@@ -47,7 +47,7 @@ impl Credentials {
                 Err(error) => {
                     // A plugin's messages are for the node's administrator, not for the pod's owner.
                     let provider = provider.name();
-                    tracing::error!(provider, %image, error = format!("{error:#}"), "credential provider failed");
+                    tracing::error!(provider, %image, error = caravel_client::describe(&error), "credential provider failed");
                     let message = format!(
                         "Credential provider {provider} failed; the node's log has the cause."
                     );
