@@ -88,11 +88,13 @@ fn clear<'a>(
 }
 
 /// Of several pods on a node the oldest stays. With a surge, a new one may stand beside it until it is available.
-fn prune<'a>(daemon: &Daemon<'_>, running: Vec<Member<'a>>, moves: &mut PodChanges<'a>) {
+fn prune<'a>(daemon: &Daemon<'_>, mut running: Vec<Member<'a>>, moves: &mut PodChanges<'a>) {
     if !surges(daemon.set) {
         moves.delete.extend(running.into_iter().skip(1));
         return;
     }
+    // Upstream goes by age alone, which deletes the serving pod if the leader's clock was set back between the two.
+    running.sort_by_key(|pod| !pod.summary.is_ready);
     let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| daemon.is_new(pod));
     if let (Some(new), Some(old)) = (new.first(), old.first())
         && (!old.summary.is_ready || daemon.is_available(new))

@@ -85,6 +85,7 @@ async fn each_node_has_its_pod() {
         ("one that serves nobody goes at once", with(rolling, vec![pod("m", "now", "Running", false), pod("n", "old", "Running", false)]), format!("delete pod a/n-old\n{status}")),
         ("new ones come first with a surge", with(surging, vec![pod("m", "old", "Running", true), pod("n", "old", "Running", true)]), format!("create pod a/d-*\n{status}")),
         ("the old one goes when the new one serves", with(surging, vec![pod("m", "old", "Running", true), pod("m", "now", "Running", true), pod("n", "old", "Running", true)]), format!("delete pod a/m-old\n{status}")),
+        ("of two old ones the ready one stays", with(surging, vec![pod("m", "broken", "Pending", false), pod("m", "old", "Running", true).replace("namespace: a,", "namespace: a, creationTimestamp: 2026-01-01T00:00:30Z,"), pod("n", "now", "Running", true)]), format!("delete pod a/m-broken\n{status}")),
         ("nothing is replaced but by hand", with("type: OnDelete", vec![pod("m", "old", "Running", true), pod("n", "old", "Running", true)]), status.to_owned()),
         ("one that waits for a node that is gone", with(rolling, vec![pod("m", "now", "Running", true), pod("n", "now", "Running", true), pod("x", "now", "Pending", false).replace("nodeName: x", "affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchFields: [{key: metadata.name, operator: In, values: [x]}]}]}}}")]), format!("delete pod a/x-now\n{status}")),
     ] {

@@ -83,7 +83,10 @@ fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodab
         claims::retain(stateful, *ordinal, plan)?;
     }
     // In order, all others are well by now; one that is not may go, so that it holds up nothing.
-    let mut unwell = condemned.clone().filter(|(_, pod)| !stateful.is_well(pod));
+    // A finished pod never becomes ready, so it neither waits nor is waited for.
+    let mut unwell = condemned
+        .clone()
+        .filter(|(_, pod)| !stateful.is_well(pod) && !pods::is_terminal(pod));
     let first_unwell = unwell.next_back().map(|(ordinal, _)| *ordinal);
     for (ordinal, pod) in condemned {
         let ordered = stateful.is_ordered();
@@ -93,7 +96,8 @@ fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodab
             }
             continue;
         }
-        if ordered && !stateful.is_available(pod) && first_unwell != Some(*ordinal) {
+        let may_recover = !stateful.is_available(pod) && !pods::is_terminal(pod);
+        if ordered && may_recover && first_unwell != Some(*ordinal) {
             return Ok(false);
         }
         plan.push(delete(stateful, pod));

@@ -134,6 +134,19 @@ async fn what_becomes_of_the_pods() {
             new("+--"),
             "",
         ),
+        ("two failed ones", "replicas: 1", new("+!!"), "delete s-2"),
+        (
+            "a lower failed one",
+            "replicas: 1",
+            new("+!-"),
+            "delete s-2",
+        ),
+        (
+            "a higher failed one",
+            "replicas: 1",
+            new("+-!"),
+            "delete s-2",
+        ),
         (
             "all that are too many",
             "replicas: 1\n  podManagementPolicy: Parallel",
