@@ -31,7 +31,7 @@ pub struct Done {
     pub outcomes: Outcomes,
     /// The newest revision written; look again only at or after it.
     pub revision: Revision,
-    /// The outcome of a write is unknown: the next look needs a barrier.
+    /// The outcome of a write is unknown: the next reconcile must wait for it.
     pub unknown: bool,
     /// An object to update was deleted meanwhile, and the plan ended there. This is no refusal.
     pub vanished: bool,

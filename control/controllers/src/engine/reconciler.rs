@@ -226,7 +226,7 @@ impl Reconciler {
         tracing::error!(controller = self.controller.name, key = %planned.taken.key, "executing a plan panicked; this is a bug");
         self.leader.settings.metrics.progress.record_panic();
         // The next decision must see what was written.
-        let _ = self.leader.store.fresh_snapshot().await;
+        self.leader.store.await_undecided_writes().await;
         planned.taken.last = Last::default();
         self.release(planned.taken, false, None);
     }
@@ -242,7 +242,7 @@ impl Reconciler {
         let done = execution.plan(actions).await;
         if done.unknown {
             // What may have happened must be seen before the next decision.
-            let _ = leader.store.fresh_snapshot().await;
+            leader.store.await_undecided_writes().await;
         }
         let _ = leader
             .store

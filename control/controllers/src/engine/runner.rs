@@ -43,6 +43,8 @@ pub async fn run_controllers(
         controllers = controllers.len(),
         "this server is the leader: starting the controllers"
     );
+    // After a restart in the same term, writes of the earlier run may still be committed.
+    store.await_undecided_writes().await;
     let mut tasks = Tasks::default();
     let leader = Arc::new(Leadership {
         store: store.clone(),

@@ -137,7 +137,12 @@ impl StepExecutor {
             uid: uid_of(pod).into(),
             node: NodeName::new(node),
         };
-        self.write(action).await.map(drop)
+        let result = self.write(action).await.map(drop);
+        if result.as_ref().is_err_and(|error| error.code == 504) {
+            // The pod keeps its place on the node for as long as the binding may be committed.
+            self.store.await_undecided_writes().await;
+        }
+        result
     }
 
     /// An extender that reports success without binding must not hold the pod's room forever.

@@ -82,6 +82,7 @@ enum Source {
 async fn schedule(context: StepExecutor) {
     let mut scheduler = Scheduler::new(context.config.clone(), context.metrics.clone());
     loop {
+        context.store.await_undecided_writes().await;
         let mut writes = JoinSet::new();
         let scheduling = until_watch_expires(&context, &mut scheduler, &mut writes);
         let result = AssertUnwindSafe(scheduling).catch_unwind().await;

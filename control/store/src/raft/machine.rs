@@ -4,6 +4,7 @@
 //! changes to the disk thread. A snapshot is an O(1) handle on the state, and is serialized only
 //! for a transfer.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
@@ -47,6 +48,8 @@ pub(crate) struct SharedState {
     pub applied: watch::Sender<Option<LogId>>,
     /// Learns here what became of its writes.
     pub forwarded: Forwarded,
+    /// The serial numbers of the undecided batches that contain a write under an epoch.
+    pub undecided: watch::Sender<BTreeSet<u64>>,
 }
 
 impl SharedState {
@@ -58,6 +61,7 @@ impl SharedState {
             applied_under: watch::Sender::new(under),
             applied: watch::Sender::new(applied),
             forwarded: Forwarded::default(),
+            undecided: watch::Sender::default(),
         }
     }
 

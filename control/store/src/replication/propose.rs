@@ -8,8 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, RaftError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -57,6 +57,8 @@ pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Recei
     let mut under_way = FuturesUnordered::new();
     let mut taken = Vec::new();
     let mut proposed = Instant::now();
+    let mut serial = 0;
+    let undecided = &route.served.undecided;
     loop {
         let depth = under_way.len();
         let next = async {
@@ -74,7 +76,14 @@ pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Recei
                 }
                 proposed = Instant::now();
                 for entry in split(&mut taken, entry_bytes) {
-                    under_way.push(one_entry(route.clone(), entry));
+                    serial += 1;
+                    if entry.iter().any(|waiting| waiting.proposal.epoch.is_some()) {
+                        undecided.send_if_modified(|batches| batches.insert(serial));
+                    }
+                    let decided = move |()| {
+                        undecided.send_if_modified(|batches| batches.remove(&serial));
+                    };
+                    under_way.push(one_entry(route.clone(), entry).map(decided));
                 }
             }
         }

@@ -159,6 +159,18 @@ impl Store {
         }
     }
 
+    /// Waits until each write under an epoch that has timed out or was abandoned is applied, or has left this replica's log.
+    /// A read barrier does not cover those: without a quorum they wait in the log, and are committed when it returns.
+    pub async fn await_undecided_writes(&self) {
+        let mut undecided = self.inner.served.undecided.subscribe();
+        let Some(newest) = undecided.borrow().last().copied() else {
+            return;
+        };
+        let _ = undecided
+            .wait_for(|batches| batches.first().is_none_or(|oldest| *oldest > newest))
+            .await;
+    }
+
     /// Whether this replica is the leader and the only member. It then needs no barrier, which could time out under load: it
     /// publishes each write before acknowledging it, and no other replica can acknowledge one. A new member is a learner first,
     /// and so appears here long before it could be elected.
