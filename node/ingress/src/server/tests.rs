@@ -122,7 +122,9 @@ async fn start(
 async fn connect(client: u8, proxy: SocketAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, client], 0).into()).unwrap();
-    socket.connect(proxy).await.unwrap()
+    caravel_host::net::connect_socket(socket, proxy)
+        .await
+        .unwrap()
 }
 
 /// `window` is that of each stream.

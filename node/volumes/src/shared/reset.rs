@@ -63,7 +63,7 @@ unsafe fn owned(result: libc::c_long) -> nix::Result<OwnedFd> {
 #[cfg(test)]
 mod tests {
     use std::io::{ErrorKind, Write};
-    use std::net::{TcpListener, TcpStream};
+    use std::net::TcpListener;
     use std::process::Command;
 
     use super::*;
@@ -71,7 +71,9 @@ mod tests {
     #[test]
     fn queued_data_is_never_delivered() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let timeout = std::time::Duration::from_secs(30);
+        let mut client =
+            caravel_host::net::connect_blocking(listener.local_addr().unwrap(), timeout).unwrap();
         let (mut server, _) = listener.accept().unwrap();
         client.set_nonblocking(true).unwrap();
         while client.write(&[0; 4096]).is_ok() {}
