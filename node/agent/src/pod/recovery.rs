@@ -83,8 +83,9 @@ pub(super) fn recover(
         (seen.resize.containers).insert(attempt.id.clone(), resources.unwrap_or_default());
         seen.attempts.entry(name.clone()).or_default().push(attempt);
     }
-    // A pod in a final phase never runs again, and its status stays as it is.
-    for status in statuses(pod).filter(|_| !caravel_pod::status::is_terminal(pod)) {
+    // A finished pod's status stays as it is, unless records remain from which it is computed again.
+    let is_final = caravel_pod::status::is_terminal(pod) && seen.attempts.is_empty();
+    for status in statuses(pod).filter(|_| !is_final) {
         for attempt in reported(status, sandbox.map(|it| it.created_at), now) {
             let known = seen.attempts.entry(status.name.clone()).or_default();
             if !known
