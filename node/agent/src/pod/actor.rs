@@ -294,14 +294,15 @@ impl Actor {
             self.follow_lease(problem, now);
             let mut again = self.report_status(now);
             self.measure_start();
-            self.publish();
-            if self.seen.gone && self.seen.cleaned {
-                break;
-            }
             if plan::is_ending(&self.pod, &self.seen, now) || self.seen.suspended.is_some() {
                 self.seen.ending.get_or_insert(now);
             }
-            for step in plan(&self.pod, &self.seen, now) {
+            let steps = plan(&self.pod, &self.seen, now);
+            self.publish(steps.iter().any(|step| matches!(step, Step::Start { .. })));
+            if self.seen.gone && self.seen.cleaned {
+                break;
+            }
+            for step in steps {
                 if let Step::Again(at) = step {
                     again = Some(again.map_or(at, |known: Timestamp| known.min(at)));
                 } else {

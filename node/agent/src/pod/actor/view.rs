@@ -11,12 +11,13 @@ impl Actor {
     /// Before the actor runs: the host ports of a pod that was taken up again must not close meanwhile.
     pub fn show_if_running(&self) {
         if self.seen.ip.is_some() {
-            self.publish();
+            self.publish(false);
             self.executors.network.sync_rules();
         }
     }
 
-    pub(super) fn publish(&self) {
+    /// A shutdown must also wait for a container that is about to start.
+    pub(super) fn publish(&self, will_start: bool) {
         let mut pod = (*self.pod).clone();
         pod.status.clone_from(&self.last);
         let log = |name: &str, restart: u32| self.node.paths.log_path(&self.pod, name, restart);
@@ -66,7 +67,7 @@ impl Actor {
             second_ip: self.seen.second_ip,
             containers,
             volumes: self.volumes.clone(),
-            runs: self.seen.runs(),
+            runs: will_start || self.seen.runs(),
             reported: self.seen.written || self.seen.gone,
             cleaned: self.seen.cleaned,
         });
