@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::ensure;
 
 use crate::host::system::now;
-use crate::objects::{Change, Object, Objects, count, number};
+use crate::objects::{Change, Object, Objects, count, number, text};
 use crate::world::State;
 
 /// After this long without a change, no decision is still in flight.
@@ -76,6 +76,9 @@ impl Availability {
             allowance.excused += 1;
             return Ok(());
         }
+        if matches!(disruption, Disruption::Rollout) && is_scaled_away(objects, pod) {
+            allowance.excused = allowance.excused.max(allowance.minimum - ready);
+        }
         let Allowance { minimum, excused } = *allowance;
         ensure!(
             ready + excused >= minimum,
@@ -120,6 +123,15 @@ impl Disruption {
             _ => false,
         }
     }
+}
+
+/// As upstream, a `Parallel` StatefulSet deletes a surplus ordinal even if it is the only ready pod. That is no rollout.
+fn is_scaled_away(objects: &Objects, pod: &Object) -> bool {
+    let ordinal = text(&pod["metadata"]["labels"]["apps.kubernetes.io/pod-index"]).parse::<i64>();
+    objects.get("StatefulSet", pod.app()).is_some_and(|set| {
+        set["spec"]["podManagementPolicy"] == "Parallel"
+            && ordinal.is_ok_and(|ordinal| ordinal >= number(&set["spec"]["replicas"]))
+    })
 }
 
 /// Whether the controllers have caught up. A refused write can delay that for any time.
