@@ -159,6 +159,11 @@ impl Store {
         }
     }
 
+    /// For an effect outside the datastore, which no commit fences. A leader that was paused has not yet heard of its successor.
+    pub fn is_leader_with_quorum(&self, epoch: crate::Epoch) -> bool {
+        *self.inner.leadership.borrow() == Some(epoch) && self.inner.detector.has_quorum()
+    }
+
     /// Waits until each write under an epoch that has timed out or was abandoned is applied, or has left this replica's log.
     /// A read barrier does not cover those: without a quorum they wait in the log, and are committed when it returns.
     pub async fn await_undecided_writes(&self) {
