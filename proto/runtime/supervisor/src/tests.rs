@@ -60,7 +60,7 @@ async fn every_kind_of_end_is_reported_with_its_cause() {
         ),
         (
             Component::restarting("a", (), nested),
-            "the task inner ended: panicked: two",
+            "the task inner exited: panicked: two",
         ),
     ] {
         with(vec![component], async |statuses| {
