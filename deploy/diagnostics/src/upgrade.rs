@@ -24,12 +24,9 @@ pub async fn check(kubeconfig: &Kubeconfig, report: &mut Report) -> anyhow::Resu
     let served = discovery::served(&client).await?;
     let nodes = objects::nodes(&client, report).await?;
     let oldest = facts.versions().chain(nodes).min();
-    let releases = release::after(
-        oldest,
-        facts.lacks_calls,
-        facts.has_unreleased,
-        |resource_type| served.has(resource_type),
-    );
+    let releases = release::after(oldest, facts.lacks_calls, |resource_type| {
+        served.has(resource_type)
+    });
     if oldest == Some(release::Version::own()) && !releases.is_empty() {
         let why =
             "it runs an earlier build of this release, so some of the changes may already apply";

@@ -32,8 +32,6 @@ pub struct Facts {
     rotates_ca: bool,
     /// The servers lack a call that this program has.
     pub lacks_calls: bool,
-    /// The servers are builds from after the last release, although they may still have its number.
-    pub has_unreleased: bool,
 }
 
 impl Facts {
@@ -86,7 +84,6 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
     Ok(Facts {
         servers,
         in_contact,
-        has_unreleased: members.inherits_settings,
         rotates_key: keys.is_ok_and(|it| it.next > 0 || it.members.iter().any(|it| it.resealing)),
         lacks_calls: (ca.as_ref()).is_err_and(|it| it.code() == tonic::Code::Unimplemented),
         rotates_ca: ca.is_ok_and(|it| !it.get_ref().previous_ca.is_empty()),

@@ -32,7 +32,6 @@ impl std::fmt::Display for Version {
 pub fn after(
     oldest: Option<Version>,
     lacks_calls: bool,
-    has_unreleased: bool,
     is_served: impl Fn(&ResourceType) -> bool,
 ) -> Vec<&'static str> {
     let has_whole_api = !lacks_calls && KINDS.iter().all(|resource_type| is_served(resource_type));
@@ -43,23 +42,15 @@ pub fn after(
         oldest.unwrap_or_default(),
         has_runtime_classes,
         has_whole_api,
-        has_unreleased,
     )
 }
 
-fn lacking(
-    oldest: Version,
-    has_runtime_classes: bool,
-    has_whole_api: bool,
-    has_unreleased: bool,
-) -> Vec<&'static str> {
+fn lacking(oldest: Version, has_runtime_classes: bool, has_whole_api: bool) -> Vec<&'static str> {
     let lacks = |release: Version| match oldest {
         // Release 0.2.0 reports 0.1.0.
         Version(0, 1, 0) if has_runtime_classes => release > Version(0, 2, 0),
         // A build from before this release has its number already.
         _ if oldest == Version::own() && !has_whole_api => release >= oldest,
-        // This build has the changes of the next release, but not yet its number.
-        _ if oldest == Version::own() && has_unreleased => false,
         _ => release > oldest,
     };
     let all = RELEASES.iter().copied();
@@ -77,18 +68,13 @@ mod tests {
             ("0.1.0", false, false, Some("0.2.0")),
             ("v1.37.0+caravel-0.1.0", true, false, Some("0.3.0")),
             ("0.3.0", true, true, Some("0.4.0")),
+            ("0.4.0", true, true, Some("0.5.0")),
             (&own, true, true, None),
             ("10.0.0-rc.1", true, false, None),
         ] {
-            let found = lacking(
-                Version::parse(version).unwrap(),
-                runtime_classes,
-                whole_api,
-                true,
-            );
+            let found = lacking(Version::parse(version).unwrap(), runtime_classes, whole_api);
             assert_eq!(found.first().copied(), first, "{version}");
         }
-        assert_eq!(lacking(Version(0, 4, 0), true, true, false), ["0.5.0"]);
         assert_eq!(Version::parse("v1.36.2"), None);
     }
 }
