@@ -42,7 +42,8 @@ impl Components {
     pub fn findings(&self) -> Vec<Finding> {
         let mut groups = BTreeMap::<Fault, Vec<String>>::new();
         for (daemon, report) in &self.0 {
-            for fault in report.0.iter().filter_map(Fault::of) {
+            let faults = |status| [Fault::of(status), Fault::of_tasks(status)];
+            for fault in report.0.iter().flat_map(faults).flatten() {
                 groups.entry(fault).or_default().push(daemon.clone());
             }
         }
@@ -89,15 +90,6 @@ impl Fault {
                 problem,
                 "remove the cause, and it recovers by itself; see `journalctl -u 'caravel*'` on that machine. Report a panic as a bug",
             ),
-            None if status.task_panics > 0 => fault(
-                Severity::Notice,
-                "component-restarted",
-                format!(
-                    "has restarted one object's task {} time(s) after a panic",
-                    status.task_panics
-                ),
-                "see `journalctl -u 'caravel*'` on that machine, and report the panic as a bug",
-            ),
             None if status.restarts > 0 => fault(
                 Severity::Notice,
                 "component-restarted",
@@ -109,6 +101,18 @@ impl Fault {
                 "it runs again; see `journalctl -u 'caravel*'` on that machine. Report a panic as a bug",
             ),
             None => return None,
+        })
+    }
+
+    fn of_tasks(status: &Status) -> Option<Self> {
+        (status.task_panics > 0).then(|| Self {
+            severity: Severity::Notice,
+            code: "component-restarted",
+            message: format!(
+                "component {} has restarted one object's task {} time(s) after a panic",
+                status.name, status.task_panics
+            ),
+            remedy: "see `journalctl -u 'caravel*'` on that machine, and report the panic as a bug",
         })
     }
 }
@@ -173,11 +177,15 @@ mod tests {
     }
 
     #[test]
-    fn the_panic_of_one_objects_task_is_reported() {
-        let status = from_value(json!({"name": "pods", "state": "running", "taskPanics": 2}));
+    fn the_panic_of_one_objects_task_is_reported_beside_restarts() {
+        let list = json!([{"name": "pods", "state": "running", "taskPanics": 2, "restarts": 1, "lastFailure": "no disk"}]);
+        let findings = Components([("node a".into(), from_value(list).unwrap())].into()).findings();
         assert_eq!(
-            Fault::of(&status.unwrap()).unwrap().message,
-            "component pods has restarted one object's task 2 time(s) after a panic"
+            Vec::from_iter(findings.iter().map(|finding| &finding.message)),
+            [
+                "node a: component pods has restarted 1 time(s): no disk",
+                "node a: component pods has restarted one object's task 2 time(s) after a panic"
+            ]
         );
     }
 
