@@ -3,7 +3,7 @@
 //! A controller may act on a state that has just changed. So the check goes by the lowest minimum since the application was last
 //! at rest, and excuses the pods that were missing then or were lost to other causes since.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -57,10 +57,7 @@ impl Availability {
             return Ok(());
         }
         let ledger = self.0.entry(app.to_owned()).or_default();
-        let (ready, minimum) = (
-            count(objects.serving(app)),
-            disruption.minimum(objects, app),
-        );
+        let (ready, minimum) = (ready(objects, app), disruption.minimum(objects, app));
         let excused = (minimum - ready).max(0);
         ledger.at_rest = statuses_are_current(objects, app)
             .then(|| (now() + REST, Allowance { minimum, excused }));
@@ -123,6 +120,16 @@ impl Disruption {
             _ => false,
         }
     }
+}
+
+/// A DaemonSet counts once on each node, since a surge pod does not replace the pod of another node.
+fn ready(objects: &Objects, app: &str) -> i64 {
+    let place = match objects.get("DaemonSet", app) {
+        Some(_) => Object::node,
+        None => Object::name,
+    };
+    let places: BTreeSet<_> = objects.serving(app).map(place).collect();
+    count(places.iter())
 }
 
 /// As upstream, a `Parallel` StatefulSet deletes a surplus ordinal even if it is the only ready pod. That is no rollout.
