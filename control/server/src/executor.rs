@@ -155,13 +155,6 @@ impl Executor for ApiExecutor {
                     .bind(&pod.namespace, &pod.name, uid, node.as_str())
                     .await?
             }
-            Action::Provision { .. } | Action::Discard { .. } | Action::SharedDirectory { .. }
-                if !self.api.store().is_leader_with_quorum(epoch) =>
-            {
-                return Err(ApiError::unavailable(
-                    "this server is not the leader of a quorum",
-                ));
-            }
             Action::Provision { node, volume } => verbs.provision(node.as_str(), volume).await?,
             Action::Discard { node, path } => {
                 verbs.remove_directory(node.as_str(), &path).await?;

@@ -6,13 +6,11 @@ use std::time::Duration;
 use caravel_api::ApiError;
 use caravel_pod::shared_fs::{DirectoryRequest, PROVISIONER, Share};
 use caravel_upgrade::protocol::ON_BEHALF_OF;
-use http::{Method, Request, StatusCode, header};
+use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Secret};
 
 use crate::connection::body::full;
-use crate::proxy::kubelet;
-use crate::proxy::node_proxy::{node, unreachable};
 use crate::write::internal::Internal;
 
 /// The node responds without waiting for the file system.
@@ -77,20 +75,11 @@ impl Internal {
         method: Method,
         body: String,
     ) -> Result<(StatusCode, String), ApiError> {
-        let endpoint = node(self.api(), name)?;
         let request = Request::builder()
             .method(method)
             .uri("/shares")
-            .header(ON_BEHALF_OF, PROVISIONER)
-            .header(
-                header::HOST,
-                caravel_net::host_port(&endpoint.host, endpoint.port),
-            )
-            .body(full(body))
-            .map_err(ApiError::internal)?;
-        let response = kubelet::send(&self.api().dialer, &endpoint, request)
-            .await
-            .map_err(unreachable)?;
+            .header(ON_BEHALF_OF, PROVISIONER);
+        let response = self.send_to_node(name, request, full(body)).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE)
             .collect()

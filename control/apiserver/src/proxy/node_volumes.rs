@@ -4,13 +4,11 @@
 //! the whole path, so that a node refuses what is meant for another node or another directory before it touches anything.
 
 use crate::connection::body::empty;
-use crate::proxy::kubelet;
-use crate::proxy::node_proxy::{node, unreachable};
 use crate::write::Written;
 use crate::write::internal::Internal;
 use caravel_api::storage::{NODE_PATH, SIZE_ENFORCED, annotation, volume_bytes};
 use caravel_api::{ApiError, Kind};
-use http::{Method, Request, StatusCode, header};
+use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
@@ -83,25 +81,13 @@ impl Internal {
         path: &str,
         size: u64,
     ) -> Result<Directory, ApiError> {
-        let api = self.api();
-        let endpoint = node(api, name)?;
-        let request = Request::builder()
-            .method(method)
-            .uri(format!(
-                "/volumes/{}?node={}&path={}&size={size}",
-                escaped(of),
-                escaped(name),
-                escaped(path)
-            ))
-            .header(
-                header::HOST,
-                caravel_net::host_port(&endpoint.host, endpoint.port),
-            )
-            .body(empty())
-            .map_err(ApiError::internal)?;
-        let response = kubelet::send(&api.dialer, &endpoint, request)
-            .await
-            .map_err(unreachable)?;
+        let request = Request::builder().method(method).uri(format!(
+            "/volumes/{}?node={}&path={}&size={size}",
+            escaped(of),
+            escaped(name),
+            escaped(path)
+        ));
+        let response = self.send_to_node(name, request, empty()).await?;
         let status = response.status();
         let enforced = response.headers().get("size-enforced");
         let is_limited = enforced.is_some_and(|value| value == "true");

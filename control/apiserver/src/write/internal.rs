@@ -65,6 +65,11 @@ impl Internal {
         &self.api
     }
 
+    pub(crate) fn has_lost_leadership(&self) -> bool {
+        self.epoch
+            .is_some_and(|epoch| !self.api.store.is_leader_with_quorum(epoch))
+    }
+
     fn writer(&self) -> Writer<'_> {
         let options = WriteOptions {
             validation: Validation::Ignore,

@@ -317,7 +317,7 @@ async fn delete_source(
 mod tests {
     use caravel_auth::UserInfo;
     use caravel_backup::operation::OPERATION;
-    use caravel_store::Store;
+    use caravel_store::{Epoch, Store};
     use futures::FutureExt as _;
     use tokio::time::timeout;
 
@@ -325,14 +325,14 @@ mod tests {
     use crate::simulation::{Nodes, Server};
 
     /// Its cluster has no nodes and no pods.
-    async fn record() -> Record {
+    async fn record(epoch: Option<Epoch>) -> Record {
         let store = Store::memory().await.unwrap();
         let server = Server::start(store.clone(), Nodes::default())
             .await
             .unwrap();
         Record {
             store,
-            verbs: server.api().internal(UserInfo::apiserver(), None),
+            verbs: server.api().internal(UserInfo::apiserver(), epoch),
             volume: "v".to_owned(),
             annotation: OPERATION,
             id: 1,
@@ -341,7 +341,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deleting_the_source_gives_up_on_an_unreachable_node() {
-        let record = record().boxed_local().await;
+        let record = record(None).boxed_local().await;
         let volume = PersistentVolume::default();
         let mut deleting = delete_source(&record, &volume, "b", "a", "/data").boxed_local();
         assert!(
@@ -352,8 +352,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_former_leader_starts_no_job() {
+        let record = record(Some(Epoch { term: 0, node: 0 })).boxed_local().await;
+        let jobs = Jobs::new(&record, &PersistentVolume::default());
+        let result = jobs.run("a", Work::Find).boxed_local().await;
+        let error = result.err().unwrap();
+        assert!(
+            error.is_transient() && error.to_string().contains("not the leader"),
+            "{error}"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_terminating_pod_is_left_alone() {
-        let record = record().boxed_local().await;
+        let record = record(None).boxed_local().await;
         for is_terminating in [true, false] {
             // The pod is not stored, so a write to its status fails.
             let mut pod = Pod::default();

@@ -1,0 +1,48 @@
+//! Sends the leader's own requests to a node's port.
+
+use crate::connection::body::Body;
+use crate::proxy::kubelet;
+use crate::proxy::node_proxy::{node, unreachable};
+use crate::write::internal::Internal;
+use caravel_api::ApiError;
+use http::{Request, Response, header, request};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+
+impl Internal {
+    /// Posts to a node as the server itself, with a header that the node proxy never passes on. Both bodies are streamed.
+    ///
+    /// # Errors
+    /// The node does not exist or cannot be reached, or this server is no longer the leader.
+    pub async fn post_to_node(
+        &self,
+        name: &str,
+        path: &str,
+        body: Body,
+    ) -> Result<Response<Body>, ApiError> {
+        let request = Request::post(path).header("impersonate-user", "system:apiserver");
+        let response = self.send_to_node(name, request, body).await?;
+        Ok(response.map(|body| body.map_err(Into::into).boxed_unsync()))
+    }
+
+    /// No commit fences an effect on a node, so a former leader must not send the request.
+    pub(super) async fn send_to_node(
+        &self,
+        name: &str,
+        request: request::Builder,
+        body: Body,
+    ) -> Result<Response<Incoming>, ApiError> {
+        if self.has_lost_leadership() {
+            return Err(ApiError::unavailable(
+                "this server is not the leader of a quorum",
+            ));
+        }
+        let endpoint = node(self.api(), name)?;
+        let host = caravel_net::host_port(&endpoint.host, endpoint.port);
+        let request = request.header(header::HOST, host).body(body);
+        let request = request.map_err(ApiError::internal)?;
+        kubelet::send(&self.api().dialer, &endpoint, request)
+            .await
+            .map_err(unreachable)
+    }
+}
