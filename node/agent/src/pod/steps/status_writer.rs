@@ -7,6 +7,7 @@ use caravel_api::storage::annotation;
 use caravel_node_state::api::{Api, code};
 use caravel_node_state::connectivity::Connectivity;
 use caravel_node_state::pods::is_static;
+use caravel_pod::status::{is_terminal, phase};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{DeleteParams, Preconditions};
 
@@ -62,13 +63,19 @@ impl StatusWriter {
                     .map(Box::new)
             }
         };
-        write_in_order(revision, send, || self.current_revision(pod)).await
+        write_in_order(revision, send, || self.current_revision(pod, status)).await
     }
 
-    async fn current_revision(&self, pod: &Pod) -> kube::Result<u64> {
+    /// `None` if the control plane has ended the pod meanwhile. Its phase is final, so the status must be computed again.
+    async fn current_revision(&self, pod: &Pod, status: &PodStatus) -> kube::Result<Option<u64>> {
         let pods = self.api.namespaced::<Pod>(pod.metadata.namespace());
         let current = self.api.request(pods.get(pod.metadata.name())).await?;
-        Ok(number(current.metadata.resource_version.as_deref()))
+        // A mirror pod has another UID, and its phase does not bind the static pod.
+        let was_ended = current.metadata.uid == pod.metadata.uid
+            && is_terminal(&current)
+            && !is_terminal(pod)
+            && status.phase.as_deref() != Some(phase(&current));
+        Ok((!was_ended).then(|| number(current.metadata.resource_version.as_deref())))
     }
 
     /// The UID of a static pod's mirror. Another pod may have the name.
@@ -98,14 +105,15 @@ async fn write_in_order<T, W, R>(
 ) -> kube::Result<T>
 where
     W: Future<Output = kube::Result<T>>,
-    R: Future<Output = kube::Result<u64>>,
+    R: Future<Output = kube::Result<Option<u64>>>,
 {
     for _ in 0..MAX_CONFLICTS {
         match write(Some(revision)).await {
-            Err(error) if code(&error) == Some(409) => {}
+            Err(error) if code(&error) == Some(409) => {
+                revision = read_revision().await?.ok_or(error)?
+            }
             result => return result,
         }
-        revision = read_revision().await?;
     }
     write(None).await
 }
@@ -143,10 +151,11 @@ mod tests {
     async fn a_write_has_a_precondition_unless_conflicts_go_on() {
         // The revision that the node knows, the one that it reads, and the precondition of the accepted write.
         for (known, read, expected) in [
-            (7, 0, Some(7)),
-            (5, 7, Some(7)),
-            (9, 7, Some(7)),
-            (5, 6, None),
+            (7, None, Ok(Some(7))),
+            (5, Some(7), Ok(Some(7))),
+            (9, Some(7), Ok(Some(7))),
+            (5, Some(6), Ok(None)),
+            (5, None, Err(Some(409))),
         ] {
             let write = |revision: Option<u64>| async move {
                 match revision {
@@ -155,7 +164,11 @@ mod tests {
                 }
             };
             let accepted = write_in_order(known, write, || async move { Ok(read) }).await;
-            assert_eq!(accepted.unwrap(), expected, "{known} {read}");
+            assert_eq!(
+                accepted.map_err(|error| code(&error)),
+                expected,
+                "{known} {read:?}"
+            );
         }
     }
 }
