@@ -160,21 +160,63 @@ pub async fn restart_on_move(
     shutdown: CancellationToken,
     server: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
-    let mut server = Box::pin(server);
+    let server = Box::pin(server);
     let Some(current) = detected else {
         return server.await;
     };
     let first = std::env::var(FIRST_ADDRESS).ok();
     let first = first.and_then(|it| it.parse().ok()).unwrap_or(current);
-    tokio::select! {
-        result = &mut server => return result,
-        () = shutdown.cancelled() => return server.await,
-        _ = moved(current, first, interface, || None) => shutdown.cancel(),
+    let moved = Box::pin(moved(current, first, interface, || None));
+    if !run_until_moved(server, &shutdown, moved, crate::signals::received()).await? {
+        return Ok(());
     }
-    server.await?;
     let error = std::process::Command::new(caravel_lab::daemon::program()?)
         .args(std::env::args_os().skip(1))
         .env(FIRST_ADDRESS, first.to_string())
         .exec();
     Err(error).context("restart with the new address")
+}
+
+/// Returns whether the server is to start again.
+async fn run_until_moved(
+    mut server: impl Future<Output = anyhow::Result<()>> + Unpin,
+    shutdown: &CancellationToken,
+    moved: impl Future,
+    terminated: impl Future,
+) -> anyhow::Result<bool> {
+    let mut run = std::pin::pin!(async {
+        let has_moved = tokio::select! {
+            result = &mut server => return result.map(|()| false),
+            () = shutdown.cancelled() => false,
+            _ = moved => true,
+        };
+        shutdown.cancel();
+        server.await.map(|()| has_moved)
+    });
+    tokio::select! {
+        biased;
+        _ = terminated => run.await.map(|_| false),
+        result = &mut run => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_that_moves_starts_again_unless_it_is_terminated() {
+        let after = |seconds| tokio::time::sleep(Duration::from_secs(seconds));
+        // The address changes at second 10, and the server has stopped at second 15.
+        for (signal, restarts) in [(5, false), (12, false), (60, true)] {
+            let shutdown = CancellationToken::new();
+            let server = Box::pin(async {
+                shutdown.cancelled().await;
+                after(5).await;
+                Ok(())
+            });
+            let result = run_until_moved(server, &shutdown, after(10), after(signal)).await;
+            assert_eq!(result.unwrap(), restarts, "{signal}");
+        }
+    }
 }

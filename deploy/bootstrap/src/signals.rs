@@ -2,8 +2,14 @@
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Done at the first SIGTERM or SIGINT. A second one ends the process at once, as the system does by default.
+/// Waits for SIGTERM or SIGINT, and logs it.
 pub async fn terminated() {
+    received().await;
+    tracing::info!("received a shutdown signal");
+}
+
+/// Waits for the same signals, beside a task that logs them.
+pub async fn received() {
     let (Ok(mut term), Ok(mut int)) = (
         signal(SignalKind::terminate()),
         signal(SignalKind::interrupt()),
@@ -15,7 +21,6 @@ pub async fn terminated() {
         _ = term.recv() => {}
         _ = int.recv() => {}
     }
-    tracing::info!("received a shutdown signal");
 }
 
 /// Runs `work` on a thread of its own and waits: what it does to its namespaces ends with it.

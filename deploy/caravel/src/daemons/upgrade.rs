@@ -52,8 +52,9 @@ pub async fn run(
     };
     let mut daemon = Box::pin(daemon);
     let result = tokio::select! {
+        biased;
+        () = signals::received() => return daemon.await,
         result = &mut daemon => result,
-        () = signals::terminated() => return daemon.await,
     };
     let Some(order) = installer.order() else {
         return result;
