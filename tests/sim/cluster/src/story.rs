@@ -1,9 +1,9 @@
 //! A story is everything that users and faults do in one run. Its text is one JSON line for the setup, and one for each step.
 
-use std::fmt;
-use std::str::FromStr;
+mod parse;
 
-use anyhow::Context as _;
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::host::HostId;
@@ -236,21 +236,5 @@ impl fmt::Display for Story {
             .into_iter()
             .chain(self.steps.iter().map(serde_json::to_string));
         lines.try_for_each(|line| writeln!(out, "{}", line.or(Err(fmt::Error))?))
-    }
-}
-
-impl FromStr for Story {
-    type Err = anyhow::Error;
-
-    fn from_str(text: &str) -> anyhow::Result<Self> {
-        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
-        let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let setup = lines.next().context("the story is empty")?;
-        let step =
-            |line| serde_json::from_str(line).with_context(|| format!("invalid step {line}"));
-        Ok(Self {
-            setup: serde_json::from_str(setup).with_context(|| format!("invalid setup {setup}"))?,
-            steps: lines.map(step).collect::<Result<_, _>>()?,
-        })
     }
 }
