@@ -244,8 +244,8 @@ fn unbound(
     let waits = class.as_deref().is_some_and(waits_for_consumer);
     let free = (!waits).then(|| indexes::free_volumes(cluster, name));
     let volumes = indexes::volumes_of(cluster, &name_of(claim)).chain(free.into_iter().flatten());
-    if let Some(volume) = matching::candidates(volumes, claim, waits).first() {
-        return Ok(bind(claim, volume));
+    if let Some(volume) = matching::best(volumes, claim, waits) {
+        return Ok(bind(claim, &volume));
     }
     if !has_class(claim) {
         let classes: Vec<_> = cluster.small::<StorageClass>(None).collect();

@@ -63,11 +63,26 @@ fn same_mode(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     or(&volume_spec(volume).volume_mode) == or(&claim_spec(claim).volume_mode)
 }
 
+fn has_access_modes(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    let offered = volume_spec(volume).access_modes.as_deref();
+    let mut wanted = claim_spec(claim).access_modes.iter().flatten();
+    wanted.all(|mode| offered.unwrap_or_default().contains(mode))
+}
+
+/// The binder's choice. Unlike the scheduler, it checks the access modes of a reserved volume too, as upstream's `findByClaim` does.
+pub fn best(
+    volumes: impl Iterator<Item = Arc<PersistentVolume>>,
+    claim: &PersistentVolumeClaim,
+    only_reserved: bool,
+) -> Option<Arc<PersistentVolume>> {
+    let volumes = volumes.filter(|volume| has_access_modes(volume, claim));
+    candidates(volumes, claim, only_reserved).into_iter().next()
+}
+
 /// Why a claim may not have the volume that it names.
 pub fn unfit(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<String> {
     let (has, wants) = (volume_spec(volume), claim_spec(claim));
     let attributes = |name: &Option<String>| name.clone().unwrap_or_default();
-    let offered = has.access_modes.as_deref().unwrap_or_default();
     if volume.metadata.deletion_timestamp.is_some() {
         let name = volume.metadata.name();
         Some(format!("the volume is marked for deletion {name:?}"))
@@ -81,12 +96,7 @@ pub fn unfit(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option
         Some("volumeAttributesClassName does not match".to_owned())
     } else if !same_mode(volume, claim) {
         Some("incompatible volumeMode".to_owned())
-    } else if !wants
-        .access_modes
-        .iter()
-        .flatten()
-        .all(|mode| offered.contains(mode))
-    {
+    } else if !has_access_modes(volume, claim) {
         Some("incompatible accessMode".to_owned())
     } else {
         None
@@ -220,11 +230,16 @@ mod tests {
                 vec![volume("before", "5Gi", of("v"))],
                 Some("tiny"),
             ),
+            (
+                claim("1Gi", json!({"accessModes": ["ReadWriteMany"]})),
+                vec![volume("mine", "5Gi", of(""))],
+                Some("open"),
+            ),
         ] {
             let volumes = all.iter().cloned().chain(more);
-            let found = candidates(volumes, &claim, false);
+            let found = super::best(volumes, &claim, false);
             let name = found
-                .first()
+                .as_ref()
                 .and_then(|volume| volume.metadata.name.as_deref());
             assert_eq!(name, best, "{:?}", claim.spec);
         }
