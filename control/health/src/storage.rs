@@ -1,9 +1,10 @@
-//! Finds claims that are lost or unbound, volumes that could not be reclaimed, and wrong backup settings.
+//! Finds claims that are lost or unbound, volumes that could not be reclaimed or backed up, and wrong backup settings.
 
 use crate::events;
 use crate::object::Object;
 use crate::report::{Finding, Fix, Reference};
 use crate::scan::{BRIEF, GRACE, Scan};
+use caravel_backup::operation::{OPERATION, Operation, Phase, Request};
 use caravel_backup::{Policy, SETTINGS};
 use caravel_store::Entry;
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -15,6 +16,15 @@ const BACKUP_PREFIX: &str = "caravel.io/backup-";
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
     volume_name: String,
+    storage_class_name: String,
+    claim_ref: ClaimRef,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ClaimRef {
+    namespace: String,
+    name: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -46,6 +56,7 @@ pub(crate) fn check(scan: &Scan<'_>) {
                 )),
                 "Failed" => Some(Finding::problem(&about, "Failed", object.status.message)),
                 "Pending" => unbound(scan, entry, scan.age(object.metadata.changed())),
+                "Bound" if resource == "persistentvolumes" => failed_backup(scan, &about, &object),
                 _ => None,
             };
             if let Some(finding) = finding {
@@ -66,6 +77,32 @@ fn backup_settings(about: &Reference, class: &StorageClass) -> Option<Finding> {
     let known = SETTINGS.join(", ").replace(BACKUP_PREFIX, "");
     let cause = format!("The annotation {unknown} has no effect. The settings are: {known}.");
     Some(Finding::warning(about, "UnknownBackupSetting", cause))
+}
+
+fn failed_backup(
+    scan: &Scan<'_>,
+    about: &Reference,
+    volume: &Object<Spec, Status>,
+) -> Option<Finding> {
+    let record = volume.metadata.annotations.get(OPERATION)?;
+    let operation: Operation = serde_json::from_str(record).ok()?;
+    if operation.request != Request::Backup || operation.phase != Phase::Failed {
+        return None;
+    }
+    // Once backups are turned off, nothing replaces the record. An invalid policy has its own finding.
+    let class = scan.get(
+        "storageclasses.storage.k8s.io",
+        "",
+        &volume.spec.storage_class_name,
+    )?;
+    let class = scan.decode::<StorageClass>(class)?;
+    if !matches!(Policy::of(&class), Ok(Some(_))) {
+        return None;
+    }
+    let ClaimRef { namespace, name } = &volume.spec.claim_ref;
+    let why = operation.message;
+    let cause = format!("The last backup of claim {namespace}/{name} failed: {why}");
+    Some(Finding::problem(about, "BackupFailed", cause))
 }
 
 fn unbound(scan: &Scan<'_>, entry: &Entry, unchanged: i64) -> Option<Finding> {
