@@ -47,6 +47,11 @@ groups:
     for: 1m
     labels: {severity: warning}
     annotations: {summary: "Stored objects take {{ $value | humanizePercentage }} of the datastore quota. Run caravel doctor."}
+  - alert: CaravelComponentUnhealthy
+    expr: caravel_component_healthy == 0
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "Component {{ $labels.component }} on {{ $labels.instance }} is failing or stalled. `caravel doctor` has the reason."}
   - alert: CaravelSiteCertificateExpiring
     expr: |
       max without (instance) (caravel_site_certificate_overdue_timestamp_seconds) < time()

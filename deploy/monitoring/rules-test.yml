@@ -177,3 +177,9 @@ tests:
   - {expr: 'ALERTS{alertname="CaravelSiteCertificateExpiring"}', eval_time: 55m, exp_samples: []}
   - {expr: 'ALERTS{alertname="CaravelAcmeOrderFailing"}', eval_time: 19m, exp_samples: []}
   - {expr: 'count(ALERTS{alertname="CaravelAcmeOrderFailing",alertstate="firing"})', eval_time: 55m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'caravel_component_healthy{component="pods"}', values: 1+0x19 0+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CaravelComponentUnhealthy"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelComponentUnhealthy",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
