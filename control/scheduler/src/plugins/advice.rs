@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use caravel_api::Quantity;
+use caravel_pod::fencing;
+use k8s_openapi::api::core::v1::Taint;
 
 use crate::cache::cluster::NodeView;
 use crate::cache::pod::PodView;
@@ -11,30 +13,33 @@ pub fn uncordon(_: &PodView, node: &NodeView) -> Vec<String> {
     vec![format!("kubectl uncordon {}", node.name)]
 }
 
-/// Taints that report a node's condition are not to be tolerated: the pod would be bound and never run.
 pub fn taints(pod: &PodView, node: &NodeView) -> Vec<String> {
-    let name = &node.name;
-    let advice = node.untolerated(pod).map(|taint| {
-        match taint.key.strip_prefix("node.kubernetes.io/") {
-            Some("unschedulable") => format!("kubectl uncordon {name}"),
-            Some(state @ ("not-ready" | "unreachable" | "out-of-service")) => {
-                format!("the node is {state}: repair or replace it (kubectl describe node {name})")
-            }
-            Some(state) => format!("the node reports {state}: fix that on the machine"),
-            None => {
-                let (key, effect) = (&taint.key, &taint.effect);
-                let value = taint
-                    .value
-                    .as_ref()
-                    .map(|value| format!("={value}"))
-                    .unwrap_or_default();
-                format!(
-                    "tolerate {key}{value}:{effect}, or: kubectl taint node {name} {key}:{effect}-"
-                )
-            }
+    node.untolerated(pod)
+        .map(|taint| for_taint(&node.name, taint))
+        .collect()
+}
+
+/// Taints that report a node's condition are not to be tolerated: the pod would be bound and never run.
+fn for_taint(name: &str, taint: &Taint) -> String {
+    match taint.key.strip_prefix("node.kubernetes.io/") {
+        Some("unschedulable") => format!("kubectl uncordon {name}"),
+        Some(state @ ("not-ready" | "unreachable" | "out-of-service")) => {
+            format!("the node is {state}: repair or replace it (kubectl describe node {name})")
         }
-    });
-    advice.collect()
+        Some(state) => format!("the node reports {state}: fix that on the machine"),
+        None if taint.key == fencing::TAINT => {
+            format!("the node is fenced: repair or replace it (kubectl describe node {name})")
+        }
+        None => {
+            let (key, effect) = (&taint.key, &taint.effect);
+            let value = taint
+                .value
+                .as_ref()
+                .map(|value| format!("={value}"))
+                .unwrap_or_default();
+            format!("tolerate {key}{value}:{effect}, or: kubectl taint node {name} {key}:{effect}-")
+        }
+    }
 }
 
 pub fn labels(pod: &PodView, node: &NodeView) -> Vec<String> {
@@ -177,4 +182,21 @@ pub fn affinity(pod: &PodView, node: &NodeView) -> Vec<String> {
         );
     }
     advice
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fencing_taint_is_neither_to_be_tolerated_nor_removed() {
+        let taint = Taint {
+            key: fencing::TAINT.to_owned(),
+            ..Taint::default()
+        };
+        assert_eq!(
+            for_taint("a", &taint),
+            "the node is fenced: repair or replace it (kubectl describe node a)"
+        );
+    }
 }
