@@ -59,7 +59,7 @@ use std::path::PathBuf;
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
-    /// Log filter, such as `info` or `warn,caravel_agent=debug`.
+    /// Log filter, such as `info` or `info,caravel=debug`.
     #[arg(long, global = true, env = "CARAVEL_LOG", value_name = "FILTER")]
     pub log: Option<String>,
     /// Write logs as JSON, one object per line.

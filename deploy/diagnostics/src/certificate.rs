@@ -25,6 +25,8 @@ const DIAL: Duration = Duration::from_secs(11);
 const NODES_AT_ONCE: usize = 64;
 /// The node's own port.
 const NODE_PORT: u16 = 10250;
+/// Identifies the CA in JSON output, which scripts match.
+const CA: &str = "the cluster's authority";
 
 /// How long a certificate is good for, in seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +41,16 @@ pub struct CertificateStatus {
     pub span: Result<Span, String>,
 }
 
-/// The certificates of the administrator, the authority, the servers and the nodes.
+/// The name of a certificate's holder in tables and messages.
+pub fn display_name(whose: &str) -> &str {
+    if whose == CA {
+        "the cluster's CA"
+    } else {
+        whose
+    }
+}
+
+/// The certificates of the administrator, the CA, the servers and the nodes.
 pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
     let mut shown = own(kubeconfig);
     let config = kubeconfig.config();
@@ -87,7 +98,7 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
 /// What the kubeconfig holds.
 pub fn own(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
     let mut shown = vec![CertificateStatus {
-        whose: "the cluster's authority".to_owned(),
+        whose: CA.to_owned(),
         span: of_pem(&kubeconfig.ca),
     }];
     if let Some(cert) = kubeconfig.credential.certificate() {

@@ -118,7 +118,7 @@ async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> (Vec<Finding>
     let mut components = Components::default();
     if facts.nodes.is_ok() {
         components = Box::pin(Components::gather(kubeconfig, facts)).await;
-        findings.extend(components.findings());
+        findings.extend(components.findings(facts.replaceable_leader()));
         findings.extend(unsupported::findings(kubeconfig).await);
         findings.extend(add_ons::findings(kubeconfig).await);
         findings.extend(webhooks::findings(kubeconfig, facts).await);

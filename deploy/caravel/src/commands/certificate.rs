@@ -9,7 +9,7 @@ use crate::commands::member;
 use anyhow::bail;
 use caravel_client::describe;
 use caravel_client::grpc::Channel;
-use caravel_diagnostics::certificate::{CertificateStatus, all};
+use caravel_diagnostics::certificate::{CertificateStatus, all, display_name};
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
 use caravel_rpc::cluster::v1::{RotateKeysRequest, SealingRequest, SealingResponse};
 use k8s_openapi::jiff::Timestamp;
@@ -178,7 +178,8 @@ fn table(shown: &[CertificateStatus]) -> String {
             Ok(span) => (when(span.until), ((span.until - now) / 86_400).to_string()),
             Err(why) => ("-".to_owned(), why.clone()),
         };
-        text.push_str(&format!("{:<28} {ends:<22} {left}\n", one.whose));
+        let name = display_name(&one.whose);
+        text.push_str(&format!("{name:<28} {ends:<22} {left}\n"));
     }
     text
 }

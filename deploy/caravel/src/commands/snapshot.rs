@@ -93,7 +93,7 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 println!("the old datastore is now {}", aside.display());
             }
             println!(
-                "start this server (on a new machine: `caravel install server`). For each other server, move its data directory away and run the command that `caravel member add` prints"
+                "start this server (on a new machine: `caravel install server`, or `caravel install up` to run pods there too). For each other server, move its data directory away and run the command that `caravel member add` prints"
             );
         }
     }

@@ -24,7 +24,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     }
 }
 
-async fn is_encrypted(kubeconfig: &Kubeconfig) -> anyhow::Result<bool> {
+pub(super) async fn is_encrypted(kubeconfig: &Kubeconfig) -> anyhow::Result<bool> {
     let client = connect::connect(&kubeconfig.config()).await?;
     let range = Api::<ServiceCIDR>::all(client).get("kubernetes").await?;
     let annotations = range.metadata.annotations.unwrap_or_default();

@@ -39,7 +39,8 @@ impl Components {
     }
 
     /// One finding for each fault, however many daemons have it.
-    pub fn findings(&self) -> Vec<Finding> {
+    pub fn findings(&self, leader: Option<&str>) -> Vec<Finding> {
+        let leader = leader.map(|name| format!("server {name}"));
         let mut groups = BTreeMap::<Fault, Vec<String>>::new();
         for (daemon, report) in &self.0 {
             let faults = |status| [Fault::of(status), Fault::of_tasks(status)];
@@ -49,12 +50,17 @@ impl Components {
         }
         let findings = groups.into_iter().map(|(fault, daemons)| {
             let subject = daemons::subject(&daemons);
+            let mut remedy = fault.remedy.to_owned();
+            let is_on_leader = leader.as_ref().is_some_and(|name| daemons.contains(name));
+            if is_on_leader && fault.severity == Severity::Problem {
+                remedy += ". The leader is affected: `caravel member transfer-leadership` moves its work to another server";
+            }
             Finding {
                 severity: fault.severity,
                 code: fault.code,
                 message: format!("{subject}: {}", fault.message),
                 subject,
-                remedy: fault.remedy.to_owned(),
+                remedy,
             }
         });
         findings.collect()
@@ -161,7 +167,7 @@ mod tests {
             let list = json!([{"name": "pods", "state": state, "restarts": restarts, "crashLooping": crash_looping, "lastFailure": "no disk"}]);
             let reports = ["node a", "node b"]
                 .map(|daemon| (daemon.to_owned(), from_value(list.clone()).unwrap()));
-            let findings = Components(reports.into()).findings().into_iter();
+            let findings = Components(reports.into()).findings(None).into_iter();
             let found: Vec<_> = findings
                 .map(|finding| (finding.severity, finding.code, finding.message))
                 .collect();
@@ -179,7 +185,8 @@ mod tests {
     #[test]
     fn the_panic_of_one_objects_task_is_reported_beside_restarts() {
         let list = json!([{"name": "pods", "state": "running", "taskPanics": 2, "restarts": 1, "lastFailure": "no disk"}]);
-        let findings = Components([("node a".into(), from_value(list).unwrap())].into()).findings();
+        let findings =
+            Components([("node a".into(), from_value(list).unwrap())].into()).findings(None);
         assert_eq!(
             Vec::from_iter(findings.iter().map(|finding| &finding.message)),
             [
@@ -194,5 +201,19 @@ mod tests {
         assert!(from_value::<Report>(json!({"kind": "Status", "code": 403})).is_err());
         let long: Report = from_value(vec![json!({}); 1000].into()).unwrap();
         assert_eq!(long.0.len(), MAX_COMPONENTS);
+    }
+
+    #[test]
+    fn a_transfer_is_suggested_only_for_a_failing_leader() {
+        for (state, leader, expected) in [
+            ("restarting", "a", true),
+            ("restarting", "b", false),
+            ("running", "a", false),
+        ] {
+            let list = json!([{"name": "scheduler", "state": state, "restarts": 1}]);
+            let components = Components([("server a".into(), from_value(list).unwrap())].into());
+            let findings = components.findings(Some(leader));
+            assert_eq!(findings[0].remedy.contains("transfer-leadership"), expected);
+        }
     }
 }

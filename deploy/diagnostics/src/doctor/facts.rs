@@ -86,6 +86,17 @@ pub struct Facts {
     pub lacking: Vec<(String, String)>,
 }
 
+impl Facts {
+    /// The leader's name, if there is another server to transfer the leadership to.
+    pub fn replaceable_leader(&self) -> Option<&str> {
+        let leader = self.servers.iter().find(|server| {
+            let health = server.health.as_ref();
+            health.is_ok_and(|health| health.leader == server.member.id)
+        })?;
+        (self.servers.len() > 1).then_some(leader.member.name.as_str())
+    }
+}
+
 /// The members, and how each of them does.
 pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, MembersError>, Vec<Server>) {
     let members = match timeout(WITHIN, members(kubeconfig)).await {

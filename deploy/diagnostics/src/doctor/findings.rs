@@ -2,7 +2,7 @@
 
 use super::facts::{Facts, NodeFacts, Server};
 use super::node_remedies;
-use crate::certificate::Span;
+use crate::certificate::{Span, display_name};
 use caravel_rpc::cluster::v1::Alarm;
 use caravel_rpc::cluster::v1::alarm::Kind;
 use caravel_rpc::cluster::v1::member::Role;
@@ -176,7 +176,7 @@ fn successor(facts: &Facts, server: &Server) -> Option<u64> {
         .max()
 }
 
-const START_SERVER: &str = "run `systemctl start caravel-server` on that machine (in a lab: `caravel lab start`). If its address has changed, correct or remove advertise-address in its config.yaml and restart it";
+const START_SERVER: &str = "run `systemctl start caravel-server` on that machine (caravel for `caravel up`; in a lab: `caravel lab start`). If its address has changed, correct or remove advertise-address in its config.yaml and restart it";
 
 fn servers(facts: &Facts, found: &mut Findings) {
     let named = |server: &Server| format!("server {} ({})", server.member.id, server.member.name);
@@ -463,6 +463,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
         )
     });
     for (whose, span, remedy) in own.chain(servers).chain(nodes) {
+        let name = display_name(&whose);
         match span {
             Ok(span) if is_ending(span, facts.now) => {
                 let days = (span.until - facts.now).div_euclid(86_400);
@@ -473,7 +474,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
                 found.problem(
                     "certificate-ends",
                     &whose,
-                    format!("the certificate of {whose} {word}"),
+                    format!("the certificate of {name} {word}"),
                     remedy,
                 );
             }
@@ -481,7 +482,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
             Err(why) => found.problem(
                 "certificate-unseen",
                 &whose,
-                format!("the certificate of {whose} cannot be retrieved, or is not signed by the cluster's CA: {why}"),
+                format!("the certificate of {name} cannot be checked: {why}"),
                 "check that its daemon is running and that its port is reachable from here. If both are true, restart it",
             ),
         }

@@ -12,11 +12,11 @@ pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
         ),
         (
             phrases::ADDRESS_GONE,
-            "give the machine that address again. Or, on the node, correct or remove node-ip in /etc/caravel/config.yaml and run `systemctl restart caravel-node`: the node gets a certificate for its new address",
+            "give the machine that address again. Or, on the node, correct or remove node-ip in /etc/caravel/config.yaml and run `systemctl restart caravel-node` (caravel for `caravel up`): the node gets a certificate for its new address",
         ),
         (
             phrases::INVALID_CERTIFICATE,
-            "the node retries every 5 s; `journalctl -u caravel-node` there shows why the servers refuse. If another node has this address, change one of them",
+            "the node retries every 5 s; `journalctl -u caravel-node` there (caravel for `caravel up`) shows why the servers refuse. If another node has this address, change one of them",
         ),
         (
             NO_POD_RANGE,
@@ -92,6 +92,11 @@ mod tests {
                 "config.yaml",
             ),
             ("False", "cni plugin not initialized", "install a network"),
+            (
+                "False",
+                "node IP 192.0.2.1 is not on any network interface of the machine",
+                "`caravel up`",
+            ),
             ("False", "something new", "journalctl"),
         ] {
             assert!(

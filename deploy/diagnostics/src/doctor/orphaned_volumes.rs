@@ -88,7 +88,7 @@ fn finding(node: String, mut paths: Vec<String>, used: &BTreeSet<String>) -> Opt
         severity: Severity::Notice,
         code: "orphaned-volume",
         message: format!("{node} has volume data without a PersistentVolume: {list}"),
-        remedy: "each name contains the namespace and the claim. Copy the files into a new claim, or delete the directory".to_owned(),
+        remedy: "each name contains the namespace and the claim. `caravel volume restore` leaves a claim's previous data in such a directory. Copy the files into a new claim, or delete the directory".to_owned(),
         subject: node,
     })
 }
@@ -107,7 +107,9 @@ mod tests {
             finding("node a".into(), paths, &used).map(|finding| finding.message)
         };
         let restored = finding("node a".into(), vec!["/v/pvc-0_ns_data.1".into()], &used);
-        assert!(restored.unwrap().remedy.starts_with("each name contains"));
+        let remedy = restored.unwrap().remedy;
+        assert!(remedy.starts_with("each name contains"));
+        assert!(remedy.contains("volume restore"));
         assert_eq!(named(1), None);
         assert!(named(2).unwrap().ends_with(": /v/pvc-1"));
         assert!(named(NAMED + 3).unwrap().ends_with(" and 2 more"));

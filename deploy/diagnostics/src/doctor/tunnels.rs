@@ -1,5 +1,6 @@
 //! Reports the Ready nodes that a server reaches through their tunnels, or not at all.
 
+use super::addresses;
 use super::facts::Facts;
 use super::findings::{Finding, Severity};
 use crate::node_route::{self, Route};
@@ -9,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const ALL_NODES: Duration = Duration::from_secs(30);
+const READ_SETTING: Duration = Duration::from_secs(5);
 const PARALLEL: usize = 32;
 /// For a node's daemon that is reloading.
 const RETRY: Duration = Duration::from_secs(2);
@@ -35,7 +37,10 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     let routes = stream::iter(requests)
         .buffer_unordered(PARALLEL)
         .take_until(tokio::time::sleep(ALL_NODES));
-    grouped(routes.collect::<Vec<_>>().await.into_iter().flatten())
+    let routes = routes.collect::<Vec<_>>().await;
+    let setting = tokio::time::timeout(READ_SETTING, Box::pin(addresses::is_encrypted(kubeconfig)));
+    let is_encrypted = matches!(setting.await, Ok(Ok(true)));
+    grouped(routes.into_iter().flatten(), is_encrypted)
 }
 
 async fn observe(node: String, server: String, client: kube::Client) -> Option<Observed> {
@@ -47,7 +52,7 @@ async fn observe(node: String, server: String, client: kube::Client) -> Option<O
     Some((node, server, route))
 }
 
-fn grouped(routes: impl Iterator<Item = Observed>) -> Vec<Finding> {
+fn grouped(routes: impl Iterator<Item = Observed>, is_encrypted: bool) -> Vec<Finding> {
     let mut tunnelled = BTreeSet::new();
     let mut failed = BTreeMap::<String, BTreeMap<String, String>>::new();
     for (node, server, route) in routes {
@@ -72,12 +77,19 @@ fn grouped(routes: impl Iterator<Item = Observed>) -> Vec<Finding> {
         if tunnelled.len() > NAMED {
             subject += &format!(" and {} more", tunnelled.len() - NAMED);
         }
+        let behind_nat = if is_encrypted {
+            "this is expected, and pod encryption is already on"
+        } else {
+            "its pods need `pod-encryption: wireguard` on the servers, and nothing else"
+        };
         findings.push(Finding {
             severity: Severity::Notice,
             code: "node-tunnel",
             message: format!("reached through a tunnel: {subject}"),
             subject,
-            remedy: "behind NAT, its pods need `pod-encryption: wireguard` on the servers, and nothing else. Otherwise let the servers connect to its port 10250".into(),
+            remedy: format!(
+                "behind NAT, {behind_nat}. Otherwise let the servers connect to its port 10250"
+            ),
         });
     }
     findings
@@ -104,6 +116,7 @@ mod tests {
             routes
                 .into_iter()
                 .map(|it| (it.0.into(), it.1.into(), it.2)),
+            false,
         );
         assert_eq!(
             Vec::from_iter(found.iter().map(|it| it.message.as_str())),
@@ -112,5 +125,18 @@ mod tests {
                 "reached through a tunnel: b, c"
             ]
         );
+    }
+
+    #[test]
+    fn wireguard_is_suggested_only_while_it_is_off() {
+        for is_encrypted in [false, true] {
+            let route = Route::Reached {
+                is_tunnelled: true,
+                validity: (0, 1),
+            };
+            let routes = std::iter::once(("a".to_owned(), "s1".to_owned(), route));
+            let found = grouped(routes, is_encrypted);
+            assert_eq!(found[0].remedy.contains("pods need"), !is_encrypted);
+        }
     }
 }

@@ -14,7 +14,7 @@ pub async fn run(admin: &AdminArgs, node: &str, force: bool) -> anyhow::Result<(
         ),
         Err(status) => return Err(member::refused(&status)),
     };
-    println!("The credentials of {node} are revoked, and its Node is deleted.");
+    println!("The credentials of {node} are revoked, and its Node, if it had one, is deleted.");
     if !response.join_tokens.is_empty() {
         let ids = response.join_tokens.join(", ");
         println!("Deleted all join tokens ({ids}). `caravel token create` makes a new one.");

@@ -292,3 +292,37 @@ fn a_missing_snapshot_is_not_mistaken_for_a_volume_backup() {
     facts.servers[0].health.as_mut().unwrap().last_snapshot = None;
     assert!(findings(&facts)[0].message.contains("cluster's datastore"));
 }
+
+#[test]
+fn a_stopped_server_may_have_either_unit() {
+    let mut facts = healthy();
+    facts.servers[1].health = Err("refused".into());
+    assert!(findings(&facts)[0].remedy.contains("`caravel up`"));
+}
+
+#[test]
+fn a_refused_connection_is_not_blamed_on_the_ca() {
+    let mut facts = healthy();
+    facts.nodes.as_mut().unwrap()[0].certificate = Err("refused".into());
+    assert_eq!(
+        findings(&facts)[0].message,
+        "the certificate of node a cannot be checked: refused"
+    );
+}
+
+#[test]
+fn the_only_server_is_not_a_replaceable_leader() {
+    let mut facts = healthy();
+    assert_eq!(facts.replaceable_leader(), Some("s1"));
+    facts.servers.truncate(1);
+    assert_eq!(facts.replaceable_leader(), None);
+}
+
+#[test]
+fn the_ca_is_called_so_and_keeps_its_subject() {
+    let mut facts = healthy();
+    facts.certificates = vec![("the cluster's authority".into(), Err("damaged".into()))];
+    let found = findings(&facts);
+    assert!(found[0].message.contains("of the cluster's CA"));
+    assert_eq!(found[0].subject, "the cluster's authority");
+}
