@@ -419,6 +419,7 @@ impl Actor {
                 StepResult::Wrote(status, result)
             });
         }
+        self.seen.start_time = new.start_time.as_ref().map(|it| it.0);
         self.last = Some(new);
         // A failed pull changes its name after a while.
         let mut next = held;

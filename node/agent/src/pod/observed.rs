@@ -59,6 +59,10 @@ pub(crate) struct Observed {
     pub hooks_begun: std::collections::BTreeSet<String>,
     /// Container names whose start is under way.
     pub starting: std::collections::BTreeSet<String>,
+    /// The start time in this node's status. The watched pod lacks it while the node is cut off.
+    pub start_time: Option<Timestamp>,
+    /// The phase that this node wrote last. The watch may still deliver copies from before.
+    pub written_phase: Option<String>,
     /// When the pod began to end: its containers share one grace period.
     pub ending: Option<Timestamp>,
     /// Steps of the pod's end that are under way or done.

@@ -33,13 +33,20 @@ impl Phase {
     }
 }
 
+/// The final phase that the API has stored. It never changes.
+fn stored_final(pod: &Pod, seen: &Observed) -> Option<Phase> {
+    let parse = |name: &str| match name {
+        "Succeeded" => Some(Phase::Succeeded),
+        "Failed" => Some(Phase::Failed),
+        _ => None,
+    };
+    parse(caravel_pod::status::phase(pod)).or(seen.written_phase.as_deref().and_then(parse))
+}
+
 /// The phase to report for an outcome.
 pub(crate) fn phase(pod: &Pod, seen: &Observed, outcome: Phase) -> Phase {
     // A final phase also frees the pod's claims for other pods.
-    if !outcome.over()
-        || !(seen.runs() || seen.holds_claims)
-        || caravel_pod::status::is_terminal(pod)
-    {
+    if !outcome.over() || !(seen.runs() || seen.holds_claims) || stored_final(pod, seen).is_some() {
         return outcome;
     }
     let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
@@ -51,10 +58,8 @@ pub(crate) fn phase(pod: &Pod, seen: &Observed, outcome: Phase) -> Phase {
 
 /// The phase, or the final phase that the pod will have once its containers have stopped.
 pub(crate) fn outcome(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
-    match caravel_pod::status::phase(pod) {
-        "Succeeded" => return Phase::Succeeded,
-        "Failed" => return Phase::Failed,
-        _ => {}
+    if let Some(phase) = stored_final(pod, seen) {
+        return phase;
     }
     let evicted = (seen.termination.as_ref()).is_some_and(|it| it.cause != Cause::Shutdown);
     if seen.refused.is_some() || evicted || is_past_deadline(pod, seen, now) {
@@ -64,22 +69,23 @@ pub(crate) fn outcome(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
 }
 
 /// When the pod is over its `activeDeadlineSeconds`, if it has started.
-pub(crate) fn deadline(pod: &Pod) -> Option<Timestamp> {
+pub(crate) fn deadline(pod: &Pod, seen: &Observed) -> Option<Timestamp> {
     let seconds = SignedDuration::from_secs(pod.spec.as_ref()?.active_deadline_seconds?);
-    let start = pod.status.as_ref()?.start_time.as_ref()?.0;
+    let watched = pod.status.as_ref().and_then(|it| it.start_time.as_ref());
+    let start = seen.start_time.or(watched.map(|it| it.0))?;
     Some(start.saturating_add(seconds).unwrap_or(Timestamp::MAX))
 }
 
 /// A pod that finished in time is not past its deadline, however late that is noticed.
 pub(crate) fn is_past_deadline(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
-    let Some(deadline) = deadline(pod).filter(|deadline| *deadline <= now) else {
+    let Some(deadline) = deadline(pod, seen).filter(|deadline| *deadline <= now) else {
         return false;
     };
     let mut ran = (pod.spec.iter().flat_map(order::containers))
         .filter(|(_, role)| *role != Role::Sidecar)
         .filter_map(|(container, _)| seen.last(&container.name));
     let in_time = ran.all(|last| last.exit().is_some_and(|it| it.finished_at < deadline));
-    !(caravel_pod::status::is_terminal(pod) || in_time && of_containers(pod, seen).over())
+    !(stored_final(pod, seen).is_some() || in_time && of_containers(pod, seen).over())
 }
 
 fn of_containers(pod: &Pod, seen: &Observed) -> Phase {

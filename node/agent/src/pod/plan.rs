@@ -100,7 +100,7 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     if resize::is_due(spec, seen) {
         retry(&seen.resize.stage, now, Step::Resize, &mut steps);
     }
-    if let Some(deadline) = phase::deadline(pod) {
+    if let Some(deadline) = phase::deadline(pod, seen) {
         steps.push(Step::Again(deadline));
     }
 

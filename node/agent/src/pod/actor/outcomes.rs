@@ -241,7 +241,10 @@ impl Actor {
             StepResult::Wrote(status, result) => {
                 self.writing = false;
                 match result {
-                    Ok(response) => self.reported.finish_write(*status, *response),
+                    Ok(response) => {
+                        self.seen.written_phase.clone_from(&status.phase);
+                        self.reported.finish_write(*status, *response);
+                    }
                     // Another pod of this name, or none: the watch says so too.
                     Err(error) if is_not_found(&error) => self.seen.gone |= !is_static(self.uid()),
                     Err(error) => {

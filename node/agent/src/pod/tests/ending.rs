@@ -183,3 +183,32 @@ fn a_pod_that_fails_by_fencing_is_a_disruption_target() {
         assert_eq!(is_target, expected, "{policy} {is_fenced}");
     }
 }
+
+#[test]
+fn a_deadline_and_a_final_phase_hold_while_the_watch_lags() {
+    let mut pod = pod(
+        json!({"restartPolicy": "Never", "activeDeadlineSeconds": 10, "containers": [{"name": "main", "image": "a:1"}]}),
+    );
+    // A static pod's mirror may have the start time of an earlier run.
+    pod.status.get_or_insert_default().start_time = Some(caravel_api::time::time(at(-5)));
+    let exceeded = Some("DeadlineExceeded");
+    let late = || ended(0, 0, 0, 0, 11);
+    // In the last row, the clock was set back.
+    for (main, written, now, phase, reason) in [
+        (running(0), "Running", 9, "Running", None),
+        (running(0), "Running", 10, "Running", exceeded),
+        (late(), "Running", 20, "Failed", exceeded),
+        (late(), "Succeeded", 20, "Succeeded", None),
+        (late(), "Failed", 5, "Failed", None),
+    ] {
+        let mut seen = with(ready(), "main", vec![main]);
+        seen.start_time = Some(at(0));
+        seen.written_phase = Some(written.to_owned());
+        let new = status(&pod, &seen, None, at(now));
+        assert_eq!(
+            (new.phase.as_deref(), new.reason.as_deref()),
+            (Some(phase), reason),
+            "{written} at {now}"
+        );
+    }
+}
