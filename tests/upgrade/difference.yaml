@@ -203,3 +203,27 @@ spec:
       - name: main
         image: busybox:1.36
         command: [sh, -c, '[ $JOB_COMPLETION_INDEX = 0 ] || sleep 1d']
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: plain}
+spec: {storageClassName: plain, capacity: {storage: 1Mi}, accessModes: [ReadWriteOnce], hostPath: {path: /srv/plain}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: plain}
+spec: {storageClassName: plain, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+---
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: reserved}
+spec:
+  claimRef: {namespace: default, name: reserved}
+  capacity: {storage: 1Mi}
+  accessModes: [ReadWriteOnce]
+  hostPath: {path: /srv/reserved}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: reserved}
+spec: {storageClassName: "", accessModes: [ReadWriteMany], resources: {requests: {storage: 1Mi}}}

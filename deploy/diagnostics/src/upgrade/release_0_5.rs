@@ -2,6 +2,7 @@
 
 use super::changes::{Change, containers};
 use super::discovery::{items, text};
+use caravel_api::storage::{BOUND_BY_CONTROLLER, PROVISIONED_BY};
 use serde_json::Value;
 
 const RELEASE: &str = "0.5.0";
@@ -153,7 +154,21 @@ pub const CHANGES: &[Change] = &[
         },
         "it loses the label automanaged, so backup tools save it",
     ),
+    (
+        RELEASE,
+        "PersistentVolume",
+        is_reserved_by_hand,
+        "its claimRef no longer binds a new claim that asks for an access mode which it lacks. A bound claim stays bound",
+    ),
 ];
+
+/// Bound volumes count too, because their manifests may be applied again.
+fn is_reserved_by_hand(volume: &Value) -> bool {
+    let annotations = &volume["metadata"]["annotations"];
+    volume["spec"]["claimRef"].is_object()
+        && annotations[BOUND_BY_CONTROLLER].is_null()
+        && annotations[PROVISIONED_BY].is_null()
+}
 
 fn has_hook(pod: &Value, hook: &str) -> bool {
     containers(pod).any(|container| container["lifecycle"][hook].is_object())
@@ -252,6 +267,7 @@ mod tests {
             (json!({"metadata": {"name": "ipaddresspools.metallb.io"}}), json!({"metadata": {"name": "a"}})),
             (json!({"metadata": {"name": "argocd-cm"}}), json!({"metadata": {"name": "argocd-cm"}, "data": {"application.resourceTrackingMethod": "label"}})),
             (json!({"metadata": {"labels": {"kube-aggregator.kubernetes.io/automanaged": "a"}}, "spec": {"service": {}}}), json!({"spec": {"service": {}}})),
+            (json!({"spec": {"claimRef": {}}}), json!({"metadata": {"annotations": {PROVISIONED_BY: "a"}}, "spec": {"claimRef": {}}})),
         ];
         for ((_, _, applies, effect), (affected, similar)) in CHANGES.iter().zip(cases) {
             assert!(applies(&affected) && !applies(&similar), "{effect}");
