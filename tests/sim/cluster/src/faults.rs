@@ -1,6 +1,6 @@
 //! Applies a story's faults to the cluster, and ends each at its time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rand::seq::IteratorRandom as _;
@@ -11,6 +11,7 @@ use crate::host::{Host, HostId, system::now};
 use crate::invariants::{Violation, require};
 use crate::node::processes::Process;
 use crate::node::programs::NodePrograms;
+use crate::objects::Object;
 use crate::observer::node_of;
 use crate::story::{Fault, INJECTED, Invariant, Victim};
 use crate::world::{Exit, World};
@@ -20,8 +21,8 @@ use crate::{node, panics};
 pub struct Faults {
     /// When each host that is off boots again.
     reboots: BTreeMap<HostId, Duration>,
-    /// These stay off until their Node and its pods are gone.
-    replaced: BTreeSet<u64>,
+    /// These stay off until their Node and its pods are gone. The value is the UID of the Node that was deleted.
+    replaced: BTreeMap<u64, String>,
     /// The end of the last fault that has a duration.
     pub end: Duration,
 }
@@ -41,13 +42,9 @@ impl Faults {
                 }
             }
             Fault::Replace { node } => {
-                let object = cluster
-                    .world
-                    .lock()
-                    .objects
-                    .get("Node", &node::name(node))
-                    .cloned();
-                let Some(object) = object else { return Ok(()) };
+                let Some(object) = node_object(cluster, node) else {
+                    return Ok(());
+                };
                 cluster
                     .world
                     .lock()
@@ -56,10 +53,7 @@ impl Faults {
                     .and_modify(|machine| machine.was_removed = true);
                 cluster.crash(HostId::Node(node));
                 self.reboots.remove(&HostId::Node(node));
-                self.replaced.insert(node);
-                cluster.spawn_user(|mut client| async move {
-                    client.send(Request::delete(&object, "Background")).await;
-                });
+                self.replaced.insert(node, delete(cluster, object));
             }
             Fault::Kill { host, seconds } => {
                 for id in victims(cluster, host) {
@@ -165,15 +159,24 @@ impl Faults {
     }
 
     pub fn boot_due_hosts(&mut self, cluster: &mut Cluster) {
+        // A delayed registration can create the Node of a dead machine again.
+        for (node, deleted) in &mut self.replaced {
+            if let Some(object) = node_object(cluster, *node).filter(|it| it.uid() != deleted) {
+                *deleted = delete(cluster, object);
+            }
+        }
         let world = cluster.world.clone();
-        let is_gone = |node: &u64| {
+        let is_gone = |node: &u64, _: &mut String| {
             let (objects, name) = (&world.lock().objects, node::name(*node));
             objects.get("Node", &name).is_none()
                 && objects
                     .list("Pod")
                     .all(|pod| pod.node() != name || pod.is_finished())
         };
-        let replaced = self.replaced.extract_if(.., is_gone).map(HostId::Node);
+        let replaced = self
+            .replaced
+            .extract_if(.., is_gone)
+            .map(|(node, _)| HostId::Node(node));
         let rebooted = self.reboots.extract_if(.., |_, at| *at <= now());
         for id in rebooted.map(|(id, _)| id).chain(replaced) {
             cluster
@@ -183,6 +186,20 @@ impl Faults {
             cluster.boot(id);
         }
     }
+}
+
+fn node_object(cluster: &Cluster, node: u64) -> Option<Object> {
+    let world = cluster.world.lock();
+    world.objects.get("Node", &node::name(node)).cloned()
+}
+
+/// Returns the object's UID.
+fn delete(cluster: &mut Cluster, object: Object) -> String {
+    let uid = object.uid().to_owned();
+    cluster.spawn_user(|mut client| async move {
+        client.send(Request::delete(&object, "Background")).await;
+    });
+    uid
 }
 
 fn shut_down(cluster: &mut Cluster, node: u64, downtime: Duration) {
