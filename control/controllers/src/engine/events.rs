@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::hash::{BuildHasher, Hash, RandomState};
+use std::num::NonZeroU32;
 
 use caravel_api::{ObjectName, generate, time};
 use jiff::Timestamp;
@@ -112,16 +113,51 @@ struct Bucket {
 #[derive(Debug)]
 struct RecordedEvent {
     count: i32,
-    name: ObjectName,
+    /// The suffix of its name.
+    nonce: u64,
+    /// Its whole name, if the object's name is not valid as a prefix.
+    uuid: Option<Box<str>>,
     first: Timestamp,
 }
 
-/// Remembers what was told, to tell it shorter.
+impl RecordedEvent {
+    fn name(&mut self, object: &str) -> String {
+        let name = generate::event_name(object, self.nonce);
+        if name.contains('.') {
+            return name;
+        }
+        self.uuid.get_or_insert(name.into()).to_string()
+    }
+}
+
+/// The hashes of an object's recent messages with one reason, newest first.
+#[derive(Debug, Default)]
+struct Messages {
+    hashes: [Option<NonZeroU32>; AGGREGATE_FROM - 1],
+    last_second: i64,
+}
+
+impl Messages {
+    /// Returns whether this message is one too many.
+    fn add(&mut self, hash: u64, now: Timestamp) -> bool {
+        if now.as_second() - self.last_second > AGGREGATE_SECONDS {
+            self.hashes.fill(None);
+        }
+        self.last_second = now.as_second();
+        let hash = NonZeroU32::MIN | hash as u32;
+        if self.hashes.contains(&Some(hash)) {
+            return false;
+        }
+        self.hashes.rotate_right(1);
+        self.hashes[0].replace(hash).is_some()
+    }
+}
+
+/// Remembers recent events. Its entries outlive their objects, so they hold no names or messages.
 #[derive(Debug, Default)]
 pub struct Correlator {
     buckets: BoundedMap<Bucket>,
-    /// The distinct messages, sorted.
-    similar: BoundedMap<(Vec<String>, Timestamp)>,
+    similar: BoundedMap<Messages>,
     seen: BoundedMap<RecordedEvent>,
     /// The maps hold only keyed hashes, for which nobody can choose a collision.
     hasher: RandomState,
@@ -176,30 +212,15 @@ impl Correlator {
         }
 
         let similar_key = self.hasher.hash_one((object_key, &record.reason));
-        let (messages, last) = self
-            .similar
-            .entry(similar_key, || (Vec::with_capacity(1), now));
-        if now.as_second() - last.as_second() > AGGREGATE_SECONDS {
-            messages.clear();
-        }
-        *last = now;
-        if let Err(index) = messages.binary_search(&record.message) {
-            messages.insert(index, record.message.clone());
-        }
-        let combined = messages.len() >= AGGREGATE_FROM;
-        if combined {
-            messages.pop();
-        }
-        let (key, message) = if combined {
+        let message_key = self.hasher.hash_one((similar_key, &record.message));
+        let messages = self.similar.entry(similar_key, Messages::default);
+        let (key, message) = if messages.add(message_key, now) {
             (
                 similar_key,
                 format!("(combined from similar events): {}", record.message),
             )
         } else {
-            (
-                self.hasher.hash_one((similar_key, &record.message)),
-                record.message.clone(),
-            )
+            (message_key, record.message.clone())
         };
 
         let namespace = record
@@ -211,31 +232,36 @@ impl Correlator {
         let object = record.about.name.as_deref().unwrap_or_default();
         let seen = self.seen.entry(key, || RecordedEvent {
             count: 0,
-            name: ObjectName::new(namespace, generate::event_name(object, nonce)),
+            nonce,
+            uuid: None,
             first: now,
         });
         seen.count = seen.count.saturating_add(1);
         if is_spam {
             return EventWrite::Spam;
         }
-        let event = Box::new(event(record, seen, message, now));
+        let name = ObjectName::new(namespace, seen.name(object));
+        let event = Box::new(event(record, &name, seen, message, now));
         if seen.count == 1 {
             EventWrite::New(event)
         } else {
-            EventWrite::Again {
-                name: seen.name.clone(),
-                event,
-            }
+            EventWrite::Again { name, event }
         }
     }
 }
 
-fn event(record: &EventRecord, seen: &RecordedEvent, message: String, now: Timestamp) -> Event {
+fn event(
+    record: &EventRecord,
+    name: &ObjectName,
+    seen: &RecordedEvent,
+    message: String,
+    now: Timestamp,
+) -> Event {
     let some = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     Event {
         metadata: ObjectMeta {
-            name: Some(seen.name.name.clone()),
-            namespace: Some(seen.name.namespace.clone()),
+            name: Some(name.name.clone()),
+            namespace: Some(name.namespace.clone()),
             ..ObjectMeta::default()
         },
         involved_object: record.about.clone(),
@@ -310,6 +336,26 @@ mod tests {
             "new z",
             "ten minutes later"
         );
+    }
+
+    #[test]
+    fn neither_names_nor_messages_are_retained() {
+        let (mut correlator, mut record) = (Correlator::default(), record("some-text"));
+        record.about.name = Some("some-text".to_owned());
+        correlator.correlate(&record, Timestamp::UNIX_EPOCH, 1);
+        assert!(!format!("{correlator:?}").contains("some-text"));
+    }
+
+    #[test]
+    fn a_repeated_event_keeps_a_random_name() {
+        let (mut correlator, mut record) = (Correlator::default(), record("a"));
+        record.about.name = Some("system:node".to_owned());
+        let writes =
+            [1, 2].map(|nonce| correlator.correlate(&record, Timestamp::UNIX_EPOCH, nonce));
+        let [EventWrite::New(first), EventWrite::Again { name, .. }] = writes else {
+            panic!("{writes:?}");
+        };
+        assert_eq!(first.metadata.name, Some(name.name));
     }
 
     #[test]
