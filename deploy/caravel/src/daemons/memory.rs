@@ -9,6 +9,11 @@ const TICK: Duration = Duration::from_millis(500);
 /// The limit is read again after this many. It can change while the server runs, as with `systemctl set-property`.
 const TICKS: usize = 20;
 
+/// jemalloc's options. Its default of four arenas for each core leaves more pages partly used.
+// SAFETY: jemalloc declares this weak symbol as a pointer to text that ends with a null byte.
+#[unsafe(export_name = "_rjem_malloc_conf")]
+static OPTIONS: &[u8; 16] = b"narenas_ratio:1\0";
+
 /// Sizes the pools by the limit, and returns freed memory to the kernel: every 10 s, or at once while more than a third is in use.
 /// Runs until the process exits.
 pub fn follow_limit() {
@@ -75,6 +80,17 @@ fn limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn there_is_at_most_one_arena_for_each_core() {
+        let (mut arenas, mut size) = (0u32, size_of::<u32>());
+        let (name, value) = (c"opt.narenas".as_ptr(), (&raw mut arenas).cast());
+        // SAFETY: this control writes one unsigned integer.
+        unsafe { tikv_jemalloc_sys::mallctl(name, value, &raw mut size, null_mut(), 0) };
+        let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap();
+        let cores = cpuinfo.lines().filter(|it| it.starts_with("processor"));
+        assert!((1..=cores.count()).contains(&(arenas as usize)), "{arenas}");
+    }
 
     #[test]
     fn the_lowest_limit_of_the_machine_and_the_cgroups_applies() {
