@@ -230,6 +230,17 @@ async fn the_real_runtime() {
         || (),
     )
     .await;
+    // The daemon is killed just before it saves a new sandbox.
+    let spec = SandboxSpec {
+        pod_uid: "incomplete".into(),
+        hostname: "pod".into(),
+        ..SandboxSpec::default()
+    };
+    open("run").await.create_sandbox(spec).await.unwrap();
+    let incomplete = root.join("run/sandboxes/incomplete");
+    std::fs::remove_file(incomplete.join("sandbox.json")).unwrap();
+    open("run").await;
+    assert!(!incomplete.exists());
     // A reboot empties the run directory.
     suite(&*open("run").await, &image, async || open("next-run").await).await;
 }

@@ -48,5 +48,6 @@ pub use config::offline::{CachedObjects, OfflineMode};
 pub use config::rotation;
 pub use config::sysctls::Sysctls;
 pub use config::{ImageThresholds, Manifests, NodeConfig};
+pub use machine::leftovers::remove_leftovers;
 pub use machine::permissions::{PLUGIN_DIRECTORIES, PLUGIN_SOCKETS, close_directories};
 pub use platform::{NetworkBackend, Platform};

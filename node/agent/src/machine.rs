@@ -6,6 +6,7 @@ pub(crate) mod component_health;
 mod extended_resources;
 mod gate;
 pub(crate) mod lease;
+pub(crate) mod leftovers;
 pub(crate) mod node_status;
 pub(crate) mod permissions;
 pub(crate) mod pod_cgroup;

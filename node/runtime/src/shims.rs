@@ -115,6 +115,14 @@ impl Shims {
                 .create(&group)
                 .map_err(RuntimeError::io("creating the pods' control groups"))?;
         }
+        // An incomplete sandbox is not listed, so it would stay if its pod was deleted meanwhile.
+        for pod_uid in names(&shims.paths.sandboxes())? {
+            if let Ok(None) = shims.sandbox_of(&pod_uid).await
+                && let Err(error) = shims.remove_sandbox(&pod_uid).await
+            {
+                tracing::warn!(pod_uid, %error, "incomplete sandbox not removed");
+            }
+        }
         for container in shims.list().await? {
             shims.follow(&container.spec);
         }
@@ -387,7 +395,7 @@ impl Runtime for Shims {
         for name in names(&self.paths.sandboxes())? {
             match self.sandbox(&name) {
                 Ok(sandbox) => list.push(sandbox),
-                // Half made: to be removed by whoever asks for that pod next.
+                // It is being created or removed.
                 Err(RuntimeError::NoSandbox(_)) => {}
                 Err(error) => return Err(error),
             }

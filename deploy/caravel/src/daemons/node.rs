@@ -229,6 +229,8 @@ async fn run_as(
     if !has_offline_cache {
         offline::delete_cache(&config.data_dir);
     }
+    // Only now, because an unfinished cache is what shows that its key must be deleted.
+    caravel_agent::remove_leftovers(&config.data_dir);
     let parts = Parts {
         agent: config,
         dns: dns_client,

@@ -31,16 +31,31 @@ fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     let state = paths.container(id);
     let (spec, aside) = (state.join(paths::SPEC), state.join("withdrawn.json"));
     let has_shim = || state.join(paths::SHIM).try_exists();
-    if has_shim()? || !spec.exists() {
+    if !spec.try_exists()? && !aside.try_exists()? {
+        // The directory's creation or removal was interrupted. A record, if there is one, is of a real run.
+        return if is_container_id(id) {
+            remove(&state)
+        } else {
+            Ok(())
+        };
+    }
+    if has_shim()? {
         return Ok(());
     }
     // A shim writes its file before it reads the specification. One that is still on its way is either seen here, or starts nothing.
-    caravel_host::files::rename(&spec, &aside)?;
-    if has_shim()? {
-        return caravel_host::files::rename(aside, spec);
+    if spec.try_exists()? {
+        caravel_host::files::rename(&spec, &aside)?;
+        if has_shim()? {
+            return caravel_host::files::rename(aside, spec);
+        }
     }
     remove(&paths.layer(id))?;
     remove(&state)
+}
+
+/// The node's directories may hold other files too.
+fn is_container_id(name: &str) -> bool {
+    matches!(name.len(), 32 | 64) && name.bytes().all(|it| it.is_ascii_hexdigit())
 }
 
 fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Result<()> {
@@ -51,10 +66,7 @@ fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Re
         }
         Some(record) => record,
         None if state.exists() => return adopt(&state, &layer, boot_id, now),
-        // The data directory may be a disk that holds other files too.
-        None if matches!(id.len(), 32 | 64) && id.bytes().all(|it| it.is_ascii_hexdigit()) => {
-            return remove(&layer);
-        }
+        None if is_container_id(id) => return remove(&layer),
         None => return Ok(()),
     };
     if state.exists() {
@@ -182,13 +194,38 @@ mod tests {
     }
 
     #[test]
-    fn only_layers_of_containers_are_removed_as_orphans() {
+    fn an_incomplete_state_directory_is_removed() {
+        for (file, was_a_run) in [
+            (paths::SANDBOX, true),
+            (paths::SHIM, true),
+            ("withdrawn.json", false),
+        ] {
+            let (top, id) = (tempfile::tempdir().unwrap(), "0f".repeat(16));
+            let paths = Paths::new(top.path().join("run"), top.path().join("data"));
+            let (state, layer) = (paths.container(&id), paths.layer(&id));
+            write(&state.join(file), &"data");
+            Record::new(&ContainerSpec::default(), "boot", at(0))
+                .save(&layer)
+                .unwrap();
+            recover(&paths, "boot", at(0));
+            assert_eq!(
+                (state.exists(), layer.exists()),
+                (false, was_a_run),
+                "{file}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_directories_of_containers_are_removed_as_orphans() {
         let top = tempfile::tempdir().unwrap();
         let paths = Paths::new(top.path().join("run"), top.path().join("data"));
         for (name, stays) in [("0f".repeat(16), false), ("nextcloud".into(), true)] {
-            write(&paths.layer(&name).join("file"), &"data");
-            recover(&paths, "boot", at(0));
-            assert_eq!(paths.layer(&name).exists(), stays, "{name}");
+            for directory in [paths.layer(&name), paths.container(&name)] {
+                write(&directory.join("file"), &"data");
+                recover(&paths, "boot", at(0));
+                assert_eq!(directory.exists(), stays, "{directory:?}");
+            }
         }
     }
 

@@ -1,0 +1,47 @@
+//! Removes the temporary files of writes that the previous daemon did not finish.
+
+use std::fs;
+use std::path::Path;
+
+use caravel_host::files::is_temporary;
+
+/// Below the data directory. Only the daemon writes to these, and it does so whenever pods come and go.
+const DIRECTORIES: [&str; 2] = [".", "fencing"];
+
+/// To be called before anything is written there.
+pub fn remove_leftovers(data_dir: &Path) {
+    let listings = DIRECTORIES.map(|name| fs::read_dir(data_dir.join(name)));
+    for entry in listings.into_iter().flatten().flatten().flatten() {
+        if is_temporary(entry.file_name())
+            && let Err(error) = fs::remove_file(entry.path())
+        {
+            tracing::warn!(path = %entry.path().display(), %error, "temporary file not removed");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use caravel_host::files::Replacement;
+
+    use super::*;
+
+    #[test]
+    fn only_the_daemons_unfinished_writes_are_removed() {
+        for (file, entries_left) in [("csi.json", 1), ("fencing/uid", 1), ("volumes/a.part", 3)] {
+            let top = tempfile::tempdir().unwrap();
+            let path = top.path().join(file);
+            let directory = path.parent().unwrap();
+            fs::create_dir_all(directory).unwrap();
+            fs::write(&path, "old").unwrap();
+            let _interrupted = [(); 2].map(|()| Replacement::new(&path, 0o600).unwrap());
+            remove_leftovers(top.path());
+            assert_eq!(
+                directory.read_dir().unwrap().count(),
+                entries_left,
+                "{file}"
+            );
+            assert!(path.exists());
+        }
+    }
+}
