@@ -1,25 +1,34 @@
 //! Handles the signals that terminate a daemon.
 
+use nix::sys::signal::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Waits for SIGTERM or SIGINT, and logs it.
+/// Waits for SIGTERM, SIGINT or SIGPWR, and logs it.
 pub async fn terminated() {
-    received().await;
-    tracing::info!("received a shutdown signal");
+    terminated_by().await;
+}
+
+/// As [`terminated`], and returns the signal.
+pub async fn terminated_by() -> Signal {
+    let signal = received().await;
+    tracing::info!(%signal, "received a shutdown signal");
+    signal
 }
 
 /// Waits for the same signals, beside a task that logs them.
-pub async fn received() {
-    let (Ok(mut term), Ok(mut int)) = (
-        signal(SignalKind::terminate()),
-        signal(SignalKind::interrupt()),
-    ) else {
+pub async fn received() -> Signal {
+    let listen = |which: Signal| signal(SignalKind::from_raw(which as i32));
+    let [Ok(mut power), Ok(mut terminate), Ok(mut interrupt)] =
+        [Signal::SIGPWR, Signal::SIGTERM, Signal::SIGINT].map(listen)
+    else {
         tracing::error!("signals cannot be received; only SIGKILL terminates this process");
         return std::future::pending().await;
     };
     tokio::select! {
-        _ = term.recv() => {}
-        _ = int.recv() => {}
+        biased;
+        _ = power.recv() => Signal::SIGPWR,
+        _ = terminate.recv() => Signal::SIGTERM,
+        _ = interrupt.recv() => Signal::SIGINT,
     }
 }
 
@@ -37,4 +46,19 @@ pub fn cancel_after(
         end.await;
         token.cancel();
     }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_shutdown_of_the_machine_terminates_a_daemon_too() {
+        for sent in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGPWR] {
+            let mut received = std::pin::pin!(received());
+            assert!(futures::poll!(&mut received).is_pending());
+            nix::sys::signal::raise(sent).unwrap();
+            assert_eq!(received.await, sent);
+        }
+    }
 }

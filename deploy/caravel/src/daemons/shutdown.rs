@@ -4,10 +4,10 @@
 
 use caravel_agent::Drain;
 use caravel_bootstrap::signals;
+use nix::sys::signal::Signal;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 /// What the daemon needs beyond the pods' time.
@@ -15,15 +15,8 @@ const EXIT_TIME: Duration = Duration::from_secs(30);
 
 /// Returns when the daemon is to exit. If the machine shuts down, its pods have stopped by then.
 pub async fn requested(drain: Drain) {
-    let power = async {
-        match signal(SignalKind::from_raw(nix::libc::SIGPWR)) {
-            Ok(mut signals) => signals.recv().await,
-            Err(_) => None,
-        }
-    };
     let machine_stops = tokio::select! {
-        () = signals::terminated() => systemd_is_stopping().await,
-        Some(()) = power => true,
+        signal = signals::terminated_by() => signal == Signal::SIGPWR || systemd_is_stopping().await,
         () = caravel_upgrade::installer::restart_requested() => false,
     };
     if machine_stops {

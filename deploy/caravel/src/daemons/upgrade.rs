@@ -53,7 +53,7 @@ pub async fn run(
     let mut daemon = Box::pin(daemon);
     let result = tokio::select! {
         biased;
-        () = signals::received() => return daemon.await,
+        _ = signals::received() => return daemon.await,
         result = &mut daemon => result,
     };
     let Some(order) = installer.order() else {
