@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # node.bash sets $hosts and $work
 # The disks have these since 0.4.0: a generation, kept logs, the offline cache, a WireGuard key, CNI records and ACME's records.
+# Since 0.5.0 they also have the record of a fenced pod.
 # The archive's folder `expected` holds the values that the release reported for them.
 source "$(dirname "${BASH_SOURCE[0]}")/acme.bash"
 
@@ -49,6 +50,9 @@ enable_features() {
 
 # Call it once the other pods are ready.
 use_features() {
+  k run fenced --image=pause:3.9 --annotations=caravel.io/fencing=lease
+  k wait --for=condition=Ready pod/fenced --timeout=60s
+  remember fenced ls "$hosts/node-1/lib/node/fencing"
   remember attachments cni_calls ADD
   k run departed --image=pause:3.9
   k wait --for=condition=Ready pod/departed --timeout=60s
@@ -61,10 +65,17 @@ use_features() {
 start_node_offline() {
   unchanged generation generation
   k annotate node node-1 network.caravel.io/wireguard-key- > /dev/null
+  # The node still has it in its cache. A starved node could lose its Lease later, which would detach this pod again.
+  k delete pod fenced --force --ignore-not-found > /dev/null 2>&1
   lab pause server-1 > /dev/null
   lab start node-1 > /dev/null
   eventually compgen -G "$hosts/node-1/pods/default_keeper_*/pause/1.log"
   eventually unchanged certificate served_certificate
+  # The record gives the pod an expired deadline, so it does not start without a server.
+  if [[ -e $hosts/expected/fenced ]]; then
+    on_node ls -R /run/caravel/fencing | grep -Ff "$hosts/expected/fenced" > /dev/null
+    [[ -z $(compgen -G "$hosts/node-1/pods/default_fenced_*/fenced/1.log" || true) ]]
+  fi
   # The node reloads when the server returns, and start_plugins must wait for that.
   rm -f "$hosts/node-1/kubelet/device-plugins/kubelet.sock"
   lab resume server-1 > /dev/null
