@@ -74,7 +74,9 @@ start_node_offline() {
   # The record gives the pod an expired deadline, so it does not start without a server.
   if [[ -e $hosts/expected/fenced ]]; then
     on_node ls -R /run/caravel/fencing | grep -Ff "$hosts/expected/fenced" > /dev/null
-    [[ -z $(compgen -G "$hosts/node-1/pods/default_fenced_*/fenced/1.log" || true) ]]
+    local logs
+    logs=$hosts/node-1/pods/default_fenced_$(< "$hosts/expected/fenced")/fenced
+    [[ -e $logs/0.log && ! -e $logs/1.log ]]
   fi
   # The node reloads when the server returns, and start_plugins must wait for that.
   rm -f "$hosts/node-1/kubelet/device-plugins/kubelet.sock"
