@@ -65,7 +65,7 @@ use_features() {
 start_node_offline() {
   unchanged generation generation
   k annotate node node-1 network.caravel.io/wireguard-key- > /dev/null
-  # The node still has it in its cache. A starved node could lose its Lease later, which would detach this pod again.
+  # The pod stays in the node's cache. If it ran again and the Lease expired, check_features would see an extra CNI DEL.
   k delete pod fenced --force --ignore-not-found > /dev/null 2>&1
   lab pause server-1 > /dev/null
   lab start node-1 > /dev/null
