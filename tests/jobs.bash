@@ -6,7 +6,7 @@
 #   normal      whenever fewer than LABS jobs run
 #   shared      likewise, in the directory of an earlier shared job that passed and created the file `reusable` there
 #   heavy       likewise, after the sensitive jobs
-#   wide        as heavy, but counts as three labs: it runs several tests at once, whose probes time out on one lab's share of the CPU
+#   wide        as heavy, but counts as three labs, since it would time out on one lab's share of the CPU
 #   background  at the lowest priority, after the sensitive jobs: one at a time beside labs, and otherwise two
 # shellcheck disable=SC2154 # the caller sets $work
 job_titles=() job_classes=() job_commands=() job_began=() job_dirs=() job_queue=() idle_dirs=()

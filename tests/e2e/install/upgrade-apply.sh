@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # `caravel upgrade apply` on three servers and two nodes under traffic: refusals, a rollback of each kind, and an interrupted run.
 # seconds: 200
-# tags: own-lab heavy
+# tags: own-lab wide
 # shellcheck disable=SC2154 # own-lab.bash sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
@@ -80,7 +80,11 @@ ok "a server that exits and a node that hangs go back to their old program, and 
 (cd "$work" && exec "$CARAVEL" upgrade apply "$new" --snapshot "$work/before.snapshot" < /dev/null > "$work/first" 2>&1) &
 interrupted=$!
 on_trial() { pgrep --parent "$(for host in server-{1,2,3}; do pid "$host"; done | paste -sd,)" --full 'server$'; }
-eventually 300 grep -q '^\[1/4\] server .* is upgraded' "$work/first" || die "$(< "$work/first")"
+# The upload of four debug builds takes as long as the CPU makes it, and the command has timeouts of its own.
+until grep -qs '^\[1/4\] server .* is upgraded' "$work/first"; do
+  kill -0 $interrupted || die "$(< "$work/first")"
+  pause 500
+done
 eventually 120 on_trial
 kill $interrupted
 eventually 60 apply "$new" --dry-run
