@@ -80,7 +80,7 @@ ok "a server that exits and a node that hangs go back to their old program, and 
 (cd "$work" && exec "$CARAVEL" upgrade apply "$new" --snapshot "$work/before.snapshot" < /dev/null > "$work/first" 2>&1) &
 interrupted=$!
 on_trial() { pgrep --parent "$(for host in server-{1,2,3}; do pid "$host"; done | paste -sd,)" --full 'server$'; }
-# The upload of four debug builds takes as long as the CPU makes it, and the command has timeouts of its own.
+# No deadline here: uploading a debug build to four machines is CPU-bound, and the command has its own timeouts.
 until grep -qs '^\[1/4\] server .* is upgraded' "$work/first"; do
   kill -0 $interrupted || die "$(< "$work/first")"
   pause 500
