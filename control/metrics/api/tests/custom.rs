@@ -21,7 +21,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-#[allow(dead_code)]
+#[allow(dead_code, reason = "these tests use only part of that fixture")]
 #[path = "../../../apiserver/tests/api/server.rs"]
 mod whole;
 
