@@ -1,6 +1,7 @@
 //! Reads Events: as the causes of other findings, and as findings of their own while a warning repeats.
 
 use crate::object::AnyObject;
+use crate::pods;
 use crate::report::{Finding, Reference};
 use crate::scan::{GRACE, Index, Scan};
 use caravel_api::time;
@@ -66,11 +67,11 @@ impl Event {
             .max(self.event_time)
     }
 
-    fn count(&self) -> i64 {
+    pub fn count(&self) -> i64 {
         self.count.max(self.series.count)
     }
 
-    fn span(&self) -> i64 {
+    pub fn span(&self) -> i64 {
         let times = self
             .first_timestamp
             .or(self.event_time)
@@ -152,13 +153,16 @@ fn repeating<'a>(
         [target.meta.namespace.as_str(), "default", "kube-system"].contains(&namespace);
     let reference = scan.reference(target);
     let about = scan.workload_of(target);
+    // Such a pod alternates between seeming to start and seeming to be repaired.
+    let is_flapping =
+        resource == "pods" && event.count() >= BURST && pods::is_flapping(scan, target, &event);
     // An autoscaler's conditions say whether its warnings still hold.
     let is_explained = explained.contains(&reference)
         || explained.contains(&about)
         || resource == "horizontalpodautoscalers.autoscaling";
     if !is_same
         || !is_trusted
-        || is_explained
+        || (is_explained && !is_flapping)
         || scan.is_leaving(target)
         || scan.is_reported(&reference)
         || scan.is_reported(&about)
@@ -170,7 +174,7 @@ fn repeating<'a>(
         let written = object.metadata.changed().filter(|_| resource != "nodes");
         written.max(object.status.conditions.changed())
     });
-    (scan.age(changed) > silence + DELAY).then(|| Finding {
+    (is_flapping || scan.age(changed) > silence + DELAY).then(|| Finding {
         about,
         extent: format!("{} times in {}", event.count(), time::human(event.span())),
         ..Finding::warning(&reference, &event.reason, &event.message)

@@ -2,7 +2,7 @@
 
 use crate::object::{Conditions, Object};
 use crate::pods::Pods;
-use crate::report::{Finding, Reference, count, truncated};
+use crate::report::{Finding, Reference, Severity, count, truncated};
 use crate::scan::{GRACE, MAX_CAUSE, Scan};
 use crate::workloads::stuck;
 use jiff::Timestamp;
@@ -18,6 +18,7 @@ const MAX_BACKOFF: i64 = 600;
 struct Spec {
     suspend: bool,
     parallelism: Option<i32>,
+    ttl_seconds_after_finished: Option<i32>,
 }
 
 #[derive(Default, Deserialize)]
@@ -30,19 +31,37 @@ struct Status {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
+struct CronSpec {
+    suspend: bool,
+    failed_jobs_history_limit: Option<i32>,
+    job_template: JobTemplate,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct JobTemplate {
+    spec: Spec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 struct CronStatus {
+    active: Vec<IgnoredAny>,
+    last_schedule_time: Option<Timestamp>,
     last_successful_time: Option<Timestamp>,
 }
 
+type CronJob = Object<CronSpec, CronStatus>;
+
 pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
-    // A history limit may have removed the Job that succeeded.
-    let cron_jobs = scan.objects::<Object<IgnoredAny, CronStatus>>("cronjobs.batch");
-    let succeeded = BTreeMap::from_iter(cron_jobs.filter_map(|(entry, cron_job)| {
-        Some((scan.reference(entry), cron_job.status.last_successful_time?))
-    }));
+    let cron_jobs = BTreeMap::from_iter(
+        scan.objects::<CronJob>("cronjobs.batch")
+            .map(|(entry, cron_job)| (scan.reference(entry), cron_job)),
+    );
     let mut entries = Vec::from_iter(scan.list("jobs.batch"));
     entries.sort_by_key(|entry| entry.meta.created);
     let mut failures = BTreeMap::<Reference, (usize, Finding)>::new();
+    let mut retrying = Vec::new();
     for entry in entries {
         let Some(Object {
             metadata,
@@ -57,8 +76,10 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
         if status.conditions.if_true("Complete").is_some() {
             failures.remove(&owner);
         } else if let Some(failed) = status.conditions.if_true("Failed") {
-            if succeeded.get(&owner).copied() <= failed.last_transition_time.or(entry.meta.created)
-            {
+            // A history limit may have removed the Job that succeeded.
+            let cron_job = cron_jobs.get(&owner);
+            let succeeded = cron_job.and_then(|cron_job| cron_job.status.last_successful_time);
+            if succeeded <= failed.last_transition_time.or(entry.meta.created) {
                 let earlier = failures.get(&owner).map_or(0, |(number, _)| *number);
                 let cause = truncated(failed.message.trim_end_matches('.'), MAX_CAUSE) + ".";
                 failures.insert(
@@ -66,6 +87,14 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
                     (earlier + 1, Finding::problem(&job, &failed.reason, cause)),
                 );
             }
+        } else if let Some(finding) = pods
+            .failure_loop(scan, &job, status.active == 0)
+            .filter(|_| !spec.suspend)
+        {
+            retrying.push(Finding {
+                about: owner,
+                ..finding
+            });
         } else if status.active == 0
             && !spec.suspend
             && spec.parallelism != Some(0)
@@ -94,7 +123,33 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
         if job != finding.about {
             finding.extent = format!("{} in a row", count(number, "failed Job"));
         }
+        let cron_job = cron_jobs.get(&finding.about);
+        if cron_job.is_some_and(|cron_job| cron_job.spec.suspend) {
+            finding.severity = Severity::Warning;
+        }
         pods.append_failure(scan, &job, &mut finding);
         scan.add(finding);
     }
+    for finding in retrying {
+        scan.add(finding);
+    }
+    for (about, cron_job) in &cron_jobs {
+        if has_failed_without_trace(cron_job) {
+            let cause = "Its last run did not succeed, and it does not keep failed Jobs.";
+            scan.add(Finding::warning(about, "LastRunFailed", cause));
+        }
+    }
+}
+
+fn has_failed_without_trace(CronJob { spec, status, .. }: &CronJob) -> bool {
+    let deletes_failed_jobs = match spec.job_template.spec.ttl_seconds_after_finished {
+        // A Job may be gone before its success is recorded.
+        Some(0) => return false,
+        Some(_) => true,
+        None => spec.failed_jobs_history_limit == Some(0),
+    };
+    deletes_failed_jobs
+        && !spec.suspend
+        && status.active.is_empty()
+        && status.last_successful_time < status.last_schedule_time
 }

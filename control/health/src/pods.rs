@@ -3,10 +3,11 @@
 mod cause;
 mod state;
 
+use crate::events::Event;
 use crate::report::{Finding, Reference, Severity, count, truncated};
-use crate::scan::{Index, MAX_REASON, Scan};
+use crate::scan::{GRACE, Index, MAX_REASON, Scan};
 use caravel_store::Entry;
-use state::{Pod, State};
+use state::{Pod, RESTARTS, STABLE, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -24,6 +25,10 @@ struct Group<'a> {
     is_starting: bool,
     is_stopping: bool,
     newest_failed: Option<&'a Arc<Entry>>,
+    /// The pods that failed soon after their creation.
+    short_lived: usize,
+    /// Whether one of them failed so recently that its replacement may fail too.
+    may_fail_again: bool,
 }
 
 pub(crate) struct Pods<'a> {
@@ -45,6 +50,12 @@ impl<'a> Pods<'a> {
                 State::Starting => group.is_starting = true,
                 State::Stopping => group.is_stopping = true,
                 State::Replaced => {
+                    let since = scan.age(pod.status.conditions.changed().max(entry.meta.created));
+                    let lifetime = scan.age(entry.meta.created) - since;
+                    if lifetime < STABLE {
+                        group.short_lived += 1;
+                        group.may_fail_again |= since < 2 * lifetime + GRACE;
+                    }
                     if group
                         .newest_failed
                         .is_none_or(|other| other.meta.created <= entry.meta.created)
@@ -92,9 +103,31 @@ impl<'a> Pods<'a> {
         Some(finding)
     }
 
-    /// Adds why the newest failed pod of `job` failed.
-    pub fn append_failure(&self, scan: &Scan<'a>, job: &Reference, finding: &mut Finding) {
-        if let Some(entry) = self.groups.get(job).and_then(|group| group.newest_failed) {
+    /// The finding about a workload whose pods keep failing and being replaced, as by evictions.
+    /// While its controller `is_backing_off`, a time without failures is no recovery.
+    pub fn failure_loop(
+        &self,
+        scan: &Scan<'a>,
+        about: &Reference,
+        is_backing_off: bool,
+    ) -> Option<Finding> {
+        let group = self
+            .groups
+            .get(about)
+            .filter(|group| group.worst.is_none())?;
+        (group.short_lived >= RESTARTS && (group.may_fail_again || is_backing_off)).then(|| {
+            let mut finding = Finding {
+                extent: count(group.short_lived, "failed pod"),
+                ..Finding::warning(about, "PodsFailing", "")
+            };
+            self.append_failure(scan, about, &mut finding);
+            finding
+        })
+    }
+
+    /// Adds why the newest failed pod of a workload failed.
+    pub fn append_failure(&self, scan: &Scan<'a>, about: &Reference, finding: &mut Finding) {
+        if let Some(entry) = self.groups.get(about).and_then(|group| group.newest_failed) {
             cause::append(scan, entry, finding);
         }
     }
@@ -109,4 +142,13 @@ impl<'a> Pods<'a> {
             }
         }
     }
+}
+
+/// Whether an event counts so few failures of the pod's readiness probe that the probe also passed in between.
+pub(crate) fn is_flapping<'a>(scan: &Scan<'a>, entry: &'a Entry, event: &Event) -> bool {
+    event.message.starts_with("Readiness probe")
+        && scan.parse::<Pod>(entry).is_some_and(|pod| {
+            let failing = event.count().saturating_mul(pod.spec.readiness_interval());
+            failing < event.span() * 3 / 4
+        })
 }

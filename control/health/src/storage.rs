@@ -1,9 +1,10 @@
-//! Finds claims that are lost or unbound, volumes that could not be reclaimed or backed up, and wrong backup settings.
+//! Finds claims that are lost, unbound or not expanded, volumes that could not be reclaimed or backed up, and wrong backup settings.
 
 use crate::events;
-use crate::object::Object;
+use crate::object::{Conditions, Labels, Object};
 use crate::report::{Finding, Fix, Reference};
-use crate::scan::{BRIEF, GRACE, Scan};
+use crate::scan::{BRIEF, GRACE, STARTING, Scan};
+use caravel_api::Quantity;
 use caravel_backup::operation::{OPERATION, Operation, Phase, Request};
 use caravel_backup::{Policy, SETTINGS};
 use caravel_store::Entry;
@@ -18,6 +19,13 @@ struct Spec {
     volume_name: String,
     storage_class_name: String,
     claim_ref: ClaimRef,
+    resources: Resources,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Resources {
+    requests: Labels,
 }
 
 #[derive(Default, Deserialize)]
@@ -32,6 +40,8 @@ struct ClaimRef {
 struct Status {
     phase: String,
     message: String,
+    capacity: Labels,
+    conditions: Conditions,
 }
 
 pub(crate) fn check(scan: &Scan<'_>) {
@@ -57,6 +67,7 @@ pub(crate) fn check(scan: &Scan<'_>) {
                 "Failed" => Some(Finding::problem(&about, "Failed", object.status.message)),
                 "Pending" => unbound(scan, entry, scan.age(object.metadata.changed())),
                 "Bound" if resource == "persistentvolumes" => failed_backup(scan, &about, &object),
+                "Bound" => unexpanded(scan, entry, &object),
                 _ => None,
             };
             if let Some(finding) = finding {
@@ -103,6 +114,31 @@ fn failed_backup(
     let why = operation.message;
     let cause = format!("The last backup of claim {namespace}/{name} failed: {why}");
     Some(Finding::problem(about, "BackupFailed", cause))
+}
+
+fn unexpanded(scan: &Scan<'_>, entry: &Entry, claim: &Object<Spec, Status>) -> Option<Finding> {
+    let Object {
+        metadata,
+        spec,
+        status,
+    } = claim;
+    let wanted = spec.resources.requests.get("storage")?;
+    let actual = status.capacity.get("storage")?;
+    // A file system that no pod has mounted grows at its next mount.
+    let waits_for_pod = status.conditions.if_true("FileSystemResizePending");
+    if Quantity::parse(wanted).ok()?.nanos() <= Quantity::parse(actual).ok()?.nanos()
+        || waits_for_pod.is_some()
+        || scan.age(metadata.changed()) <= STARTING
+    {
+        return None;
+    }
+    let events = events::of(scan, entry);
+    let warning = events.iter().find(|event| event.is_warning());
+    let cause = warning.map_or("Its volume has not been expanded.", |event| &event.message);
+    Some(Finding {
+        extent: format!("{actual} of {wanted}"),
+        ..Finding::warning(&scan.reference(entry), "ResizePending", cause)
+    })
 }
 
 fn unbound(scan: &Scan<'_>, entry: &Entry, unchanged: i64) -> Option<Finding> {

@@ -121,6 +121,12 @@ fn evaluate<'a>(
         }
         return Some(finding);
     }
+    if let Some(finding) = pods
+        .failure_loop(scan, &about, false)
+        .filter(|_| desired > 0)
+    {
+        return Some(finding);
+    }
     let is_changing = pods.explained.contains(&about);
     let refused = status.conditions.if_true("ReplicaFailure");
     if let Some(refused) =

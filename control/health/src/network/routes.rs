@@ -15,6 +15,12 @@ const RESOURCES: [&str; 3] = [
     "grpcroutes.gateway.networking.k8s.io",
 ];
 
+/// With one of these annotations, an Ingress sends no request to its backends.
+const REDIRECTS: [&str; 2] = [
+    "nginx.ingress.kubernetes.io/permanent-redirect",
+    "nginx.ingress.kubernetes.io/temporal-redirect",
+];
+
 /// It has the fields of all three kinds.
 type Route = Object<Spec, Status>;
 
@@ -87,7 +93,13 @@ pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
             continue;
         }
         let about = scan.reference(entry);
-        let backends = backends(&route.spec, &about.namespace);
+        let mut backends = backends(&route.spec, &about.namespace);
+        let mut targets = REDIRECTS
+            .iter()
+            .filter_map(|name| route.metadata.annotations.get(*name));
+        if about.kind == "Ingress" && targets.any(|url| !url.trim().is_empty()) {
+            backends.clear();
+        }
         let total = backends.len();
         let mut failures = backends.into_iter().filter_map(|backend| {
             if let Some(known) = resolved.get(&backend) {

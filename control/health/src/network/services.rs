@@ -1,4 +1,4 @@
-//! Finds Services without pods or without an address, and resolves a route's backend to its endpoints.
+//! Finds Services without pods, ports or an address, and resolves a route's backend to its endpoints.
 
 use crate::events;
 use crate::object::{Labels, Metadata, Object};
@@ -8,6 +8,7 @@ use crate::scan::{BRIEF, GRACE, STARTING, Scan, VISIT};
 use crate::workloads::IdleTemplates;
 use caravel_api::{ObjectName, Selector};
 use caravel_store::Entry;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -18,10 +19,18 @@ type Service = Object<Spec, Status>;
 struct Spec {
     r#type: String,
     selector: Labels,
-    ports: Vec<Port>,
+    ports: Vec<ServicePort>,
 }
 
-/// Of a Service, an EndpointSlice or a backend. A backend has either a name or a number.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ServicePort {
+    name: String,
+    port: i32,
+    target_port: IntOrString,
+}
+
+/// Of an EndpointSlice or a backend. A backend has either a name or a number.
 #[derive(Clone, Default, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(default)]
 pub(super) struct Port {
@@ -65,6 +74,7 @@ pub(super) fn check(scan: &Scan<'_>, idle: &IdleTemplates) {
     for (entry, service) in scan.objects::<Service>("services") {
         if let Some(finding) = without_address(scan, entry, &service)
             .or_else(|| without_pods(scan, entry, &service, idle))
+            .or_else(|| without_ports(scan, entry, &service))
         {
             scan.add(finding);
         }
@@ -134,6 +144,35 @@ fn without_pods<'a>(
     })
 }
 
+/// Charts often name a port that only some pods have, so one port that resolves is enough.
+fn without_ports<'a>(scan: &Scan<'a>, entry: &'a Entry, service: &Service) -> Option<Finding> {
+    let Service { metadata, spec, .. } = service;
+    let is_named = |port: &ServicePort| matches!(port.target_port, IntOrString::String(_));
+    if spec.selector.is_empty()
+        || spec.ports.is_empty()
+        || !spec.ports.iter().all(is_named)
+        || scan.age(metadata.changed()) <= BRIEF
+    {
+        return None;
+    }
+    let slices = slices_of(scan, entry)?;
+    let has_pods = slices
+        .iter()
+        .any(|slice| slice.endpoints.iter().flatten().next().is_some());
+    let has_ports = slices
+        .iter()
+        .any(|slice| slice.ports.iter().flatten().next().is_some());
+    let about = scan.reference(entry);
+    (has_pods && !has_ports).then(|| Finding {
+        fix: Fix::Edit(about.clone()),
+        ..Finding::warning(
+            &about,
+            "PortNotFound",
+            "No pod has the port that its targetPort names.",
+        )
+    })
+}
+
 fn slices_of<'a>(scan: &Scan<'a>, service: &'a Entry) -> Option<Vec<Slice>> {
     let label = (
         caravel_net::SERVICE_NAME_LABEL.to_owned(),
@@ -168,7 +207,7 @@ pub(super) fn backend_failure(
         if is_named {
             port.name == wanted.name
         } else {
-            port.number == wanted.number
+            port.port == wanted.number
         }
     }) else {
         let wanted = if is_named {

@@ -9,14 +9,15 @@ use caravel_store::Entry;
 /// Appends the pod's cause to a finding about the pod or its workload.
 pub(super) fn append<'a>(scan: &Scan<'a>, entry: &'a Entry, finding: &mut Finding) {
     if let Some(pod) = scan.parse::<Pod>(entry) {
-        let (cause, fix) = of_pod(scan, entry, &pod, &finding.about);
+        let (cause, fix) = of_pod(scan, entry, &pod, finding);
         finding.cause = format!("{} {cause}", finding.cause).trim().to_owned();
         finding.fix = fix;
     }
 }
 
-fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, owner: &Reference) -> (String, Fix) {
+fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, finding: &Finding) -> (String, Fix) {
     let Pod { spec, status, .. } = pod;
+    let (owner, reason) = (&finding.about, finding.reason.as_str());
     let reference = scan.reference(entry);
     if entry.meta.is_terminating() {
         let cause = match entry.meta.finalizers.as_slice() {
@@ -39,6 +40,10 @@ fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, owner: &Reference) -> (Stri
             };
         return (cause, Fix::Explain(reference));
     }
+    if let Some(resize) = status.resize().filter(|resize| resize.r#type == reason) {
+        let cause = format!("Its new resources are not in force. {}", resize.message);
+        return (cause, Fix::Describe(reference));
+    }
     let warnings = events::of(scan, entry);
     let mut containers = Vec::from_iter(status.all_containers().filter(|container| {
         !container.has_completed() || (container.restart_count > 0 && !container.ready)
@@ -48,6 +53,14 @@ fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, owner: &Reference) -> (Stri
         .iter()
         .find_map(|container| of_container(container, pod, &warnings, &reference, owner));
     explained.unwrap_or_else(|| {
+        let mut init = status.init_container_statuses.iter();
+        if let Some(init) = init.find(|init| init.state.running.is_some() && !init.ready)
+            && status.phase == "Pending"
+            && warnings.is_empty()
+        {
+            let cause = format!("Init container {} has not finished.", init.name);
+            return (cause, Fix::Logs(reference));
+        }
         let unmet = status
             .conditions
             .iter()
@@ -104,6 +117,19 @@ fn of_container(
             .unwrap_or_default();
         (
             format!("Container {name} ran out of memory{limit}."),
+            Fix::Edit(owner.clone()),
+        )
+    } else if exit.reason == "StartError" {
+        // The message begins with the container's ID, and there is no log.
+        let message = exit.message.strip_prefix("failed to start container ");
+        let why = message
+            .and_then(|rest| rest.split_once(": "))
+            .map_or(exit.message.as_str(), |(_, why)| why);
+        (
+            format!(
+                "Container {name} cannot start: {}.",
+                why.trim_end_matches('.')
+            ),
             Fix::Edit(owner.clone()),
         )
     } else {

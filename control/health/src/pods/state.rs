@@ -2,9 +2,10 @@
 
 use crate::conditions::TERMINATING;
 use crate::events;
-use crate::object::{Conditions, Labels, Object};
+use crate::object::{Condition, Conditions, Labels, Object};
 use crate::report::Severity::{self, Problem, Warning};
 use crate::scan::{BRIEF, GRACE, STARTING, Scan};
+use caravel_pod::resize;
 use caravel_store::Entry;
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -13,7 +14,7 @@ pub(super) const UNSCHEDULED: &str = "Pending";
 /// A running container is in a crash loop after this many restarts, if its runs are short.
 pub(super) const RESTARTS: usize = 3;
 /// A kubelet resets its back-off after a run of this many seconds.
-const STABLE: i64 = 600;
+pub(super) const STABLE: i64 = 600;
 
 pub(super) type Pod = Object<Spec, Status>;
 
@@ -47,6 +48,7 @@ pub(super) struct Resources {
 struct Probe {
     initial_delay_seconds: i32,
     period_seconds: i32,
+    timeout_seconds: i32,
     failure_threshold: i32,
 }
 
@@ -58,7 +60,7 @@ pub(super) struct Status {
     pub message: String,
     nominated_node_name: String,
     pub conditions: Conditions,
-    init_container_statuses: Vec<ContainerStatus>,
+    pub init_container_statuses: Vec<ContainerStatus>,
     container_statuses: Vec<ContainerStatus>,
 }
 
@@ -96,6 +98,15 @@ impl Spec {
         self.init_containers.iter().chain(&self.containers)
     }
 
+    /// The most seconds between two runs of a readiness probe.
+    pub fn readiness_interval(&self) -> i64 {
+        let intervals = self.all_containers().map(|container| {
+            let probe = &container.readiness_probe;
+            probe.period_seconds.max(probe.timeout_seconds)
+        });
+        intervals.max().unwrap_or(0).into()
+    }
+
     /// The seconds that its probes allow for a start.
     fn startup_seconds(&self) -> i64 {
         let allowed = self.all_containers().map(|container| {
@@ -118,6 +129,13 @@ impl Status {
         self.init_container_statuses
             .iter()
             .chain(&self.container_statuses)
+    }
+
+    /// The condition of a resize that is not in force yet.
+    pub fn resize(&self) -> Option<&Condition> {
+        [resize::PENDING, resize::IN_PROGRESS]
+            .into_iter()
+            .find_map(|name| self.conditions.if_true(name))
     }
 }
 
@@ -190,8 +208,8 @@ pub(super) fn is_settled(Pod { status, .. }: &Pod) -> bool {
     let may_loop = status
         .all_containers()
         .any(|container| container.restart_count >= RESTARTS && container.short_run().is_some());
-    status.phase == "Succeeded"
-        || (status.phase == "Running" && status.conditions.if_true("Ready").is_some() && !may_loop)
+    let is_ready = status.phase == "Running" && status.conditions.if_true("Ready").is_some();
+    status.phase == "Succeeded" || (is_ready && !may_loop && status.resize().is_none())
 }
 
 pub(super) fn of<'p>(
@@ -244,7 +262,12 @@ pub(super) fn of<'p>(
         && containers().any(ContainerStatus::has_completed)
         && containers().all(|container| container.ready || container.has_completed());
     if is_finishing || status.conditions.if_true("Ready").is_some() {
-        return State::Healthy;
+        return match status.resize() {
+            Some(resize) if scan.age(resize.last_transition_time) > GRACE => {
+                State::Unhealthy(Warning, &resize.r#type)
+            }
+            _ => State::Healthy,
+        };
     }
     let is_running = status
         .all_containers()
