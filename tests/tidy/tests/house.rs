@@ -237,7 +237,7 @@ fn every_share_and_budget_has_its_test() {
         code.contains(&format!("fn {name}("))
             || folders.iter().any(|folder| folder.join(name).is_file())
     };
-    let limits = read_to_string(top().join("docs/reference/limits.md")).unwrap();
+    let limits = read_to_string(top().join("docs/project/pools.md")).unwrap();
     let rows = limits
         .lines()
         .filter(|line| line.starts_with("| ") && !line.ends_with("| Test |"));
@@ -246,7 +246,7 @@ fn every_share_and_budget_has_its_test() {
         let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
         assert!(
             !names.is_empty() && names.into_iter().all(exists),
-            "docs/reference/limits.md names no existing test: {row}"
+            "docs/project/pools.md names no existing test: {row}"
         );
     }
 }
