@@ -1,4 +1,4 @@
-//! The proxy's pools of connections and memory (`docs/reference/limits.md`). When one is full, its largest holder is refused or disconnected.
+//! The proxy's pools of connections and memory (`docs/project/pools.md`). When one is full, its largest holder is refused or disconnected.
 //!
 //! The pools are separate, so that idle connections cannot take the memory that their own requests need.
 

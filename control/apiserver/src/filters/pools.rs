@@ -1,4 +1,4 @@
-//! Charges an authorized request to the pools of responses, streams and request bodies (`docs/reference/limits.md`).
+//! Charges an authorized request to the pools of responses, streams and request bodies (`docs/project/pools.md`).
 
 use crate::aggregation;
 use crate::connection::body::{self, Body, ReadError};

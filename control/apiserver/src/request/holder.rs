@@ -1,4 +1,4 @@
-//! Who is charged for a part of a shared pool (`docs/reference/limits.md`).
+//! Who is charged for a part of a shared pool (`docs/project/pools.md`).
 
 use caravel_auth::UserInfo;
 use std::net::IpAddr;

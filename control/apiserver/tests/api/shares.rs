@@ -1,4 +1,4 @@
-//! What one client can make the server hold, over HTTP and gRPC (`docs/reference/limits.md`).
+//! What one client can make the server hold, over HTTP and gRPC (`docs/project/pools.md`).
 
 use bytes::Bytes;
 use caravel_apiserver::{ApiServer, Body, BoxError, Peer, full_body};

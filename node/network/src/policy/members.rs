@@ -6,7 +6,7 @@ use caravel_pod::policy_feed::Peer;
 
 use super::Objects;
 
-/// What one namespace's policies may cost a node in each IP family, in comparisons of a label. `docs/reference/limits.md` has the measurements.
+/// What one namespace's policies may cost a node in each IP family, in comparisons of a label. `docs/project/pools.md` has the measurements.
 pub(super) const BUDGET: usize = 10_000_000;
 pub(super) const ELEMENT: usize = 50;
 pub(super) const RULE: usize = 1000;

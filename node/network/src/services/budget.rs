@@ -1,6 +1,6 @@
 //! What a Service's rules cost a node, and which Services of a namespace fit into its budget. Pure.
 //!
-//! The unit is one map element, about 12 microseconds of nft's time. `docs/reference/limits.md` has the measurements. A cost is estimated from
+//! The unit is one map element, about 12 microseconds of nft's time. `docs/project/pools.md` has the measurements. A cost is estimated from
 //! the objects, since compiling them is a part of it.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! The pool of connections to the node's API, with a share for each holder (`docs/reference/limits.md`).
+//! The pool of connections to the node's API, with a share for each holder (`docs/project/pools.md`).
 //!
 //! A connection counts for its address until a request is authorized, and then for its user. The API server opens one for each request
 //! that it forwards, so those count for the namespace of their pod.

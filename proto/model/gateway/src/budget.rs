@@ -1,4 +1,4 @@
-//! The budget for the Gateways and routes of one namespace (`docs/reference/limits.md`). A unit is a byte of a proxy's memory, rounded up.
+//! The budget for the Gateways and routes of one namespace (`docs/project/pools.md`). A unit is a byte of a proxy's memory, rounded up.
 
 use crate::config::{Config, Match, Path, Port, Route};
 use crate::pattern;

@@ -1,4 +1,4 @@
-//! The budget for the Ingresses of one namespace (`docs/reference/limits.md`). A unit is a byte of a proxy's memory, rounded up.
+//! The budget for the Ingresses of one namespace (`docs/project/pools.md`). A unit is a byte of a proxy's memory, rounded up.
 //!
 //! The time to compile an Ingress and to add it to the table grows with the same parts.
 //! No price may rise, or an upgrade takes rules from a full namespace. Later features are [extras](crate::extras).

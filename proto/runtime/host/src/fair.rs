@@ -1,4 +1,4 @@
-//! A semaphore whose waiters are served round-robin by holder, so that one holder's backlog does not delay another (`docs/reference/limits.md`).
+//! A semaphore whose waiters are served round-robin by holder, so that one holder's backlog does not delay another (`docs/project/pools.md`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

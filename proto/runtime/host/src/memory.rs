@@ -1,4 +1,4 @@
-//! Divides a server's memory among the pools and caches that its clients can fill (ADR 47, `docs/reference/limits.md`).
+//! Divides a server's memory among the pools and caches that its clients can fill (ADR 47, `docs/project/pools.md`).
 //!
 //! The rest is for Raft, the controllers and the allocator. Until the memory is set, each pool has its own maximum.
 

@@ -1,4 +1,4 @@
-//! A pool of connections, bytes or slots with a share for each holder (`docs/reference/limits.md`).
+//! A pool of connections, bytes or slots with a share for each holder (`docs/project/pools.md`).
 //!
 //! A lone holder may use the whole pool. When it is full, the largest holder loses: its newest permits are revoked for a smaller
 //! holder, and its own requests are refused. A revoked permit no longer counts, so its owner must end its work at once.
