@@ -1,15 +1,10 @@
-//! Reads Events: as the causes of other findings, and as findings of their own while a warning repeats.
+//! Reads Events, by their object or because they have repeated.
 
-use crate::object::AnyObject;
-use crate::pods;
-use crate::report::{Finding, Reference};
 use crate::scan::{GRACE, Index, Scan};
-use caravel_api::time;
 use caravel_store::Entry;
 use jiff::Timestamp;
 use serde::Deserialize;
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 const INDEX: Index = ("health", terms);
@@ -18,7 +13,7 @@ const REPEATED: &str = "repeated";
 const MIN_COUNT: i64 = 3;
 const MIN_SPAN: i64 = 30;
 /// After a burst, a recorder's spam filter passes one event in five minutes.
-const BURST: i64 = 20;
+pub(crate) const BURST: i64 = 20;
 const FILTERED_INTERVAL: i64 = 330;
 /// The slowest controllers repeat a warning every 30 minutes.
 pub(crate) const MAX_INTERVAL: i64 = 35 * 60;
@@ -31,7 +26,7 @@ pub(crate) struct Event {
     r#type: String,
     pub reason: String,
     pub message: String,
-    involved_object: InvolvedObject,
+    pub involved_object: InvolvedObject,
     count: i64,
     first_timestamp: Option<Timestamp>,
     last_timestamp: Option<Timestamp>,
@@ -41,11 +36,11 @@ pub(crate) struct Event {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct InvolvedObject {
-    api_version: Option<String>,
-    kind: String,
-    name: String,
-    uid: String,
+pub(crate) struct InvolvedObject {
+    pub api_version: Option<String>,
+    pub kind: String,
+    pub name: String,
+    pub uid: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -80,7 +75,7 @@ impl Event {
     }
 
     /// The seconds of silence after which a repeated warning is over.
-    fn timeout(&self) -> i64 {
+    pub fn timeout(&self) -> i64 {
         let shortest = if self.count() >= BURST {
             FILTERED_INTERVAL
         } else {
@@ -120,63 +115,7 @@ pub(crate) fn of(scan: &Scan<'_>, object: &Entry) -> Vec<Event> {
     events
 }
 
-/// Reports the faults that no other check knows. The warnings about `explained` objects are left out.
-pub(crate) fn check(scan: &Scan<'_>, explained: &BTreeSet<Reference>) {
-    for entry in scan.search("events", scan.request.namespace, INDEX, REPEATED) {
-        if let Some(finding) = repeating(scan, entry, explained) {
-            scan.add(finding);
-        }
-    }
-}
-
-fn repeating<'a>(
-    scan: &Scan<'a>,
-    entry: &'a Entry,
-    explained: &BTreeSet<Reference>,
-) -> Option<Finding> {
-    let event: Event = scan.parse(entry)?;
-    let silence = scan.age(event.last_seen());
-    if silence.abs() > event.timeout() {
-        return None;
-    }
-    let involved = &event.involved_object;
-    let namespace = entry.meta.namespace.as_str();
-    let resource = scan.resource_of(
-        involved.api_version.as_deref().unwrap_or("v1"),
-        &involved.kind,
-    )?;
-    let target = scan.get(&resource, namespace, &involved.name)?;
-    // A kubelet gives its node's name as the UID.
-    let is_same =
-        ["", target.meta.uid.as_str(), target.meta.name.as_str()].contains(&involved.uid.as_str());
-    let is_trusted =
-        [target.meta.namespace.as_str(), "default", "kube-system"].contains(&namespace);
-    let reference = scan.reference(target);
-    let about = scan.workload_of(target);
-    // Such a pod alternates between seeming to start and seeming to be repaired.
-    let is_flapping =
-        resource == "pods" && event.count() >= BURST && pods::is_flapping(scan, target, &event);
-    // An autoscaler's conditions say whether its warnings still hold.
-    let is_explained = explained.contains(&reference)
-        || explained.contains(&about)
-        || resource == "horizontalpodautoscalers.autoscaling";
-    if !is_same
-        || !is_trusted
-        || (is_explained && !is_flapping)
-        || scan.is_leaving(target)
-        || scan.is_reported(&reference)
-        || scan.is_reported(&about)
-    {
-        return None;
-    }
-    // A later change may have been the repair, unless it is a node's heartbeat.
-    let changed = scan.parse::<AnyObject>(target).and_then(|object| {
-        let written = object.metadata.changed().filter(|_| resource != "nodes");
-        written.max(object.status.conditions.changed())
-    });
-    (is_flapping || scan.age(changed) > silence + DELAY).then(|| Finding {
-        about,
-        extent: format!("{} times in {}", event.count(), time::human(event.span())),
-        ..Finding::warning(&reference, &event.reason, &event.message)
-    })
+/// The warnings that have repeated, whether or not they are over.
+pub(crate) fn repeated<'a>(scan: &Scan<'a>) -> Vec<&'a Arc<Entry>> {
+    scan.search("events", scan.request.namespace, INDEX, REPEATED)
 }

@@ -15,6 +15,7 @@ mod scan;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod warnings;
 mod workloads;
 
 pub use report::{Finding, Fix, Reference, Report, Severity};
@@ -34,6 +35,6 @@ pub fn diagnose(snapshot: &caravel_store::Snapshot, request: &Request<'_>) -> Re
     network::check(&scan, &pods, &idle_templates);
     certificates::check(&scan);
     conditions::check_all_kinds(&scan);
-    events::check(&scan, &pods.explained);
+    warnings::check(&scan, &pods.explained);
     scan.finish()
 }
