@@ -1,4 +1,4 @@
-//! Finds Jobs that have failed or get no pods. A CronJob is broken until a later Job succeeds.
+//! Finds Jobs that have failed, keep retrying or get no pods. A CronJob is broken until a later Job succeeds.
 
 use crate::object::{Conditions, Object};
 use crate::pods::Pods;
@@ -87,34 +87,24 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
                     (earlier + 1, Finding::problem(&job, &failed.reason, cause)),
                 );
             }
-        } else if let Some(finding) = pods
-            .failure_loop(scan, &job, status.active == 0)
-            .filter(|_| !spec.suspend)
-        {
-            retrying.push(Finding {
-                about: owner,
-                ..finding
-            });
-        } else if status.active == 0
-            && !spec.suspend
-            && spec.parallelism != Some(0)
-            && !pods.explained.contains(&job)
-        {
+        } else if !spec.suspend && spec.parallelism != Some(0) {
             let allowed = if status.failed > 0 {
                 GRACE + MAX_BACKOFF
             } else {
                 GRACE
             };
+            let unchanged = scan.age(metadata.changed());
             let otherwise = ("NoPods", "It has not finished, and has no active pod.");
-            if let Some(finding) = stuck(
-                scan,
-                entry,
-                &job,
-                scan.age(metadata.changed()),
-                allowed,
-                otherwise,
-            ) {
+            if status.active == 0
+                && !pods.explained.contains(&job)
+                && let Some(finding) = stuck(scan, entry, &job, unchanged, allowed, otherwise)
+            {
                 scan.add(finding);
+            } else if let Some(finding) = pods.failure_loop(scan, &job, status.active == 0) {
+                retrying.push(Finding {
+                    about: owner,
+                    ..finding
+                });
             }
         }
     }
@@ -130,6 +120,7 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
         pods.append_failure(scan, &job, &mut finding);
         scan.add(finding);
     }
+    // A CronJob keeps its first finding, and a failed Job matters more than one that retries.
     for finding in retrying {
         scan.add(finding);
     }

@@ -113,18 +113,16 @@ fn evaluate<'a>(
         .conditions
         .iter()
         .find(|condition| is_observed && condition.reason == "ProgressDeadlineExceeded");
-    if let Some(mut finding) = pods.finding(scan, &about) {
+    let failure_loop = || {
+        pods.failure_loop(scan, &about, false)
+            .filter(|_| desired > 0)
+    };
+    if let Some(mut finding) = pods.finding(scan, &about).or_else(failure_loop) {
         let prefix = stalled.map_or("", |_| "rollout stuck, ");
         finding.extent = format!("{prefix}{extent}, {}", finding.extent);
         if stalled.is_some() || (ready == 0 && desired > 0) {
             finding.severity = Severity::Problem;
         }
-        return Some(finding);
-    }
-    if let Some(finding) = pods
-        .failure_loop(scan, &about, false)
-        .filter(|_| desired > 0)
-    {
         return Some(finding);
     }
     let is_changing = pods.explained.contains(&about);

@@ -41,7 +41,7 @@ fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, finding: &Finding) -> (Stri
         return (cause, Fix::Explain(reference));
     }
     if let Some(resize) = status.resize().filter(|resize| resize.r#type == reason) {
-        let cause = format!("Its new resources are not in force. {}", resize.message);
+        let cause = format!("Its resize has not been applied. {}", resize.message);
         return (cause, Fix::Describe(reference));
     }
     let warnings = events::of(scan, entry);

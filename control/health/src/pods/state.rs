@@ -131,7 +131,7 @@ impl Status {
             .chain(&self.container_statuses)
     }
 
-    /// The condition of a resize that is not in force yet.
+    /// The condition of a resize that has not been applied yet.
     pub fn resize(&self) -> Option<&Condition> {
         [resize::PENDING, resize::IN_PROGRESS]
             .into_iter()
