@@ -43,4 +43,5 @@ for release in *.tar.xz; do
   ./drive "${release%.tar.xz}"
 done
 ./rotating-ca open "$CARAVEL"
+./restic-repository open "$CARAVEL"
 wait "$nodes"
