@@ -48,7 +48,8 @@ pub(crate) trait Backend: Send + 'static {
     }
     /// The record written last with `state`, if any.
     fn applied(&mut self, generation: u64) -> io::Result<Option<Vec<u8>>>;
-    /// Every object of a generation, in key order.
+    /// Every object of a generation, in key order. A generation that was found on the disk must be scanned before any other use of
+    /// its objects: the scan counts their pieces, and migrates those in an earlier release's layout.
     fn scan_state(
         &mut self,
         generation: u64,

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, HashMap, btree_map};
 use std::fs::File;
 use std::io;
 use std::mem::take;
-use std::ops::Bound;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -25,7 +24,7 @@ use crate::disk::durable::make_dir;
 use defragment::Defragmentation;
 use disk::Disk;
 use log::Log;
-use pieces::{Joiner, PIECE, damaged, first, pieces};
+use pieces::{PIECE, damaged, first, pieces};
 use policy::Policy;
 use spawn::Disposal;
 pub(crate) use spawn::remove_unused;
@@ -38,17 +37,15 @@ mod disk;
 mod journal;
 mod leftovers;
 mod log;
+mod objects;
 mod pieces;
 mod policy;
 mod reclaim;
 mod spawn;
 mod tree;
 
-/// Objects' keys begin with this in a state tree; the applied record is `a`.
-const OBJECT: u8 = b'k';
+/// The row of a state tree's applied record. The other rows belong to `objects`.
 const APPLIED: &[u8] = b"a";
-/// Lies between a key and the number of a further piece; keys are text without it.
-const SEPARATOR: u8 = 0;
 /// How often the room is looked at.
 const LOOK: Duration = Duration::from_millis(50);
 /// So many bytes of the log are given to sled at once.
@@ -159,36 +156,6 @@ fn caught<T>(read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|panic| Err(damaged(panic_text(&*panic))))
 }
 
-fn object_piece(key: &Key, at: u32) -> Vec<u8> {
-    [&[OBJECT], key.as_bytes(), &[SEPARATOR], &at.to_be_bytes()].concat()
-}
-
-/// Objects in order, each with how many pieces it has, until `each` says that it has enough.
-fn each_object(
-    rows: impl Iterator<Item = tree::Row>,
-    each: &mut dyn FnMut(Key, Vec<u8>, u32) -> io::Result<bool>,
-) -> io::Result<()> {
-    let mut joiner = Joiner::new();
-    for row in rows {
-        let (row, value) = row.map_err(failed)?;
-        let separator = row.iter().position(|byte| *byte == SEPARATOR);
-        let whole = match separator {
-            Some(_) => joiner.further(&value)?,
-            None => {
-                let key = std::str::from_utf8(&row[1..])
-                    .map_err(|_| damaged("a key is not text".into()))?;
-                joiner.first(Key::from(key), &value)?
-            }
-        };
-        if let Some((key, record, pieces)) = whole
-            && !each(key, record, pieces)?
-        {
-            return Ok(());
-        }
-    }
-    joiner.end()
-}
-
 /// Removes up to `limit` keys that `rows` yields; returns how many there were.
 fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<usize> {
     let mut batch = Batch::default();
@@ -292,7 +259,7 @@ impl Backend for SledBackend {
         let mut batch = Batch::default();
         for (key, record) in ops {
             bytes += key.len() + record.as_ref().map_or(0, Vec::len);
-            let row = [&[OBJECT], key.as_bytes()].concat();
+            let row = objects::first_row(&key);
             let old = state.pieces.remove(&key).unwrap_or(1);
             let new = match &record {
                 Some(record) => pieces(record).len() as u32,
@@ -308,17 +275,12 @@ impl Backend for SledBackend {
                 continue;
             }
             match record {
-                Some(record) => {
-                    batch.insert(row, first(new, &record));
-                    for (at, piece) in (0..).zip(pieces(&record)).skip(1) {
-                        batch.insert(object_piece(&key, at), piece);
-                    }
-                }
-                None => batch.remove(row),
+                Some(record) => objects::insert(&mut batch, &row, &record),
+                None => batch.remove(&row[..]),
             }
             for at in new..old {
                 bytes += PIECE;
-                batch.remove(object_piece(&key, at));
+                batch.remove(objects::piece_row(&row, at));
             }
             if new > 1 {
                 state.pieces.insert(key, new);
@@ -361,15 +323,25 @@ impl Backend for SledBackend {
             return Ok(());
         };
         let State { tree, pieces } = state;
+        let mut migrations = Vec::new();
         caught(|| {
-            each_object(tree.scan([OBJECT]..), &mut |key, record, count| {
-                if count > 1 {
-                    pieces.insert(key.clone(), count);
+            for object in objects::scan(tree, None) {
+                let object = object?;
+                if let Some(batch) = object.migration() {
+                    migrations.push((batch, object.record.len()));
                 }
-                each(key, record)?;
-                Ok(true)
-            })
-        })
+                if object.pieces > 1 {
+                    pieces.insert(object.key.clone(), object.pieces);
+                }
+                each(object.key, object.record)?;
+            }
+            Ok(())
+        })?;
+        for (batch, bytes) in migrations {
+            tree.apply_batch(batch)?;
+            self.disk.gave(bytes)?;
+        }
+        Ok(())
     }
 
     fn some_state(
@@ -381,19 +353,17 @@ impl Backend for SledBackend {
         let Some(state) = self.states.get(&generation) else {
             return Ok(Vec::new());
         };
-        let start = match after {
-            None => Bound::Included(vec![OBJECT]),
-            // Behind its last piece.
-            Some(key) => Bound::Excluded(object_piece(key, u32::MAX)),
-        };
-        let rows = state.tree.scan((start, Bound::Unbounded));
         let (mut some, mut size) = (Vec::new(), 0);
         caught(|| {
-            each_object(rows, &mut |key, record, _| {
-                size += record.len();
-                some.push((key, record));
-                Ok(size < bytes)
-            })
+            for object in objects::scan(&state.tree, after) {
+                let object = object?;
+                size += object.record.len();
+                some.push((object.key, object.record));
+                if size >= bytes {
+                    break;
+                }
+            }
+            Ok(())
         })?;
         Ok(some)
     }

@@ -1,9 +1,12 @@
 //! The contract of a storage backend, tested on the real one and on its fakes.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
 use caravel_api::Key;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 
 use super::Backend;
 use super::memory::MemoryDisk;
@@ -122,6 +125,71 @@ fn objects_change_together_with_what_was_applied() {
         assert_eq!(backend.generations().unwrap(), [7, 8]);
         while !backend.drop_state(8, 1).unwrap() {}
         assert_eq!(backend.generations().unwrap(), [7]);
+    });
+}
+
+/// Each key extends an earlier one by any character, or by bytes that a backend might use as a separator.
+fn related_keys(random: &mut StdRng) -> Vec<Key> {
+    const SUFFIXES: [&str; 5] = ["\0", "\0\0\0\0\x01", "\0\0\0\0\x02", "\x01", "\u{ff}"];
+    let mut keys = vec![Key::from("a"), Key::from("a\0\0\0\0\x01")];
+    while keys.len() < 40 {
+        let mut key = keys[random.random_range(0..keys.len())].to_string();
+        if random.random_bool(0.8) {
+            key.push_str(SUFFIXES[random.random_range(0..SUFFIXES.len())]);
+        } else {
+            key.push(random.random::<char>());
+        }
+        keys.push(Key::from(key));
+    }
+    keys
+}
+
+/// Reads all objects twice: in one scan, and one at a time.
+fn assert_holds(backend: &mut dyn Backend, model: &BTreeMap<Key, Vec<u8>>) {
+    let mut scanned: Vec<(Key, Vec<u8>)> = Vec::new();
+    let each = &mut |key: Key, record: Vec<u8>| {
+        scanned.push((key, record));
+        io::Result::Ok(())
+    };
+    backend.scan_state(0, each).unwrap();
+    assert!(scanned == Vec::from_iter(model.clone()));
+    let mut after: Option<&Key> = None;
+    for object in &scanned {
+        let next = backend.some_state(0, after, 1).unwrap();
+        assert!(next.first() == Some(object), "after {after:?}");
+        after = Some(&object.0);
+    }
+    assert!(backend.some_state(0, after, 1).unwrap().is_empty());
+}
+
+#[test]
+fn objects_with_any_keys_stay_apart_and_in_order() {
+    const LENGTHS: [usize; 5] = [1, 100, 4096, 4097, 9000];
+    on_each(|open| {
+        let mut random = StdRng::seed_from_u64(1);
+        let keys = related_keys(&mut random);
+        let mut model = BTreeMap::<Key, Vec<u8>>::new();
+        for is_atomic in [true, false].repeat(4) {
+            let mut backend = open();
+            assert_holds(&mut *backend, &model);
+            let mut ops = BTreeMap::new();
+            for _ in 0..30 {
+                let key = keys[random.random_range(0..keys.len())].clone();
+                if random.random_bool(0.25) {
+                    model.remove(&key);
+                    ops.insert(key, None);
+                    continue;
+                }
+                let mut record = vec![0_u8; LENGTHS[random.random_range(0..LENGTHS.len())]];
+                random.fill(&mut record[..]);
+                model.insert(key.clone(), record.clone());
+                ops.insert(key, Some(record));
+            }
+            let applied = is_atomic.then_some(&b"applied"[..]);
+            backend.state(0, Vec::from_iter(ops), applied).unwrap();
+            backend.flush().unwrap();
+            assert_holds(&mut *backend, &model);
+        }
     });
 }
 

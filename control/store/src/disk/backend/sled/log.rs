@@ -260,7 +260,7 @@ impl Log {
                 // Of a record that is half purged. That none is missing is seen by its index.
                 None
             };
-            if let Some((index, record, _)) = whole {
+            if let Some((index, record)) = whole {
                 each(index, record)?;
             }
         }

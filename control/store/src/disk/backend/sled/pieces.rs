@@ -27,6 +27,21 @@ pub fn first(count: u32, record: &[u8]) -> Vec<u8> {
     first
 }
 
+/// Splits what [`first`] returned into the number of pieces and the first piece.
+pub fn split_header(value: &[u8]) -> io::Result<(u32, &[u8])> {
+    let (header, piece) = value
+        .split_first_chunk::<HEADER>()
+        .ok_or_else(|| damaged("a record is too short".into()))?;
+    if header[0] != VERSION {
+        return Err(damaged(format!(
+            "a record has version {}, which this binary does not support",
+            header[0]
+        )));
+    }
+    let count = u32::from_be_bytes([header[1], header[2], header[3], header[4]]);
+    Ok((count, piece))
+}
+
 /// Puts pieces back together. `None` until the last one has come.
 pub struct Joiner<K> {
     open: Option<(K, u32, Vec<u8>)>,
@@ -42,23 +57,14 @@ impl<K> Joiner<K> {
         self.open.is_some()
     }
 
-    pub fn first(&mut self, key: K, value: &[u8]) -> io::Result<Option<(K, Vec<u8>, u32)>> {
+    pub fn first(&mut self, key: K, value: &[u8]) -> io::Result<Option<(K, Vec<u8>)>> {
         self.end()?;
-        let (header, piece) = value
-            .split_first_chunk::<HEADER>()
-            .ok_or_else(|| damaged("a record is too short".into()))?;
-        if header[0] != VERSION {
-            return Err(damaged(format!(
-                "a record has version {}, which this binary does not support",
-                header[0]
-            )));
-        }
-        let count = u32::from_be_bytes([header[1], header[2], header[3], header[4]]);
+        let (count, piece) = split_header(value)?;
         self.open = Some((key, count.saturating_sub(1), piece.to_vec()));
-        Ok(self.take(count))
+        Ok(self.take())
     }
 
-    pub fn further(&mut self, value: &[u8]) -> io::Result<Option<(K, Vec<u8>, u32)>> {
+    pub fn further(&mut self, value: &[u8]) -> io::Result<Option<(K, Vec<u8>)>> {
         let (_, left, record) = self
             .open
             .as_mut()
@@ -67,13 +73,12 @@ impl<K> Joiner<K> {
             .checked_sub(1)
             .ok_or_else(|| damaged("a record has too many chunks".into()))?;
         record.extend_from_slice(value);
-        let count = 1 + record.len().saturating_sub(1).div_euclid(PIECE) as u32;
-        Ok(self.take(count))
+        Ok(self.take())
     }
 
-    fn take(&mut self, count: u32) -> Option<(K, Vec<u8>, u32)> {
+    fn take(&mut self) -> Option<(K, Vec<u8>)> {
         let (key, _, record) = self.open.take_if(|(_, left, _)| *left == 0)?;
-        Some((key, record, count))
+        Some((key, record))
     }
 
     pub fn end(&self) -> io::Result<()> {

@@ -1,0 +1,129 @@
+//! Compatibility with the rows of release 0.5.0, which these tests build without the product's code.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use caravel_api::Key;
+
+use crate::disk::backend::Backend as _;
+use crate::disk::backend::sled::SledBackend;
+
+type Objects = BTreeMap<Key, Vec<u8>>;
+type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// No two pieces of one record are equal.
+fn object(name: &str, pieces: usize) -> (Key, Vec<u8>) {
+    let record = (0..pieces * 4096 - 7).map(|at| (at % 263 + name.len()) as u8);
+    let key = format!("/registry/rbac.authorization.k8s.io/roles/default/{name}");
+    (Key::from(key), record.collect())
+}
+
+fn rows_of_0_5(objects: &Objects) -> Rows {
+    let mut rows = Rows::new();
+    for (key, record) in objects {
+        let count = record.len().div_ceil(4096) as u32;
+        for (at, piece) in (0_u32..).zip(record.chunks(4096)) {
+            let mut row = format!("k{key}").into_bytes();
+            let mut value = Vec::new();
+            if at == 0 {
+                value.push(1_u8);
+                value.extend(count.to_be_bytes());
+            } else {
+                row.push(0);
+                row.extend(at.to_be_bytes());
+            }
+            value.extend_from_slice(piece);
+            assert!(rows.insert(row, value).is_none(), "{key:?} shares a row");
+        }
+    }
+    rows
+}
+
+fn open(dir: &Path) -> SledBackend {
+    SledBackend::open(dir, 16 << 20).unwrap()
+}
+
+fn write_rows(dir: &Path, rows: Rows) {
+    let mut backend = open(dir);
+    let mut tree = backend.disk.open_tree("state-0").unwrap();
+    for (row, value) in rows {
+        tree.insert(row, value).unwrap();
+    }
+    backend.flush().unwrap();
+}
+
+fn read_rows(backend: &SledBackend) -> Rows {
+    let rows = backend.states[&0].tree.iter().map(Result::unwrap);
+    rows.map(|(row, value)| (row.to_vec(), value.to_vec()))
+        .collect()
+}
+
+fn load(backend: &mut SledBackend) -> io::Result<Objects> {
+    let mut found = Objects::new();
+    backend.scan_state(0, &mut |key, record| {
+        assert!(found.insert(key, record).is_none());
+        Ok(())
+    })?;
+    Ok(found)
+}
+
+#[test]
+fn names_with_nul_that_0_5_wrote_are_read_and_can_be_changed() {
+    let mut expected = Objects::from([
+        object("a", 3),
+        // Its pieces sort both before and between those of `a`.
+        object("a\0", 258),
+        object("a\0\0", 1),
+        // These sort between the pieces of `a`, and directly after them.
+        object("a\0\0\0\0\x01x", 2),
+        object("a\0\0\0\0\x03", 2),
+        object("b", 1),
+        // A second piece of `b` would have this row.
+        object("b\0\0\0\0\x01", 2),
+        object("reader\0x", 1),
+        object("z", 2),
+    ]);
+    let dir = tempfile::tempdir().unwrap();
+    write_rows(dir.path(), rows_of_0_5(&expected));
+    let mut backend = open(dir.path());
+    assert!(load(&mut backend).unwrap() == expected);
+
+    let written = [object("a", 5), object("b", 3), object("reader\0x", 2)];
+    let removed = object("a\0", 1).0;
+    let mut ops = vec![(removed.clone(), None)];
+    ops.extend(written.clone().map(|(key, record)| (key, Some(record))));
+    backend.state(0, ops, None).unwrap();
+    backend.flush().unwrap();
+    drop(backend);
+    expected.remove(&removed);
+    expected.extend(written);
+    assert!(load(&mut open(dir.path())).unwrap() == expected);
+}
+
+#[test]
+fn names_without_nul_keep_the_rows_of_0_5() {
+    let objects = Objects::from([object("a", 3), object("a\x01", 1), object("\u{ff}", 2)]);
+    let dir = tempfile::tempdir().unwrap();
+    let mut backend = open(dir.path());
+    for (key, record) in objects.clone() {
+        backend.state(0, vec![(key, Some(record))], None).unwrap();
+    }
+    assert!(load(&mut backend).unwrap() == objects);
+    assert!(read_rows(&backend) == rows_of_0_5(&objects));
+}
+
+#[test]
+fn a_missing_row_is_damage_and_nothing_is_migrated() {
+    let whole = rows_of_0_5(&Objects::from([object("a\0", 1), object("b", 3)]));
+    for missing in whole.keys().skip(1) {
+        let mut rows = whole.clone();
+        rows.remove(missing);
+        let dir = tempfile::tempdir().unwrap();
+        write_rows(dir.path(), rows.clone());
+        let mut backend = open(dir.path());
+        let error = load(&mut backend).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+        assert!(read_rows(&backend) == rows);
+    }
+}
