@@ -4,6 +4,7 @@
 mod admission;
 mod aggregation;
 mod allocations;
+mod apply;
 mod ask;
 mod audit;
 mod cached_updates;

@@ -83,7 +83,8 @@ pub fn track_encoded(
 
 /// Server-side apply: merges `applied` into `live`, removes what the manager applied before and no longer does, and
 /// keeps ownership. `live` absent creates. The result is not yet defaulted or validated; one that changes nothing is
-/// `live` itself, so that the write can be left out.
+/// `live` with the applied preconditions, so that the write can be left out. A new order of a list's items is a change,
+/// though never a conflict.
 pub fn apply(
     live: Option<&Value>,
     applied: &Value,

@@ -3,9 +3,9 @@
 //!
 //! Upstream: `structured-merge-diff/v6/merge/update.go` (`Apply`, `prune`), `managedfields/internal/conflict.go`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::entries::{self, Entry};
 use super::set::Set;
@@ -79,11 +79,13 @@ pub(super) fn apply(
         other.fields.subtract(&difference.removed);
     }
     if live.is_some()
-        && difference.is_empty()
         && last.as_ref().is_some_and(|last| unchanged(last, &mine))
+        && same_content(base, &result, writer)
     {
-        // Nothing changed and nobody gained: the object stays as it is, time included.
-        return Ok(base.clone());
+        // The managedFields keep their times. An applied resourceVersion or UID is still a precondition of the write.
+        let mut kept = base.clone();
+        keep_identity(&mut kept, &result);
+        return Ok(kept);
     }
     others.push(mine);
     entries::store(&mut result, others);
@@ -116,6 +118,25 @@ fn keep_identity(result: &mut Value, merged: &Value) {
 
 fn unchanged(last: &Entry, mine: &Entry) -> bool {
     last.fields == mine.fields && last.api_version == mine.api_version
+}
+
+/// Whether the values that the writer can change are equal. An empty difference does not show that: it ignores the order of lists.
+fn same_content(old: &Value, new: &Value, writer: &Writer<'_>) -> bool {
+    let is_skipped = |key: &str| {
+        matches!(key, "apiVersion" | "kind" | "metadata") || track::is_reset(key, writer)
+    };
+    let is_servers_own = |key: &str| track::SERVERS_OWN.contains(&key);
+    same_members(old, new, is_skipped)
+        && same_members(&old["metadata"], &new["metadata"], is_servers_own)
+}
+
+fn same_members(old: &Value, new: &Value, is_skipped: impl Fn(&str) -> bool) -> bool {
+    let objects = old.as_object().into_iter().chain(new.as_object());
+    let keys: BTreeSet<&str> = objects.flat_map(Map::keys).map(String::as_str).collect();
+    keys.into_iter().all(|key| {
+        let values = old.get(key).zip(new.get(key));
+        is_skipped(key) || values.is_some_and(|(old, new)| walk::same(old, new))
+    })
 }
 
 /// The entries of the live object; one that was never tracked belongs to "before-first-apply".

@@ -299,6 +299,30 @@ fn a_container_applied_before_goes_without_touching_its_neighbour() {
 }
 
 #[test]
+fn a_new_order_is_applied_without_a_conflict_and_only_once() {
+    let ty = Schema::get().of(DEPLOYMENT);
+    let at = |manager: &'static str, second: i64| Writer {
+        now: jiff::Timestamp::from_second(second).unwrap(),
+        ..writer(manager)
+    };
+    let config = |names: [&str; 2]| json!({"metadata": {"name": "d", "finalizers": names}, "status": {"replicas": 0}});
+    let (forward, backward) = (config(["a", "b"]), config(["b", "a"]));
+    let one = apply(None, &forward, ty, &at("one", 1), false).unwrap();
+    let both = apply(Some(&one), &forward, ty, &at("two", 2), false).unwrap();
+    let mut live = apply(Some(&both), &backward, ty, &at("two", 3), false).unwrap();
+    assert_eq!(live["metadata"]["finalizers"], json!(["b", "a"]));
+    assert_eq!(owners(&live), owners(&both));
+    let entries = &live["metadata"]["managedFields"];
+    assert_eq!(entries[0]["time"], "1970-01-01T00:00:01Z");
+    assert_eq!(entries[1]["time"], "1970-01-01T00:00:03Z");
+
+    // This writer cannot change the status, so a different one is not a change.
+    live["status"]["replicas"] = json!(1);
+    let repeated = apply(Some(&live), &backward, ty, &at("two", 4), false).unwrap();
+    assert_eq!(repeated, live);
+}
+
+#[test]
 fn too_many_updaters_melt_into_one() {
     let mut object = tracked(None, map(json!({"k": "0"})), MAP, &writer("m00"));
     let names = [

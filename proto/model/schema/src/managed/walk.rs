@@ -110,7 +110,7 @@ pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> Set {
     set
 }
 
-/// What became of each field.
+/// What became of each field. The order of a list's items is not a field, so values with an empty difference can still differ.
 #[derive(Debug, Default)]
 pub(crate) struct Difference {
     pub added: Set,
@@ -150,7 +150,7 @@ impl Difference {
 }
 
 /// Equality in which a number is its value, not its spelling.
-fn same(a: &Value, b: &Value) -> bool {
+pub(super) fn same(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Number(a), Value::Number(b)) => {
             a == b || (a.as_f64() == b.as_f64() && a.is_f64() != b.is_f64())
@@ -312,9 +312,7 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
                 continue;
             }
             // Shared, but merged already or not next in the applied order: it comes when its turn does.
-            let next = shared.peek().copied();
-            if done.contains(key) || (right < applied.len() && next.is_some_and(|next| next != key))
-            {
+            if shared.peek() != Some(&key) {
                 left += 1;
                 continue;
             }
@@ -332,8 +330,8 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
                 },
             );
             done.insert(key);
-            if shared.peek() == Some(&key) {
-                shared.next();
+            if shared.next_if_eq(&key).is_some() {
+                left += 1;
             }
             right += 1;
         }
@@ -438,6 +436,10 @@ mod tests {
             (&["a"], &["b"], &["a", "b"]),
             (&["a", "b"], &["b", "x"], &["a", "b", "x"]),
             (&[], &["x"], &["x"]),
+            (&["a", "x", "b"], &["b", "a"], &["x", "b", "a"]),
+            (&["a", "x", "a"], &["a"], &["a", "x"]),
+            (&["a", "a", "x"], &["a", "a"], &["a", "a", "x"]),
+            (&["a", "x", "a"], &["a", "a"], &["a", "x", "a"]),
         ];
         let containers = ty("io.k8s.api.core.v1.PodSpec")
             .child("containers")

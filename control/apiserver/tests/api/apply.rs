@@ -1,0 +1,66 @@
+//! Which server-side applies are stored, and which change nothing.
+
+use caravel_apiserver::ApiServer;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+use crate::ask::{ask, prepared};
+use crate::server::{authority, server};
+
+const WEB: &str = "/apis/apps/v1/namespaces/default/deployments/web";
+
+fn deployment(init_containers: [&str; 2]) -> Value {
+    let container = |name: &str| json!({"name": name, "image": "busybox:1.36"});
+    let init_containers = init_containers.map(container);
+    json!({
+        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
+        "spec": {
+            "selector": {"matchLabels": {"app": "web"}},
+            "template": {
+                "metadata": {"labels": {"app": "web"}},
+                "spec": {"initContainers": init_containers, "containers": [container("main")]},
+            },
+        },
+    })
+}
+
+async fn apply(api: &Arc<ApiServer>, object: &Value) -> (u16, Value) {
+    let path = format!("apply:{WEB}?fieldManager=test");
+    ask(api, "PATCH", &path, &object.to_string()).await
+}
+
+#[tokio::test]
+async fn a_new_order_is_stored_and_repeating_it_is_not() {
+    let api = prepared(server(authority(), None).await).await;
+    assert_eq!(apply(&api, &deployment(["a", "b"])).await.0, 201);
+    let reordered = deployment(["b", "a"]);
+    assert_eq!(apply(&api, &reordered).await.0, 200);
+    let (_, stored) = ask(&api, "GET", WEB, "").await;
+    let pod = &stored["spec"]["template"]["spec"];
+    assert_eq!(pod["initContainers"][0]["name"], "b");
+    assert_eq!(stored["metadata"]["generation"], 2);
+
+    assert_eq!(apply(&api, &reordered).await.0, 200);
+    assert_eq!(ask(&api, "GET", WEB, "").await.1, stored);
+}
+
+#[tokio::test]
+async fn an_apply_that_changes_nothing_still_checks_its_preconditions() {
+    let api = prepared(server(authority(), None).await).await;
+    let (_, created) = apply(&api, &deployment(["a", "b"])).await;
+    let version = &created["metadata"]["resourceVersion"];
+    for (field, value, expected) in [
+        ("resourceVersion", json!("1"), 409),
+        ("uid", json!("another"), 409),
+        ("resourceVersion", version.clone(), 200),
+        ("uid", created["metadata"]["uid"].clone(), 200),
+        ("generation", json!(7), 200),
+    ] {
+        let mut object = deployment(["a", "b"]);
+        object["metadata"][field] = value;
+        let (status, response) = apply(&api, &object).await;
+        assert_eq!(status, expected, "{field}: {response}");
+        let (_, stored) = ask(&api, "GET", WEB, "").await;
+        assert_eq!(stored["metadata"]["resourceVersion"], *version, "{field}");
+    }
+}
