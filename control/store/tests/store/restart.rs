@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -122,12 +123,8 @@ async fn the_log_is_purged_and_the_state_is_not() {
     store.shutdown().await;
 }
 
-/// Not a test by itself: the process that the next test kills.
-#[tokio::test]
-async fn writes_until_it_is_killed() {
-    let Some(dir) = std::env::var_os("CARAVEL_STORE_TEST_DIR") else {
-        return;
-    };
+/// Runs in the child process that the next test kills.
+async fn write_until_killed(dir: &Path) {
     let limits = Limits {
         log_entries: 100,
         snapshot_every: 200,
@@ -135,7 +132,7 @@ async fn writes_until_it_is_killed() {
     };
     let store = Store::open(StoreConfig {
         limits,
-        ..config(Path::new(&dir))
+        ..config(dir)
     })
     .await
     .unwrap();
@@ -164,13 +161,16 @@ async fn writes_until_it_is_killed() {
 
 #[tokio::test]
 async fn kill_minus_nine_loses_nothing_acknowledged() {
+    if let Some(dir) = std::env::var_os("CARAVEL_STORE_TEST_DIR") {
+        return Box::pin(write_until_killed(Path::new(&dir))).await;
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = std::collections::BTreeMap::<String, u64>::new();
     for round in 0..4 {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "restart::writes_until_it_is_killed",
+                "restart::kill_minus_nine_loses_nothing_acknowledged",
                 "--nocapture",
             ])
             .env("CARAVEL_STORE_TEST_DIR", dir.path())
@@ -193,7 +193,8 @@ async fn kill_minus_nine_loses_nothing_acknowledged() {
                 child.kill().unwrap();
             }
         }
-        child.wait().unwrap();
+        let status = child.wait().unwrap();
+        assert_eq!(status.signal(), Some(9), "round {round}: {status}");
         let store = Store::open(config(dir.path())).await.unwrap();
         let snapshot = store.snapshot();
         for (name, revision) in &acknowledged {

@@ -241,6 +241,8 @@ pub(crate) fn number(version: Option<&str>) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
 
     fn key(name: &str) -> Key {
@@ -299,13 +301,16 @@ mod tests {
         );
     }
 
-    #[tokio::test]
-    async fn who_holds_it_is_woken() {
+    #[test]
+    fn a_change_wakes_only_the_pods_that_hold_the_object() {
         let mut known = Known::default();
         let wake = Arc::<Notify>::default();
         known.pods.insert("p".into(), wake.clone());
         known.hold("p", &keys(&["a"]));
-        known.seen(&key("a"), 1);
-        wake.notified().await;
+        known.hold("q", &keys(&["b"]));
+        known.seen(&key("b"), 1);
+        assert!(wake.notified().now_or_never().is_none());
+        known.seen(&key("a"), 2);
+        assert!(wake.notified().now_or_never().is_some());
     }
 }
