@@ -1,4 +1,6 @@
-//! `$(NAME)` in commands, arguments and values. Pure; upstream: third_party/forked/golang/expansion.
+//! `$(NAME)` in commands, arguments, values and sub-paths. Pure; upstream: third_party/forked/golang/expansion.
+
+use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Container;
 
@@ -28,10 +30,18 @@ pub(crate) struct ElementError {
     error: ExpandError,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SubPathError {
+    #[error("missing value for {}", .0.join(", "))]
+    Missing(Vec<String>),
+    #[error("subPathExpr of volumeMount {0:?} {1}")]
+    Invalid(String, ExpandError),
+}
+
 /// Replaces each `$(NAME)` that `value` knows; `$$` is a dollar; everything else stays as it is written.
 pub(crate) fn expand<'a>(
     text: &str,
-    value: impl Fn(&str) -> Option<&'a [u8]>,
+    mut value: impl FnMut(&str) -> Option<&'a [u8]>,
 ) -> Result<Vec<u8>, ExpandError> {
     let mut out = Vec::new();
     let mut rest = text;
@@ -65,14 +75,35 @@ pub(crate) fn expand<'a>(
 }
 
 /// As [`expand`], for an argument or a path.
-pub(crate) fn expand_text<'a>(
+fn expand_text<'a>(
     text: &str,
-    value: impl Fn(&str) -> Option<&'a [u8]>,
+    value: impl FnMut(&str) -> Option<&'a [u8]>,
 ) -> Result<String, ExpandError> {
     match String::from_utf8(expand(text, value)?) {
         Ok(text) if text.contains('\0') => Err(ExpandError::Nul),
         text => text.map_err(|_| ExpandError::NotText),
     }
+}
+
+/// Expands the `subPathExpr` of the mount of `volume`. As in the kubelet, every variable must have a value: an empty one would select
+/// the parent directory, and an undefined one a directory that all replicas share.
+pub(crate) fn sub_path<'a>(
+    volume: &str,
+    expression: &str,
+    value: impl Fn(&str) -> Option<&'a [u8]>,
+) -> Result<String, SubPathError> {
+    let mut missing = BTreeSet::new();
+    let path = expand_text(expression, |name| {
+        let found = value(name).filter(|bytes| !bytes.is_empty());
+        if found.is_none() {
+            missing.insert(name.to_owned());
+        }
+        found
+    });
+    if !missing.is_empty() {
+        return Err(SubPathError::Missing(Vec::from_iter(missing)));
+    }
+    path.map_err(|error| SubPathError::Invalid(volume.to_owned(), error))
 }
 
 /// Expands the list `field` of a container. The error names the element, never a value.
@@ -138,6 +169,31 @@ mod tests {
                 _ => None,
             });
             assert_eq!(got.as_deref(), Ok(want), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_sub_path_needs_a_value_for_every_variable() {
+        for (expression, want) in [
+            ("logs/$(A)", Ok("logs/1")),
+            ("$$(B)/$B/$(B", Ok("$(B)/$B/$(B")),
+            ("logs/$(EMPTY)", Err("missing value for EMPTY")),
+            ("$(EMPTY)", Err("missing value for EMPTY")),
+            ("logs/$(B)", Err("missing value for B")),
+            ("$(C)/$(A)/$(B)-$(C)", Err("missing value for B, C")),
+            ("logs/$()", Err("missing value for ")),
+            (
+                "$(A)\0",
+                Err("subPathExpr of volumeMount \"v\" contains a NUL byte"),
+            ),
+        ] {
+            let got = sub_path("v", expression, |name| match name {
+                "A" => Some(&b"1"[..]),
+                "EMPTY" => Some(&b""[..]),
+                _ => None,
+            });
+            let got = got.map_err(|error| error.to_string());
+            assert_eq!(got.as_deref().map_err(String::as_str), want, "{expression}");
         }
     }
 

@@ -19,10 +19,9 @@ use super::sandbox_files::{self, HOSTNAME, RESOLV_CONF};
 use super::volumes::{Volumes, image_source};
 use crate::admission::unsupported;
 use crate::container::env::Environment;
-use crate::container::expand::expand_text;
 use crate::container::node_info::NodeInfo;
 use crate::container::spec::{self, Parts, SpecError};
-use crate::container::{apparmor, hosts, qos};
+use crate::container::{apparmor, expand, hosts, qos};
 use crate::pod::paths::PodPaths;
 
 /// A container to be started.
@@ -185,12 +184,8 @@ impl SpecBuilder {
         let sub = match (&mount.sub_path, &mount.sub_path_expr) {
             (Some(sub), _) if !sub.is_empty() => Some(sub.clone()),
             (_, Some(sub)) if !sub.is_empty() => Some(
-                expand_text(sub, |name| env.get(name).map(Vec::as_slice)).map_err(|error| {
-                    SpecError::config(format!(
-                        "subPathExpr of volumeMount {:?} {error}",
-                        mount.name
-                    ))
-                })?,
+                expand::sub_path(name, sub, |variable| env.get(variable).map(Vec::as_slice))
+                    .map_err(SpecError::config)?,
             ),
             _ => None,
         };
