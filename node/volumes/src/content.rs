@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume};
 
 use crate::downward::{self, Facts};
 use crate::error::Cause;
-use crate::needs::{Objects, request};
+use crate::needs::{Objects, Source, request};
 
 mod trust_bundle;
 
@@ -74,7 +74,9 @@ pub fn files(
             token(s, mode, pod, objects)
         } else if let Some(s) = &source.cluster_trust_bundle {
             let Access { mode, user } = mode.with(None, s.user);
-            let text = trust_bundle::certificates(s, &objects.trust_bundles).map_err(Cause::Field);
+            let text = objects.check(&Source::TrustBundles).and_then(|()| {
+                trust_bundle::certificates(s, &objects.trust_bundles).map_err(Cause::Field)
+            });
             let file = text.map(|it| File {
                 content: it.into_bytes(),
                 mode,
@@ -125,6 +127,7 @@ fn config_map(
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
+    objects.check(&Source::ConfigMap(name.to_owned()))?;
     let Some(map) = objects.config_maps.get(name) else {
         return absent("configmap", name, optional);
     };
@@ -152,6 +155,7 @@ fn secret(
     objects: &Objects,
 ) -> Result<Files, Cause> {
     let optional = optional == Some(true);
+    objects.check(&Source::Secret(name.to_owned()))?;
     let Some(secret) = objects.secrets.get(name) else {
         return absent("secret", name, optional);
     };

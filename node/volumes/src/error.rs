@@ -36,6 +36,9 @@ pub enum Cause {
         /// Its name.
         name: String,
     },
+    /// The request for an object failed, so it is unknown whether the object exists.
+    #[error("{0}")]
+    Fetch(String),
     /// The ConfigMap has no such key.
     #[error("configmap references non-existent config key: {0}")]
     NoConfigKey(String),

@@ -37,7 +37,7 @@ pub use error::{Cause, VolumeError};
 #[cfg(any(test, feature = "test-hooks"))]
 pub use fake::{FakeMounter, ShareState};
 pub use mounter::{FileSystem, KernelMounter, Mounter};
-pub use needs::{Claimed, Needs, Objects, TokenRequest, env_needs, needs};
+pub use needs::{Claimed, Needs, Objects, Source, TokenRequest, env_needs, needs};
 pub use ownership::apply_fs_group;
 pub use persistent::source as bound_volume;
 pub use quota::ATTRIBUTE as QUOTA_ATTRIBUTE;

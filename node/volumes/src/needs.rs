@@ -8,6 +8,8 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container, PersistentVolume, PersistentVolumeClaim, Pod, Secret,
 };
 
+use crate::error::Cause;
+
 /// A token that a projected volume asks for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TokenRequest {
@@ -32,7 +34,18 @@ pub struct Needs {
     pub trust_bundles: bool,
 }
 
-/// What was fetched. What is not in here does not exist.
+/// An object, or a list of objects, that is fetched for a volume.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    /// A ConfigMap by name.
+    ConfigMap(String),
+    /// A Secret by name.
+    Secret(String),
+    /// All ClusterTrustBundles.
+    TrustBundles,
+}
+
+/// The fetched objects. One that is absent does not exist, unless `failures` names it.
 #[derive(Debug, Clone, Default)]
 pub struct Objects {
     /// ConfigMaps by name.
@@ -47,6 +60,18 @@ pub struct Objects {
     pub tokens: BTreeMap<TokenRequest, Result<String, String>>,
     /// All that the cluster has.
     pub trust_bundles: Vec<k8s_openapi::api::certificates::v1::ClusterTrustBundle>,
+    /// The error of each request that failed.
+    pub failures: BTreeMap<Source, String>,
+}
+
+impl Objects {
+    /// Fails if `source` could not be fetched. That is never taken for absence, which would empty an optional volume.
+    pub(crate) fn check(&self, source: &Source) -> Result<(), Cause> {
+        match self.failures.get(source) {
+            Some(error) => Err(Cause::Fetch(error.clone())),
+            None => Ok(()),
+        }
+    }
 }
 
 /// A claim and its volume.

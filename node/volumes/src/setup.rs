@@ -44,29 +44,21 @@ pub fn setup(
         .collect()
 }
 
-/// Writes the volumes that are made of files anew where their objects have changed. Returns the names of
-/// those that changed.
+/// Updates each volume whose files come from API objects, and returns the errors of those that keep their last content.
 ///
-/// # Errors
-/// As `setup`; the volume stays as it was.
-pub fn refresh(
-    pod_dir: &Path,
-    pod: &Pod,
-    objects: &Objects,
-    facts: &Facts,
-) -> Result<Vec<String>, VolumeError> {
-    let mut changed = Vec::new();
+/// It skips a volume that is not set up. After a reboot, a Secret's directory exists without its tmpfs, and must stay empty.
+pub fn refresh(pod_dir: &Path, pod: &Pod, objects: &Objects, facts: &Facts) -> Vec<VolumeError> {
+    let mut errors = Vec::new();
     for volume in volumes(pod) {
         let dir = place(pod_dir, volume);
-        let Some(files) = files(volume, pod, objects, facts).filter(|_| dir.is_dir()) else {
-            continue;
-        };
-        let written = files.and_then(|files| writer::write(&dir, &files, fs_group(pod)));
-        if written.map_err(|c| c.of(&volume.name))? {
-            changed.push(volume.name.clone());
+        if let Some(files) = files(volume, pod, objects, facts)
+            && writer::is_written(&dir)
+            && let Err(cause) = files.and_then(|files| writer::write(&dir, &files, fs_group(pod)))
+        {
+            errors.push(cause.of(&volume.name));
         }
     }
-    Ok(changed)
+    errors
 }
 
 fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
@@ -221,8 +213,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::FakeMounter;
-    use crate::teardown;
+    use crate::{FakeMounter, Source, TokenRequest, teardown};
 
     #[test]
     fn sets_up_refreshes_and_tears_down() {
@@ -267,19 +258,121 @@ mod tests {
             mounter.mounts().values().cloned().collect::<Vec<_>>(),
             ["tmpfs size=1048576", "tmpfs size=16777216"]
         );
-        assert!(
-            refresh(&pod_dir, &pod, &objects, &facts)
-                .unwrap()
-                .is_empty()
-        );
         objects.config_maps.insert("cm".into(), map("2"));
-        assert_eq!(refresh(&pod_dir, &pod, &objects, &facts).unwrap(), ["conf"]);
+        assert!(refresh(&pod_dir, &pod, &objects, &facts).is_empty());
         assert_eq!(fs::read_to_string(first["conf"].join("a")).unwrap(), "2");
 
         fs::write(host.join("mine"), "stays").unwrap();
         teardown(&pod_dir, &mounter).unwrap();
         assert!(!pod_dir.exists() && mounter.mounts().is_empty());
         assert_eq!(fs::read_to_string(host.join("mine")).unwrap(), "stays");
+    }
+
+    /// Every volume has the file `file`.
+    fn pod_of_all_sources() -> Pod {
+        let bundle = json!({"name": "b", "optional": true, "path": "file"});
+        serde_json::from_value(json!({"spec": {"containers": [], "volumes": [
+            {"name": "items", "configMap": {"name": "a", "items": [{"key": "file", "path": "file"}]}},
+            {"name": "optional-map", "configMap": {"name": "b", "optional": true}},
+            {"name": "optional-secret", "secret": {"secretName": "b", "optional": true}},
+            {"name": "bundle", "projected": {"sources": [{"clusterTrustBundle": bundle}]}},
+            {"name": "token", "projected": {"sources": [{"serviceAccountToken": {"path": "file"}}]}},
+            {"name": "last", "configMap": {"name": "c"}},
+        ]}}))
+        .unwrap()
+    }
+
+    /// The objects of that pod. Each has `text` as its value.
+    fn objects_with(text: &str) -> Objects {
+        let mut objects = Objects::default();
+        for name in ["a", "b", "c"] {
+            let map = serde_json::from_value(json!({"data": {"file": text}})).unwrap();
+            objects.config_maps.insert(name.into(), Arc::new(map));
+        }
+        let secret = serde_json::from_value(json!({"data": {"file": text}})).unwrap();
+        objects.secrets.insert("b".into(), Arc::new(secret));
+        let pem = format!("-----BEGIN CERTIFICATE-----{text}-----END CERTIFICATE-----");
+        let bundle = json!({"metadata": {"name": "b"}, "spec": {"trustBundle": pem}});
+        objects.trust_bundles = vec![serde_json::from_value(bundle).unwrap()];
+        let request = TokenRequest {
+            audience: String::new(),
+            expiration_seconds: 3600,
+        };
+        objects.tokens.insert(request, Ok(text.into()));
+        objects
+    }
+
+    #[test]
+    fn a_failing_volume_keeps_its_content_and_stops_no_other() {
+        let pod = pod_of_all_sources();
+        let facts = Facts::default();
+        for (faults, expected) in [
+            ("deleted", "items"),
+            ("renamed", "items"),
+            ("map", "optional-map"),
+            ("secret", "optional-secret"),
+            ("bundles", "bundle"),
+            ("token", "token"),
+            ("deleted secret token", "items optional-secret token"),
+        ] {
+            let top = tempfile::tempdir().unwrap();
+            let mounter = FakeMounter::default();
+            let paths = setup(top.path(), &pod, &objects_with("AAAA"), &facts, &mounter).unwrap();
+            let read = |name: &str| fs::read(paths[name].join("file")).unwrap();
+            let before = Vec::from_iter(volumes(&pod).map(|volume| read(&volume.name)));
+
+            let mut objects = objects_with("BBBB");
+            for fault in faults.split(' ') {
+                match fault {
+                    "deleted" => {
+                        objects.config_maps.remove("a");
+                    }
+                    "renamed" => {
+                        objects.config_maps.insert("a".into(), Arc::default());
+                    }
+                    "map" => {
+                        objects.config_maps.remove("b");
+                        objects
+                            .failures
+                            .insert(Source::ConfigMap("b".into()), "503".into());
+                    }
+                    "secret" => {
+                        objects.secrets.clear();
+                        objects
+                            .failures
+                            .insert(Source::Secret("b".into()), "503".into());
+                    }
+                    "bundles" => {
+                        objects.trust_bundles.clear();
+                        objects.failures.insert(Source::TrustBundles, "503".into());
+                    }
+                    _ => {
+                        for token in objects.tokens.values_mut() {
+                            *token = Err("503".into());
+                        }
+                    }
+                }
+            }
+            let errors = refresh(top.path(), &pod, &objects, &facts);
+            let failed = Vec::from_iter(errors.into_iter().map(|error| error.volume));
+            assert_eq!(failed.join(" "), expected, "{faults}");
+            for (volume, old) in volumes(&pod).zip(before) {
+                let name = &volume.name;
+                assert_eq!(read(name) == old, failed.contains(name), "{faults}: {name}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_refresh_writes_no_secret_to_a_bare_mount_point() {
+        let top = tempfile::tempdir().unwrap();
+        let dir = top
+            .path()
+            .join("volumes/kubernetes.io~secret/optional-secret");
+        create(&dir).unwrap();
+        let pod = pod_of_all_sources();
+        assert!(refresh(top.path(), &pod, &objects_with("AAAA"), &Facts::default()).is_empty());
+        assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
     }
 
     #[test]

@@ -14,6 +14,11 @@ use crate::error::{Cause, io as failed};
 
 const DATA: &str = "..data";
 
+/// Whether `write` has filled the directory.
+pub(crate) fn is_written(dir: &Path) -> bool {
+    dir.join(DATA).is_symlink()
+}
+
 /// Makes the directory hold exactly `files`. Returns whether anything changed.
 pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<bool, Cause> {
     let current = fs::read_link(dir.join(DATA)).ok();

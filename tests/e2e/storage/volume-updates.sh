@@ -31,4 +31,14 @@ eventually 60 reads /page/text three
 k create configmap page --from-literal=text=four --dry-run=client -o yaml | k replace -f - > /dev/null
 eventually 15 reads /page/text four
 ok 'also what changed while the daemon was away, and after that'
+k delete configmap page > /dev/null
+watch_shows 15 'configmap "page" not found' k get events --field-selector reason=FailedMount
+k patch secret word -p '{"stringData": {"text": "three"}}' > /dev/null
+eventually 15 reads /both/text three
+lab kill "$node"
+k patch secret word -p '{"stringData": {"text": "four"}}' > /dev/null
+lab start "$node"
+eventually 60 reads /both/text four
+reads /page/text four
+ok 'a volume without its ConfigMap keeps its files and stops no other, also after the daemon restarts'
 k delete pod reader --now > /dev/null

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
 use caravel_node_state::api::{Api, code};
-use caravel_volumes::{Needs, Objects, TokenRequest};
+use caravel_volumes::{Needs, Objects, Source, TokenRequest};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::authentication::v1::{
     BoundObjectReference, TokenRequest as ApiTokenRequest, TokenRequestSpec,
@@ -88,22 +88,22 @@ impl ObjectCache {
         }
     }
 
-    /// What the pod's volumes are made from.
-    pub async fn of_volumes(&self, pod: &Pod) -> Result<Objects, FetchError> {
+    /// Fetches the objects of the pod's volumes. A failed request is recorded in the result, and fails only the volumes that need it.
+    /// The caller must then try again later, because the pod is not stale until the next change.
+    pub async fn of_volumes(&self, pod: &Pod) -> Objects {
         let needs = caravel_volumes::needs(pod);
         let uid = pod.metadata.uid();
         // Followed before they are read: no change falls between the two.
         let held = held(pod, &needs);
         self.followed.hold(&self.api, uid, &held);
-        let newest: Vec<_> = held
-            .into_iter()
-            .map(|key| (self.followed.newest(&key), key))
-            .collect();
+        for key in &held {
+            self.followed.used(uid, key, self.followed.newest(key));
+        }
         let tokens = needs.tokens.into_iter().map(|request| async move {
             let token = self.token(pod, request.clone()).await;
             (request, token.map_err(|error| error.to_string()))
         });
-        let (objects, tokens) = tokio::join!(
+        let ((mut objects, _), tokens) = tokio::join!(
             fetch(
                 &self.api,
                 Fallback::default(),
@@ -113,26 +113,26 @@ impl ObjectCache {
             ),
             futures::future::join_all(tokens)
         );
-        let mut objects = objects?;
-        for (newest, key) in newest {
-            // One that was not there is at least as new as the last word on it.
-            let read = version(&objects, &key).unwrap_or(0);
-            self.followed.used(uid, &key, read.max(newest));
+        for key in &held {
+            if let Some(read) = version(&objects, key) {
+                self.followed.used(uid, key, read);
+            }
         }
         objects.tokens.extend(tokens);
         if needs.trust_bundles {
             let bundles = caravel_client::Api::all(self.api.client());
-            let all = self.api.request(bundles.list(&Default::default())).await;
-            let failed = |error| FetchError {
-                kind: "ClusterTrustBundle",
-                name: "*".into(),
-                source: Box::new(error),
-            };
-            objects.trust_bundles = all.map_err(failed)?.items;
+            match self.api.request(bundles.list(&Default::default())).await {
+                Ok(all) => objects.trust_bundles = all.items,
+                Err(error) => {
+                    let cause = caravel_node_state::api::message(&error);
+                    let message = format!("failed to list ClusterTrustBundles: {cause}");
+                    objects.failures.insert(Source::TrustBundles, message);
+                }
+            }
             let due = caravel_api::time::local() + BUNDLES_PERIOD;
             self.bundles_due.lock().insert(uid.to_owned(), due);
         }
-        Ok(objects)
+        objects
     }
 
     /// What a container's environment refers to: for most, nothing. During an outage, the offline cache supplies it,
@@ -161,7 +161,9 @@ impl ObjectCache {
             .environments
             .has(uid, &container.name)
             .then_some(PATIENCE);
-        let fetched = fetch(&self.api, Fallback { patience, cache }, pod, maps, secrets).await;
+        let fallback = Fallback { patience, cache };
+        let (objects, error) = fetch(&self.api, fallback, pod, maps, secrets).await;
+        let fetched = error.map_or(Ok(objects), Err);
         self.environments.resolve(uid, &container.name, fetched)
     }
 
@@ -296,13 +298,14 @@ fn version(objects: &Objects, key: &Key) -> Option<u64> {
     Some(watch_manager::number(metadata.resource_version.as_deref()))
 }
 
+/// Returns the objects that could be fetched, and the first error.
 async fn fetch(
     api: &Api,
     fallback: Fallback<'_>,
     pod: &Pod,
     maps: BTreeSet<String>,
     secrets: BTreeSet<String>,
-) -> Result<Objects, FetchError> {
+) -> (Objects, Option<FetchError>) {
     let namespace = pod.metadata.namespace();
     let maps = maps
         .into_iter()
@@ -311,21 +314,35 @@ async fn fetch(
         .into_iter()
         .map(|name| get::<Secret>(api, fallback, namespace, name, "secret"));
     let (maps, secrets) = tokio::join!(
-        futures::future::try_join_all(maps),
-        futures::future::try_join_all(secrets)
+        futures::future::join_all(maps),
+        futures::future::join_all(secrets)
     );
-    let mut objects = Objects::default();
-    objects.config_maps.extend(
-        maps?
-            .into_iter()
-            .filter_map(|(name, map)| Some((name, map?))),
-    );
-    objects.secrets.extend(
-        secrets?
-            .into_iter()
-            .filter_map(|(name, secret)| Some((name, secret?))),
-    );
-    Ok(objects)
+    let mut errors = Vec::new();
+    let mut objects = Objects {
+        config_maps: existing(maps, Source::ConfigMap, &mut errors),
+        secrets: existing(secrets, Source::Secret, &mut errors),
+        ..Objects::default()
+    };
+    for (source, error) in &errors {
+        objects.failures.insert(source.clone(), error.to_string());
+    }
+    (objects, errors.into_iter().next().map(|(_, error)| error))
+}
+
+/// Returns the objects that exist by name, and adds the failed requests to `errors`.
+fn existing<K>(
+    results: Vec<Result<Named<K>, FetchError>>,
+    source: fn(String) -> Source,
+    errors: &mut Vec<(Source, FetchError)>,
+) -> BTreeMap<String, Arc<K>> {
+    let mut objects = BTreeMap::new();
+    for result in results {
+        match result {
+            Ok((name, object)) => objects.extend(object.map(|object| (name, object))),
+            Err(error) => errors.push((source(error.name.clone()), error)),
+        }
+    }
+    objects
 }
 
 type Named<K> = (String, Option<Arc<K>>);

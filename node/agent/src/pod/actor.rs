@@ -127,7 +127,8 @@ enum StepResult {
     CleanedUp,
     Deleted,
     Wrote(Box<PodStatus>, Result<Box<Pod>, StepError<kube::Error>>),
-    Refreshed(Result<(), StepError<VolumesError>>),
+    /// The message of each volume that could not be updated.
+    Refreshed(Vec<String>),
     Resized(Box<Change>, Result<(), StepError<ResizeError>>),
     OverLimit(String),
     /// The step has nothing to record.

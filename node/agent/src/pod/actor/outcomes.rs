@@ -252,16 +252,13 @@ impl Actor {
                     }
                 }
             }
-            StepResult::Refreshed(result) => {
+            StepResult::Refreshed(failures) => {
                 self.refreshing = false;
-                if let Err(error) = result {
-                    self.refresh_at = Some(Instant::now() + REFRESH);
-                    self.node.events.pod(
-                        &self.pod,
-                        Kind::Warning,
-                        "FailedMount",
-                        error.to_string(),
-                    );
+                self.refresh_at = (!failures.is_empty()).then(|| Instant::now() + REFRESH);
+                for message in failures {
+                    self.node
+                        .events
+                        .pod(&self.pod, Kind::Warning, "FailedMount", message);
                 }
             }
             StepResult::OverLimit(message) => {
@@ -378,11 +375,11 @@ impl Actor {
         if over || !self.seen.volumes.is_ready() {
             return;
         }
-        let failed = match self.refresh_at {
-            Some(at) if Instant::now() < at => return,
-            at => at.is_some(),
+        // A token stays due while its request fails, so only the retry renews it. A change never waits for the retry.
+        let is_time = match self.refresh_at {
+            Some(at) => at <= Instant::now(),
+            None => self.executors.volumes.need_renewal(self.uid()),
         };
-        self.refresh_at = None;
         let downward = self
             .pod
             .spec
@@ -390,14 +387,15 @@ impl Actor {
             .flat_map(|s| s.volumes.iter().flatten())
             .any(|v| v.downward_api.is_some() || v.projected.is_some());
         let relabelled = std::mem::take(&mut self.relabelled) && downward;
-        let due = failed || relabelled || self.executors.volumes.are_stale(self.uid());
+        let due = is_time || relabelled || self.executors.volumes.are_stale(self.uid());
         if !due {
             return;
         }
         self.refreshing = true;
         let ips = self.seen.ips();
         self.spawn(move |executors, pod| async move {
-            StepResult::Refreshed(unwind::catch(executors.volumes.refresh(&pod, &ips)).await)
+            let failures = unwind::outcome(executors.volumes.refresh(&pod, &ips)).await;
+            StepResult::Refreshed(failures.unwrap_or_else(|| vec![unwind::PANICKED.to_owned()]))
         });
     }
 }

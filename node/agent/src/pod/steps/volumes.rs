@@ -16,15 +16,13 @@ use tokio::sync::Notify;
 
 use super::image::{ImagePuller, NoImage};
 use crate::container::node_info::NodeInfo;
-use crate::objects::cache::{FetchError, ObjectCache};
+use crate::objects::cache::ObjectCache;
 use crate::objects::claims::{self, Claims, ClaimsError};
 use crate::pod::paths::PodPaths;
 use crate::pod::plan::PullPolicy;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumesError {
-    #[error(transparent)]
-    Fetch(#[from] FetchError),
     #[error(transparent)]
     Claims(#[from] ClaimsError),
     #[error(transparent)]
@@ -70,17 +68,26 @@ impl Volumes {
     /// Sets up every volume except images, and returns their paths by name.
     pub async fn set_up(&self, pod: &Arc<Pod>) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
         Box::pin(self.objects.recall_environments(pod)).await;
-        let mut objects = self.objects.of_volumes(pod).await?;
-        self.claims.acquire(pod, &mut objects).await?;
+        let mut objects = self.objects.of_volumes(pod).await;
+        let acquired = self.claims.acquire(pod, &mut objects).await;
         let facts = self.node.facts(&[]);
         let paths = self.paths.clone();
         let mounter = self.mounter.clone();
         let pod = pod.clone();
-        let set_up = move || {
-            claims::follow_data_dir(&mut objects.claims, paths.data_dir());
-            caravel_volumes::setup(&paths.directory(&pod), &pod, &objects, &facts, &*mounter)
-        };
-        Ok(spawn_blocking(set_up).await?)
+        spawn_blocking(move || {
+            let directory = paths.directory(&pod);
+            let result = acquired.map_err(VolumesError::from).and_then(|()| {
+                claims::follow_data_dir(&mut objects.claims, paths.data_dir());
+                caravel_volumes::setup(&directory, &pod, &objects, &facts, &*mounter)
+                    .map_err(VolumesError::from)
+            });
+            if result.is_err() {
+                // A restarted daemon sets up the volumes of running pods again, and the others must not wait for the one that fails.
+                caravel_volumes::refresh(&directory, &pod, &objects, &facts);
+            }
+            result
+        })
+        .await
     }
 
     /// The result is notified when an object of the pod's volumes changes.
@@ -88,21 +95,26 @@ impl Volumes {
         self.objects.waker(uid)
     }
 
-    /// Whether an object has changed, or a token or trust bundle is due for renewal.
+    /// Whether an object has changed since it was last requested.
     pub fn are_stale(&self, uid: &str) -> bool {
-        let renewal = self.objects.renewal(uid);
-        renewal.is_some_and(|at| at <= caravel_api::time::local()) || self.objects.stale(uid)
+        self.objects.stale(uid)
     }
 
-    /// Updates the volumes whose files come from API objects.
-    pub async fn refresh(&self, pod: &Arc<Pod>, ips: &[IpAddr]) -> Result<(), VolumesError> {
-        let objects = self.objects.of_volumes(pod).await?;
+    /// Whether a token or trust bundle is due for renewal.
+    pub fn need_renewal(&self, uid: &str) -> bool {
+        let renewal = self.objects.renewal(uid);
+        renewal.is_some_and(|at| at <= caravel_api::time::local())
+    }
+
+    /// Updates the volumes whose files come from API objects, and returns a message for each that could not be updated.
+    pub async fn refresh(&self, pod: &Arc<Pod>, ips: &[IpAddr]) -> Vec<String> {
+        let objects = self.objects.of_volumes(pod).await;
         let directory = self.paths.directory(pod);
         let facts = self.node.facts(ips);
         let pod = pod.clone();
-        spawn_blocking(move || caravel_volumes::refresh(&directory, &pod, &objects, &facts))
-            .await?;
-        Ok(())
+        let refresh = move || caravel_volumes::refresh(&directory, &pod, &objects, &facts);
+        let errors = spawn_blocking(refresh).await;
+        errors.iter().map(ToString::to_string).collect()
     }
 
     pub fn claims(&self) -> &Claims {
