@@ -1,4 +1,5 @@
-//! The repository's Markdown has no broken link, the indexes are complete, and the README quotes the benchmarks.
+//! The repository's Markdown has no broken link, the indexes are complete, the README quotes the benchmarks, and the migration
+//! from k3s loses no data.
 
 use caravel_test_tidy::markdown::Page;
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,6 +76,24 @@ fn every_page_is_in_an_index() {
     assert!(
         missing.is_empty(),
         "add these to docs/README.md or docs/adr/README.md: {missing:#?}"
+    );
+}
+
+/// k3s's uninstaller deletes its local volumes and its datastore.
+#[test]
+fn the_migration_from_k3s_uninstalls_it_last() {
+    let page = read_to_string(top().join("docs/start/k3s.md")).unwrap();
+    let page = page.to_lowercase();
+    let positions = [
+        "**save your volumes.**",
+        "**restore your volumes.**",
+        "uninstall k3s",
+        "k3s-uninstall.sh",
+    ]
+    .map(|text| page.find(text).expect(text));
+    assert!(
+        positions.is_sorted(),
+        "docs/start/k3s.md must save and restore the volumes before it uninstalls k3s"
     );
 }
 
