@@ -22,7 +22,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use crate::claims::Rank;
 use crate::rules::{Backend, Kind, Rules};
-use index::{Claimant, Index, Scope, Slot};
+use index::{Claimant, Index, Key, Scope, Slot};
 pub use route::Route;
 
 #[derive(Clone, Default)]
@@ -135,19 +135,30 @@ impl Table {
         Some(self.guard(found, host, path))
     }
 
+    /// A host whose owner has no route for it falls back to its wildcard, and then to the rules without a host. Only the rules of
+    /// the owner and of the namespaces with which it shares the host count, because the request comes with the host's cookies.
     fn matched(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let mut closest = None;
-        for owner in self.named(host) {
-            let host = &*owner.item.host;
-            let named = *closest.get_or_insert(host);
+        for claimant in self.named(host) {
+            let owner = *closest.get_or_insert(claimant);
+            let (host, named) = (&*claimant.item.host, &*owner.item.host);
+            let admits = |namespace: &str| self.is_open_to(&owner, namespace);
             let alone = [owner.namespace()];
-            let shared = self.sharing(&owner).map(|_| self.users(owner));
-            let users = shared.as_deref().unwrap_or(&alone);
+            let is_alone = alone == [claimant.namespace()] && self.sharing(&claimant).is_none();
+            let admitted = (!is_alone).then(|| {
+                let mut users = self.users(claimant);
+                users.retain(|user| admits(user));
+                users
+            });
+            let users = admitted.as_deref().unwrap_or(&alone);
             if let Some(route) = self.match_path(users, host, path) {
                 return Some(Route { named, ..route });
             }
-            if let Some(alias) = self.alias(owner) {
-                return self.follow(alias, path);
+            let alias = self.alias(claimant);
+            if let Some(alias) = alias.filter(|alias| admits(alias.namespace())) {
+                return self
+                    .follow(alias, path)
+                    .filter(|route| host == named || admits(&route.backend.ingress.namespace));
             }
             if users.iter().any(|user| {
                 self.index
@@ -159,18 +170,36 @@ impl Table {
                     .map(|route| Route { named, ..route });
             }
         }
-        let prefixes = self.prefixes(path);
-        let exact = self.winner(Slot::Exact(Scope::HOSTLESS, path).into(), &prefixes);
-        let covers = exact.into_iter().chain(prefixes.into_iter().rev());
-        let default = || {
-            self.index
-                .first(Slot::Default(Scope::HOSTLESS))?
-                .route(self)
+        let route = self.match_hostless(closest, path)?;
+        let named = closest.map_or("", |owner| &*owner.item.host);
+        Some(Route { named, ..route })
+    }
+
+    /// `owner` has the request's host. Its own rule replaces a winner from a namespace with which it does not share that host.
+    fn match_hostless<'a>(&'a self, owner: Option<Claimant<'a>>, path: &str) -> Option<Route<'a>> {
+        let select = |slot: Key, winner: Option<Claimant<'a>>| {
+            let Some(owner) = owner else {
+                return winner;
+            };
+            let is_own = |rule: &Claimant<'_>| rule.namespace() == owner.namespace();
+            winner
+                .filter(|winner| self.is_open_to(&owner, winner.namespace()))
+                .or_else(|| self.index.contenders(slot).find(is_own))
         };
-        let route = self.search_hostless(covers, path).or_else(default)?;
-        Some(Route {
-            named: closest.unwrap_or_default(),
-            ..route
+        let mut prefixes = self.prefixes(path);
+        let exact = Key::from(Slot::Exact(Scope::HOSTLESS, path));
+        let exact = select(exact, self.winner(exact, &prefixes));
+        if owner.is_some() {
+            let winners = std::mem::take(&mut prefixes);
+            for slot in Scope::HOSTLESS.prefixes(path) {
+                let winner = winners.iter().find(|winner| winner.key == slot);
+                prefixes.extend(select(slot, winner.copied()));
+            }
+        }
+        let covers = exact.into_iter().chain(prefixes.into_iter().rev());
+        self.search_hostless(covers, path).or_else(|| {
+            let slot = Key::from(Slot::Default(Scope::HOSTLESS));
+            select(slot, self.index.first(slot))?.route(self)
         })
     }
 

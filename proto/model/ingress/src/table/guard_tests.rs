@@ -140,12 +140,12 @@ fn a_rule_that_is_left_out_keeps_its_guard_in_its_namespace() {
             &[guard],
             &Vec::from_iter(urls.iter().map(|url| (&**url, "admin"))),
         );
-        for left_out in [
-            limited(with("a.t/admin"), 0),
-            limited(with("a.t/adm.*"), 1),
-            limited(many, 0),
-            with(&long),
-            resource,
+        for (left_out, claims_host) in [
+            (limited(with("a.t/admin"), 0), false),
+            (limited(with("a.t/adm.*"), 1), false),
+            (limited(many, 0), false),
+            (with(&long), true),
+            (resource, true),
         ] {
             assert!(Rules::of(&left_out).unwrap().items.len() <= 8);
             for wider in ["a.t/", "*.t/", "/"] {
@@ -153,11 +153,13 @@ fn a_rule_that_is_left_out_keeps_its_guard_in_its_namespace() {
                     &ingress("n/1", &[], &[(wider, "open"), ("c.u/", "other")]),
                     &left_out,
                 ]);
+                // Without recorded claims, no wider rule reserves a.t. If the other namespace owns it, that keeps its requests.
+                let is_taken = claims_host && name == "m/2" && wider != "a.t/";
                 check(
                     &table,
                     &[
-                        (&long, expected),
-                        ("a.t/shop", "open"),
+                        (&long, if is_taken { "404" } else { expected }),
+                        ("a.t/shop", if is_taken { "404" } else { "open" }),
                         ("c.u/admin", "other"),
                     ],
                 );

@@ -18,13 +18,15 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// `NAMESPACE/NAME WORD...`: a word is a rule (`host/prefix`, `host/exact$`), `share=NAMESPACES`, `alias=HOST`, `forge=RECORD`, or `old` for
-    /// an older release's write. Without a word, the Ingress is deleted.
+    /// `NAMESPACE/NAME WORD...`: a word is a rule (`host/prefix`, `host/exact$`, or `host` without paths), `default` for a default backend,
+    /// `tls=HOST`, `share=NAMESPACES`, `alias=HOST`, `forge=RECORD`, or `old` for an older release's write. Without a word, the Ingress is deleted.
     fn write(&mut self, line: &str) -> ObjectName {
         let mut words = line.split_whitespace();
         let (namespace, name) = words.next().unwrap().split_once('/').unwrap();
         let key = ObjectName::new(namespace, name);
         let (mut rules, mut annotations, mut is_recorded) = (vec![], json!({}), true);
+        let mut spec = json!({"ingressClassName": "caravel"});
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         for word in words {
             match word.split_once('=') {
                 Some(("share", with)) => {
@@ -33,8 +35,13 @@ impl Cluster {
                 Some(("alias", host)) => {
                     annotations["nginx.ingress.kubernetes.io/server-alias"] = host.into()
                 }
+                Some(("tls", host)) => {
+                    spec["tls"] = json!([{"hosts": [host], "secretName": "tls"}])
+                }
                 Some((_, record)) => annotations[claims::ANNOTATION] = record.into(),
                 None if word == "old" => is_recorded = false,
+                None if word == "default" => spec["defaultBackend"] = backend.clone(),
+                None if !word.contains('/') => rules.push(json!({"host": word})),
                 None => {
                     let (host, path) = word.split_at(word.find('/').unwrap());
                     let kind = if path.ends_with('$') {
@@ -42,7 +49,6 @@ impl Cluster {
                     } else {
                         "Prefix"
                     };
-                    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
                     let path = json!({"path": path.trim_end_matches('$'), "pathType": kind, "backend": backend});
                     rules.push(json!({"host": host, "http": {"paths": [path]}}));
                 }
@@ -50,12 +56,12 @@ impl Cluster {
         }
         self.revision += 1;
         let old = self.stored.remove(&key);
-        if !rules.is_empty() {
+        if !rules.is_empty() || spec.get("defaultBackend").is_some() {
             let now = k8s_openapi::jiff::Timestamp::from_second(self.revision as i64).unwrap();
             let created = old.as_ref().map(|it| &it.metadata.creation_timestamp);
             let metadata = json!({"namespace": namespace, "name": name, "annotations": annotations,
                 "creationTimestamp": created.map_or(json!(now.to_string()), |it| json!(it))});
-            let spec = json!({"ingressClassName": "caravel", "rules": rules});
+            spec["rules"] = json!(rules);
             let mut new: Ingress =
                 serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
             if is_recorded {
@@ -134,6 +140,50 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
         let found = names.filter(|name| !cluster.table.problems(name).is_empty());
         let found = Vec::from_iter(found.map(ObjectName::to_string));
         assert_eq!(found.join(" "), losers, "{writes}");
+    }
+}
+
+#[test]
+fn a_claimed_host_falls_back_only_to_namespaces_with_which_it_is_shared() {
+    // The writes; a request; the namespace that it reaches.
+    #[rustfmt::skip] // a table
+    let cases = [
+        // The wildcards and aliases of another namespace.
+        ("a/1 / tls=x.t; b/1 *.t/", "x.t/", "a"),
+        ("a/1 / tls=x.t; b/1 *.t/", "y.t/", "b"),
+        ("a/1 / tls=x.t; b/1 *.t/b", "x.t/", "a"),
+        ("a/1 default tls=x.t; b/1 *.t default", "x.t/", "a"),
+        ("a/1 default tls=x.t; b/1 b.u/ alias=*.t", "x.t/", "a"),
+        ("a/1 x.t tls=x.t; b/1 *.t/", "x.t/", "404"),
+        ("b/1 *.t/ share=a; a/1 x.t tls=x.t", "x.t/", "404"),
+        // Its rules without a host, whether they are earlier or later.
+        ("a/1 default tls=x.t; b/1 /", "x.t/", "a"),
+        ("a/1 default tls=x.t; b/1 /", "y.t/", "b"),
+        ("a/1 default tls=x.t; b/1 /login$", "x.t/login", "a"),
+        ("a/1 default tls=*.t; b/1 /", "x.t/", "a"),
+        ("a/1 /a tls=x.t; b/1 /b", "x.t/b", "404"),
+        ("a/1 /a tls=x.t; b/1 default", "x.t/", "404"),
+        ("a/1 x.t; b/1 / share=*", "x.t/", "404"),
+        ("b/1 /; a/1 / tls=x.t", "x.t/", "a"),
+        ("b/1 /b; a/1 / tls=x.t", "x.t/b", "a"),
+        ("b/1 default; a/1 default tls=x.t", "x.t/", "a"),
+        // The guests of the owner's other hosts.
+        ("a/1 x.t; a/2 *.t/ share=b; b/1 *.t/b", "x.t/b", "a"),
+        ("a/1 x.t; a/2 a.u/ alias=*.t share=b; b/1 a.u/b", "x.t/b", "404"),
+        // The owner's other Ingresses, and the namespaces with which it shares the host.
+        ("a/1 x.t tls=x.t; a/2 *.t/", "x.t/", "a"),
+        ("a/1 x.t tls=x.t; a/2 /", "x.t/", "a"),
+        ("a/1 x.t tls=x.t; a/2 a.u/ alias=*.t", "x.t/", "a"),
+        ("a/1 x.t tls=x.t share=b; b/1 x.t/", "x.t/", "b"),
+        ("a/1 x.t tls=x.t share=b; b/1 *.t/", "x.t/", "b"),
+        ("a/1 x.t tls=x.t share=b; b/1 default", "x.t/", "b"),
+        ("a/1 x.t tls=x.t share=b; b/1 *.t/ share=c; c/1 *.t/c", "x.t/c", "b"),
+        ("a/1 / tls=x.t share=*; b/1 /b; c/1 /b/c", "x.t/b/c", "b"),
+    ];
+    for (writes, url, expected) in cases {
+        let mut cluster = Cluster::default();
+        writes.split(';').for_each(|line| _ = cluster.write(line));
+        assert_eq!(reached(&cluster.table, url), expected, "{url}: {writes}");
     }
 }
 
