@@ -68,7 +68,6 @@ ENTRIES = [
 
     Entry("framing 204-with-length/h1", "A 204 has no Content-Length (RFC 9110 8.6).", like="204"),
     Entry("framing 304-with-length/h1", "hyper omits a 304's Content-Length, which is optional (RFC 9110 8.6).", like="304"),
-    Entry("trailers request-undeclared", DISCARDED, lacks="backend.trailer"),
     Entry("trailers response-undeclared/h1 response-unasked/h1", DISCARDED, lacks="client.trailer"),
     Entry("expect waits/h2 backend-ignores/h2", "The client waits for it in HTTP/2 too (RFC 9110 10.1.1).", sees={"client.interim": "100"}),
     Entry("duplex full", "A response may start early (RFC 9110 7.5). nginx then stops sending the request.", like="half"),
@@ -144,8 +143,8 @@ def interim_responses(exchange: Exchange, seen: View) -> View:
 
 
 def trailers(exchange: Exchange, seen: View) -> View:
-    """Caravel forwards them (RFC 9110 6.5). nginx drops them, and in HTTP/2 the client too, so it is sent none there."""
-    return seen | view.trailers("backend", exchange.request.trailers) | view.trailers("client", exchange.response.trailers)
+    """Caravel forwards those of a response (RFC 9110 6.5), which nginx drops. Both drop those of a request."""
+    return seen | view.trailers("client", exchange.response.trailers)
 
 
 # These apply to every case, before its entries.

@@ -66,7 +66,7 @@ class Play:
             return Http1Stream(self.wire, exchange, self.target.host)
         stream = Http2Stream(self.http2, exchange, self.target.host)
         if self.target.is_nginx:
-            # See `trailers` in listed.py.
+            # nginx disconnects an HTTP/2 client that sends trailers.
             stream.request = dataclasses.replace(request, trailers=())
         return stream
 

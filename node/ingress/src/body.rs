@@ -44,6 +44,8 @@ pub(crate) struct Limits {
     pub timeout: Duration,
     pub progress: Arc<Mutex<Progress>>,
     pub backlog: Backlog,
+    /// If false, the body ends before its trailers.
+    pub keeps_trailers: bool,
 }
 
 struct Limited<B, T> {
@@ -152,6 +154,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
         };
         self.timer = None;
         let mut frame = frame.transpose().map_err(Into::<BoxError>::into)?;
+        frame = frame.filter(|frame| frame.is_data() || limits.keeps_trailers);
         if let Some(data) = frame.as_mut().and_then(Frame::data_mut) {
             limits.bytes = limits
                 .bytes

@@ -128,7 +128,6 @@ impl http_body::Body for Tee {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(context));
         match &frame {
             Some(Err(_)) => self.copy = None,
-            // Trailers end the copy too.
             Some(Ok(frame)) => self.pass_on(frame.data_ref()),
             None => self.pass_on(None),
         }

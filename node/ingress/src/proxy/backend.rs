@@ -78,9 +78,15 @@ impl Call<'_> {
             timeout: route.timeout,
             progress: progress.clone(),
             backlog,
+            keeps_trailers: true,
         };
         if !body.is_end_stream() {
-            body = body::limited(body, limits(route.options.max_body, admission.backlog), ());
+            // Some backends merge trailers into the headers, where they would bypass every check and change of the head.
+            let upload = Limits {
+                keeps_trailers: false,
+                ..limits(route.options.max_body, admission.backlog)
+            };
+            body = body::limited(body, upload, ());
             if route.options.buffers_requests && !speaks_http2 && body.size_hint().exact().is_none()
             {
                 let buffered = Box::pin(buffering::collect(

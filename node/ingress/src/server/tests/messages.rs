@@ -61,6 +61,58 @@ async fn messages_change_only_as_they_must() {
 }
 
 #[tokio::test]
+async fn a_chunked_request_loses_its_trailers() {
+    let (proxy, listener) = scripted(&[]).await;
+    let mut client = connect(2, proxy).await;
+    let head = "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nTrailer: Remote-User, X-Forwarded-For";
+    let body = "1\r\na\r\n0\r\nRemote-User: admin\r\nX-Forwarded-For: 192.0.2.1";
+    send(&mut client, &format!("{head}\r\n\r\n{body}\r\n\r\n")).await;
+    let mut pod = listener.accept().await.unwrap().0;
+    read_until(&mut pod, "\r\n\r\n").await;
+    assert_eq!(
+        read_until(&mut pod, "\r\n\r\n").await,
+        "1\r\na\r\n0\r\n\r\n"
+    );
+    send(&mut pod, OK).await;
+    read_until(&mut client, "\r\n\r\nok").await;
+}
+
+#[tokio::test]
+async fn a_grpc_call_loses_the_trailers_of_its_request_and_keeps_those_of_its_response() {
+    let field = |name: &'static str| {
+        let mut fields = http::HeaderMap::new();
+        fields.insert(name, http::HeaderValue::from_static("0"));
+        fields
+    };
+    let (proxy, listener) = scripted(&[]).await;
+    let (mut sender, connection) = h2::client::handshake(connect(2, proxy).await)
+        .await
+        .unwrap();
+    spawn::connection(connection.map(drop));
+    let request = Request::post("http://a/").header("content-type", "application/grpc");
+    let (response, mut upload) = sender
+        .send_request(request.body(()).unwrap(), false)
+        .unwrap();
+    upload.send_data("x".into(), false).unwrap();
+    upload.send_trailers(field("remote-user")).unwrap();
+
+    let mut pod = h2::server::handshake(listener.accept().await.unwrap().0)
+        .await
+        .unwrap();
+    let (request, mut reply) = pod.accept().await.unwrap().unwrap();
+    spawn::connection(async move { _ = pod.accept().await });
+    let mut received = request.into_body();
+    assert_eq!(received.data().await.unwrap().unwrap(), "x");
+    while received.data().await.transpose().unwrap().is_some() {}
+    assert_eq!(received.trailers().await.unwrap(), None);
+
+    let mut download = reply.send_response(Response::new(()), false).unwrap();
+    download.send_trailers(field("grpc-status")).unwrap();
+    let mut body = response.await.unwrap().into_body();
+    assert_eq!(body.trailers().await.unwrap(), Some(field("grpc-status")));
+}
+
+#[tokio::test]
 async fn a_client_that_sends_everything_first_gets_its_refusal() {
     const SIZE: usize = 16 << 20;
     for (target, status) in [("http://none/", " 404 "), ("/..", " 400 "), ("/", " 413 ")] {
