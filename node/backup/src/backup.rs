@@ -26,13 +26,7 @@ pub(crate) fn run(
 ) -> Result<Outcome, JobError> {
     let source = context.source()?;
     let volume = &context.volume.name;
-    let snapshots = match restic.snapshots() {
-        // restic 0.14 has no exit code for a missing repository, and `init` never replaces one.
-        Err(error @ JobError::Program { .. }) => {
-            restic.run(&["init"]).map(|()| Vec::new()).or(Err(error))?
-        }
-        snapshots => snapshots?,
-    };
+    let snapshots = restic.open_or_create()?;
     let mut own = snapshots
         .iter()
         .filter(|snapshot| snapshot.hostname == *volume);

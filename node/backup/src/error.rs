@@ -27,6 +27,10 @@ pub enum JobError {
     Output,
     #[error("the directory {} does not exist: is its disk mounted?", .0.display())]
     NoDirectory(PathBuf),
+    #[error(
+        "the repository has keys or backups, but its config file was not found: restore that file, or move the repository away to start a new one"
+    )]
+    NoConfig,
     #[error("{0:?} is not a directory of the local-path provisioner")]
     NotAVolume(String),
     #[error("this claim has no backup {0:?}")]

@@ -13,6 +13,7 @@ use crate::context::Context;
 use crate::error::{JobError, io};
 use crate::program::{self, DATA, Event, Mount};
 use crate::snapshot::{DRAFT, Snapshot};
+use crate::{listing, repository};
 
 /// restic's exit code for a snapshot that lacks some files.
 const INCOMPLETE: i32 = 3;
@@ -106,6 +107,16 @@ impl<'a> Restic<'a> {
         let mut snapshots = snapshots.unwrap_or_default();
         snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.time));
         Ok(snapshots)
+    }
+
+    /// As [`Self::snapshots`], but creates a repository that does not exist.
+    pub fn open_or_create(&self) -> Result<Vec<Snapshot>, JobError> {
+        self.context.control.report("reading the repository");
+        repository::open_or_create(
+            listing::list(self.repository),
+            || self.snapshots(),
+            || self.run(&["init"]),
+        )
     }
 
     /// Reads the files whose size, times or inode differ from `parent`. `observe` gets the bytes that are done, and may stop it.

@@ -1,0 +1,229 @@
+//! Finds out whether a repository has keys or snapshots. restic cannot list them without the repository's config.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+
+use caravel_backup::job::{Repository, S3_VARIABLES};
+use caravel_http::{Roots, Tls};
+use reqwest::Url;
+use rusty_s3::Method;
+
+const FOLDERS: [&str; 2] = ["keys", "snapshots"];
+/// restic names these files by their SHA-256, and ignores others.
+const NAME_LENGTH: usize = 64;
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// A signature is valid for as long as the clock skew that S3 allows.
+const VALID_SECONDS: u64 = 900;
+const MAX_XML: usize = 1 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Listing {
+    Empty,
+    Occupied,
+    /// The listing failed. restic may still reach the store, because it also discovers a bucket's region.
+    Unknown,
+    /// The response is not from an S3 store, but perhaps from a proxy before it. restic takes such a 404 for a missing config.
+    Foreign,
+}
+
+pub(crate) fn list(repository: &Repository) -> Listing {
+    for folder in FOLDERS {
+        let names = match repository.base.strip_prefix("s3:") {
+            Some(base) => in_bucket(repository, base, folder),
+            None => in_directory(repository, folder).ok_or(Listing::Unknown),
+        };
+        match names {
+            Ok(names) if names.iter().all(|name| name.len() != NAME_LENGTH) => {}
+            Ok(_) => return Listing::Occupied,
+            Err(failure) => return failure,
+        }
+    }
+    Listing::Empty
+}
+
+fn in_directory(repository: &Repository, folder: &str) -> Option<Vec<String>> {
+    let base = Path::new(&repository.base);
+    match std::fs::read_dir(base.join(&repository.claim).join(folder)) {
+        Ok(entries) => entries
+            .map(|entry| Some(entry.ok()?.file_name().to_string_lossy().into_owned()))
+            .collect(),
+        Err(error) if error.kind() == ErrorKind::NotFound => Some(Vec::new()),
+        Err(_) => None,
+    }
+}
+
+fn in_bucket(repository: &Repository, base: &str, folder: &str) -> Result<Vec<String>, Listing> {
+    let body = request_listing(repository, base, folder);
+    object_names(&body.ok_or(Listing::Unknown)?)
+}
+
+fn request_listing(repository: &Repository, base: &str, folder: &str) -> Option<String> {
+    let url = signed_url(repository, base, folder)?;
+    let mut tls = Tls::default();
+    if let Some(pem) = &repository.ca {
+        tls.roots = Roots::Only(pem.clone().into_bytes());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .ok()?;
+    let xml = runtime.block_on(get(url, &tls));
+    // Dropping it would wait for a name resolution that hangs.
+    runtime.shutdown_background();
+    xml
+}
+
+/// The ListObjectsV2 request for a folder. `base` is `https://HOST/BUCKET/FOLDER`.
+fn signed_url(repository: &Repository, base: &str, folder: &str) -> Option<Url> {
+    let mut url = Url::parse(&format!("{base}/{}/{folder}", repository.claim)).ok()?;
+    // The prefix must be the same as restic's, which decodes the path.
+    if url.path().contains('%') || !matches!(url.scheme(), "http" | "https") {
+        return None;
+    }
+    let path = url.path().to_owned();
+    let mut segments = path.split('/').filter(|segment| !segment.is_empty());
+    url.set_path(&format!("/{}/", segments.next()?));
+    let prefix = format!("{}/", Vec::from_iter(segments).join("/"));
+    let [id, secret, token, region] =
+        S3_VARIABLES.map(|name| repository.variables.get(name).map(String::as_str));
+    // The signature requires this order.
+    let query = [
+        ("list-type", "2"),
+        ("max-keys", "100"),
+        ("prefix", prefix.as_str()),
+    ];
+    Some(rusty_s3::signing::sign(
+        &caravel_api::time::now(),
+        Method::Get,
+        url,
+        id?,
+        secret?,
+        token,
+        region.unwrap_or("us-east-1"),
+        VALID_SECONDS,
+        query.iter().copied(),
+        std::iter::empty(),
+    ))
+}
+
+/// Returns the body of the response, whatever its status is.
+async fn get(url: Url, tls: &Tls) -> Option<String> {
+    let client = caravel_http::client(tls)
+        .ok()?
+        .redirect(reqwest::redirect::Policy::none())
+        .timeout(TIMEOUT)
+        .build()
+        .ok()?;
+    let mut response = client.get(url).send().await.ok()?;
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.ok()? {
+        body.extend_from_slice(&chunk);
+        if body.len() > MAX_XML {
+            return None;
+        }
+    }
+    String::from_utf8(body).ok()
+}
+
+/// The last segments of the keys in a listing. A bucket that does not exist has none.
+fn object_names(xml: &str) -> Result<Vec<String>, Listing> {
+    let document = roxmltree::Document::parse(xml).or(Err(Listing::Foreign))?;
+    let texts = |tag: &str| {
+        let nodes = document.descendants().filter(|node| node.has_tag_name(tag));
+        Vec::from_iter(nodes.filter_map(|node| node.text().map(str::to_owned)))
+    };
+    if !document.root_element().has_tag_name("ListBucketResult") {
+        return match texts("Code").first().map(String::as_str) {
+            Some("NoSuchBucket") => Ok(Vec::new()),
+            Some(_) => Err(Listing::Unknown),
+            None => Err(Listing::Foreign),
+        };
+    }
+    let keys = texts("Key");
+    let names = keys.iter().filter_map(|key| key.rsplit('/').next());
+    Ok(names.map(str::to_owned).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    fn repository(base: String) -> Repository {
+        let credentials = S3_VARIABLES.into_iter().take(2);
+        Repository {
+            base,
+            claim: "shop/data".into(),
+            password: String::new(),
+            variables: credentials
+                .map(|name| (name.to_owned(), "x".to_owned()))
+                .collect(),
+            ca: None,
+        }
+    }
+
+    #[test]
+    fn a_directory_with_a_key_or_a_snapshot_is_occupied() {
+        let id = "0".repeat(NAME_LENGTH);
+        for (file, expected) in [
+            (format!("other/keys/{id}"), Listing::Empty),
+            (format!("data/keys/{id}-tmp-1"), Listing::Empty),
+            (format!("data/keys/{id}"), Listing::Occupied),
+            (format!("data/snapshots/{id}"), Listing::Occupied),
+            ("data/keys".to_owned(), Listing::Unknown),
+        ] {
+            let base = tempfile::tempdir().unwrap();
+            let path = base.path().join("shop").join(&file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+            let repository = repository(base.path().display().to_string());
+            assert_eq!(list(&repository), expected, "{file}");
+        }
+    }
+
+    #[test]
+    fn a_bucket_is_empty_only_if_the_store_says_so() {
+        let objects = |key: &str| {
+            let namespace = "http://s3.amazonaws.com/doc/2006-03-01/";
+            let contents = format!("<Contents><Key>a/shop/data/{key}</Key></Contents>");
+            format!("<ListBucketResult xmlns='{namespace}'>{contents}</ListBucketResult>")
+        };
+        let error = |code: &str| format!("<Error><Code>{code}</Code></Error>");
+        let id = "0".repeat(NAME_LENGTH);
+        let key = objects(&format!("keys/{id}"));
+        let snapshot = objects(&format!("snapshots/{id}"));
+        let nothing = "<ListBucketResult/>".to_owned();
+        for (responses, expected) in [
+            (vec![objects("keys/"), nothing.clone()], Listing::Empty),
+            (vec![error("NoSuchBucket"); 2], Listing::Empty),
+            (vec![key], Listing::Occupied),
+            (vec![nothing.clone(), snapshot], Listing::Occupied),
+            (vec![error("AccessDenied")], Listing::Unknown),
+            (vec![nothing.clone(), error("SlowDown")], Listing::Unknown),
+            (vec!["404 page not found".to_owned()], Listing::Foreign),
+            (vec!["<html>404</html>".to_owned()], Listing::Foreign),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let base = format!("s3:http://{}/bucket//a", listener.local_addr().unwrap());
+            let store = std::thread::spawn(move || {
+                for (body, folder) in responses.iter().zip(FOLDERS) {
+                    let (mut stream, _) = listener.accept().unwrap();
+                    let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+                    let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+                    assert!(head[0].starts_with("GET /bucket/?"), "{head:?}");
+                    let prefix = format!("prefix=a%2Fshop%2Fdata%2F{folder}%2F");
+                    assert!(head[0].contains(&prefix), "{head:?}");
+                    let length = body.len();
+                    let response =
+                        format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
+                    stream.write_all(response.as_bytes()).unwrap();
+                }
+            });
+            assert_eq!(list(&repository(base)), expected);
+            store.join().unwrap();
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Decides whether a claim's repository may be created.
+//!
+//! `restic init` does not protect a repository. Version 0.14 replaces the config and adds a key whenever it cannot read the config
+//! from S3, and versions before 0.17 do so if the config is missing. It therefore runs only after the store has said that there is no
+//! repository. A failed request never says that.
+
+use crate::error::JobError;
+use crate::listing::Listing;
+use crate::snapshot::Snapshot;
+
+/// The exit code for a missing config, since restic 0.17.
+const NO_REPOSITORY: i32 = 10;
+/// Earlier versions have only a message. It has one of these causes, from a directory or from S3.
+const NOT_FOUND: [&str; 3] = [
+    "/config: no such file or directory",
+    "Stat: The specified key does not exist",
+    "Stat: The specified bucket does not exist",
+];
+
+/// Returns the repository's snapshots, and creates it if it does not exist.
+pub(crate) fn open_or_create(
+    listing: Listing,
+    snapshots: impl Fn() -> Result<Vec<Snapshot>, JobError>,
+    init: impl FnOnce() -> Result<(), JobError>,
+) -> Result<Vec<Snapshot>, JobError> {
+    if listing != Listing::Empty {
+        match snapshots() {
+            Err(error) if listing != Listing::Foreign && lacks_config(&error) => {}
+            result => return result,
+        }
+    }
+    if listing == Listing::Occupied {
+        return Err(JobError::NoConfig);
+    }
+    match init() {
+        Ok(()) => Ok(Vec::new()),
+        // Another node may have created it since the listing.
+        Err(error) => snapshots().or(Err(error)),
+    }
+}
+
+fn lacks_config(error: &JobError) -> bool {
+    let JobError::Program { status, output, .. } = error else {
+        return false;
+    };
+    status.code() == Some(NO_REPOSITORY) || NOT_FOUND.iter().any(|cause| output.contains(cause))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::os::unix::process::ExitStatusExt as _;
+    use std::process::ExitStatus;
+
+    use super::*;
+
+    fn failure(code: i32, cause: &str) -> JobError {
+        JobError::Program {
+            program: "restic".into(),
+            status: ExitStatus::from_raw(code << 8),
+            output: format!(
+                "Fatal: unable to open config file: {cause}; Is there a repository at the following location?"
+            ),
+        }
+    }
+
+    #[test]
+    fn only_a_repository_that_does_not_exist_is_created() {
+        for (code, cause, is_missing) in [
+            (1, "Stat: The specified key does not exist.", true),
+            (1, "Stat: The specified bucket does not exist", true),
+            (1, "stat /mnt/a/b/config: no such file or directory", true),
+            (10, "any text", true),
+            (1, "Stat: Access Denied.", false),
+            (1, "Stat: 503 Service Unavailable", false),
+            (1, "Stat: dial tcp: lookup s3.example: no such host", false),
+            (1, "stat /mnt/a/b/config: input/output error", false),
+            (12, "wrong password or no key found", false),
+        ] {
+            for (listing, expected) in [
+                (Listing::Empty, true),
+                (Listing::Unknown, is_missing),
+                (Listing::Occupied, false),
+                (Listing::Foreign, false),
+            ] {
+                let created = Cell::new(false);
+                let init = || {
+                    created.set(true);
+                    Ok(())
+                };
+                let result = open_or_create(listing, || Err(failure(code, cause)), init);
+                assert_eq!(created.get(), expected, "{listing:?}, {cause}");
+                assert_eq!(result.is_ok(), expected, "{listing:?}, {cause}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_repository_that_appeared_after_the_listing_is_used() {
+        let init = || Err(failure(1, "already initialized"));
+        assert!(open_or_create(Listing::Empty, || Ok(Vec::new()), init).is_ok());
+    }
+}
