@@ -15,7 +15,7 @@ use caravel_host::files::Replacement;
 use caravel_net::{Family, node};
 use caravel_network::encryption::is_unicast;
 use caravel_network::ipam::gateway;
-use caravel_network::liveness::{Detector, Icmp, ROUND};
+use caravel_network::liveness::{Detector, Icmp, ROUND, Tcp};
 use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::reflector::Store;
@@ -89,6 +89,7 @@ impl PeerProbes {
                 detector.restore_unreachable(*address);
             }
         }
+        let mut tcp = Tcp::new(own);
         let mut published = None;
         let mut _notice = None;
         loop {
@@ -101,9 +102,13 @@ impl PeerProbes {
                 published = None;
             }
             let (answers, is_complete) = icmp.answers();
-            answers.into_iter().for_each(|from| detector.answered(from));
+            for from in answers.into_iter().chain(tcp.answers()) {
+                detector.answered(from);
+            }
             if is_complete {
-                icmp.send(detector.round());
+                let messages = detector.round();
+                tcp.send(&messages);
+                icmp.send(messages);
             }
             let unreachable = BTreeSet::from_iter(detector.unreachable());
             if published.as_ref() != Some(&unreachable) {

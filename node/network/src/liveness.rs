@@ -4,6 +4,8 @@ mod detector;
 mod icmp;
 #[cfg(test)]
 mod simulation;
+mod tcp;
 
 pub use detector::{Detector, Message, ROUND};
 pub use icmp::Icmp;
+pub use tcp::Tcp;

@@ -43,10 +43,12 @@ all_clients 'Connection reset by peer'
 eventually 30 shows 'Connection reset by peer' fetch "$node" "$web_port" /client
 ok "a Service and an Ingress avoid a node that is cut off, and idle connections to its pod are reset"
 
-on node-2 "nft 'table ip no-echo { chain input { type filter hook input priority 0; icmp type echo-request drop; }; }'"
+# The chain `early` keeps the node from answering TCP probes. The chain `input` is a host firewall that drops both kinds.
+on node-2 "nft 'table ip no-probes { chain early { type filter hook input priority -100; tcp dport 9 drop; };
+  chain input { type filter hook input priority 0; icmp type echo-request drop; tcp dport 9 drop; }; }'"
 lab heal
 eventually 30 gives on-2 fetch "$node" "$far_port"
 is "$(answering "$web_port") $(answering 80)" 'on-1 on-1'
-on node-2 'nft delete table ip no-echo'
+on node-2 'nft flush chain ip no-probes early'
 all_give 'on-1 on-2'
-ok "a Service keeps its last endpoint, and traffic returns when the node answers"
+ok "a Service keeps its last endpoint, and traffic returns when the node answers, although its firewall drops pings"

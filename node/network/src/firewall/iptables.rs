@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::process::{Command, Stdio};
 
 use caravel_net::Family;
-use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
+use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT, PROBE_PORT};
 use ipnet::IpNet;
 
 use super::Needs;
@@ -99,6 +99,7 @@ fn run(program: &str, argument: &str, input: &str) -> Result<String, IptablesErr
 
 /// For each of [`HOOKS`], spelled as iptables lists them. Pods get no port of the host but Caravel's own.
 fn accepts(needs: &Needs, pods: IpNet) -> [Vec<String>; 2] {
+    let is_probed = pods == needs.pods.primary();
     let pods = pods.trunc();
     let dns = IpNet::from(needs.dns);
     let ports = [
@@ -113,6 +114,16 @@ fn accepts(needs: &Needs, pods: IpNet) -> [Vec<String>; 2] {
     .map(|(protocol, port)| {
         format!("-s {pods} -d {dns} -p {protocol} -m {protocol} --dport {port}")
     });
+    // The nodes probe each other's bridge addresses (ADR 89). A TCP probe is answered before it reaches this chain.
+    let icmp = match Family::of(pods.addr()) {
+        Family::V4 => "icmp",
+        Family::V6 => "ipv6-icmp",
+    };
+    let probes = [
+        format!("-s {pods} -d {pods} -p {icmp}"),
+        format!("-s {pods} -d {pods} -p tcp -m tcp --sport {PROBE_PORT} --tcp-flags RST RST"),
+    ];
+    let input = input.chain(probes.into_iter().filter(|_| is_probed));
     let forward = [
         format!("-s {pods}"),
         format!("-d {pods}"),
@@ -278,6 +289,17 @@ mod tests {
             };
             assert_eq!(plan(listing, &accepts).last(), Some(&expected), "{listing}");
         }
+    }
+
+    #[test]
+    fn probes_are_accepted_in_the_first_family() {
+        let needs = needs();
+        let probes = |pods: IpNet| {
+            let [mut input, _] = accepts(&needs, pods);
+            input.retain(|rule| rule.starts_with(&format!("-s {pods} -d {pods} ")));
+            input.len()
+        };
+        assert_eq!(Vec::from_iter(needs.pods.iter().map(probes)), [2, 0]);
     }
 
     #[test]

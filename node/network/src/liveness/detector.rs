@@ -35,8 +35,15 @@ const BUDGETS: [(State, usize); 4] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message {
-    Probe { to: IpAddr },
-    Hint { to: IpAddr, suspect: IpAddr },
+    /// An ICMP echo request. A peer that has stopped answering those is also probed by TCP, and either answer counts.
+    Probe {
+        to: IpAddr,
+        with_tcp: bool,
+    },
+    Hint {
+        to: IpAddr,
+        suspect: IpAddr,
+    },
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -185,7 +192,8 @@ impl Detector {
             let needs_hint = peer.state != State::Unknown && HINT_AFTER.contains(&peer.unanswered);
             peer.unanswered = peer.unanswered.saturating_add(1);
             self.due.insert(to, self.round + pause);
-            messages.push(Message::Probe { to });
+            let with_tcp = matches!(peer.state, State::Suspect | State::Unreachable);
+            messages.push(Message::Probe { to, with_tcp });
             if needs_hint {
                 messages.extend(self.spread(to));
             }

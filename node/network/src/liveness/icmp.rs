@@ -53,7 +53,7 @@ impl Icmp {
         for message in messages {
             let mut packet = vec![self.request_type, 0, 0, 0];
             let to = match message {
-                Message::Probe { to } => {
+                Message::Probe { to, .. } => {
                     packet.extend(self.tag);
                     to
                 }
@@ -156,7 +156,10 @@ mod tests {
                     assert!(up.unwrap().success());
                     let [icmp, other] = [(); 2].map(|()| Icmp::open(own).unwrap());
                     icmp.send(vec![
-                        Message::Probe { to: own },
+                        Message::Probe {
+                            to: own,
+                            with_tcp: false,
+                        },
                         Message::Hint { to: own, suspect },
                     ]);
                     assert_eq!(other.hints().await.unwrap(), [(own, suspect)]);

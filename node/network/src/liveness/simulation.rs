@@ -24,6 +24,8 @@ struct Cluster {
     dead: BTreeSet<usize>,
     /// Only their kernels run, as with a frozen daemon or one of an earlier release.
     frozen: BTreeSet<usize>,
+    /// Whether all nodes drop ICMP, which carries the hints too.
+    blocks_icmp: bool,
     sent: usize,
     ever_unreachable: BTreeSet<usize>,
 }
@@ -46,6 +48,7 @@ impl Cluster {
             loss: 0.0,
             dead: BTreeSet::new(),
             frozen: BTreeSet::new(),
+            blocks_icmp: false,
             sent: 0,
             ever_unreachable: BTreeSet::new(),
         };
@@ -104,10 +107,14 @@ impl Cluster {
         self.sent += messages.len();
         for message in messages {
             let delay = self.random.random_range(1..20);
+            let is_blocked =
+                self.blocks_icmp && !matches!(message, Message::Probe { with_tcp: true, .. });
             match message {
-                _ if self.random.random_bool(self.loss) => {}
-                Message::Probe { to } if self.dead.contains(&index(to)) => {}
-                Message::Probe { to } => self.schedule(2 * delay, node, Event::Answer(index(to))),
+                _ if is_blocked || self.random.random_bool(self.loss) => {}
+                Message::Probe { to, .. } if self.dead.contains(&index(to)) => {}
+                Message::Probe { to, .. } => {
+                    self.schedule(2 * delay, node, Event::Answer(index(to)))
+                }
                 Message::Hint { to, suspect } => {
                     self.schedule(delay, index(to), Event::Hint(node, suspect))
                 }
@@ -169,6 +176,31 @@ fn loss_and_pauses_make_no_node_unreachable() {
         cluster.run(60_000);
     }
     assert_eq!(cluster.ever_unreachable, [].into());
+}
+
+#[test]
+fn blocked_pings_make_no_node_unreachable_and_hide_no_neighbour_s_death() {
+    for size in [2, 9] {
+        let mut cluster = Cluster::settled(size);
+        cluster.blocks_icmp = true;
+        cluster.run(60_000);
+        assert_eq!(cluster.ever_unreachable, [].into());
+        cluster.dead.insert(1);
+        cluster.run(2250);
+        cluster.assert_all_know_the_dead();
+        cluster.dead.clear();
+        cluster.run(600);
+        cluster.assert_all_know_the_dead();
+    }
+}
+
+#[test]
+fn a_restored_verdict_ends_although_pings_are_blocked() {
+    let mut cluster = Cluster::new(2);
+    cluster.blocks_icmp = true;
+    cluster.nodes[0].restore_unreachable(address(1));
+    cluster.run(600);
+    cluster.assert_all_know_the_dead();
 }
 
 #[test]

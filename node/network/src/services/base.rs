@@ -1,6 +1,7 @@
 //! The frame of a family's table: its maps, its base chains and the chains that they use. Pure.
 
 use caravel_net::Family;
+use caravel_net::node::PROBE_PORT;
 
 use super::machine::Machine;
 use crate::syntax::Syntax as _;
@@ -8,6 +9,7 @@ use crate::syntax::Syntax as _;
 /// Traffic that leaves the pods' range, that comes to a Service from outside it, or that a pod sends to itself by way of a Service,
 /// is masqueraded, as upstream does. The mark for that is cleared again, or the tunnel's outer packet would inherit it.
 /// The DNS address is a local one, on which no host port or node port may take over the node's DNS server or API balancer.
+/// The chain `input` answers the TCP probes of other nodes before the host's firewall can drop them (ADR 89).
 pub(super) fn base(machine: &Machine, family: Family) -> String {
     let Some(cluster) = machine.cluster_cidr.of(family).map(|it| it.trunc()) else {
         return String::new();
@@ -83,6 +85,7 @@ add rule {t} refuse {ip} daddr @virtualips goto no-endpoint
 add rule {t} forward ct state new jump refuse
 add chain {t} input {{ type filter hook input priority filter - 10; policy accept; }}
 add rule {t} input ct state new jump refuse
+add rule {t} input tcp dport {PROBE_PORT} {ip} saddr {cluster} {ip} daddr {cluster} reject with tcp reset
 add chain {t} localout {{ type filter hook output priority filter - 10; policy accept; }}
 add rule {t} localout ct state new jump refuse
 "

@@ -35,6 +35,8 @@ pub const EMBEDDED_REGISTRY: &str = "images.caravel.io/embedded-registry";
 /// The ports of cluster DNS, as its clients see them.
 pub const DNS_PORT: u16 = 53;
 pub const DNS_METRICS_PORT: u16 = 9153;
+/// The TCP port at which a node answers its peers' probes with a reset (ADR 89). It is the port of the discard protocol.
+pub const PROBE_PORT: u16 = 9;
 
 pub const MAX_SEGMENTS: usize = 16;
 pub const MAX_PORTS: usize = 1024;
