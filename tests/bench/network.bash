@@ -37,7 +37,8 @@ bench_ingress() {
   cat > "$work/proxy.conf" << END
 user root; worker_processes $(nproc); pid $work/proxy.pid; worker_rlimit_nofile 16384; events { worker_connections 16384; }
 http { access_log off; keepalive_requests 1000000; upstream pod { server $pod; keepalive 128; keepalive_requests 1000000; }
-  client_max_body_size 0; client_body_temp_path $work/bodies;
+  client_max_body_size 0; client_body_temp_path $work/bodies; proxy_temp_path $work/responses;
+  fastcgi_temp_path $work/fastcgi; uwsgi_temp_path $work/uwsgi; scgi_temp_path $work/scgi;
   server { listen 8001 reuseport; listen 8443 ssl http2 reuseport; ssl_protocols TLSv1.3; ssl_certificate $work/tls.crt; ssl_certificate_key $work/tls.key;
     location / { proxy_pass http://pod; proxy_http_version 1.1; proxy_set_header Connection "";
     proxy_set_header Host \$host; proxy_set_header X-Forwarded-For \$remote_addr; proxy_set_header X-Real-IP \$remote_addr;

@@ -55,11 +55,13 @@ def change_ingress(host: str) -> None:
 def nginx_config(first: str) -> Path:
     hosts = [first, *(f"h{number}.test" for number in range(1, count))]
     servers = "".join(f"server {{ listen {NGINX_PORT}; server_name {host}; location / {{ proxy_pass http://pod; }} }}\n" for host in hosts)
+    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    temporary = "".join(f"{kind}_temp_path {directory}/routes-{kind};\n" for kind in kinds)
     file = directory / "routes.conf"
     file.write_text(
         f"daemon off; worker_processes auto; pid {directory}/routes.pid; events {{ }}\n"
         f"http {{ access_log off; server_names_hash_max_size {8 * count}; server_names_hash_bucket_size 128; upstream pod {{ server {pod}; }}\n"
-        f"server {{ listen {NGINX_PORT} default_server; return 404; }}\n{servers}}}\n"
+        f"{temporary}server {{ listen {NGINX_PORT} default_server; return 404; }}\n{servers}}}\n"
     )
     return file
 
