@@ -183,7 +183,12 @@ def devices():
     while True:
         server = serve(socket, "v1beta1.DevicePlugin", methods)
         request = message((1, "v1beta1"), (2, "widget.sock"), (3, "example.com/widget"))
-        ask(f"{KUBELET}/device-plugins/kubelet.sock", "/v1beta1.Registration/Register", request)
+        try:
+            ask(f"{KUBELET}/device-plugins/kubelet.sock", "/v1beta1.Registration/Register", request)
+        except grpc.RpcError:
+            # A node that starts after the plugin removes its socket, and then cannot call back.
+            if os.path.exists(socket):
+                raise
         while os.path.exists(socket):
             time.sleep(0.1)
         server.stop(0).wait()
