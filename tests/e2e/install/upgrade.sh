@@ -43,5 +43,6 @@ for release in *.tar.xz; do
   ./drive "${release%.tar.xz}"
 done
 ./rotating-ca open "$CARAVEL"
+./nul-names open "$CARAVEL"
 ./restic-repository open "$CARAVEL"
 wait "$nodes"
