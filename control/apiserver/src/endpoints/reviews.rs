@@ -80,7 +80,7 @@ pub(crate) async fn answer(
     let view = View(&snapshot);
     match resource_type.kind.as_str() {
         "SelfSubjectReview" => {
-            let mut review: SelfSubjectReview = decoded(context, body, &resource_type.kind).await?;
+            let mut review: SelfSubjectReview = decoded(context, body).await?;
             review.metadata.creation_timestamp = Some(time::time(time::now()));
             review.status = Some(SelfSubjectReviewStatus {
                 user_info: Some(wire(&context.user)),
@@ -88,7 +88,7 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         "TokenReview" => {
-            let mut review: TokenReview = decoded(context, body, &resource_type.kind).await?;
+            let mut review: TokenReview = decoded(context, body).await?;
             let token = review.spec.token.clone();
             if token.is_empty() {
                 return Err(ApiError::bad_request(
@@ -128,8 +128,7 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         "SubjectAccessReview" => {
-            let mut review: SubjectAccessReview =
-                decoded(context, body, &resource_type.kind).await?;
+            let mut review: SubjectAccessReview = decoded(context, body).await?;
             let user = subject(&review.spec);
             one_of(
                 resource_type,
@@ -146,8 +145,7 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         "LocalSubjectAccessReview" => {
-            let mut review: LocalSubjectAccessReview =
-                decoded(context, body, &resource_type.kind).await?;
+            let mut review: LocalSubjectAccessReview = decoded(context, body).await?;
             let user = subject(&review.spec);
             someone(resource_type, &user)?;
             let namespace = review
@@ -172,8 +170,7 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         "SelfSubjectAccessReview" => {
-            let mut review: SelfSubjectAccessReview =
-                decoded(context, body, &resource_type.kind).await?;
+            let mut review: SelfSubjectAccessReview = decoded(context, body).await?;
             one_of(
                 resource_type,
                 review.spec.resource_attributes.is_some(),
@@ -188,8 +185,7 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         "SelfSubjectRulesReview" => {
-            let mut review: SelfSubjectRulesReview =
-                decoded(context, body, &resource_type.kind).await?;
+            let mut review: SelfSubjectRulesReview = decoded(context, body).await?;
             let namespace = review.spec.namespace.clone().unwrap_or_default();
             if namespace.is_empty() {
                 return Err(ApiError::bad_request("no namespace on request"));

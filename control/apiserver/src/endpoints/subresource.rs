@@ -22,17 +22,17 @@ use caravel_api::{
 use caravel_codec::Codec;
 use http::{Response, StatusCode};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Pod, PodCondition};
-use k8s_openapi::schemars::JsonSchema;
 use serde_json::{Value, json};
 
-/// Decodes a body that is no stored kind.
-pub(crate) async fn decoded<T: Codec + JsonSchema>(
+/// Decodes a body of the core group or of a group under `k8s.io`, without a kind's strategy.
+pub(crate) async fn decoded<T: Codec + k8s_openapi::Resource>(
     context: &RequestContext,
     body: Body,
-    kind: &str,
 ) -> Result<T, ApiError> {
-    let value = untyped(context, body, kind, &T::schema_name()).await?;
-    caravel_codec::from_value(&value).map_err(|error| unrecognized(kind, &error))
+    let package = T::GROUP.split_once('.').map_or("core", |(label, _)| label);
+    let definition = format!("io.k8s.api.{package}.{}.{}", T::VERSION, T::KIND);
+    let value = untyped(context, body, T::KIND, &definition).await?;
+    caravel_codec::from_value(&value).map_err(|error| unrecognized(T::KIND, &error))
 }
 
 /// The body as a value, for kinds whose versions share one handler.
@@ -115,7 +115,7 @@ pub(crate) async fn binding(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(api, context, "CreateOptions")?;
-    let binding: Binding = decoded(context, body, "Binding").await?;
+    let binding: Binding = decoded(context, body).await?;
     let mut target = Target {
         subresource: "binding",
         ..pod
@@ -270,7 +270,7 @@ pub(crate) async fn finalize(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(api, context, "UpdateOptions")?;
-    let wanted: Namespace = decoded(context, body, "Namespace").await?;
+    let wanted: Namespace = decoded(context, body).await?;
     same(target, "Namespace", wanted.metadata.name.as_deref(), None)?;
     let done = finalize_to(&writer, target, &wanted).await?;
     crate::endpoints::verbs::written(context, target, done, Vec::new())

@@ -11,9 +11,9 @@ pub mod strict;
 pub mod structural;
 pub mod tree;
 
+mod definitions;
 mod facts;
 mod older;
-mod roots;
 
 pub use strict::unknown_fields;
 pub use structural::Structural;

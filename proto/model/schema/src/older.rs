@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn every_line_says_a_type_whose_parts_are_known() {
-        let definitions = crate::roots::definitions();
+        let definitions = crate::definitions::read();
         for older in super::lines() {
             assert!(
                 older.like == "-" || definitions.contains_key(older.like),

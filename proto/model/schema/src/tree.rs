@@ -184,7 +184,7 @@ impl Schema {
     /// The built-in types.
     pub fn get() -> &'static Schema {
         static SCHEMA: OnceLock<Schema> = OnceLock::new();
-        SCHEMA.get_or_init(|| Schema::build(&crate::roots::definitions(), &Facts::read()))
+        SCHEMA.get_or_init(|| Schema::build(&crate::definitions::read(), &Facts::read()))
     }
 
     /// The type of a definition; one nobody knows is untyped.

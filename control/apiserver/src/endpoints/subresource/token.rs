@@ -24,7 +24,7 @@ pub(crate) async fn token(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let options = WriteOptions::parse(&context.query, context.user_agent(), "CreateOptions")?;
-    let mut request: TokenRequest = decoded(context, body, "TokenRequest").await?;
+    let mut request: TokenRequest = decoded(context, body).await?;
     let meta = &request.metadata;
     same(
         target,

@@ -41,7 +41,7 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn read() -> Source {
         Source {
-            raw: crate::roots::definitions(),
+            raw: crate::definitions::read(),
             facts: Facts::read(),
         }
     }

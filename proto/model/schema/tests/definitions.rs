@@ -1,7 +1,13 @@
-//! The types that the schema starts from: every kind that may be served, and what clients send beside objects.
+//! Checks that `src/data/definitions.json.gz` has the schemas of `k8s-openapi`, and writes it if `RECORD` is set.
 //!
-//! Upstream: `pkg/generated/openapi`. Everything these types refer to comes along by itself.
+//! The roots are every kind that may be served, and the other types that clients send. The types that they refer to are included.
 
+use std::fs::File;
+use std::io::Write as _;
+
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
 use schemars::SchemaGenerator;
 use serde_json::{Map, Value};
 
@@ -12,8 +18,7 @@ macro_rules! roots {
     }};
 }
 
-/// Every definition by its published name, as JSON schema. Costs some milliseconds and megabytes: keep what you make of it.
-pub(crate) fn definitions() -> Map<String, Value> {
+fn definitions() -> Map<String, Value> {
     let mut generator = SchemaGenerator::default();
     roots!(generator, k8s_openapi::api::admissionregistration::v1 => MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, MutatingWebhookConfiguration, ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding, ValidatingWebhookConfiguration);
     roots!(generator, k8s_openapi::api::apps::v1 => ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet);
@@ -40,7 +45,21 @@ pub(crate) fn definitions() -> Map<String, Value> {
     roots!(generator, k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1 => APIService);
     roots!(generator, k8s_openapi::apimachinery::pkg::apis::meta::v1 => APIGroup, APIGroupList, APIResourceList, APIVersions, DeleteOptions, ListMeta, ObjectMeta, Patch, Status);
     roots!(generator, k8s_openapi::apimachinery::pkg::version => Info);
-    let mut definitions = generator.take_definitions(false);
-    crate::older::extend(&mut definitions);
-    definitions
+    generator.take_definitions(false)
+}
+
+#[test]
+fn the_stored_definitions_are_those_of_k8s_openapi() {
+    let path = "src/data/definitions.json.gz";
+    let json = serde_json::to_string(&definitions()).unwrap();
+    if std::env::var_os("RECORD").is_some() {
+        let mut file = GzEncoder::new(File::create(path).unwrap(), Compression::best());
+        file.write_all(json.as_bytes()).unwrap();
+        file.finish().unwrap();
+    }
+    let stored = std::io::read_to_string(GzDecoder::new(File::open(path).unwrap())).unwrap();
+    assert!(
+        stored == json,
+        "{path} is outdated: run `RECORD=1 cargo test -p caravel-schema --test definitions`"
+    );
 }
