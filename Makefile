@@ -19,7 +19,7 @@ override ARCH := $(subst x86_64,amd64,$(subst aarch64,arm64,$(or $(ARCH),$(HOST_
 FOREIGN := $(filter-out $(HOST_ARCH),$(ARCH))
 no_test_hooks = grep -qE 'CARAVEL_(SABOTAGE|TEST_|SLOW_POLLS)' $(1); [[ $$? == 1 ]] || { echo "$(1) is unreadable, or was built with the feature sabotage or test-hooks" >&2; exit 1; }
 
-NEED_ROOT := up down test test-release fresh conformance bench chaos soak twin differential vm images lab-ready
+NEED_ROOT := up down test test-all test-release fresh conformance bench chaos soak twin differential vm images lab-ready
 .PHONY: help build check sim fuzz lint deps package release ui as-root $(NEED_ROOT)
 .NOTPARALLEL:
 
@@ -34,7 +34,8 @@ else
 help:
 	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer; LAB_FLAGS=--isolated for no outside access"
 	@echo "make down   stop that cluster and remove every trace of it"
-	@echo "make test   everything that is tested, on a debug build; PARTS=e2e ONLY=network for less, LABS=N at a time"
+	@echo "make test   the crates' tests, the simulations and each feature's main path on real clusters; ONLY=network for some scripts, LABS=N at a time"
+	@echo "make test-all  also the lints, the long scripts, twin and differential; it resumes after an interruption"
 	@echo "make check  lints and the tests that need no root; tests that passed and have not changed do not run again"
 	@echo "make fresh  make up and make test as a user with sudo, in a new minimal Debian; GOALS=up for one, more in tests/fresh-machine"
 	@echo "make test-release  the tests on real clusters, with the release program"
@@ -80,20 +81,23 @@ down:
 	@rm -f .tools/kubeconfig
 
 test: images
-	@deploy/setup/install-packages ui lint test differential
+	@deploy/setup/install-packages ui crates test differential $(filter lint twin,$(PARTS))
 	@tests/run-all
+
+test-all:
+	@$(MAKE) --no-print-directory test PARTS='crates checks lint sim e2e long acceptance twin differential' RESUME=$(TARGET)/test-all
 
 check: deps
 	@deploy/setup/preflight check
-	@deploy/setup/install-packages ui lint
-	@PARTS='crates checks' CHANGED=1 $(AS_USER) tests/run-all
+	@deploy/setup/install-packages ui crates lint
+	@PARTS='crates checks lint' CHANGED=1 $(AS_USER) tests/run-all
 
 fresh:
 	@deploy/setup/install-packages fresh
 	@tests/fresh-machine $(GOALS)
 
 test-release: images build
-	@$(MAKE) test PROGRAM=$(CARAVEL) PARTS='e2e acceptance'
+	@$(MAKE) test PROGRAM=$(CARAVEL) PARTS='e2e long acceptance'
 
 sim: deps
 	cargo run --profile sim --locked -p caravel-sim -- --seeds $(or $(SEEDS),500) --twice 20 --jobs $(shell nproc)

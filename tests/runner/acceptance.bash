@@ -18,9 +18,11 @@ acceptance() { # OPTIONS OF THE SUITE: racy cases that fail are left to retry_ca
   grep -qE '^[0-9]+ passed, [1-9]' "$TMPDIR/cases.log" && sed -n 's/^FAIL [0-9.]*s //p' "$TMPDIR/cases.log" | grep . > "$TMPDIR/failed" || return
   if grep -vxFf <(cut -s -f1 tests/acceptance.txt) "$TMPDIR/failed"; then return 1; fi
   cat "$TMPDIR/failed" >> "$work/failed-cases"
+  touch "$TMPDIR/needs-retry"
   { printf '\n==> why cases were retried\n' && grep -E '^(FAIL |    )' "$TMPDIR/cases.log" | cut -c 1-300; } >> "$work/reasons"
 }
 retry_cases() {
+  touch "$TMPDIR/needs-retry"
   (($(wc -l < "$work/failed-cases") <= 5)) || { echo "too many to retry: $(xargs < "$work/failed-cases")"; return 1; }
   run_cases "$work/failed-cases"
   local status=$?

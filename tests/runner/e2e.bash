@@ -66,6 +66,8 @@ e2e_in_shared_lab() { # SCRIPT
   fi
   run_script "$1" || return
   basename "$1" .sh >> "$TMPDIR/earlier"
+  # A deleted namespace is emptied only after five seconds.
+  touch "$TMPDIR/waiting"
   remove_namespaces > /dev/null 2>&1
   if lab_state | diff "$TMPDIR/state" -; then touch "$TMPDIR/reusable"; else echo 'the lab has changed, and is not used again'; fi
 }
@@ -83,14 +85,34 @@ selected_scripts() { # prints those that ONLY names
   done
 }
 
-add_e2e() {
-  local script class seconds
+add_script() { # SCRIPT SECONDS TITLE [COMMAND-PREFIX]
+  local class
+  class=$(header "$1" tags | grep -owE 'sensitive|heavy|wide')
+  if [[ -z $(header "$1" tags) ]]; then
+    add_job shared "${2:-10}" "$3" "${@:4}" e2e_in_shared_lab "$1"
+  else
+    add_job "${class:-normal}" "${2:-20}" "$3" "${@:4}" e2e "$1"
+  fi
+}
+main_path_of() { export MAIN_PATH_ONLY=1 && "$@"; } # COMMAND...
+
+# Adds the short scripts, and the main paths of the long ones unless those will run whole.
+add_short_scripts() {
+  local script seconds
   for script in $scripts; do
-    class=$(header "$script" tags | grep -owE 'sensitive|heavy|wide') seconds=$(header "$script" seconds)
-    if [[ -z $(header "$script" tags) ]]; then
-      add_job shared "${seconds:-10}" "${script#tests/}" e2e_in_shared_lab "$script"
-    else
-      add_job "${class:-normal}" "${seconds:-20}" "${script#tests/}" e2e "$script"
+    seconds=$(header "$script" seconds)
+    if [[ -z $(header "$script" long) ]]; then
+      add_script "$script" "$seconds" "${script#tests/}"
+    elif [[ $seconds ]] && ! wanted long; then
+      add_script "$script" "$seconds" "${script#tests/}, its main path" main_path_of
     fi
+  done
+}
+
+add_long_scripts() { # SUBJECT: `data` for the scripts on upgrades and stored data, or empty for the others
+  local script seconds subject
+  for script in $scripts; do
+    read -r seconds subject <<< "$(header "$script" long)"
+    if [[ $seconds && $subject == "$1" ]]; then add_script "$script" "$seconds" "${script#tests/}"; fi
   done
 }

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Runs jobs side by side and prints each one's log, whole, when it ends. The caller sets $work, LABS and CARAVEL.
+# Runs jobs side by side and prints each one's log, whole, when it ends. The caller sets $work, LABS and CARAVEL, and sources resume.bash.
 #
 #   class       runs
 #   sensitive   first, with half as many labs at a time, and never beside a heavy or background job
@@ -8,16 +8,22 @@
 #   heavy       likewise, after the sensitive jobs
 #   wide        as heavy, but counts as three labs, since it would time out on one lab's share of the CPU
 #   background  at the lowest priority, after the sensitive jobs: one at a time beside labs, and otherwise two
+#
+# A job that has created the file `waiting` in its directory no longer counts as a lab.
+# A job fails when it has run for TIME_LIMIT seconds, by default half an hour and six times its estimate. While $deadline is set, in
+# seconds since 1970, a job that might not finish by then is skipped.
 # shellcheck disable=SC2154 # the caller sets $work
-job_titles=() job_classes=() job_commands=() job_began=() job_dirs=() job_queue=() idle_dirs=()
+job_titles=() job_classes=() job_seconds=() job_commands=() job_began=() job_dirs=() job_queue=() idle_dirs=()
 declare -A job_running=() # process group -> job
 
 add_job() { # CLASS SECONDS TITLE COMMAND...: the longest jobs start first
+  if has_passed "$3"; then return; fi
   job_queue+=("$([[ $1 == sensitive ]] && echo 1 || echo 0) $2 ${#job_titles[@]}")
-  job_classes+=("$1") job_titles+=("$3") job_commands+=("${*@Q}")
+  job_classes+=("$1") job_seconds+=("$2") job_titles+=("$3") job_commands+=("${*@Q}")
 }
 
 record() { printf '%-4s %4d s  %s\n' "$@" >> "$work/results"; } # VERDICT SECONDS TITLE
+record_skipped_parts() { sort -u "$CARAVEL_SKIPPED" | while read -r part; do record skip 0 "$part"; done; }
 
 # Nodes call syncfs when they unpack an image, so on a shared file system one lab would stall the Raft logs of all others. Each
 # job gets its own, backed by memory. It is ext4: on tmpfs, no test could tell a Secret volume from a directory on the disk.
@@ -44,7 +50,7 @@ start_job() { # JOB
   if [[ ${job_classes[$1]} == shared ]] && ((${#idle_dirs[@]})); then
     dir=${idle_dirs[-1]}
     unset 'idle_dirs[-1]'
-    rm "$dir/reusable"
+    rm -f "$dir"/{reusable,waiting}
   else
     mkdir "$dir"
     [[ ${job_classes[$1]} == background ]] || ((EUID != 0)) || mount_scratch "$dir" || echo "no loop device: ${job_titles[$1]} runs on the shared disk"
@@ -88,7 +94,7 @@ reasons() { # JOB
 }
 
 finish_job() { # PROCESS-GROUP
-  local job=${job_running[$1]} verdict=ok
+  local job=${job_running[$1]} verdict=ok is_final=1
   local dir=${job_dirs[job]}
   wait "$1"
   case $? in
@@ -101,16 +107,26 @@ finish_job() { # PROCESS-GROUP
   cat "$work/$job.log"
   [[ $verdict != FAIL || ! -d $dir/lab/logs ]] || tail -n 15 "$dir"/lab/logs/*.log
   [[ $verdict != FAIL ]] || reasons "$job" >> "$work/reasons"
+  [[ ! -e $dir/needs-retry ]] || is_final=0
   if [[ $verdict == ok && -e $dir/reusable ]]; then idle_dirs+=("$dir"); else sweep "$dir" || verdict=FAIL; fi
+  if [[ $verdict == ok ]] && ((is_final)); then remember_pass "${job_titles[job]}"; fi
   unset "job_running[$1]"
   [[ $verdict != skip ]] || job_titles[job]+=": $(sed -n '$s/^skipped: //p' "$work/$job.log")"
   record $verdict $((SECONDS - job_began[job])) "${job_titles[job]}"
   tail -n 1 "$work/results"
 }
 
+is_working() { [[ ! -e ${job_dirs[$1]}/waiting ]]; } # JOB
+count_working() { # sets $working
+  local job
+  working=0
+  for job in "${job_running[@]}"; do if is_working "$job"; then working=$((working + 1)); fi; done
+}
+
 may_start() { # JOB
   local other labs=0 background=0 sensitive=0
   for other in "${job_running[@]}"; do
+    is_working "$other" || continue
     case ${job_classes[other]} in
       background) background=$((background + 1)) ;;
       wide) labs=$((labs + 3)) ;;
@@ -125,23 +141,43 @@ may_start() { # JOB
   esac
 }
 
+# On a busy machine that is half as fast, a job takes up to three times its estimate, and its lab a minute.
+has_time_for() { [[ -z ${deadline:-} ]] || ((EPOCHSECONDS + 3 * job_seconds[$1] + 60 < deadline)); } # JOB
+
+enforce_time_limit() { # PROCESS-GROUP
+  local job=${job_running[$1]} pids
+  local limit=${TIME_LIMIT:-$((1800 + 6 * job_seconds[job]))}
+  ((SECONDS - job_began[job] > limit)) || return 0
+  echo "FAIL the job exceeded its time limit of $limit s" >> "$work/$job.log"
+  mapfile -t pids < <(descendants "$1")
+  kill -KILL -- "-$1" "${pids[@]}" 2> /dev/null
+}
+
 run_jobs() {
-  local waiting=() i group running
+  local waiting=() i group before working
   ((${#job_queue[@]})) || return 0
   mapfile -t waiting < <(printf '%s\n' "${job_queue[@]}" | sort -k1,1nr -k2,2nr -k3,3n | cut -d' ' -f3)
   job_queue=()
   while ((${#waiting[@]} + ${#job_running[@]})); do
     for i in "${!waiting[@]}"; do
       may_start "${waiting[i]}" || continue
-      start_job "${waiting[i]}"
+      if has_time_for "${waiting[i]}"; then
+        start_job "${waiting[i]}"
+      else
+        record skip 0 "${job_titles[waiting[i]]}: too little time was left"
+      fi
       unset "waiting[i]"
     done
-    # No other job can start until one has ended.
-    running=${#job_running[@]}
-    while ((running && ${#job_running[@]} == running)); do
+    # No other job can start until one has ended, or only waits.
+    count_working
+    before="${#job_running[@]} $working"
+    while ((${#job_running[@]})) && [[ "${#job_running[@]} $working" == "$before" ]]; do
       # Not `wait -n`, which misses a job that ended before it was called.
       sleep 0.3
-      for group in "${!job_running[@]}"; do kill -0 "$group" 2> /dev/null || finish_job "$group"; done
+      for group in "${!job_running[@]}"; do
+        if kill -0 "$group" 2> /dev/null; then enforce_time_limit "$group"; else finish_job "$group"; fi
+      done
+      count_working
     done
   done
   sweep_idle
