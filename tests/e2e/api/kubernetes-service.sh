@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # The API's own Service comes back, and has the living servers behind it.
+# long: 15
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 service() { kubectl -n default get service kubernetes -o jsonpath='{.spec.clusterIP}'; }
 listed() { kubectl -n default get endpointslice kubernetes -o jsonpath='{.endpoints[*].addresses[0]}' | tr ' ' '\n' | sort | xargs; }

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # pods/proxy and services/proxy: by name, number and scheme; no credentials reach the pod, and no endpoint leads elsewhere.
+# seconds: 30
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 work=$(mktemp -d)
 trap 'kubectl delete namespace "$NS" "$NS-other" --ignore-not-found --wait=false; rm -rf "$work"' EXIT

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # An application works again after it is exported, deleted and created without status, UIDs and owners, as a backup tool does.
 # Three namespaces are restored: in Velero's order, reversed, and shuffled by SEED.
-# seconds: 25
+# long: 20 data
 # tags: own-lab
 # shellcheck disable=SC2154 # own-lab.bash sets $work
 here=$(dirname "${BASH_SOURCE[0]}")

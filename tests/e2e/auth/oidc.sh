@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # OIDC by flags and by file, and the web UI's token relay.
-# seconds: 50
+# seconds: 15
+# long: 30
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
@@ -134,6 +135,7 @@ has "$(relay '"refreshToken": "a"' "$second")" 'is not configured'
 has "$(relay "\"refreshToken\": \"$(printf '%40000s' '')\"")" '"code":413'
 is "$(code /ui/oidc/token --data '{}')" 415
 ok "the web UI's relay redeems a code and a refresh token, at configured providers only"
+end_of_main_path
 
 kill -STOP "$(< "$dir/one/pid")"
 code /api --header "Authorization: Bearer $old" > "$dir/waited" &

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Eleven years pass for a running server and node, and for a node that is off. Only the daemons' clocks move.
-# seconds: 50
+# seconds: 10
+# long: 35
 # tags: own-lab
 # shellcheck disable=SC2154 # own-lab.bash sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -46,6 +47,7 @@ eventually 90 is_valid_then "$(address node-1):10250"
 eventually 60 gives "$(< "$work/ca")" kubectl exec steady -- cat /var/run/secrets/kubernetes.io/serviceaccount/ca.crt
 is "$(container)" "$before"
 ok "running daemons renew their certificates, the kubeconfig and the CA"
+end_of_main_path
 
 lab start node-2
 runs_pod node-2 returned

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # A chart that brings a metrics APIService installs without --take-ownership, and the built-in API returns when it is uninstalled.
+# long: 30
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 work=$(mktemp -d)
 export HELM_CACHE_HOME=$work/cache HELM_CONFIG_HOME=$work/config HELM_DATA_HOME=$work/data

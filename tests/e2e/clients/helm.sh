@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Helm, unmodified, installs, tests, upgrades, rolls back and uninstalls: the example's chart, and the one that `helm create` writes.
 # A third chart brings its own kind in crds/.
-# seconds: 80
+# seconds: 30
+# long: 60
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 chart=$(dirname "${BASH_SOURCE[0]}")/../../../examples/welcome
 tmp=$(mktemp -d)
@@ -32,9 +33,11 @@ cycle() { # Helm's FLAG that takes back what does not get ready
   has "$(cat "$tmp/refused")" 'pre-upgrade hooks failed'
   shows Ahoy
 
-  if h upgrade front "$chart" --set image.tag=nowhere "$1" --timeout 12s > "$tmp/refused" 2>&1; then die 'an image that is nowhere got ready'; fi
-  has "$(cat "$tmp/refused")" 'rolled back'
-  is "$(image)" nginx:1.16.1
+  if is_long_run; then
+    if h upgrade front "$chart" --set image.tag=nowhere "$1" --timeout 12s > "$tmp/refused" 2>&1; then die 'an image that is nowhere got ready'; fi
+    has "$(cat "$tmp/refused")" 'rolled back'
+    is "$(image)" nginx:1.16.1
+  fi
 
   h rollback front 1 --wait --timeout 90s > /dev/null
   eventually 10 shows 'Welcome aboard'
@@ -44,6 +47,8 @@ cycle() { # Helm's FLAG that takes back what does not get ready
   # Helm leaves hooks where it does not say otherwise.
   k delete pod front-welcome-check front-welcome-test --ignore-not-found --now > /dev/null
   eventually 30 nothing_left front
+  ok "Helm $("$helm" version --template '{{.Version}}')"
+  is_long_run || return 0
 
   h create "$tmp/created" > /dev/null
   sed -i 's/image: busybox$/image: busybox:1.36/' "$tmp/created/templates/tests/test-connection.yaml"
@@ -53,7 +58,7 @@ cycle() { # Helm's FLAG that takes back what does not get ready
   k delete pod other-created-test-connection --ignore-not-found --now > /dev/null
   eventually 30 nothing_left other
   rm -rf "$tmp/created"
-  ok "Helm $("$helm" version --template '{{.Version}}')"
+  ok 'the chart of `helm create`'
 }
 
 mkdir -p "$tmp/flags/crds" "$tmp/flags/templates"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # An old kubectl and a current one do the everyday things.
-# seconds: 60
+# seconds: 50
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 refused() { # COMMAND...: fails, with a sentence
   local out
@@ -65,6 +65,8 @@ everyday() { # KUBECTL
   ok "kubectl $version"
 }
 tmp=$(mktemp -d)
+# A pod has metrics only after two scrapes. This one is old enough when `top` needs them.
+k run measured --image=busybox:1.36 -- sleep 3600 > /dev/null
 if command -v kubectl-old > /dev/null; then everyday kubectl-old; else skip_part 'kubectl-old is not on PATH'; fi
 everyday kubectl
 rm -rf "$tmp"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The web UI in Chromium: through `caravel ui` as the administrator, and at the API's port with a token and with OIDC.
-# seconds: 180
+# seconds: 90
+# long: 170
 # tags: own-lab heavy
 # Chromium aborts its requests whenever an interface changes, as when another lab starts, so it gets a network of its own.
 if [[ -z ${IN_NAMESPACE:-} ]]; then
@@ -22,7 +23,7 @@ clean() { # EXIT-STATUS
 trap 'clean $?' EXIT
 
 kubectl create -f "$ui/tests/browser/objects.yaml" -f "$ui/tests/browser/market.yaml" > /dev/null
-kubectl create -f "$ui/tests/browser/overview.yaml" > /dev/null
+if is_long_run; then kubectl create -f "$ui/tests/browser/overview.yaml" > /dev/null; fi
 kubectl create namespace many > /dev/null
 for i in {1..260}; do echo "{\"apiVersion\": \"v1\", \"kind\": \"ConfigMap\", \"metadata\": {\"name\": \"c-$i\"}}"; done |
   kubectl --namespace many create --validate=false -f - > /dev/null
@@ -43,7 +44,7 @@ sed -i "s|\"jwt\": \[|&$down,|" "$dir/provider/authentication.yaml"
 mv "$dir/provider/authentication.yaml" "$dir/authentication.yaml"
 
 # First, since it deletes its crashing pods.
-CARAVEL=$CARAVEL "$ui/test" overview
+if is_long_run; then CARAVEL=$CARAVEL "$ui/test" overview; fi
 
 # shellcheck disable=SC2016 # for that script
 printf '#!/bin/sh\necho "$1" > "$0.link"\n' > "$dir/browser"
@@ -54,7 +55,9 @@ eventually 60 grep -q ticket= "$dir/browser.link"
 LINK=$(< "$dir/browser.link")
 KEY_LINK=$(< "$dir/printed")
 export LINK KEY_LINK SERVER ISSUER CARAVEL
-"$ui/test" sign-in logs pages
+"$ui/test" sign-in
+if is_long_run; then "$ui/test" logs; fi
+"$ui/test" pages
 
 status() { curl -sS --noproxy '*' --path-as-is --output /dev/null --write-out '%{http_code}' "${LINK%%/ui/*}$1" "${@:2}"; }
 is "$(status /api/v1/secrets --header "Authorization: Bearer $(sed 's/.*key=//' "$dir/printed")")" 200

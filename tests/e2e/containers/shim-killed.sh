@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # A killed shim takes its container with it and nothing else, and the container is started again.
+# long: 20
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 mark=36$$ # All labs on the machine share its process list.
 k apply -f - > /dev/null << END

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A small device plugin offers the devices a, b and c, and prefers the last that is free.
-# seconds: 30
+# seconds: 5
+# long: 40
 # tags: own-lab
 # shellcheck disable=SC2154,SC2016 # own_lab sets $work; variables in quotes are for the pod's shell
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -33,6 +34,7 @@ has "$(< "$work/hook")" '"bundle"'
 is "$(calls 'prestart c')" 2
 gives 'first main example.com/widget c' on node-1 "$PLUGINS pod-resources"
 ok "a container gets its init container's device, with variables, mounts and CDI edits"
+end_of_main_path
 
 echo Unhealthy > "$work/fault.b"
 watch_gives 30 '3 2' counts

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A small DRA driver offers the devices a and b on each of two nodes. One node's driver misbehaves, and the other's disappears.
-# seconds: 55
+# seconds: 10
+# long: 35
 # tags: own-lab
 # shellcheck disable=SC2154,SC2016 # own_lab sets $work; variables in quotes are for the pod's shell
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -50,6 +51,7 @@ gives a gadget third
 is "$(calls 'release second-gadget-') $(calls 'prepare large')" '1 1'
 eventually 30 gives 2 claims
 ok "a device is allocated once, also after a restart of the server and the daemon"
+end_of_main_path
 
 lab reboot node-1
 event FailedPrepareDynamicResources 'gadget.example.com is not registered'

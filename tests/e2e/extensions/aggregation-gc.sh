@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Owners and dependents across an extension server, and a namespace that takes its objects there with it.
+# long: 30
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 work=$(mktemp -d)
 export KUBECACHEDIR=$work/cache

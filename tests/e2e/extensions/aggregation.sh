@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # An APIService whose server demands the front proxy's certificate: identity, discovery, OpenAPI, trust and availability.
+# seconds: 35
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 work=$(mktemp -d)
 trap 'kubectl delete apiservice v1.wishes.example.com --ignore-not-found; kubectl delete namespace "$NS" --wait=false; rm -rf "$work"' EXIT

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Pebble, a private CA inside the lab, issues and renews certificates for an Ingress and a Gateway. It remembers every proof, as public
 # CAs do, so another namespace would get them for nothing. The unit tests of control/acme have rate limits and renewal information.
-# seconds: 40
+# seconds: 30
 # tags: own-lab
 # shellcheck disable=SC2154 # own-lab.bash sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The built-in Ingress controller: HTTPS, HTTP/2, WebSocket and gRPC, bad requests, and no request lost to a rollout or a dead daemon.
-# seconds: 40
+# seconds: 20
+# long: 35
 # tags: fresh-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 work=$(mktemp -d)
@@ -112,6 +113,7 @@ event InvalidAnnotation 'typo: "1": unknown annotation'
 event BackendNotFound 'Service none does not exist'
 grep -q "ingress=$NS/odd .*status=504" "$LAB/logs/node-1.log"
 ok "gRPC and WebSocket pass; hung backends and slow, large and ambiguous requests get their errors"
+end_of_main_path
 
 k rollout status deployment web --timeout=90s
 # shellcheck disable=SC2016

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `caravel install` announces only what its daemon does, and `doctor` reports a daemon that would not start again.
-# seconds: 20
+# long: 15
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 work=$(mktemp -d)

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Two labs live side by side; `down` leaves nothing behind, also after a crash.
+# long: 15
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 other=$(mktemp -d)/lab
 traces() { # ID: what that lab has in this machine, a line each

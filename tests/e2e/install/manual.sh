@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Every caravel and kubectl command of docs/start/install.md and docs/operate/cluster.md, as written, with the Debian package's program on three emptied hosts of a lab.
 # These have no systemd, so the daemons are started as `caravel install` says for that case.
-# seconds: 65
+# seconds: 20
+# long: 35 data
 # tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 docs=$(dirname "${BASH_SOURCE[0]}")/../../../docs
@@ -103,6 +104,7 @@ eventually 60 shows $second manual $first 'caravel member list'
 eventually 60 manual $first 'caravel member transfer-leadership'
 eventually 60 manual $first 'caravel certificate rotate-keys'
 ok 'several machines: joined and operated'
+end_of_main_path
 
 backup=FILE=$work/one.snapshot
 eventually 60 on $first 'kubectl annotate --overwrite namespace default state=saved'

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # What a released program stored opens whole in this one: its data directory and its backup, under its configuration file.
 # So do the disks of its node (tests/upgrade/open-node). Then this program is used as that one was (tests/upgrade/drive).
-# seconds: 120
+# seconds: 40
+# long: 110 data
 # tags: own-lab
 # shellcheck disable=SC2154 # lib.bash sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/skip.bash"
@@ -15,11 +16,14 @@ same() { # WHAT: the objects are those that the release had
   everything > "$work/everything.json"
   python3 -B whole.py <(xz -dc "${release%.tar.xz}/everything.json.xz") "$work/everything.json"
 }
+# The main path opens what the latest release stored.
+releases=(0.5.0.tar.xz) disks=(0.5.0/machines.tar.xz)
+if is_long_run; then releases=(*.tar.xz) disks=(*/machines.tar.xz); fi
 # Beside the rest, since a node mostly waits.
-(for machines in */machines.tar.xz; do ./open-node "$machines"; done) &
+(for machines in "${disks[@]}"; do ./open-node "$machines"; done) &
 nodes=$!
 trap 'wait "$nodes" || true; leave' EXIT
-for release in *.tar.xz; do
+for release in "${releases[@]}"; do
   rm -rf "${work:?}"/{data,etc,generation}
   tar -C "$work" -xJf "$release"
   start "$CARAVEL"
@@ -42,7 +46,7 @@ for release in *.tar.xz; do
   echo "ok   ${release%.tar.xz}: its data and its backup open whole, and are written on"
   ./drive "${release%.tar.xz}"
 done
-./rotating-ca open "$CARAVEL"
+if is_long_run; then ./rotating-ca open "$CARAVEL"; fi
 ./nul-names open "$CARAVEL"
 ./restic-repository open "$CARAVEL"
 wait "$nodes"

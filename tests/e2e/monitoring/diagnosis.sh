@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # `caravel doctor` finds nothing on a healthy cluster, also during a rollout, and names at least 28 of 30 simultaneous faults.
 # The report that the web UI shows has the same findings, within the viewer's rights.
-# seconds: 90
+# seconds: 30
+# long: 80
 # tags: own-lab
 # shellcheck disable=SC2154 # the support files set $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -98,10 +99,6 @@ fault 'node-1: its next start would fail.*max_pods' echo 'max_pods: 9' >> "$LAB/
 fault 'node node-2 does not send heartbeats' lab kill node-2
 is ${#expected[@]} 30
 
-report() { api "/api/v1$1/pods?report=problems" "${@:2}"; } # NAMESPACE-PATH [OPTIONS OF CURL]
-# This fault has the longest grace period. The report is cheaper to poll than doctor.
-only_errors() { gives 502 status bad-gateway && gives 200 status web && shows BackendFailing report ''; }
-eventually 120 only_errors
 names() { # NUMBER
   local pattern named=0
   "$CARAVEL" doctor > "$work/said" && return 1
@@ -111,6 +108,14 @@ names() { # NUMBER
   echo "$named of 30 faults are named"
   ((named >= $1))
 }
+# Most faults are named within seconds. The others have a grace period.
+is_long_run || eventually 60 names 15
+end_of_main_path
+
+report() { api "/api/v1$1/pods?report=problems" "${@:2}"; } # NAMESPACE-PATH [OPTIONS OF CURL]
+# This fault has the longest grace period. The report is cheaper to poll than doctor.
+only_errors() { gives 502 status bad-gateway && gives 200 status web && shows BackendFailing report ''; }
+eventually 120 only_errors
 names 30 || eventually 30 names 28 || die "$(< "$work/said")"
 cat "$work/said"
 lacks healthy/ cat "$work/said"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # ServiceMonitors and PodMonitors feed custom metrics.
-# seconds: 50
+# seconds: 25
+# long: 55
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 dir=$(mktemp -d)
 definitions=(crd/{servicemonitors,podmonitors}.monitoring.coreos.com crd/queues.monitored.example.com)
@@ -95,6 +96,7 @@ event() { watch_shows 60 "$2" k get events --field-selector "involvedObject.kind
 event NotScraped 'spec.endpoints[1].basicAuth: not supported'
 event FieldIgnored 'spec.endpoints[0].interval: ignored'
 ok "events name the fields that are not followed"
+end_of_main_path
 k delete podmonitor more > /dev/null
 eventually 120 metric queues.monitored.example.com/mail/depth NotFound
 ok "the metrics of a deleted monitor are gone"

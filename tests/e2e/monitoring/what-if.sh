@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # `caravel doctor` predicts what a node's failure costs. The node then fails, the prediction holds, and the suggested command helps.
-# seconds: 35
+# seconds: 5
+# long: 20
 # tags: own-lab
 # shellcheck disable=SC2154 # the support files set $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -39,6 +40,7 @@ kubectl create clusterrole nodes --verb list --resource nodes > /dev/null
 kubectl create clusterrolebinding nodes --clusterrole nodes --user viewer > /dev/null
 eventually 30 shows 'pods is forbidden' api '/api/v1/nodes?report=failure' --header 'Impersonate-User: viewer'
 ok 'the report needs the right to list all pods'
+end_of_main_path
 
 lab kill node-2 > /dev/null
 watch_shows 90 Running kubectl get pods --selector app=web --field-selector spec.nodeName=node-1

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The reference CNI plugins as the pod network, plugins that misbehave, and plugins chained onto the built-in network.
-# seconds: 90
+# seconds: 15
+# long: 45
 # tags: own-lab
 # shellcheck disable=SC2154 # own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -53,6 +54,7 @@ eventually 60 gives on-1 from_pod on-2 "$(ip_of on-1)" 8080
 kubectl delete pod limited > /dev/null
 eventually 60 gives xxx held node-1
 ok "NetworkPolicy is enforced between neighbours on the plugin's bridge, and a deleted pod leaves nothing"
+end_of_main_path
 
 mv "$two/cni-conf/10-lab.conflist" "$work/list"
 echo '{' | put "$two/cni-conf/00-broken.conflist"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # An application on two nodes behind different NATs: it is reached, autoscaled and read, and the wire shows no clear text.
-# seconds: 90
+# seconds: 30
+# long: 70
 # tags: own-lab
 # shellcheck disable=SC2154 # own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -42,6 +43,7 @@ call_both_ways() { call_host_pod server-1 node-2 && call_host_pod node-2 server-
 capture call_both_ways
 host_pods_were_encrypted
 ok "pods, nodes and the Ingress proxy reach hostNetwork pods on both sides of a NAT, encrypted"
+end_of_main_path
 
 key=$(< "$LAB/hosts/node-1/lib/node/wireguard/key")
 lacks "$key" kubectl get nodes --output yaml

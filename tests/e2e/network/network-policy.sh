@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # NetworkPolicies filter real packets: on one node, between nodes and through a Service.
+# seconds: 35
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 read -r here there _ <<< "$(kubectl get nodes -o jsonpath='{.items[*].metadata.name}')"
 

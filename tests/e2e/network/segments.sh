@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # A dual-stack cluster on two segments: routes and VXLAN, Services, DNS, policies, what `doctor --network` says of faults, and
 # WireGuard, switched on and off while it runs.
-# seconds: 140
+# seconds: 20
+# long: 80
 # tags: own-lab
 # shellcheck disable=SC2154 # own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -77,6 +78,7 @@ on node-2 'nft flush ruleset; ip link delete caravel-vxlan'
 eventually 30 from_pod on-1 "$six" 8080
 eventually 30 on node-2 'nft list table inet caravel-vxlan'
 ok "only nodes can send into the tunnel, and it is restored"
+end_of_main_path
 
 doctor() { "$CARAVEL" doctor --network; }
 router() { on router "nft 'add table inet t; delete table inet t; table inet t { chain c { type filter hook prerouting priority -450; $1 }; }'"; }

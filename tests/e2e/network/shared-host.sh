@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A node shares its machine with firewalls and other networks.
-# seconds: 45
+# seconds: 10
+# long: 25
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/network.bash
@@ -30,6 +31,7 @@ on node-1 'iptables -P FORWARD DROP; iptables -I INPUT -j DROP; iptables -I FORW
   iptables -I INPUT -i eth0 -j ACCEPT; iptables -I INPUT -i lo -j ACCEPT'
 eventually 20 from_pod on-1 far 8765
 ok "pods pass the last rules of iptables"
+end_of_main_path
 
 doctor_says 'keeps pods from reaching cluster DNS and the API'
 is "$(node_condition node-1 Ready status)" True

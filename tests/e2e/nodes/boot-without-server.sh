@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A node that boots without a server starts its static pods, and keeps their containers when the server returns.
-# seconds: 40
+# seconds: 20
+# long: 30
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/own-lab.bash
@@ -30,6 +31,7 @@ eventually 90 serves
 static kube-public host 'sleep 3600' 'hostNetwork: true'
 eventually 60 gives 'host web' starts
 ok "static pods start and get their host ports, except one that has finished and one that needs its NetworkPolicy"
+end_of_main_path
 
 lab kill node-1
 static default later 'sleep 3600'

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A pod fills its node's disk, then its inodes. The node evicts that pod and no other, and the pressure ends.
-# seconds: 65
+# seconds: 20
+# long: 60
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/own-lab.bash
@@ -30,6 +31,7 @@ kubectl wait '--for=jsonpath={.status.phase}=Failed' pod/failed --timeout=90s > 
 kubectl wait --for=condition=Ready pod/modest --timeout=90s > /dev/null
 pod bytes 'head -c 62000000 /dev/zero > /d/big'
 has "$(evicted bytes)" '137 The node was low on resource: ephemeral-storage.'
+end_of_main_path
 watch_shows 40 False node_condition node-1 DiskPressure status
 pod inodes 'seq 1500 | sed s,^,/d/, | xargs touch'
 has "$(evicted inodes)" '9 The node was low on resource: inodes.'

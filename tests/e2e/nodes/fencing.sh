@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The enforcers stop a fenced pod without the daemon and without each other, before it starts elsewhere. A named pipe is the watchdog.
-# seconds: 55
+# seconds: 35
+# long: 50 data
 # tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/own-lab.bash
@@ -66,6 +67,7 @@ eventually 30 shows V fed
 is "$(writers)" 'start node-1 start node-2'
 gives 0 k get pod plain --output 'jsonpath={.status.containerStatuses[0].restartCount}'
 ok "with the daemon and one enforcer frozen, the pod moves and never has two writers; the watchdog is disarmed afterwards"
+end_of_main_path
 
 first=$(enforcer node-2 first)
 k annotate pod db-0 caravel.io/fencing-

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Other software changes a node's machine. The node repairs what it can, and is NotReady with a reason for the rest.
-# seconds: 50
+# seconds: 20
+# long: 55
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/own-lab.bash
@@ -38,6 +39,7 @@ eventually 20 grep 'forwarding external names.*127.0.0.77' "$LAB/logs/node-1.log
 cp "$IMAGES/pause.tar" "$LAB/hosts/node-1/lib/node/images/"
 eventually 25 shows pause:3.9 lab exec node-1 -- "$CARAVEL" image list
 ok "a new resolver and a new image archive need no restart"
+end_of_main_path
 
 old=$(address node-2) new=${old%.*}.202
 move node-2 "$old" "$new"

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # A node corrects its own status. The simulation has that of its pods, in timers/node-status.story.
+# long: 20
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 node='node-1'
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # With offline-cache, a node that boots without a server runs its pods, with volumes, DNS, Services, NetworkPolicies and Ingresses.
-# seconds: 80
+# seconds: 30
+# long: 60 data
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/own-lab.bash
@@ -136,6 +137,7 @@ lab reboot node-1 --graceful
 is_served
 eventually 30 gives 'friend obsolete stranger web' starts
 ok "after a reboot, pods have their volumes, variables and addresses; DNS, Services, the policy and the Ingress work"
+end_of_main_path
 
 node touch /run/starts/unready
 eventually 30 gives 'failed failed' sees friend

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # A node is Ready only if a container can run on it.
+# long: 25
 # tags: own-lab
 # shellcheck disable=SC2154 # own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Nodes behind NAT: every server reaches them through their tunnels, also with equal addresses, and after a NAT forgets or a server dies.
-# seconds: 110
+# seconds: 35
+# long: 55
 # tags: own-lab
 # shellcheck disable=SC2154 # own-lab.bash sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -80,6 +81,7 @@ eventually 60 shows Wish kubectl get --raw /apis/wishes.example.com/v1
 eventually 60 shows 418 k create quota none --dry-run=server
 kubectl delete apiservice/v1.wishes.example.com validatingwebhookconfiguration/hook > /dev/null
 ok "an aggregated API and a webhook"
+end_of_main_path
 
 # node-2 follows its interface, and then gets the address that node-1 has in its own network.
 old=$(address node-2 InternalIP) same=$(address node-1 InternalIP)

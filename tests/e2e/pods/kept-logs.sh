@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # `caravel logs` finds the logs of deleted pods and crashed containers, within the caller's rights and the nodes' limits.
-# seconds: 80
+# seconds: 10
+# long: 60
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/own-lab.bash
@@ -98,6 +99,7 @@ NS=flood shows 'cannot get resource "pods/log"' logs --kubeconfig "$dir/reader"
 audited() { grep 'serviceaccount:shop:reader' "$dir/audit.log" | grep text=started; }
 eventually 30 shows '"subresource":"log"' audited
 ok "a search needs the right to pods/log, for a namespace without resourceNames, and is audited"
+end_of_main_path
 
 NS=flood
 finds end --grep end

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Static pods from files and from a URL, through changes and restarts of the node.
-# seconds: 50
+# seconds: 10
+# long: 60
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 work=$(mktemp -d)
@@ -23,6 +24,11 @@ manifest served hello > "$work/pod.yaml"
 # shellcheck disable=SC2016 # for the shell on that host
 lab exec node-1 -- sh -c 'echo $$ > "$0/pid"; exec /usr/bin/python3 -m http.server -b 127.0.0.1 -d "$0" 18048' "$work" > /dev/null 2>&1 &
 eventually 30 test -d "$etc/static-pods"
+# The node reads the URL when it starts, and then every 20 s.
+if ! is_long_run; then
+  eventually 30 lab exec node-1 -- curl -fs --noproxy '*' http://127.0.0.1:18048/pod.yaml
+  restart
+fi
 manifest filed first | save
 eventually 60 shows first k logs filed-node-1
 manifest filed second | save
@@ -44,6 +50,7 @@ eventually 60 k exec filed-node-1 -- true
 eventually 60 container filed
 is "$(container filed) $(container served)" "$before"
 ok "a broken manifest, a deleted mirror and a restart of the node leave the containers alone"
+end_of_main_path
 
 lab kill node-1
 rm "$etc/static-pods/filed.yaml"

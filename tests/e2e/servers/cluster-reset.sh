@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # A rolled-back server catches up. It then survives alone and is reset, and the old servers return: the node refuses
 # them, also for joining and renewal, and they yield the API's address.
-# seconds: 70
+# seconds: 10
+# long: 30 data
 # tags: own-lab sensitive
 # shellcheck disable=SC2154 # own-lab.bash sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -46,6 +47,7 @@ eventually 60 gives last marked
 eventually 60 survivor run after --image=busybox:1.36 --command -- sleep 3600
 survivor wait --for=condition=Ready pod/after --timeout=120s
 ok "the reset kept the last write, and the node starts pods"
+end_of_main_path
 
 pinned=/var/lib/caravel/node/tls/cluster.json
 eventually 60 on node-1 grep '"generation":[1-9]' $pinned

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A panic in each component of a server and a node is noticed: the component restarts, or its daemon exits. A stall makes the node NotReady.
-# seconds: 55
+# seconds: 5
+# long: 25
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
@@ -59,6 +60,7 @@ kubectl expose deployment web --port 80 > /dev/null
 kubectl wait deployment web --for condition=Available --timeout=60s > /dev/null
 eventually 30 gives served kubectl exec deployment/web -- timeout 3 wget -qO- http://web
 ok 'after a panic in every running component, each has restarted, and a new pod is scheduled, run and routed to'
+end_of_main_path
 
 touch "$LAB/hosts/node-1/lib/faults/pods.stall" "$LAB/hosts/server-1/lib/faults/scheduler.stall"
 kubectl wait node node-1 --for condition=Ready=False --timeout=30s > /dev/null

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Three distant servers serve with default settings, and the lab's faults apply to pods. Under load and with packet loss: make chaos.
-# seconds: 35
+# seconds: 15
+# long: 50
 # tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/network.bash
@@ -26,6 +27,7 @@ for n in 1 2 3; do
   eventually 30 kubectl --server "https://$(host_ip "server-$n"):6443" label configmap far --overwrite "by-$n=yes"
 done
 is "$(field configmap/far '{.metadata.labels.*}')" 'yes yes yes'
+end_of_main_path
 names_distance() { [[ $("$CARAVEL" doctor) == *'a round trip from the leader to server'*transfer-leadership* ]]; }
 eventually 90 names_distance
 shared=$(host_ip node-1)

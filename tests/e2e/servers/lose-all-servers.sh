@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # All servers are lost with their disks. As in docs/operate/backups.md, a snapshot is restored on machines with other names and
 # addresses, and the nodes' containers run throughout.
-# seconds: 35
+# seconds: 15
+# long: 25 data
 # tags: own-lab sensitive
 # shellcheck disable=SC2154 # own-lab.bash sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -99,6 +100,7 @@ for node in node-1 node-2; do kubectl rollout status "deployment/$node" --timeou
 eventually 60 run 4
 eventually 90 fetches node-2
 ok "new pods are scheduled, and a new Service resolves and is reached"
+end_of_main_path
 
 # The first server has no `join`, and the others name only the first.
 for n in 2 3; do lab kill "server-$n"; done

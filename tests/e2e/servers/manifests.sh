@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A server's manifests directory: applied at start and on change, pruned, broken files reported, and servers with different copies.
-# seconds: 75
+# seconds: 10
+# long: 40
 # tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
@@ -47,6 +48,7 @@ watch_shows 120 'violates PodSecurity' events pod.yaml
 eventually 60 grep 'WARN.*broken.yaml.*line 6' "$LAB/logs/server-1.log"
 eventually 60 shows 'broken.yaml on server-1 is not applied' "$CARAVEL" doctor
 ok 'broken files are named with their line, and admission applies'
+end_of_main_path
 
 eventually 60 kubectl annotate configmap d caravel.io/manifest-
 eventually 60 kubectl label --overwrite configmap c original=true

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The key that all data is sealed with is replaced under load: used once every server holds it, the old one put aside.
-# seconds: 25
+# seconds: 12
+# long: 20 data
 # tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 other=$(mktemp -d)/lab load='' watch=''
@@ -73,6 +74,7 @@ done
 "$CARAVEL" doctor > "$other/said" || die "$(cat "$other/said")"
 on server-1 "$CARAVEL" snapshot verify "$other/old.snapshot" | grep '^whole: '
 ok "every server uses it and needs the old one no more; a backup of before can still be read"
+end_of_main_path
 
 own stop server-3
 "$CARAVEL" certificate rotate-keys --no-wait > /dev/null

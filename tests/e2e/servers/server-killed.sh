@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # kill -9 of the server while clients write: every object whose creation was acknowledged is there afterwards.
+# long: 15 data
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 acknowledged=$(mktemp)
 trap 'rm -f "$acknowledged"*; kubectl delete namespace "$NS" --wait=false > /dev/null 2>&1 || true' EXIT # the writers end with their file

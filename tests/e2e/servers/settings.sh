@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Cluster-wide settings: a joining server inherits them or is refused, only an edit changes them, and nodes refresh theirs.
-# seconds: 30
+# seconds: 12
+# long: 20 data
 # tags: own-lab sensitive
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/support/own-lab.bash
@@ -46,6 +47,7 @@ shows '"issuer":"https://issuer.test"' at server-1 get --raw /.well-known/openid
 shows '"authenticated":true' review server-1 "$earlier"
 shows '"audiences":["https://issuer.test"]' review server-3 "$(at server-1 create token default)"
 ok 'the issuer is inherited, earlier tokens stay valid, and a server that has not restarted accepts new ones'
+end_of_main_path
 
 lab stop server-3
 lab stop server-1

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # CSI volumes, with a small driver on each node. This script is the driver's attacher and resizer.
-# seconds: 90
+# seconds: 20
+# long: 45 data
 # tags: own-lab
 # shellcheck disable=SC2154 # own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -66,6 +67,7 @@ watch_gives 60 2Mi field pvc/one '{.status.capacity.storage}{.status.allocatedRe
 is "$(calls 'expand one 2097152')" 1
 eventually 90 shows 'used_bytes{namespace="default",persistentvolumeclaim="one"} 700' api /api/v1/nodes/node-1/proxy/metrics
 ok "inline volumes, block volumes, expansion and the driver's statistics"
+end_of_main_path
 
 for kind in hang refuse lie; do
   echo $kind > "$work/fault.$kind"

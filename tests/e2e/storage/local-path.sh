@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The provisioner local-path on disks without quotas. Quotas need `make vm`.
-# seconds: 45
+# seconds: 10
+# long: 20 data
 # tags: own-lab
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 # shellcheck source=tests/e2e/storage/volumes.bash
@@ -50,6 +51,7 @@ ready huge
 watch_shows 20 StorageOvercommitted events_of huge
 kubectl exec huge -- sh -c 'dd if=/dev/zero of=/data/file bs=1M; i=0; while touch /data/$((i += 1)); do :; done' 2> /dev/null || true
 ok "by default a claim larger than every disk still gets a volume, with a warning"
+end_of_main_path
 
 watch_shows 60 'VolumeOverCapacity: Volume "v" uses 3Mi, more than its size of 1Mi' events_of small
 metrics=$(kubectl get --raw "/api/v1/nodes/$(node_of small)/proxy/metrics")

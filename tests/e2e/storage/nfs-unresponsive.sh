@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # An NFS server that never answers. Real NFS mounts need `make vm`.
+# long: 25
 # tags: own-lab
 # shellcheck disable=SC2154 # own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"

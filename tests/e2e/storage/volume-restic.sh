@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # A local volume is backed up at one instant, opened by plain restic, moved, and restored after its node and its claim are lost.
-# seconds: 60
+# seconds: 35
+# long: 50 data
 # tags: own-lab heavy
 # shellcheck disable=SC2154 # own_lab sets work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -102,6 +103,7 @@ shows DeletionByVolumeOperation api "/api/v1/namespaces/default/pods?watch=true&
 eventually 60 ready db-0
 gives node-2 node_of db-0
 ok "the volume and its pod move"
+end_of_main_path
 
 target=$(path) old_path=/var/lib/caravel/volumes/${source##*/}
 resume_move 1 node-1 Switching "\"copy\": {\"path\": \"$old_path\", \"hasQuota\": false}"

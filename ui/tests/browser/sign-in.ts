@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import type { Page } from "playwright-core";
-import { browse, env, kubectl, open, press, region, sees, until } from "./browser";
+import { browse, env, kubectl, open, press, region, sees, type Steps, until } from "./browser";
 
 const SERVER = env("SERVER");
 const stored = (page: Page) => page.evaluate(() => sessionStorage.getItem("caravel.credentials"));
@@ -19,6 +19,17 @@ async function signInAtProvider(page: Page) {
   await sees(page, "jane@example.com");
   return new URL((await sent).url()).searchParams.get("prompt");
 }
+
+// This step waits for a token to age, so the main path of `make test` leaves it out.
+const refreshing: Steps = {
+  "the ID token is refreshed before it expires": async (page) => {
+    const first = await stored(page);
+    await until("there is a new token", async () => (await stored(page)) !== first);
+    kubectl("label pod greedy seen=yes");
+    await page.getByRole("link", { name: "greedy" }).click();
+    await sees(page, "seen=yes");
+  },
+};
 
 await browse([SERVER, env("ISSUER")], {
   "a wrong token is refused": async (page) => {
@@ -61,11 +72,5 @@ await browse([SERVER, env("ISSUER")], {
     await page.getByRole("link", { name: "greedy" }).waitFor();
     assert.equal(page.url(), `${SERVER}/ui/#/pods?ns=default`);
   },
-  "the ID token is refreshed before it expires": async (page) => {
-    const first = await stored(page);
-    await until("there is a new token", async () => (await stored(page)) !== first);
-    kubectl("label pod greedy seen=yes");
-    await page.getByRole("link", { name: "greedy" }).click();
-    await sees(page, "seen=yes");
-  },
+  ...(process.env.MAIN_PATH_ONLY ? {} : refreshing),
 });
