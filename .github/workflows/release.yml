@@ -1,4 +1,4 @@
-# A tag such as v1.2.3 runs the tests, builds every file with `make release` and drafts a GitHub release, which a maintainer publishes.
+# A tag such as v1.2.3 runs `make test-all`, builds every file with `make release` and drafts a GitHub release, which a maintainer publishes.
 name: release
 
 on:
@@ -11,6 +11,8 @@ permissions:
 jobs:
   test:
     uses: ./.github/workflows/test.yml
+    with:
+      goals: up test-all
 
   build:
     needs: test

@@ -1,4 +1,4 @@
-# Runs the README's two commands in a new Debian 12 root. The release workflow calls it first.
+# Runs goals of make in a new Debian 12 root: by default, the README's two commands and the lints.
 name: test
 
 on:
@@ -6,6 +6,10 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+    inputs:
+      goals:
+        type: string
+        required: true
 
 permissions:
   contents: read
@@ -13,7 +17,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
         with:
@@ -29,4 +33,9 @@ jobs:
           sudo iptables --policy FORWARD ACCEPT
           sudo ip6tables --policy FORWARD ACCEPT
           sudo modprobe overlay
-      - run: make fresh
+          # Kubernetes for `make twin`, and SeaweedFS, come from conda-forge. The new root gets a copy of this client.
+          conda create --yes --quiet --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba=2.9.0
+          sudo install "$RUNNER_TEMP/mamba/bin/micromamba" /usr/local/bin/
+      - run: make fresh GOALS="$GOALS"
+        env:
+          GOALS: ${{ inputs.goals || 'up test lint' }}
