@@ -149,9 +149,11 @@ impl Event {
             .sum()
     }
 
-    /// Memory that keeping this event may cost.
+    /// The memory that keeping this event may cost: its frame, and either the replaced object or the new one. In a history, the new
+    /// one is current or counts as the next event's replaced object.
     pub(crate) fn cost(&self) -> usize {
-        self.entry.json.len() * 2 + meta_size(&self.entry.meta) + 512
+        let json = self.entry.json.len();
+        json + self.retained().max(json + meta_size(&self.entry.meta)) + 512
     }
 }
 

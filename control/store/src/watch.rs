@@ -36,7 +36,7 @@ const DELAY_SHARDS: usize = 16;
 const TRIM_EVERY: usize = 1 << 20;
 /// The total on a server of any size. It also bounds the changes that a list at an old revision undoes.
 const MAX_TOTAL: usize = 1 << 30;
-/// Within [`RingLimits::bytes`], the total spares events which their watchers may not have had the time to read.
+/// Watchers may not have had the time to read younger events, so a kind can exceed its share of the total with them.
 const MIN_AGE: Duration = Duration::from_secs(2);
 
 /// The changes after the given revision are no longer kept: list again.
@@ -105,6 +105,10 @@ struct Rings {
     floor: Revision,
 }
 
+fn total_limit() -> usize {
+    MAX_TOTAL.min(memory::WATCH_HISTORY.bytes())
+}
+
 impl Hub {
     pub fn new(limits: RingLimits, floor: Revision) -> Self {
         Hub {
@@ -170,7 +174,7 @@ impl Hub {
             ring.wake();
         }
         if self.untrimmed.load(Ordering::Relaxed) >= TRIM_EVERY {
-            self.trim(MAX_TOTAL.min(memory::WATCH_HISTORY.bytes()));
+            self.trim(total_limit());
         }
     }
 
@@ -186,13 +190,10 @@ impl Hub {
             let bytes = ring.state.read().history.bytes;
             if bytes > share {
                 let history = &mut ring.state.write().history;
-                history.trim(
-                    share.max(self.limits.bytes),
-                    Duration::ZERO,
-                    now,
-                    usize::MAX,
-                );
-                history.trim(share, MIN_AGE, now, usize::MAX);
+                let newest = history.newest();
+                let with_young = self.limits.bytes.clamp(share, 2 * share);
+                history.trim(with_young, usize::MAX, |event| event.revision == newest);
+                history.trim(share, usize::MAX, |event| now - event.seen < MIN_AGE);
             }
             left -= bytes.min(share);
         }
@@ -240,9 +241,10 @@ impl Hub {
         let mut evicted = Vec::new();
         for ring in rings {
             let history = &mut ring.state.write().history;
-            evicted.append(&mut history.trim(bytes, burst, now, usize::MAX));
+            evicted.append(&mut history.trim(bytes, usize::MAX, |event| now - event.seen < burst));
             history.release_frames(now);
         }
+        self.trim(total_limit());
         blocking_if_large(evicted.len() * size_of::<Event>(), || drop(evicted));
     }
 

@@ -64,21 +64,15 @@ impl History {
         self.events.push_back((event.revision, event));
     }
 
-    /// Evicts up to `most` of the oldest events beyond `limit` bytes, and returns them. The newest always stays, however large, and
-    /// so do those younger than `min_age`.
+    /// Evicts up to `most` of the oldest events beyond `limit` bytes, and returns them. It stops at the first event that is spared.
     pub fn trim(
         &mut self,
         limit: usize,
-        min_age: Duration,
-        now: Instant,
         most: usize,
+        is_spared: impl Fn(&Event) -> bool,
     ) -> Vec<Arc<Event>> {
         let mut evicted = Vec::new();
-        while self.bytes > limit
-            && self.events.len() > 1
-            && evicted.len() < most
-            && now - self.events[0].1.seen >= min_age
-        {
+        while self.bytes > limit && evicted.len() < most && !is_spared(&self.events[0].1) {
             evicted.extend(self.pop());
         }
         evicted

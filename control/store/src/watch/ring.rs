@@ -61,9 +61,11 @@ impl Ring {
             let topics = topics_of(&router.attributes, &event);
             router.route(event.revision, topics, history.floor);
         }
-        let now = event.seen;
+        let (now, newest) = (event.seen, event.revision);
         history.push(event);
-        history.trim(limits.bytes, limits.burst, now, EVICTIONS_PER_PUSH);
+        history.trim(limits.bytes, EVICTIONS_PER_PUSH, |event| {
+            event.revision == newest || now - event.seen < limits.burst
+        });
     }
 
     /// Wakes the watchers of what was pushed. It must be published by now.

@@ -287,7 +287,11 @@ async fn the_history_of_all_kinds_has_a_total_and_a_quiet_kind_keeps_its_own() {
         );
     }
     hub.trim(100_000);
-    assert!(hub.bytes() > 500_000, "new events stay");
+    let bytes = hub.bytes();
+    assert!(
+        (180_000..=200_000).contains(&bytes),
+        "young events: {bytes}"
+    );
     tokio::time::advance(MIN_AGE).await;
     hub.trim(100_000);
     assert!((90_000..=100_000).contains(&hub.bytes()), "{}", hub.bytes());
@@ -335,4 +339,26 @@ async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
         assert_eq!((event.has_frame(), kept().is_ok()), (has_frame, is_kept));
     }
     assert!((6_000..=7_000).contains(&hub.bytes()), "{}", hub.bytes());
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_objects_count_towards_the_total_and_a_watchs_read_ahead() {
+    let hub = Arc::new(Hub::new(RingLimits::default(), Revision(0)));
+    let large = format!(r#"{{"metadata":{{}},"x":"{}"}}"#, "x".repeat(200_000));
+    let [large, small] = [large, r#"{"metadata":{}}"#.into()].map(|it| Encoded::new(it).unwrap());
+    for revision in 1..=200 {
+        let key = Key::from(format!("/registry/core/kind{}/a/{revision}", revision % 20));
+        let entry = |object| Arc::new(Entry::new(key.clone(), Revision(revision), object));
+        publish(&hub, Some(&entry(&large)), &entry(&small));
+    }
+    let kind = KeyRange::prefix("/registry/core/kind0/");
+    let watch = hub.watch(kind, WatchFilter::default(), Revision(0));
+    let oldest = hub.changes("/registry/core/kind0/", Revision(0), Revision(40));
+    let holders = Vec::from_iter(oldest.unwrap().iter().map(Arc::strong_count));
+    assert_eq!(holders, [3, 2], "the watch has read only one event ahead");
+    drop(watch);
+
+    tokio::time::advance(MIN_AGE).await;
+    hub.trim(1 << 20);
+    assert!(hub.retained() <= 1 << 20, "{}", hub.retained());
 }
