@@ -59,7 +59,7 @@ deps:
 
 build: deps
 	@deploy/setup/preflight build
-	@echo "==> building caravel (20 to 40 minutes on two cores the first time)"
+	@echo "==> building caravel (10 to 25 minutes on two cores the first time)"
 	cargo build --release --locked -p caravel
 	@$(call no_test_hooks,$(CARAVEL))
 	@ls -lh $(CARAVEL)
