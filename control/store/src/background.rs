@@ -14,9 +14,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::config::{Limits, Reclaim, StoreConfig};
+use crate::config::{Reclaim, StoreConfig};
 use crate::disk::disk_space::{Alarm, InUse};
-use crate::disk::encryption::Encryptor;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::disk::io::simulated::{self, Latency};
 use crate::disk::io::{self as disk, IoHandle, Job, Writer};
@@ -36,19 +35,14 @@ use crate::snapshot::Snapshot;
 use crate::txn::Epoch;
 
 const HOUSEKEEPING: Duration = Duration::from_secs(5);
-/// How often it is looked whether the log is too long: what goes soon need not be written twice.
-const TRIM: Duration = Duration::from_secs(1);
+/// The interval at which the watch history and the caches shrink.
+const SHRINK: Duration = Duration::from_secs(1);
 /// Between two looks for old events, in rounds of the above.
 const EXPIRE: u64 = 60;
 /// How often a leader with a full disk tries to let another lead.
 const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
 /// How often it is looked whether a leader is there.
 const CONTACT: Duration = Duration::from_millis(500);
-
-/// An object's key and the headers of its record, roughly.
-const OBJECT_OVERHEAD: u64 = 200;
-/// Age never purges the log below this many bytes.
-const SHORTEST_LOG: u64 = 2 << 20;
 
 const MAINTAIN_VIEWS: Duration = Duration::from_secs(10);
 /// A view that nobody reads for an hour of changes is dropped.
@@ -291,92 +285,43 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
     });
 }
 
-/// Shrinks the watch history and the caches, and keeps the log within its bytes.
-pub(crate) fn start_housekeeping(
-    owned: &Owned,
-    raft: Raft,
-    served: &Arc<SharedState>,
-    (tail, encryptor): (&Arc<Mutex<Tail>>, &Arc<Encryptor>),
-    limits: &Limits,
-) {
-    let (hub, tail, log_bytes) = (served.hub.clone(), tail.clone(), limits.log_bytes);
-    let encryptor = encryptor.clone();
-    let applied = served.applied.subscribe();
+/// Shrinks the watch history, the caches, and the part of the log that is in memory.
+pub(crate) fn start_housekeeping(owned: &Owned, served: &SharedState, tail: Arc<Mutex<Tail>>) {
+    let (hub, applied) = (served.hub.clone(), served.applied.subscribe());
     owned.spawn("housekeeping", async move {
-        let mut tick = interval(TRIM);
+        let mut tick = interval(SHRINK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut rounds = 0_u64;
         let mut applied_before = 0;
-        loop {
+        for round in 1_u64.. {
             tick.tick().await;
-            rounds += 1;
             hub.shrink(Instant::now());
-            cache::sweep(rounds);
+            cache::sweep(round);
             tail.lock().release(applied_before);
             applied_before = applied.borrow().map_or(0, |applied| applied.index);
-            if rounds.is_multiple_of(EXPIRE) {
+            if round.is_multiple_of(EXPIRE) {
                 hub.expire(Instant::now());
-            }
-            let over = tail.lock().purge_point(log_bytes);
-            // Entries that a replaced key encrypted go, however small the log is.
-            let old = encryptor
-                .old_log_below
-                .load(Ordering::Relaxed)
-                .checked_sub(1);
-            if let Some(index) = over.max(old)
-                && !purge(&raft, index).await
-            {
-                break;
             }
         }
     });
 }
 
-/// False if Raft has stopped. A snapshot is free; the purge needs one that covers it.
-async fn purge(raft: &Raft, index: u64) -> bool {
-    raft.trigger().snapshot().await.is_ok() && raft.trigger().purge_log(index).await.is_ok()
-}
-
-/// Has the disk thread check for unused space, and purges old log entries that a snapshot would replace more cheaply.
+/// Has the disk thread check for unused space.
 pub(crate) fn start_reclaim(
     owned: &Owned,
-    raft: Raft,
-    served: &Arc<SharedState>,
-    tail: &Arc<Mutex<Tail>>,
-    io: &IoHandle,
+    served: Arc<SharedState>,
+    tail: Arc<Mutex<Tail>>,
+    io: IoHandle,
     limits: Reclaim,
 ) {
-    let (served, tail, io) = (served.clone(), tail.clone(), io.clone());
     owned.spawn("reclaim", async move {
-        // The log's last index at two moments, `log_age` apart.
-        let (mut old, mut recent) = (None, None);
-        let mut next_mark = Instant::now();
         loop {
-            let state = served.state.read().clone();
-            let objects = state.bytes() + state.count() as u64 * OBJECT_OVERHEAD;
-            drop(state);
-            let (log, surplus) = {
-                let tail = tail.lock();
-                if next_mark <= Instant::now() {
-                    next_mark = Instant::now() + limits.log_age;
-                    old = std::mem::replace(&mut recent, tail.last.map(|id| id.index));
-                }
-                let kept = objects.max(SHORTEST_LOG);
-                let is_long = tail.total > 2 * kept;
-                let point = tail.purge_point(kept).min(old);
-                let is_new = point > tail.purged.map(|id| id.index);
-                (tail.total, point.filter(|_| is_long && is_new))
-            };
+            let objects = served.state.read().stored_bytes();
+            let log = tail.lock().total;
             let check = Job::Reclaim {
                 in_use: InUse { objects, log },
                 min_waste: limits.min_waste,
             };
             if io.send(check).is_err() {
-                break;
-            }
-            if let Some(index) = surplus
-                && !purge(&raft, index).await
-            {
                 break;
             }
             tokio::time::sleep(limits.every).await;

@@ -57,13 +57,6 @@ impl StoreConfig {
             election_max: Duration::from_millis(3000),
             ..Timing::default()
         };
-        // Nobody lags behind it either, and a start reads the whole log.
-        let limits = Limits {
-            log_entries: 5_000,
-            log_bytes: 32 << 20,
-            tail_bytes: 8 << 20,
-            ..Limits::default()
-        };
         StoreConfig {
             dir: dir.into(),
             keys_dir: keys_dir.into(),
@@ -73,7 +66,7 @@ impl StoreConfig {
             address: String::new(),
             bootstrap: true,
             timing,
-            limits,
+            limits: Limits::default(),
             rings: RingLimits::default(),
             supports: Level::HIGHEST,
             digests: None,
@@ -85,10 +78,8 @@ impl StoreConfig {
     pub fn memory() -> Self {
         // A log that is gone with the process need not be long.
         let limits = Limits {
-            log_entries: 500,
-            log_bytes: 8 << 20,
+            log_bytes: 256 << 10,
             tail_bytes: 4 << 20,
-            snapshot_every: 500,
             ..Limits::default()
         };
         StoreConfig {
@@ -113,6 +104,8 @@ pub struct Timing {
     pub contact: Duration,
     /// How long sending a whole snapshot to another replica may take.
     pub snapshot: Duration,
+    /// A leader keeps no extra log for a follower whose log has not grown for this long.
+    pub stall: Duration,
     /// How long a read or a watch waits for a revision that this replica has not reached.
     pub catch_up: Duration,
 }
@@ -141,6 +134,7 @@ impl Timing {
             leader_within: Duration::from_secs(4),
             contact: Duration::from_secs(10),
             snapshot: Duration::from_secs(600),
+            stall: Duration::from_secs(30),
             catch_up: Duration::from_secs(3),
         }
     }
@@ -161,16 +155,14 @@ pub struct Limits {
     pub proposal_bytes: usize,
     /// Bytes of transactions that one log entry carries (a larger single transaction has an entry to itself).
     pub entry_bytes: usize,
-    /// Log entries kept for replicas that lag.
-    pub log_entries: u64,
-    /// Bytes of those.
+    /// Bytes of the newest log entries that are kept. A leader keeps more for a follower that is catching up.
     pub log_bytes: u64,
+    /// The interval at which the log is trimmed. Entries that are removed soon need not be moved from a journal to sled.
+    pub trim_every: Duration,
     /// Bytes of the log's end kept in memory, at most.
     pub tail_bytes: usize,
     /// sled's page cache. It serves only writes, since objects are read from memory.
     pub cache_bytes: u64,
-    /// Entries between two (free) snapshots; what lets the log be purged.
-    pub snapshot_every: u64,
     pub behind: WriteBehind,
     pub reclaim: Reclaim,
 }
@@ -182,7 +174,7 @@ pub struct Reclaim {
     pub every: Duration,
     /// Fewer unused bytes are not worth a defragmentation. A journal may have twice as many.
     pub min_waste: u64,
-    /// Log entries are kept for lagging replicas at least this long, within `log_entries` and `log_bytes`.
+    /// Log entries are kept for lagging replicas at least this long, within `log_bytes`.
     pub log_age: Duration,
 }
 
@@ -227,11 +219,10 @@ impl Default for Limits {
             proposals: 8192,
             proposal_bytes: 64 << 20,
             entry_bytes: 1 << 20,
-            log_entries: 50_000,
-            log_bytes: 64 << 20,
-            tail_bytes: 16 << 20,
+            log_bytes: 32 << 20,
+            trim_every: Duration::from_secs(1),
+            tail_bytes: 8 << 20,
             cache_bytes: 8 << 20,
-            snapshot_every: 5_000,
             behind: WriteBehind::default(),
             reclaim: Reclaim::default(),
         }

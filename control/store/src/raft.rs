@@ -109,9 +109,9 @@ pub(crate) fn raft_config(config: &StoreConfig) -> Result<Config, openraft::Conf
         election_timeout_min: millis(config.timing.election_min + config.timing.election_max),
         election_timeout_max: millis(config.timing.deadline()),
         install_snapshot_timeout: millis(config.timing.snapshot),
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(config.limits.snapshot_every),
-        max_in_snapshot_log_to_keep: config.limits.log_entries,
-        purge_batch_size: 512,
+        // `replication::retention` trims the log.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         // A restarted leader would campaign without a pre-vote, and could depose its successor.
         enable_leader_restore: Some(false),

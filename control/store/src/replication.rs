@@ -8,6 +8,7 @@ pub(crate) mod members;
 pub(crate) mod peer;
 pub(crate) mod propose;
 pub(crate) mod required_level;
+pub(crate) mod retention;
 pub(crate) mod splice;
 pub(crate) mod survey;
 pub(crate) mod transfer;

@@ -28,6 +28,8 @@ mod sharing;
 #[cfg(test)]
 mod tests;
 
+const RECORD_OVERHEAD: u64 = 200;
+
 /// Everything the cluster remembers, at one revision.
 #[derive(Clone, Default)]
 pub struct State {
@@ -98,6 +100,11 @@ impl State {
     /// Bytes of all objects as JSON.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// About the bytes of all objects on disk or in a snapshot, with their keys and the headers of their records.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.bytes + self.count as u64 * RECORD_OVERHEAD
     }
 
     pub(crate) fn usage(&self) -> &Usage {

@@ -38,7 +38,9 @@ use crate::raft::transport::{NoPeers, Transport};
 use crate::raft::{Proposal, raft_config};
 use crate::replication::level::Halt;
 use crate::replication::members::{Members, founders};
+use crate::replication::peer::Installation;
 use crate::replication::propose::{Route, Waiting};
+use crate::replication::retention::{Followers, Retention};
 use crate::replication::survey::{self, Survey};
 use crate::snapshot::Snapshot;
 use crate::state::Image;
@@ -101,6 +103,7 @@ struct Inner {
     alarm: Option<Alarm>,
     halt: Halt,
     guard: Arc<RollbackGuard>,
+    installation: Installation,
     /// Held while the level rises and while a member is added, so that neither goes by what the other changes.
     level_gate: tokio::sync::Mutex<()>,
 }
@@ -211,7 +214,9 @@ impl Store {
         let survey_lifetime = config.timing.election_max * survey::ELECTIONS;
         let guard = Arc::new(RollbackGuard::new(survey_lifetime));
         let detector = Arc::new(Detector::new(identity.node, config.timing));
+        let followers = Arc::new(Followers::default());
         let network = Factory {
+            followers: followers.clone(),
             transport: transport.clone(),
             guard: guard.clone(),
             detector: detector.clone(),
@@ -248,19 +253,30 @@ impl Store {
         background::start_resting(&tasks, raft.clone(), roles.clone());
         background::start_elections(&tasks, raft.clone(), roles, detector.clone());
         background::start_view_maintenance(&tasks, &served);
-        background::start_housekeeping(
-            &tasks,
-            raft.clone(),
-            &served,
-            (&log.tail, &encryptor),
-            &config.limits,
-        );
+        background::start_housekeeping(&tasks, &served, log.tail.clone());
+        let retention = Retention {
+            raft: raft.clone(),
+            served: served.clone(),
+            tail: log.tail.clone(),
+            encryptor: encryptor.clone(),
+            followers,
+            alarm: alarm.clone(),
+            limits: config.limits,
+            patience: config.timing.stall,
+        };
+        tasks.spawn("retention", retention.run());
         let members = Members { raft: raft.clone() };
         if let Some(alarm) = &alarm {
             alarm.hear(transport.clone());
             background::start_hand_over(&tasks, members.clone(), alarm.clone());
             let reclaim = config.limits.reclaim;
-            background::start_reclaim(&tasks, raft.clone(), &served, &log.tail, &io, reclaim);
+            background::start_reclaim(
+                &tasks,
+                served.clone(),
+                log.tail.clone(),
+                io.clone(),
+                reclaim,
+            );
         }
         let route = Route {
             raft: raft.clone(),
@@ -300,6 +316,7 @@ impl Store {
             disk_ended,
             alarm,
             guard,
+            installation: Installation::default(),
             level_gate: tokio::sync::Mutex::default(),
         };
         let store = Store {
@@ -531,6 +548,7 @@ impl Store {
             inner.halt.clone(),
             inner.guard.clone(),
             inner.log.tail.clone(),
+            inner.installation.clone(),
         )
     }
 

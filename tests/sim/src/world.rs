@@ -552,8 +552,7 @@ pub fn config(id: u64) -> StoreConfig {
             ..Timing::default()
         },
         limits: Limits {
-            log_entries: 40,
-            snapshot_every: 40,
+            log_bytes: 24 << 10,
             tail_bytes: 256 << 10,
             behind: WriteBehind {
                 after: Duration::from_millis(500),

@@ -217,8 +217,8 @@ mod tests {
     async fn without_the_whole_log_a_lone_server_refuses_and_one_of_several_asks_another() {
         let dir = tempfile::tempdir().unwrap();
         let short = Limits {
-            log_entries: 10,
-            snapshot_every: 20,
+            log_bytes: 3_000,
+            trim_every: Duration::from_millis(10),
             ..Limits::default()
         };
         let of = |id| StoreConfig {

@@ -158,6 +158,17 @@ impl Detector {
             .is_some_and(|age| age < self.timing.election_max || age < self.timeout(peer))
     }
 
+    /// Whether `peer` has responded within the deadline of a heartbeat. A follower whose disk hangs has not.
+    pub fn responds(&self, peer: u64) -> bool {
+        let responded = self
+            .state
+            .lock()
+            .peers
+            .get(&peer)
+            .and_then(|it| it.responded);
+        responded.is_some_and(|at| at.elapsed() < self.timing.deadline())
+    }
+
     /// Whether `vote`, which is this replica's, names a leader that works.
     pub fn has_leader(&self, vote: Vote) -> bool {
         let leader = vote.leader_id.node_id;

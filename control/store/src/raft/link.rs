@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
-use futures::{FutureExt as _, Stream, StreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _};
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -14,34 +14,62 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, BasicNode};
+use openraft::{AnyError, BasicNode, LogIdOptionExt as _};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::TypeConfig;
 use super::detector::Detector;
 use super::rollback::RollbackGuard;
 use super::transport::{Target, Transport, probe};
+use crate::replication::retention::Followers;
 use crate::state::Image;
 
 type Appends = BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
 
-/// A request without entries that nothing follows, which needs no stream and should not wait behind one; or all of them.
+type Responses<'a> = BoxStream<'a, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+
+/// Returns a request without entries that nothing follows, which needs no stream and should not wait behind one. Otherwise it returns
+/// the first index that the requests need, and all of them.
 async fn heartbeat(
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-) -> Result<AppendEntriesRequest<TypeConfig>, Appends> {
+) -> Result<AppendEntriesRequest<TypeConfig>, (u64, Appends)> {
     let mut requests = requests.fuse();
     let Some(first) = requests.next().await else {
-        return Err(stream::empty().boxed());
+        return Err((u64::MAX, stream::empty().boxed()));
     };
-    let next = requests.next().now_or_never();
-    match next {
+    match requests.next().now_or_never() {
         Some(None) if first.entries.is_empty() => Ok(first),
-        Some(next) => Err(stream::iter([first])
-            .chain(stream::iter(next))
-            .chain(requests)
-            .boxed()),
-        None => Err(stream::iter([first]).chain(requests).boxed()),
+        next => {
+            let first_index = first.prev_log_id.next_index();
+            let taken = [first].into_iter().chain(next.flatten());
+            Err((first_index, stream::iter(taken).chain(requests).boxed()))
+        }
     }
+}
+
+/// Fails the stream once the log is to start after the next entry that the follower needs. openraft then purges, and sends a snapshot.
+fn until_trimmed(
+    responses: Responses<'_>,
+    first_index: u64,
+    log_start: watch::Receiver<u64>,
+) -> Responses<'_> {
+    let state = Some((responses, first_index, log_start));
+    Box::pin(stream::unfold(state, async |state| {
+        let (mut responses, mut next_index, mut log_start) = state?;
+        let response = tokio::select! {
+            biased;
+            Ok(()) = log_start.wait_for(|start| *start > next_index).map_ok(drop) => {
+                let why = AnyError::error("the follower is too far behind, and needs a snapshot");
+                return Some((Err(Unreachable::new(&why).into()), None));
+            }
+            response = responses.next() => response?,
+        };
+        if let Ok(Ok(matched)) = &response {
+            next_index = next_index.max(matched.next_index());
+        }
+        Some((response, Some((responses, next_index, log_start))))
+    }))
 }
 
 /// openraft's view of a transport.
@@ -50,6 +78,7 @@ pub(crate) struct Factory {
     pub transport: Arc<dyn Transport>,
     pub guard: Arc<RollbackGuard>,
     pub detector: Arc<Detector>,
+    pub followers: Arc<Followers>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Factory {
@@ -60,6 +89,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
             transport: self.transport.clone(),
             guard: self.guard.clone(),
             detector: self.detector.clone(),
+            followers: self.followers.clone(),
             to: Target {
                 id: target,
                 address: node.addr.clone(),
@@ -73,6 +103,7 @@ pub(crate) struct Link {
     transport: Arc<dyn Transport>,
     guard: Arc<RollbackGuard>,
     detector: Arc<Detector>,
+    followers: Arc<Followers>,
     to: Target,
 }
 
@@ -106,6 +137,24 @@ impl Link {
             sleep(self.detector.timing.heartbeat).await;
         }
         self.may_lead()
+    }
+
+    /// Sends the requests without waiting for each response.
+    async fn pipeline(&self, requests: Appends) -> Result<Responses<'_>, RPCError<TypeConfig>> {
+        self.wait_for_quorum().await?;
+        let (to, deadline) = (self.target(), self.deadline());
+        let responses = self.transport.appends(&to, requests, deadline).await?;
+        let responses = responses.then(move |response| async move {
+            let mut response = response?;
+            self.detector.record_response(self.to.id, None);
+            // Without a hint, openraft bisects the log, and sends entries that the follower has.
+            if let Err(AppendError::Conflict { hint, .. }) = &mut response {
+                let last = self.probe().await?.last_log_id;
+                *hint = Some(ConflictHint::new(Vec::from_iter(last)));
+            }
+            Ok(response)
+        });
+        Ok(Box::pin(responses))
     }
 
     /// The follower's vote and the end of its log.
@@ -166,45 +215,25 @@ impl RaftNetworkV2<TypeConfig> for Link {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<
-            BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>,
-            RPCError<TypeConfig>,
-        >,
-    >
+    ) -> BoxFuture<'s, Result<Responses<'s>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        if !self.transport.streams() {
-            return stream_append_sequential(self, input, option);
-        }
         Box::pin(async move {
-            let requests = match heartbeat(input).await {
+            let (first_index, requests) = match heartbeat(input).await {
                 Ok(heartbeat) => {
                     let heartbeat = stream::iter([heartbeat]);
                     return stream_append_sequential(self, heartbeat, option).await;
                 }
-                Err(requests) => requests,
+                Err(appends) => appends,
             };
-            let link = &*self;
-            link.wait_for_quorum().await?;
-            let answers = link
-                .transport
-                .appends(&link.target(), requests, link.deadline())
-                .await?;
-            let answers = answers.then(move |answer| async move {
-                let mut answer = answer?;
-                link.detector.record_response(link.to.id, None);
-                // Without a hint, openraft bisects the log, and sends entries that the follower has.
-                if let Err(AppendError::Conflict { hint, .. }) = &mut answer {
-                    let last = link.probe().await?.last_log_id;
-                    *hint = Some(ConflictHint::new(Vec::from_iter(last)));
-                }
-                Ok(answer)
-            });
-            let answers: BoxStream<'s, _> = Box::pin(answers);
-            Ok(answers)
+            let log_start = self.followers.log_start.subscribe();
+            let responses = if self.transport.streams() {
+                self.pipeline(requests).await?
+            } else {
+                stream_append_sequential(self, requests, option).await?
+            };
+            Ok(until_trimmed(responses, first_index, log_start))
         })
     }
 
@@ -239,6 +268,13 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         self.wait_for_quorum().await?;
+        // A transfer keeps the old objects in memory, and the log on disk.
+        if !self.detector.responds(self.to.id) {
+            let why = AnyError::error("the follower does not respond to heartbeats");
+            return Err(Unreachable::new(&why).into());
+        }
+        let next_index = snapshot.meta.last_log_id.next_index();
+        let _keeps_log = self.followers.sending_snapshot(self.to.id, next_index);
         let target = self.target();
         tokio::select! {
             closed = cancel => Err(closed.into()),
@@ -290,7 +326,7 @@ mod tests {
             });
             let requests = heartbeat(Box::pin(requests.chain(rest))).await;
             assert_eq!(requests.is_ok(), is_heartbeat, "{sent:?}");
-            if let Err(requests) = requests {
+            if let Err((_, requests)) = requests {
                 let all = requests
                     .take(sent.len())
                     .map(|one| one.entries.len() as u64);

@@ -10,7 +10,7 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
-use openraft::{EntryPayload, OptionalSend, RaftLogReader};
+use openraft::{EntryPayload, LogIdOptionExt as _, OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -97,18 +97,16 @@ impl Tail {
         self.last = self.last.max(Some(up_to));
     }
 
-    /// The last index that must go for the log to have at most `bytes`, if any.
-    pub fn purge_point(&self, bytes: u64) -> Option<u64> {
-        let mut over = self.total.checked_sub(bytes).filter(|over| *over > 0)?;
-        let mut point = None;
-        for (index, size) in &self.sizes {
-            point = Some(*index);
-            match over.checked_sub(u64::from(*size)) {
-                Some(left) if left > 0 => over = left,
-                _ => break,
-            }
-        }
-        point
+    /// The first index from which the log has at most `bytes`.
+    pub fn start_within(&self, bytes: u64) -> u64 {
+        let mut left = self.total;
+        let mut sizes = self.sizes.iter();
+        let first = sizes.find(|(_, size)| {
+            let fits = left <= bytes;
+            left -= u64::from(**size);
+            fits
+        });
+        first.map_or(self.last.next_index(), |(index, _)| *index)
     }
 }
 

@@ -4,6 +4,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -36,6 +37,11 @@ const DISK_STALL: Duration = Duration::from_secs(3);
 
 pub(crate) type Fatal = openraft::errors::Fatal<TypeConfig>;
 
+type Installed = Result<SnapshotResponse<TypeConfig>, Fatal>;
+
+/// The installation of a snapshot that has begun. It goes on if its sender gives up.
+pub(crate) type Installation = Arc<tokio::sync::Mutex<Option<BoxFuture<'static, Installed>>>>;
+
 /// One replica, as other replicas use it.
 #[derive(Clone)]
 pub struct Peer {
@@ -45,6 +51,7 @@ pub struct Peer {
     halt: Halt,
     guard: Arc<RollbackGuard>,
     tail: Arc<Mutex<Tail>>,
+    installation: Installation,
 }
 
 impl Peer {
@@ -55,6 +62,7 @@ impl Peer {
         halt: Halt,
         guard: Arc<RollbackGuard>,
         tail: Arc<Mutex<Tail>>,
+        installation: Installation,
     ) -> Self {
         Peer {
             raft,
@@ -63,6 +71,7 @@ impl Peer {
             halt,
             guard,
             tail,
+            installation,
         }
     }
 
@@ -183,10 +192,18 @@ impl Peer {
         &self,
         vote: VoteOf<TypeConfig>,
         snapshot: SnapshotOf<TypeConfig, Image>,
-    ) -> Result<SnapshotResponse<TypeConfig>, Fatal> {
+    ) -> Installed {
         self.guard.record_committed(snapshot.meta.last_log_id);
         self.guard.opened().await;
-        let answer = self.raft.install_full_snapshot(vote, snapshot).await;
+        // Raft's queue would hold every snapshot that arrives while the disk hangs. One that waits here is freed with its request.
+        let mut installation = self.installation.lock().await;
+        if let Some(abandoned) = installation.as_mut() {
+            drop(abandoned.await);
+        }
+        let raft = self.raft.clone();
+        let install = async move { raft.install_full_snapshot(vote, snapshot).await };
+        let answer = installation.insert(Box::pin(install)).await;
+        *installation = None;
         self.detector.record_leader();
         answer
     }

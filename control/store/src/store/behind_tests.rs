@@ -36,8 +36,8 @@ fn config(digests: &Digests) -> StoreConfig {
     };
     StoreConfig {
         limits: Limits {
-            log_entries: 10,
-            snapshot_every: 20,
+            log_bytes: 4_000,
+            trim_every: Duration::from_millis(50),
             behind,
             ..Limits::default()
         },

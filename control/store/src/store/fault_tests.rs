@@ -41,8 +41,8 @@ async fn open(disk: MemoryDisk) -> Store {
 
 async fn try_open(disk: MemoryDisk) -> Result<Store, OpenError> {
     let limits = Limits {
-        log_entries: 20,
-        snapshot_every: 30,
+        log_bytes: 6_000,
+        trim_every: Duration::from_millis(5),
         ..Limits::default()
     };
     let config = StoreConfig {

@@ -343,8 +343,8 @@ async fn a_plan_from_a_former_epoch_is_never_done() {
 async fn one_that_was_long_away_catches_up_by_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let limits = Limits {
-        log_entries: 10,
-        snapshot_every: 20,
+        log_bytes: 3_000,
+        trim_every: Duration::from_millis(20),
         tail_bytes: 2_000,
         ..Limits::default()
     };

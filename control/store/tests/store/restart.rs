@@ -88,8 +88,8 @@ async fn a_restart_finds_everything_as_it_was() {
 async fn the_log_is_purged_and_the_state_is_not() {
     let dir = tempfile::tempdir().unwrap();
     let limits = Limits {
-        log_entries: 20,
-        snapshot_every: 50,
+        log_bytes: 8_000,
+        trim_every: Duration::from_millis(20),
         tail_bytes: 4_000,
         ..Limits::default()
     };
@@ -126,8 +126,8 @@ async fn the_log_is_purged_and_the_state_is_not() {
 /// Runs in the child process that the next test kills.
 async fn write_until_killed(dir: &Path) {
     let limits = Limits {
-        log_entries: 100,
-        snapshot_every: 200,
+        log_bytes: 300_000,
+        trim_every: Duration::from_millis(20),
         ..Limits::default()
     };
     let store = Store::open(StoreConfig {

@@ -1,0 +1,199 @@
+//! Decides how much of the Raft log a replica keeps, and trims the rest (ADR 97).
+//!
+//! Every replica keeps the newest [`Limits::log_bytes`]. A leader keeps more for a follower that is catching up: one that receives a
+//! snapshot, or whose log has recently grown. It gives that up once the follower lacks more than the limit plus the size of the objects,
+//! since a new snapshot is then cheaper. For example, with a limit of 32 MiB and 200 MiB of objects, a follower may fall 232 MiB behind
+//! while it receives its snapshot, and continues from the log afterwards.
+//!
+//! openraft's own policy is off. It keeps nothing for a snapshot in flight, and postpones a purge for as long as a stream reads the
+//! purged entries, so [`Link`](crate::raft::link::Link) ends such a stream.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::LogIdOptionExt as _;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::config::Limits;
+use crate::disk::disk_space::Alarm;
+use crate::disk::encryption::Encryptor;
+use crate::raft::log::Tail;
+use crate::raft::machine::{Raft, SharedState};
+
+/// The log may exceed its limit by this part before it is trimmed, since each trim costs a flush.
+const SLACK: u64 = 8;
+/// Age never trims the log below this many bytes.
+const SHORTEST_LOG: u64 = 2 << 20;
+
+/// What the trimming task and the links to followers tell each other.
+#[derive(Default)]
+pub(crate) struct Followers {
+    /// The first index that is kept.
+    pub log_start: watch::Sender<u64>,
+    snapshots: Mutex<BTreeMap<u64, SentSnapshot>>,
+}
+
+/// The newest snapshot for a follower. It is remembered after the transfer, because openraft reports the result a little later.
+#[derive(Clone, Copy, Default)]
+struct SentSnapshot {
+    next_index: u64,
+    is_in_flight: bool,
+}
+
+impl Followers {
+    /// Keeps the entries from `next_index` on for `follower`, at least until the guard is dropped.
+    pub fn sending_snapshot(&self, follower: u64, next_index: u64) -> impl Drop + use<'_> {
+        struct Guard<'a>(&'a Followers, u64);
+        impl Drop for Guard<'_> {
+            fn drop(&mut self) {
+                let mut snapshots = self.0.snapshots.lock();
+                snapshots.entry(self.1).or_default().is_in_flight = false;
+            }
+        }
+        let sent = SentSnapshot {
+            next_index,
+            is_in_flight: true,
+        };
+        self.snapshots.lock().insert(follower, sent);
+        Guard(self, follower)
+    }
+}
+
+/// The facts from which the log's start is decided. Each index is the first one to keep.
+#[derive(Clone, Default)]
+struct Demands {
+    /// By the ordinary limit, by age, or to remove entries of a replaced key.
+    wanted: u64,
+    /// No follower is granted an entry before this.
+    oldest_granted: u64,
+    /// What each follower that is catching up needs next.
+    catching_up: Vec<u64>,
+}
+
+impl Demands {
+    fn log_start(&self) -> u64 {
+        let needs = self.catching_up.iter().copied();
+        let granted = needs.filter(|next| *next >= self.oldest_granted);
+        granted.fold(self.wanted, u64::min)
+    }
+}
+
+/// The task that trims the log.
+pub(crate) struct Retention {
+    pub raft: Raft,
+    pub served: Arc<SharedState>,
+    pub tail: Arc<Mutex<Tail>>,
+    pub encryptor: Arc<Encryptor>,
+    pub followers: Arc<Followers>,
+    pub alarm: Option<Alarm>,
+    pub limits: Limits,
+    /// A follower whose log has not grown for this long is not catching up.
+    pub patience: Duration,
+}
+
+impl Retention {
+    /// Returns when Raft has stopped.
+    pub async fn run(self) {
+        let mut progress = BTreeMap::new();
+        // The log's end at two moments, `log_age` apart.
+        let (mut old_end, mut recent_end, mut next_mark) = (0, 0, Instant::now());
+        loop {
+            sleep(self.limits.trim_every).await;
+            if next_mark <= Instant::now() {
+                next_mark = Instant::now() + self.limits.reclaim.log_age;
+                old_end = std::mem::replace(&mut recent_end, self.tail.lock().last.next_index());
+            }
+            let catching_up = self.catching_up(&mut progress);
+            let start = self.demands(old_end, catching_up).log_start();
+            let start = start.min(self.served.applied.borrow().next_index());
+            let is_new = start > self.tail.lock().purged.next_index();
+            if is_new && self.purge_before(start).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    fn demands(&self, old_end: u64, catching_up: Vec<u64>) -> Demands {
+        let objects = self.served.state.read().stored_bytes();
+        let limit = self.limits.log_bytes;
+        let is_disk_full = self.alarm.as_ref().and_then(Alarm::text).is_some();
+        let tail = self.tail.lock();
+        let mut wanted = self.encryptor.old_log_below.load(Ordering::Relaxed);
+        if tail.total > limit + limit / SLACK {
+            wanted = wanted.max(tail.start_within(limit));
+        }
+        // A snapshot replaces old entries more cheaply, if they are much larger than the objects.
+        let worth_keeping = objects.max(SHORTEST_LOG);
+        if tail.total > 2 * worth_keeping && old_end > tail.purged.next_index() {
+            wanted = wanted.max(tail.start_within(worth_keeping).min(old_end));
+        }
+        Demands {
+            wanted,
+            oldest_granted: tail.start_within(limit + if is_disk_full { 0 } else { objects }),
+            catching_up,
+        }
+    }
+
+    /// `progress` has the next index of each follower, and when that last changed.
+    fn catching_up(&self, progress: &mut BTreeMap<u64, (u64, Instant)>) -> Vec<u64> {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let mut matched = metrics.replication.unwrap_or_default();
+        matched.remove(&metrics.id);
+        progress.retain(|id, _| matched.contains_key(id));
+        let snapshots = self.followers.snapshots.lock();
+        let now = Instant::now();
+        let needs = matched.into_iter().filter_map(|(id, matched)| {
+            let sent = snapshots.get(&id).copied().unwrap_or_default();
+            let next = matched.next_index().max(sent.next_index);
+            let is_current = matched.map(|id| id.index) == metrics.last_log_index;
+            let known = progress.entry(id).or_insert((next, now));
+            if known.0 != next || sent.is_in_flight || is_current {
+                *known = (next, now);
+            }
+            (now - known.1 < self.patience).then_some(next)
+        });
+        needs.collect()
+    }
+
+    /// Returns `None` if Raft has stopped.
+    async fn purge_before(&self, start: u64) -> Option<()> {
+        // openraft purges only what its snapshot covers. Building one is free.
+        let mut snapshot = self.raft.watch_snapshot_progress();
+        self.raft.trigger().snapshot().await.ok()?;
+        let covered = snapshot.wait_until(|last| last.next_index() >= start);
+        if timeout(self.limits.trim_every, covered).await.is_ok() {
+            self.raft.trigger().purge_log(start - 1).await.ok()?;
+            self.followers.log_start.send_replace(start);
+        }
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_follower_within_its_grant_holds_the_log() {
+        for (catching_up, expected) in [
+            (&[][..], 80),
+            (&[90, 100], 80),
+            (&[60, 100], 60),
+            (&[50, 60], 50),
+            (&[49, 100], 80),
+            (&[0, 70], 70),
+        ] {
+            let demands = Demands {
+                wanted: 80,
+                oldest_granted: 50,
+                catching_up: catching_up.to_vec(),
+            };
+            assert_eq!(demands.log_start(), expected, "{catching_up:?}");
+        }
+    }
+}
