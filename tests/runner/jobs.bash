@@ -71,9 +71,13 @@ start_job() { # JOB
 
 # Removes whatever jobs have left, also when they were killed.
 sweep() { # DIRECTORY
-  local dir=$1 lab status=0
-  for lab in "$dir"/lab "$dir"/*/lab; do
-    [[ ! -f $lab/lab.json ]] || "$CARAVEL" lab down --dir "$lab" > "$work/down.log" 2>&1 || { cat "$work/down.log" && status=1; }
+  local dir=$1 mark status=0
+  for mark in "$dir"/*/{,*/}{lab.json,.kubernetes-peer}; do
+    [[ -f $mark ]] || continue
+    case $mark in
+      */lab.json) "$CARAVEL" lab down --dir "${mark%/*}" ;;
+      *) "${BASH_SOURCE[0]%/*}/../bench/kubernetes-peer" down "${mark%/*}" ;;
+    esac > "$work/down.log" 2>&1 || { cat "$work/down.log" && status=1; }
   done
   ! mountpoint -q "$dir" || umount --lazy "$dir"
   # Hosts of other labs have copies of the mount, which go with its mount point.

@@ -42,6 +42,13 @@ has_exited() { [[ ! -e /proc/$1 || $(< "/proc/$1/stat") == *') Z '* ]]; }
 eventually 10 has_exited "$(< "$scratch/child")"
 ok 'a job that hangs fails, and its processes are killed'
 
+printf '#!/bin/sh\necho "${4##*/}" >> %s\n' "$scratch/removed" > "$scratch/caravel" && chmod +x "$scratch/caravel"
+CARAVEL=$scratch/caravel run "1:leaks:cd \$TMPDIR && mkdir -p twin/{lab-of-3,peer} && touch twin/lab-of-3/lab.json && cd twin/peer && \
+  touch .kubernetes-peer && { setsid sleep 600 & echo \$! | tee $scratch/child > etcd.pid; }"
+gives lab-of-3 cat "$scratch/removed"
+eventually 10 has_exited "$(< "$scratch/child")"
+ok 'the labs and the reference control plane that a job has left are removed'
+
 deadline=$((EPOCHSECONDS + 600)) run 500:long:true 1:short:true
 gives 'ok short,skip long: too little time was left' results
 gives short ran
