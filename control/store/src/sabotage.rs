@@ -17,6 +17,10 @@ pub(crate) enum Sabotage {
     ForwardLoop,
     /// A replica votes by its own log alone, although its disk may have been rolled back.
     TrustDisk,
+    /// A stream to a follower postpones purges, however far it falls behind.
+    PinLog,
+    /// A leader keeps no extra log for a follower that is catching up.
+    TrimUnderSnapshot,
 }
 
 /// Is this what `CARAVEL_SABOTAGE` names?
@@ -33,6 +37,8 @@ pub(crate) fn on(what: Sabotage) -> bool {
             "drop-event" => Sabotage::DropEvent,
             "forward-loop" => Sabotage::ForwardLoop,
             "trust-disk" => Sabotage::TrustDisk,
+            "pin-log" => Sabotage::PinLog,
+            "trim-under-snapshot" => Sabotage::TrimUnderSnapshot,
             _ => return None,
         };
         tracing::error!(?chosen, "this program is broken on purpose");

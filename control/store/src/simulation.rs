@@ -74,6 +74,15 @@ impl Store {
         }
     }
 
+    /// The bytes of the log's entries up to `index`, and the bytes of the objects.
+    #[must_use]
+    pub fn log_and_object_bytes(&self, index: u64) -> (u64, u64) {
+        let objects = self.served().state.read().stored_bytes();
+        let tail = self.log().tail.lock();
+        let sizes = tail.sizes.range(..=index).map(|(_, size)| u64::from(*size));
+        (sizes.sum(), objects)
+    }
+
     /// The entries from `from` on that this replica has in memory, in order.
     #[must_use]
     pub fn entries(&self, from: u64) -> Vec<(LogId, Payload)> {

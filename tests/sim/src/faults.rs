@@ -62,6 +62,15 @@ pub enum Fault {
         times: u32,
         lasts: Duration,
     },
+    /// One machine's disk completes no write.
+    HungDisk {
+        lasts: Duration,
+    },
+    /// So many bytes per second reach one follower.
+    SlowLink {
+        rate: u64,
+        lasts: Duration,
+    },
     /// One is away for so long that it needs a snapshot.
     Lag {
         lasts: Duration,
@@ -89,7 +98,7 @@ pub fn plan(random: &mut StdRng, seconds: u64) -> Vec<(Duration, Fault)> {
         let which = if !must.is_empty() && random.random_bool(0.4) {
             must.remove(random.random_range(0..must.len()))
         } else {
-            random.random_range(0..15)
+            random.random_range(0..17)
         };
         plan.push((at, fault(random, which)));
         at += Duration::from_millis(random.random_range(600..2_900));
@@ -139,6 +148,13 @@ fn fault(random: &mut StdRng, which: u32) -> Fault {
         14 => Fault::Distance {
             round_trip: time(20, 600),
             lasts,
+        },
+        15 => Fault::HungDisk {
+            lasts: time(1_000, 12_000),
+        },
+        16 => Fault::SlowLink {
+            lasts: time(3_000, 15_000),
+            rate: random.random_range(1_000..30_000),
         },
         13 if random.random_bool(0.5) => Fault::SlowDisk {
             times: random.random_range(10..100),

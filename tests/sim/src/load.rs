@@ -377,20 +377,27 @@ pub async fn last(world: &World, store: &Store, tries: u32) -> Option<u64> {
     let mut revision = None;
     // One of each kind, so that every watch has something to end with.
     for kind in ["configmaps", "pods"] {
-        let key = key(kind, name);
-        let value = format!("{value}-{kind}");
-        let txn = Txn::new().with(Change::Put {
-            key: key.clone(),
-            expect: Expect::Any,
-            object: object(name, &value, None, 0),
-        });
-        let node = store.identity().node;
-        let committed = store.commit(txn).await;
-        revision = committed
-            .as_ref()
-            .ok()
-            .map(|committed| committed.revision.0);
-        told(world, node, &key, &value, Some(committed));
+        revision = write(world, store, (kind, name), &format!("{value}-{kind}"), 0).await;
     }
+    revision
+}
+
+/// Writes an object with `padding` bytes more. Returns its revision, if the write was acknowledged.
+pub async fn write(
+    world: &World,
+    store: &Store,
+    (kind, name): (&str, &str),
+    value: &str,
+    padding: usize,
+) -> Option<u64> {
+    let key = key(kind, name);
+    let txn = Txn::new().with(Change::Put {
+        key: key.clone(),
+        expect: Expect::Any,
+        object: object(name, value, None, padding),
+    });
+    let committed = store.commit(txn).await;
+    let revision = committed.as_ref().ok().map(|it| it.revision.0);
+    told(world, store.identity().node, &key, value, Some(committed));
     revision
 }

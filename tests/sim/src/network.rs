@@ -3,7 +3,6 @@
 //! Messages are bytes, as between real servers. What may come twice is what openraft must bear twice; a user's write
 //! comes at most once, as over TCP. A stream of appends keeps its order and breaks as a whole.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, pending};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,13 +24,15 @@ use openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use rand::Rng as _;
-use rand::rngs::StdRng;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::world::World;
+use links::{Fate, RETRANSMIT, gets_through, transmit, travel};
+pub use links::{Network, Weather};
+
+mod links;
 
 /// How long a user's write or a read may take on its way.
 const FORWARD: Duration = Duration::from_secs(3);
@@ -39,144 +40,8 @@ const FORWARD: Duration = Duration::from_secs(3);
 const REFUSED: Duration = Duration::from_millis(20);
 /// A silent stream to a dead peer breaks after this, as gRPC's does when a ping is not answered.
 const KEEPALIVE: Duration = Duration::from_secs(2);
-/// Between two tries of a stalled message.
-const STALL_POLL: Duration = Duration::from_millis(20);
 /// Requests of a stream under way.
 const PIPELINE: usize = 128;
-/// TCP's shortest retransmission timeout.
-const RETRANSMIT: Duration = Duration::from_millis(200);
-/// The share of packets that a long link loses.
-const LOSS: f64 = 0.02;
-
-/// The weather.
-#[derive(Clone, Debug)]
-pub struct Weather {
-    /// Of a thousand messages.
-    pub lost: u32,
-    pub doubled: u32,
-    /// Of a thousand messages, those that are late by up to `late`.
-    pub delayed: u32,
-    pub late: Duration,
-}
-
-impl Weather {
-    pub const FAIR: Weather = Weather {
-        lost: 1,
-        doubled: 10,
-        delayed: 10,
-        late: Duration::from_millis(150),
-    };
-}
-
-pub struct Network {
-    pub weather: Weather,
-    pub streams: bool,
-    /// The round trip to each distant replica.
-    pub distant: BTreeMap<u64, Duration>,
-    /// Replicas whose incoming messages wait, and those whose outgoing messages do.
-    pub stalled_to: BTreeSet<u64>,
-    pub stalled_from: BTreeSet<u64>,
-    rng: StdRng,
-    peers: BTreeMap<u64, Peer>,
-    cut: BTreeSet<(u64, u64)>,
-}
-
-enum Fate {
-    Lost,
-    After(Duration, Option<Duration>),
-}
-
-impl Network {
-    pub fn new(rng: StdRng, streams: bool) -> Self {
-        Network {
-            weather: Weather::FAIR,
-            streams,
-            distant: BTreeMap::new(),
-            stalled_to: BTreeSet::new(),
-            stalled_from: BTreeSet::new(),
-            rng,
-            peers: BTreeMap::new(),
-            cut: BTreeSet::new(),
-        }
-    }
-
-    pub fn join(&mut self, id: u64, peer: Peer) {
-        self.peers.insert(id, peer);
-    }
-
-    pub fn leave(&mut self, id: u64) {
-        self.peers.remove(&id);
-    }
-
-    pub fn cut(&mut self, from: u64, to: u64) {
-        self.cut.insert((from, to));
-    }
-
-    pub fn heal(&mut self) {
-        self.cut.clear();
-    }
-
-    fn open(&self, from: u64, to: u64) -> bool {
-        !self.cut.contains(&(from, to))
-    }
-
-    fn is_stalled(&self, from: u64, to: u64) -> bool {
-        self.stalled_from.contains(&from) || self.stalled_to.contains(&to)
-    }
-
-    fn delay(&mut self) -> Duration {
-        let micros = self.rng.random_range(100..2_000);
-        let late = self.rng.random_range(0..1000) < self.weather.delayed;
-        let longest = self.weather.late.as_micros() as u64;
-        let more = if late {
-            self.rng.random_range(0..=longest)
-        } else {
-            0
-        };
-        Duration::from_micros(micros + more)
-    }
-
-    /// When a message that is sent now has covered the distance: with jitter, and after up to two retransmissions.
-    fn arrival(&mut self, from: u64, to: u64) -> Instant {
-        let Some(&round_trip) = self.distant.get(&from).max(self.distant.get(&to)) else {
-            return Instant::now();
-        };
-        let losses = [1, 2]
-            .into_iter()
-            .take_while(|_| self.rng.random_bool(LOSS));
-        let retransmissions = (round_trip + RETRANSMIT) * losses.sum::<u32>();
-        Instant::now() + round_trip.mul_f64(self.rng.random_range(0.4..0.6)) + retransmissions
-    }
-
-    fn fate(&mut self) -> Fate {
-        if self.rng.random_range(0..1000) < self.weather.lost {
-            return Fate::Lost;
-        }
-        let delay = self.delay();
-        let doubled = self.rng.random_range(0..1000) < self.weather.doubled;
-        let second = doubled.then(|| delay + self.delay() + self.delay() * 20);
-        Fate::After(delay, second)
-    }
-}
-
-/// The time that one message takes: `delay`, and any stall.
-async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
-    sleep(delay).await;
-    while world.network().is_stalled(from, to) {
-        sleep(STALL_POLL).await;
-    }
-}
-
-/// Whether the link is open, or opens while TCP still retransmits. If not, the sender has heard nothing for that long.
-async fn gets_through(world: &World, from: u64, to: u64, retransmits: bool) -> bool {
-    for backoff in [1, 2, 4, 8, 5] {
-        if !retransmits || world.network().open(from, to) {
-            break;
-        }
-        sleep(RETRANSMIT * backoff).await;
-    }
-    world.network().open(from, to)
-}
 
 /// The receiving end of a stream. Each message comes at its time, and holds up those behind it.
 fn in_order<T: Send + 'static>(messages: mpsc::Receiver<(Instant, T)>) -> BoxStream<'static, T> {
@@ -256,6 +121,7 @@ impl Way {
         for (delay, reply) in deliveries {
             let (world, bytes, answer) = (world.clone(), bytes.clone(), answer.clone());
             tokio::spawn(async move {
+                transmit(&world, to, bytes.len() as u64).await;
                 let distance = world.network().arrival(from, to) - Instant::now();
                 travel(&world, from, to, delay + distance).await;
                 if !gets_through(&world, from, to, again).await {
@@ -385,6 +251,7 @@ impl Transport for Way {
         tokio::spawn(async move {
             while let Some(request) = requests.next().await {
                 let bytes = wire::encode(&request);
+                transmit(&out, id, bytes.len() as u64).await;
                 let carried = out.lives(from, life)
                     && Way::carry(&out, from, id).await
                     && out.lives(id, there);
@@ -495,6 +362,9 @@ impl Transport for Way {
             meta: snapshot.meta,
         };
         let frames: Vec<_> = snapshot.snapshot.frames().collect();
+        let bytes = frames.iter().map(|frame| frame.len() as u64).sum();
+        let sent = timeout(option.hard_ttl(), transmit(&self.world, to.id, bytes)).await;
+        sent.map_err(|_| Unanswered::from(Silence::Unknown))?;
         let world = self.world.clone();
         let handle = move |peer: Peer, head: SnapshotHead| {
             let (frames, world) = (frames.clone(), world.clone());

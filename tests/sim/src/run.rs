@@ -2,6 +2,7 @@
 
 mod liveness;
 mod recovery;
+mod retention;
 mod stall;
 
 use std::collections::BTreeMap;
@@ -87,6 +88,7 @@ async fn whole(world: World, seconds: u64) {
     if !world.until("the first leader", RECOVERY, led).await {
         return;
     }
+    tokio::spawn(retention::check_log_bounds(world.clone()));
     let begun = Instant::now();
     let end = begun + Duration::from_secs(seconds);
     let mut clients = JoinSet::new();
@@ -126,6 +128,9 @@ async fn whole(world: World, seconds: u64) {
     last_write(&world, &mut tries).await;
     let live = Box::pin(liveness::check(&world, &mut random, next, &mut tries)).await;
     world.require(live.map_err(|error| format!("liveness: {error:#}")));
+    last_write(&world, &mut tries).await;
+    let kept = Box::pin(retention::check_sick_follower(&world, &mut random)).await;
+    world.require(kept.map_err(|error| format!("log retention: {error:#}")));
     last_write(&world, &mut tries).await;
     recovery::roll_back(&world, &mut random, &mut tries).await;
     settle(&world).await;
@@ -284,11 +289,21 @@ fn happen(
         }
         Fault::SlowDisk { times, lasts } => {
             if let Some(id) = any(random, &running) {
-                world.slow_disk(id, times);
+                world.disk_health(id).lock().slow = times;
                 effects.spawn(async move {
                     sleep(lasts).await;
-                    here.slow_disk(id, 0);
+                    here.disk_health(id).lock().slow = 0;
                 });
+            }
+        }
+        Fault::HungDisk { lasts } => {
+            if let Some(id) = any(random, &running) {
+                effects.spawn(retention::hang_disk(here, id, lasts));
+            }
+        }
+        Fault::SlowLink { rate, lasts } => {
+            if let Some(id) = choose(false, random) {
+                effects.spawn(retention::slow_link(here, id, rate, lasts));
             }
         }
         Fault::Transfer => {
@@ -459,7 +474,7 @@ async fn settle(world: &World) {
     world.network().heal();
     world.network().weather = Weather::FAIR;
     for id in world.all() {
-        world.slow_disk(id, 0);
+        world.disk_health(id).lock().slow = 0;
     }
     back(world.clone(), Duration::ZERO).await;
 }

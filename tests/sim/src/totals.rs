@@ -52,6 +52,10 @@ totals! {
     resets,
     /// Frozen graphs of links on which a connected majority served.
     frozen_graphs,
+    hung_disks,
+    slow_links,
+    /// Followers that received a snapshot over a slow link under load, and then caught up.
+    catch_ups,
     elections,
     log_truncations,
     snapshot_installs,

@@ -53,12 +53,19 @@ struct Machine {
     running: Option<Store>,
     /// A process has its disk open, and no other may: as sled's lock has it.
     opening: bool,
-    /// How much slower than others its disk is.
-    slow: Arc<Mutex<u32>>,
+    health: Arc<Mutex<DiskHealth>>,
     seen: Seen,
     /// What it has promised others.
     vote: Option<Vote>,
     log: Option<(Vote, LogId)>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub struct DiskHealth {
+    /// How much slower than others the disk is.
+    pub slow: u32,
+    /// A write that begins before this time completes at it.
+    pub hung_until: Option<Instant>,
 }
 
 /// How far a replica has been looked at.
@@ -198,7 +205,7 @@ impl World {
 
     /// Starts the replica of a machine, which is made if it is new.
     pub async fn start(&self, id: u64) {
-        let (disk, slow, life) = {
+        let (disk, health, life) = {
             let mut machines = self.0.machines.lock();
             let machine = machines.entry(id).or_default();
             if machine.running.is_some() || machine.opening {
@@ -207,7 +214,7 @@ impl World {
             machine.opening = true;
             machine.life += 1;
             machine.seen = Seen::default();
-            (machine.disk.clone(), machine.slow.clone(), machine.life)
+            (machine.disk.clone(), machine.health.clone(), machine.life)
         };
         let way = Way {
             world: self.clone(),
@@ -217,7 +224,9 @@ impl World {
         let world = self.clone();
         let latency = Arc::new(move || {
             let usual = world.0.disks.lock().random_range(200..3_000);
-            Duration::from_micros(usual * u64::from(1 + *slow.lock()))
+            let DiskHealth { slow, hung_until } = *health.lock();
+            let hang = hung_until.map_or(Duration::ZERO, |until| until - Instant::now());
+            hang + Duration::from_micros(usual * u64::from(1 + slow))
         });
         let opened = Store::open_simulated(config(id), Arc::new(way), &disk, latency).await;
         let store = match opened {
@@ -315,10 +324,13 @@ impl World {
         self.0.machines.lock().get(&id)?.log.map(|(_, last)| last)
     }
 
-    pub fn slow_disk(&self, id: u64, times: u32) {
-        if let Some(machine) = self.0.machines.lock().get(&id) {
-            *machine.slow.lock() = times;
-        }
+    /// A machine that was taken away has a disk that nobody uses.
+    pub fn disk_health(&self, id: u64) -> Arc<Mutex<DiskHealth>> {
+        let machines = self.0.machines.lock();
+        machines
+            .get(&id)
+            .map(|it| it.health.clone())
+            .unwrap_or_default()
     }
 
     pub fn set_trap(&self, trap: Trap) {
@@ -548,7 +560,8 @@ pub fn config(id: u64) -> StoreConfig {
             commit: Duration::from_secs(4),
             leader_within: Duration::from_secs(3),
             contact: Duration::from_secs(5),
-            snapshot: Duration::from_secs(10),
+            snapshot: Duration::from_secs(20),
+            stall: Duration::from_secs(4),
             ..Timing::default()
         },
         limits: Limits {

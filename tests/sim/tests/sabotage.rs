@@ -5,13 +5,15 @@
 use std::process::Command;
 
 /// What is broken, and how the checks put it.
-const SABOTAGES: [(&str, &str); 6] = [
+const SABOTAGES: [(&str, &str); 8] = [
     ("skip-flush", "its log lacks entry"),
     ("early-vote", "granted"),
     ("stale-read", "a consistent read"),
     ("drop-event", "watch contract"),
     ("forward-loop", "a loop's write"),
     ("trust-disk", "state machine safety"),
+    ("pin-log", "log retention: server"),
+    ("trim-under-snapshot", "does not catch up"),
 ];
 
 /// Seeds within which it must be noticed.
@@ -62,6 +64,16 @@ fn a_loops_write_forwarded() {
 #[test]
 fn a_vote_by_a_rolled_back_log() {
     noticed(5);
+}
+
+#[test]
+fn a_log_that_a_sick_follower_pins() {
+    noticed(6);
+}
+
+#[test]
+fn a_log_that_is_trimmed_under_a_snapshot() {
+    noticed(7);
 }
 
 #[test]

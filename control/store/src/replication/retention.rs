@@ -24,6 +24,7 @@ use crate::disk::disk_space::Alarm;
 use crate::disk::encryption::Encryptor;
 use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, SharedState};
+use crate::sabotage::{self, Sabotage};
 
 /// The log may exceed its limit by this part before it is trimmed, since each trim costs a flush.
 const SLACK: u64 = 8;
@@ -108,7 +109,10 @@ impl Retention {
                 next_mark = Instant::now() + self.limits.reclaim.log_age;
                 old_end = std::mem::replace(&mut recent_end, self.tail.lock().last.next_index());
             }
-            let catching_up = self.catching_up(&mut progress);
+            let mut catching_up = self.catching_up(&mut progress);
+            if sabotage::on(Sabotage::TrimUnderSnapshot) {
+                catching_up.clear();
+            }
             let start = self.demands(old_end, catching_up).log_start();
             let start = start.min(self.served.applied.borrow().next_index());
             let is_new = start > self.tail.lock().purged.next_index();
@@ -168,7 +172,9 @@ impl Retention {
         let covered = snapshot.wait_until(|last| last.next_index() >= start);
         if timeout(self.limits.trim_every, covered).await.is_ok() {
             self.raft.trigger().purge_log(start - 1).await.ok()?;
-            self.followers.log_start.send_replace(start);
+            if !sabotage::on(Sabotage::PinLog) {
+                self.followers.log_start.send_replace(start);
+            }
         }
         Some(())
     }

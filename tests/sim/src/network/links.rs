@@ -1,0 +1,163 @@
+//! The state of the links between replicas, and how long a message takes on one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use caravel_store::Peer;
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use tokio::time::{Instant, sleep};
+
+use crate::world::World;
+
+/// Between two tries of a stalled message.
+const STALL_POLL: Duration = Duration::from_millis(20);
+/// TCP's shortest retransmission timeout.
+pub(super) const RETRANSMIT: Duration = Duration::from_millis(200);
+/// The share of packets that a long link loses.
+const LOSS: f64 = 0.02;
+
+/// The weather.
+#[derive(Clone, Debug)]
+pub struct Weather {
+    /// Of a thousand messages.
+    pub lost: u32,
+    pub doubled: u32,
+    /// Of a thousand messages, those that are late by up to `late`.
+    pub delayed: u32,
+    pub late: Duration,
+}
+
+impl Weather {
+    pub const FAIR: Weather = Weather {
+        lost: 1,
+        doubled: 10,
+        delayed: 10,
+        late: Duration::from_millis(150),
+    };
+}
+
+pub struct Network {
+    pub weather: Weather,
+    pub streams: bool,
+    /// The round trip to each distant replica.
+    pub distant: BTreeMap<u64, Duration>,
+    /// The bytes per second that reach each replica behind a slow link.
+    pub slow: BTreeMap<u64, u64>,
+    /// Replicas whose incoming messages wait, and those whose outgoing messages do.
+    pub stalled_to: BTreeSet<u64>,
+    pub stalled_from: BTreeSet<u64>,
+    rng: StdRng,
+    pub(super) peers: BTreeMap<u64, Peer>,
+    cut: BTreeSet<(u64, u64)>,
+}
+
+pub(super) enum Fate {
+    Lost,
+    After(Duration, Option<Duration>),
+}
+
+impl Network {
+    pub fn new(rng: StdRng, streams: bool) -> Self {
+        Network {
+            weather: Weather::FAIR,
+            streams,
+            distant: BTreeMap::new(),
+            slow: BTreeMap::new(),
+            stalled_to: BTreeSet::new(),
+            stalled_from: BTreeSet::new(),
+            rng,
+            peers: BTreeMap::new(),
+            cut: BTreeSet::new(),
+        }
+    }
+
+    pub fn join(&mut self, id: u64, peer: Peer) {
+        self.peers.insert(id, peer);
+    }
+
+    pub fn leave(&mut self, id: u64) {
+        self.peers.remove(&id);
+    }
+
+    pub fn cut(&mut self, from: u64, to: u64) {
+        self.cut.insert((from, to));
+    }
+
+    pub fn heal(&mut self) {
+        self.cut.clear();
+    }
+
+    pub(super) fn open(&self, from: u64, to: u64) -> bool {
+        !self.cut.contains(&(from, to))
+    }
+
+    fn is_stalled(&self, from: u64, to: u64) -> bool {
+        self.stalled_from.contains(&from) || self.stalled_to.contains(&to)
+    }
+
+    fn delay(&mut self) -> Duration {
+        let micros = self.rng.random_range(100..2_000);
+        let late = self.rng.random_range(0..1000) < self.weather.delayed;
+        let longest = self.weather.late.as_micros() as u64;
+        let more = if late {
+            self.rng.random_range(0..=longest)
+        } else {
+            0
+        };
+        Duration::from_micros(micros + more)
+    }
+
+    /// When a message that is sent now has covered the distance: with jitter, and after up to two retransmissions.
+    pub(super) fn arrival(&mut self, from: u64, to: u64) -> Instant {
+        let Some(&round_trip) = self.distant.get(&from).max(self.distant.get(&to)) else {
+            return Instant::now();
+        };
+        let losses = [1, 2]
+            .into_iter()
+            .take_while(|_| self.rng.random_bool(LOSS));
+        let retransmissions = (round_trip + RETRANSMIT) * losses.sum::<u32>();
+        Instant::now() + round_trip.mul_f64(self.rng.random_range(0.4..0.6)) + retransmissions
+    }
+
+    pub(super) fn fate(&mut self) -> Fate {
+        if self.rng.random_range(0..1000) < self.weather.lost {
+            return Fate::Lost;
+        }
+        let delay = self.delay();
+        let doubled = self.rng.random_range(0..1000) < self.weather.doubled;
+        let second = doubled.then(|| delay + self.delay() + self.delay() * 20);
+        Fate::After(delay, second)
+    }
+}
+
+/// The time that one message takes: `delay`, and any stall.
+pub(super) async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
+    sleep(delay).await;
+    while world.network().is_stalled(from, to) {
+        sleep(STALL_POLL).await;
+    }
+}
+
+/// The time that `bytes` take on a slow link to `to`. The rest goes at once when the link recovers.
+pub(super) async fn transmit(world: &World, to: u64, mut bytes: u64) {
+    while bytes > 0 {
+        let Some(rate) = world.network().slow.get(&to).copied() else {
+            return;
+        };
+        let part = bytes.min(rate);
+        sleep(Duration::from_millis(1000 * part / rate)).await;
+        bytes -= part;
+    }
+}
+
+/// Whether the link is open, or opens while TCP still retransmits. If not, the sender has heard nothing for that long.
+pub(super) async fn gets_through(world: &World, from: u64, to: u64, retransmits: bool) -> bool {
+    for backoff in [1, 2, 4, 8, 5] {
+        if !retransmits || world.network().open(from, to) {
+            break;
+        }
+        sleep(RETRANSMIT * backoff).await;
+    }
+    world.network().open(from, to)
+}

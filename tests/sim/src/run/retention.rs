@@ -1,0 +1,149 @@
+//! Slow links and hung disks, with two invariants: a healthy server's log is bounded whatever the others do, and a follower
+//! whose link is faster than the writes catches up after one snapshot.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use caravel_store::Store;
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use tokio::time::{Instant, sleep};
+
+use super::{any, apart};
+use crate::load;
+use crate::world::{World, config};
+
+/// The seconds that a server may take to trim entries that it has applied. A single request to a hung follower can postpone that
+/// until its deadline of four seconds.
+const GRACE: usize = 7;
+/// The load overwrites this many objects of this size in turn, at about 8 KB/s.
+const OBJECTS: u64 = 40;
+const OBJECT_BYTES: usize = 3_000;
+const WRITE_EVERY: Duration = Duration::from_millis(400);
+/// A snapshot takes about 7 s at this rate, in which twice the log's limit is written.
+const AMPLE_RATE: u64 = 20_000;
+const CATCH_UP: Duration = Duration::from_secs(40);
+
+pub(super) async fn hang_disk(world: World, id: u64, lasts: Duration) {
+    world.count(|totals| totals.hung_disks += 1);
+    let health = world.disk_health(id);
+    let until = health.lock().hung_until.max(Some(Instant::now() + lasts));
+    health.lock().hung_until = until;
+    sleep(lasts).await;
+}
+
+pub(super) async fn slow_link(world: World, id: u64, rate: u64, lasts: Duration) {
+    world.count(|totals| totals.slow_links += 1);
+    world.network().slow.insert(id, rate);
+    sleep(lasts).await;
+    world.network().slow.remove(&id);
+}
+
+/// Checks each second that the entries which a server applied [`GRACE`] seconds ago or earlier are within the documented bound.
+pub(super) async fn check_log_bounds(world: World) {
+    let limit = config(0).limits.log_bytes;
+    // The applied index and the objects' bytes, by server and life, for the seconds in which its disk has been healthy.
+    let mut recent: BTreeMap<(u64, u64), VecDeque<(u64, u64)>> = BTreeMap::new();
+    loop {
+        sleep(Duration::from_secs(1)).await;
+        for id in world.running() {
+            let Some((store, life)) = world.store(id) else {
+                continue;
+            };
+            let samples = recent.entry((id, life)).or_default();
+            let health = *world.disk_health(id).lock();
+            if health.slow > 0 || health.hung_until > Some(Instant::now()) {
+                samples.clear();
+            }
+            let old_index = samples.front().map_or(0, |(index, _)| *index);
+            let (log, objects) = store.log_and_object_bytes(old_index);
+            samples.push_back((store.place().applied.map_or(0, |id| id.index), objects));
+            if samples.len() > GRACE {
+                let objects = samples.iter().map(|(_, bytes)| *bytes).fold(0, u64::max);
+                if log > limit + objects.max(limit / 8) {
+                    world.fail(format!(
+                        "log retention: server {id} keeps {log} bytes of log for {objects} of objects"
+                    ));
+                }
+                samples.pop_front();
+            }
+        }
+    }
+}
+
+/// One follower falls behind for longer than the log reaches, and then has to catch up over a slow link while the writes go on.
+pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> anyhow::Result<()> {
+    let (leader, store) = world.leader().context("there is no leader")?;
+    let mut followers = store.status().voters;
+    followers.retain(|id| *id != leader);
+    // The others must be a quorum.
+    let Some(sick) = any(random, &followers).filter(|_| followers.len() >= 2) else {
+        return Ok(());
+    };
+    // As between real servers.
+    let streams = std::mem::replace(&mut world.network().streams, true);
+    world.network().weather.lost = 0;
+    let mut load = Load {
+        world,
+        store,
+        writes: 0,
+    };
+    let lasts = Duration::from_secs(15);
+    let fault = random.random_range(0..3);
+    world.trace(format_args!("fault: {sick} falls behind in way {fault}"));
+    let falls_behind = async {
+        match fault {
+            0 => hang_disk(world.clone(), sick, lasts).await,
+            1 => slow_link(world.clone(), sick, 2_000, lasts).await,
+            _ => apart(world, &[sick], &world.all()),
+        }
+    };
+    let writes = async {
+        for _ in 0..3 * OBJECTS {
+            load.write(WRITE_EVERY / 8).await;
+        }
+    };
+    tokio::join!(biased; falls_behind, writes);
+    world.network().heal();
+    world.network().slow.insert(sick, AMPLE_RATE);
+
+    let (follower, _) = world.store(sick).context("the follower has stopped")?;
+    let deadline = Instant::now() + CATCH_UP;
+    let elections = world.totals().elections;
+    let mut revision = u64::MAX;
+    while follower.snapshot().revision().0 < revision && world.totals().elections == elections {
+        ensure!(Instant::now() < deadline, "server {sick} does not catch up");
+        revision = load.write(WRITE_EVERY).await.unwrap_or(u64::MAX);
+    }
+    let has_caught_up = follower.snapshot().revision().0 >= revision;
+    world.count(|totals| totals.catch_ups += u64::from(has_caught_up));
+    world.network().slow.clear();
+    world.network().streams = streams;
+    // Small objects keep the rest of the run cheap.
+    for number in 0..OBJECTS {
+        load.put(number, 0).await;
+    }
+    Ok(())
+}
+
+struct Load<'a> {
+    world: &'a World,
+    store: Store,
+    writes: u64,
+}
+
+impl Load<'_> {
+    async fn put(&mut self, number: u64, bytes: usize) -> Option<u64> {
+        self.writes += 1;
+        let (name, value) = (format!("large-{number}"), format!("large-{}", self.writes));
+        load::write(self.world, &self.store, ("secrets", &name), &value, bytes).await
+    }
+
+    /// Returns the write's revision after a pause.
+    async fn write(&mut self, pause: Duration) -> Option<u64> {
+        let revision = self.put(self.writes % OBJECTS, OBJECT_BYTES).await;
+        sleep(pause).await;
+        revision
+    }
+}
