@@ -188,12 +188,13 @@ impl Default for Reclaim {
     }
 }
 
-/// When objects are written, whose changes the log has already. The longer it takes, the more changes of one object are
-/// written once; what is not written is redone at a start.
+/// When objects are written to sled. The log has their changes already, and a start replays those that are not written.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteBehind {
-    /// The oldest change waits so long at most, unless there are only a few.
-    pub after: Duration,
+    /// The changes of one object within this time are written once.
+    pub span: Duration,
+    /// The objects on disk lag by at least this time, so that the replay rebuilds that much watch history.
+    pub lag: Duration,
     /// Past so many bytes of changes they do not wait any longer.
     pub bytes: usize,
     /// Bytes written between two flushes, more when much waits: a commit waits for them.
@@ -202,10 +203,24 @@ pub struct WriteBehind {
     pub pace: Duration,
 }
 
+impl WriteBehind {
+    /// Writes each change at once, for tests of the objects in sled.
+    #[cfg(any(test, feature = "test-hooks"))]
+    #[must_use]
+    pub fn eager() -> Self {
+        WriteBehind {
+            span: Duration::ZERO,
+            lag: Duration::ZERO,
+            ..WriteBehind::default()
+        }
+    }
+}
+
 impl Default for WriteBehind {
     fn default() -> Self {
         WriteBehind {
-            after: Duration::from_secs(5),
+            span: Duration::from_secs(30),
+            lag: RingLimits::default().burst,
             bytes: 16 << 20,
             step: 8 << 10,
             pace: Duration::from_millis(5),

@@ -21,7 +21,8 @@ pub async fn run(dir: PathBuf, keys: PathBuf, reclaim: bool, eager: bool) -> any
     let limits = &mut config.limits;
     if reclaim || eager {
         limits.log_bytes = 16 << 10;
-        limits.behind.after = Duration::from_millis(5);
+        limits.behind.span = Duration::from_millis(5);
+        limits.behind.lag = Duration::ZERO;
     }
     if reclaim {
         limits.reclaim = Reclaim {

@@ -568,7 +568,8 @@ pub fn config(id: u64) -> StoreConfig {
             log_bytes: 24 << 10,
             tail_bytes: 256 << 10,
             behind: WriteBehind {
-                after: Duration::from_millis(500),
+                span: Duration::from_millis(200),
+                lag: Duration::from_millis(300),
                 bytes: 4 << 10,
                 step: 200,
                 pace: Duration::from_millis(5),

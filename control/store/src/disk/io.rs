@@ -118,6 +118,8 @@ pub(crate) struct Writer {
     appends: Arc<Durations>,
     alarm: Option<Alarm>,
     reclaim_at: Instant,
+    /// The most bytes of objects that sled may hold, while their deletions wait in the backlog.
+    peak_objects: u64,
 }
 
 impl Writer {
@@ -149,6 +151,7 @@ impl Writer {
             appends: Arc::default(),
             alarm: None,
             reclaim_at: Instant::now(),
+            peak_objects: 0,
         };
         writer.tell_old();
         writer
@@ -393,7 +396,7 @@ impl Writer {
                 self.write_log()?;
                 // Objects that are half written need their log.
                 self.flush()?;
-                self.write_behind()?;
+                self.finish_behind()?;
             }
         }
         Ok(())
@@ -519,7 +522,7 @@ impl Writer {
             let result = self
                 .write_log()
                 .and_then(|()| self.flush())
-                .and_then(|()| self.write_behind())
+                .and_then(|()| self.finish_behind())
                 .and_then(|()| self.flush())
                 .and_then(|()| self.witness());
             let synced = result.and_then(|()| self.guard.as_mut().map_or(Ok(()), Guard::sync));

@@ -138,7 +138,7 @@ fn install(writer: &mut Writer, received: Received) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::Links;
-    use crate::config::{BackendKind, Limits, StoreConfig};
+    use crate::config::{BackendKind, Limits, StoreConfig, WriteBehind};
     use crate::disk::open::OpenError;
     use crate::store::Store;
     use crate::txn::{Change, Expect, Txn};
@@ -193,10 +193,11 @@ mod tests {
     #[tokio::test]
     async fn a_whole_log_makes_the_objects_again() {
         let dir = tempfile::tempdir().unwrap();
-        let config = StoreConfig {
+        let mut config = StoreConfig {
             bootstrap: true,
             ..config(dir.path(), 1)
         };
+        config.limits.behind = WriteBehind::eager();
         let store = Store::open(config.clone()).await.unwrap();
         for n in 0..20 {
             store.commit(put(n)).await.unwrap();

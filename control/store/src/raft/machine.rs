@@ -5,8 +5,8 @@
 //! for a transfer.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
+use std::{io, vec};
 
 use caravel_api::{Key, Revision};
 use caravel_host::{blocking, blocking_if_large};
@@ -35,6 +35,8 @@ use crate::watch::Hub;
 
 /// Entries applied before readers see the result.
 const TOGETHER: usize = 64;
+/// Fewer are if their objects have more bytes than this: short splices of large objects would take a thousand times their size.
+const TOGETHER_BYTES: usize = 2 << 20;
 /// A deletion or a splice carries a few bytes, but handles a whole object.
 const LEAST_COST: usize = 512;
 
@@ -120,13 +122,20 @@ impl Machine {
         }
     }
 
-    /// Applies the entries and publishes their result as one new state.
-    fn apply_chunk(&mut self, chunk: Vec<EntryResponder<TypeConfig>>) -> Result<(), io::Error> {
+    /// Applies some of the entries, and publishes their result as one new state. Returns the bytes of the changed objects.
+    fn apply_some(
+        &mut self,
+        chunk: &mut vec::IntoIter<EntryResponder<TypeConfig>>,
+    ) -> io::Result<usize> {
         let mut state = State::clone(&self.served.state.read());
-        let mut changed = Vec::new();
+        let mut changed: Vec<Changed> = Vec::new();
         let mut skipped = Vec::new();
         let mut answers = Vec::with_capacity(chunk.len());
-        for (entry, responder) in chunk {
+        let mut bytes = 0;
+        while bytes < TOGETHER_BYTES
+            && let Some((entry, responder)) = chunk.next()
+        {
+            let known = changed.len();
             let under = epoch(&entry.log_id);
             required_level::applicable(&entry, state.level(), self.supports)?;
             let outcomes = match &entry.payload {
@@ -153,6 +162,10 @@ impl Machine {
                     Outcomes::default()
                 }
             };
+            bytes += changed[known..]
+                .iter()
+                .map(|it| it.entry.json.len())
+                .sum::<usize>();
             self.applied = Some(entry.log_id);
             if let Some(digests) = &self.digests {
                 digests.add(entry.log_id.index, state.digest());
@@ -188,7 +201,7 @@ impl Machine {
         for (responder, outcomes) in answers {
             responder.send(outcomes);
         }
-        Ok(())
+        Ok(bytes)
     }
 
     fn record(&self, state: &State) -> Applied {
@@ -314,8 +327,11 @@ impl RaftStateMachine<TypeConfig> for Machine {
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?;
             bytes += chunk.iter().map(|(entry, _)| cost(entry)).sum::<usize>();
-            // Heartbeats share this thread.
-            blocking_if_large(bytes, || self.apply_chunk(chunk))?;
+            let mut rest = chunk.into_iter();
+            while rest.len() > 0 {
+                // Heartbeats share this thread.
+                bytes += blocking_if_large(bytes, || self.apply_some(&mut rest))?;
+            }
         }
         Ok(())
     }

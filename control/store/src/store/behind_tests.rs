@@ -29,7 +29,8 @@ const NAMES: u32 = 12;
 
 fn config(digests: &Digests) -> StoreConfig {
     let behind = WriteBehind {
-        after: Duration::from_millis(40),
+        span: Duration::from_millis(20),
+        lag: Duration::from_millis(30),
         bytes: 2000,
         step: 100,
         pace: Duration::from_millis(1),
@@ -209,7 +210,7 @@ fn an_end_that_is_interrupted_leaves_no_objects_ahead_of_their_log() {
 fn what_comes_without_a_word_is_taken_before_a_commit_is_late() {
     let digests = Digests::default();
     let mut config = config(&digests);
-    config.limits.behind.after = Duration::from_secs(3600);
+    config.limits.behind.span = Duration::from_secs(3600);
     let disk = Box::new(Disk::new().powered());
     let mut writer = open_disk(&config, disk, KeyRing::fixed()).unwrap().writer;
     writer.turn(vec![Job::State {

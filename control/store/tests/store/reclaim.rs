@@ -57,7 +57,7 @@ async fn write_until(store: &Store, is_done: impl Fn() -> bool) {
 async fn the_space_of_deleted_objects_comes_back_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
-    config.limits.behind.after = Duration::from_millis(50);
+    config.limits.behind.bytes = 1 << 20;
     config.limits.reclaim = Reclaim {
         every: Duration::from_millis(50),
         min_waste: MIB,

@@ -7,11 +7,16 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use bytes::Bytes;
 use caravel_api::{Encoded, Key, KeyRange, Revision};
-use caravel_store::{Change, Expect, Limits, OpenError, Store, StoreConfig, Txn, WatchError};
+use caravel_store::{
+    Change, EventKind, Expect, Limits, OpenError, Store, StoreConfig, Txn, WatchError, WriteBehind,
+};
 
 fn config(dir: &Path) -> StoreConfig {
-    StoreConfig::single(dir.join("data"), dir.join("keys"))
+    let mut config = StoreConfig::single(dir.join("data"), dir.join("keys"));
+    config.limits.behind = WriteBehind::eager();
+    config
 }
 
 fn key(name: &str) -> Key {
@@ -69,17 +74,62 @@ async fn a_restart_finds_everything_as_it_was() {
         expected = contents(&store);
         store.shutdown().await;
     }
-    // The past before the restart is gone, and said to be.
+}
+
+#[tokio::test]
+async fn a_watch_resumes_after_a_restart_unless_its_events_have_left_the_log() {
+    type Seen = (EventKind, Revision, Bytes, Option<Bytes>);
+    async fn events(store: &Store, after: Revision) -> Result<Vec<Seen>, WatchError> {
+        let mut watch = store.watch(KeyRange::all(), after).await?;
+        let events = std::iter::from_fn(|| watch.try_next().unwrap());
+        let seen = events.map(|event| {
+            let previous = event.previous.as_ref().map(|entry| entry.json.clone());
+            (
+                event.kind,
+                event.revision,
+                event.entry.json.clone(),
+                previous,
+            )
+        });
+        Ok(seen.collect())
+    }
+    let config = |dir: &Path| StoreConfig::single(dir.join("data"), dir.join("keys"));
+    let dir = tempfile::tempdir().unwrap();
     let store = Store::open(config(dir.path())).await.unwrap();
-    assert!(matches!(
-        store.watch(KeyRange::all(), Revision(1)).await,
-        Err(WatchError::Gone)
-    ));
-    assert!(
-        store
-            .watch(KeyRange::all(), store.snapshot().revision())
-            .await
-            .is_ok()
+    let start = store.snapshot().revision();
+    for n in 0..30 {
+        let written = store.commit(put(&format!("n{}", n % 7), n)).await.unwrap();
+        if n % 4 == 0 {
+            let deletion = Txn::delete(key(&format!("n{}", n % 7)), written.revision);
+            store.commit(deletion.clone()).await.unwrap();
+            store.commit(deletion).await.unwrap_err();
+        }
+    }
+    let expected = events(&store, start).await.unwrap();
+    assert_eq!(expected.len(), 38);
+    store.shutdown().await;
+    for _ in 0..2 {
+        let store = Store::open(config(dir.path())).await.unwrap();
+        assert_eq!(events(&store, start).await.unwrap(), expected);
+        store.shutdown().await;
+    }
+
+    let mut short_log = config(dir.path());
+    short_log.limits.log_bytes = 1_000;
+    short_log.limits.trim_every = Duration::from_millis(10);
+    let store = Store::open(short_log).await.unwrap();
+    store.commit(put("last", 0)).await.unwrap();
+    while store.status().log_bytes > 2_000 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    // The disk thread begins to write the objects between the purge and this commit.
+    store.commit(put("last", 1)).await.unwrap();
+    store.shutdown().await;
+    let store = Store::open(config(dir.path())).await.unwrap();
+    assert_eq!(events(&store, start).await, Err(WatchError::Gone));
+    assert_eq!(
+        events(&store, store.snapshot().revision()).await,
+        Ok(vec![])
     );
     store.shutdown().await;
 }

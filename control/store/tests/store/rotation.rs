@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep};
 const OBJECTS: usize = 300;
 
 async fn open(dir: &Path) -> Store {
-    let config = StoreConfig::single(dir.join("data"), dir.join("keys"));
+    let mut config = StoreConfig::single(dir.join("data"), dir.join("keys"));
+    config.limits.behind = caravel_store::WriteBehind::eager();
     Store::open(config).await.unwrap()
 }
 

@@ -5,11 +5,10 @@
 //! followed by the applied record, up to which the objects are complete. A crash in between leaves
 //! a mix of old and new objects. The next start replays the log over them up to the end of that
 //! write (`state::redo`); `meta` records that end, and what cannot be derived from the log. A small
-//! backlog is written in one step and needs no replay.
+//! checkpoint is written in one step and needs no replay. [`backlog`] decides when one is due.
 
 use std::collections::{BTreeMap, btree_map};
 use std::io;
-use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +23,9 @@ use crate::disk::record::{self, Applied, Redo, names};
 use crate::entry::Entry;
 use crate::raft::LogId;
 use crate::state::redo::Skipped;
+use backlog::{Backlog, Checkpoint, cost};
+
+mod backlog;
 
 /// So many steps at most to write what waits: they grow with it, lest it grows without end.
 const STEPS: usize = 64;
@@ -31,11 +33,6 @@ const STEPS: usize = 64;
 const PACED_STEPS: usize = 512;
 /// What takes no more steps than this is written in one.
 const LITTLE: usize = 4;
-/// Up to so many changes that fit one step wait `QUIET_FACTOR` times as long. An idle cluster then spares its SD card a sync for each Lease.
-const QUIET_CHANGES: usize = 64;
-const QUIET_FACTOR: u32 = 12;
-/// What had no effect is remembered only so far before objects are written.
-const SKIPPED: usize = 1024;
 /// The longest record that says what to redo: sled puts longer values where no sync of ours reaches.
 const RECORD: usize = 64 << 10;
 /// A start has the log applied so far without hearing of a leader; less than that it may lack what it needs to find one.
@@ -45,19 +42,15 @@ pub(crate) const COMMITTED_AFTER: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(crate) struct Behind {
     limits: WriteBehind,
-    changed: BTreeMap<Key, Option<Arc<Entry>>>,
-    bytes: usize,
-    /// Also those that a later one has replaced.
-    changes: usize,
-    skipped: Vec<Skipped>,
-    applied: Option<Applied>,
-    since: Option<Instant>,
+    backlog: Backlog,
     committed: Option<(LogId, Instant)>,
     writing: Option<Writing>,
     /// How far the objects on the disk are whole.
     written: Option<LogId>,
     /// Entries up to this may go once the objects no longer need them.
     purge: Option<LogId>,
+    /// The changes up to this entry are written without their lag.
+    hurry: Option<LogId>,
 }
 
 struct Writing {
@@ -79,19 +72,15 @@ pub(crate) struct Redone {
 
 impl Behind {
     pub fn new(limits: WriteBehind, written: Option<LogId>, redone: Redone) -> Self {
-        Behind {
+        let mut behind = Behind {
             limits,
-            bytes: redone.changed.values().map(cost).sum(),
-            changes: redone.changed.len(),
-            changed: redone.changed,
-            skipped: redone.skipped,
-            since: redone.applied.is_some().then(Instant::now),
-            applied: redone.applied,
-            committed: None,
-            writing: None,
             written,
-            purge: None,
+            ..Behind::default()
+        };
+        if let Some(applied) = redone.applied {
+            behind.add(redone.changed, redone.skipped, applied);
         }
+        behind
     }
 
     pub fn commit(&mut self, id: LogId) {
@@ -106,20 +95,16 @@ impl Behind {
 
     pub fn add(
         &mut self,
-        changed: Vec<(Key, Option<Arc<Entry>>)>,
+        changed: impl IntoIterator<Item = (Key, Option<Arc<Entry>>)>,
         skipped: Vec<Skipped>,
         applied: Applied,
     ) {
-        self.changes += changed.len() + skipped.len();
-        for (key, entry) in changed {
-            self.bytes += cost(&entry);
-            if let Some(older) = self.changed.insert(key, entry) {
-                self.bytes -= cost(&older);
-            }
-        }
-        self.skipped.extend(skipped);
-        self.applied = Some(applied);
-        self.since.get_or_insert_with(Instant::now);
+        self.backlog.add(changed, skipped, applied, &self.limits);
+    }
+
+    /// Writes the whole backlog without waiting for its age.
+    pub fn hurry(&mut self) {
+        self.hurry = self.hurry.max(self.backlog.end());
     }
 
     /// What was written so far is on the disk.
@@ -138,22 +123,16 @@ impl Behind {
     }
 
     fn objects_in(&self) -> Option<Duration> {
-        let much = self.bytes > self.limits.bytes || self.skipped.len() > SKIPPED;
         match &self.writing {
-            _ if much => Some(Duration::ZERO),
+            _ if self.backlog.bytes > self.limits.bytes => Some(Duration::ZERO),
             Some(writing) => Some(writing.next.saturating_duration_since(Instant::now())),
-            None if self.since.is_some() && self.purge > self.written => Some(Duration::ZERO),
             None => {
-                let is_quiet = self.changes <= QUIET_CHANGES && self.bytes <= self.limits.step;
-                let after = self.limits.after * if is_quiet { QUIET_FACTOR } else { 1 };
-                Some(after.saturating_sub(self.since?.elapsed()))
+                let due_in = self.backlog.due_in(&self.limits)?;
+                let is_urgent = self.purge.max(self.hurry) > self.written;
+                Some(if is_urgent { Duration::ZERO } else { due_in })
             }
         }
     }
-}
-
-fn cost(entry: &Option<Arc<Entry>>) -> usize {
-    entry.as_ref().map_or(64, |entry| entry.json.len() + 64)
 }
 
 impl Writer {
@@ -165,6 +144,10 @@ impl Writer {
         if self.behind.objects_in() != Some(Duration::ZERO) {
             return Ok(());
         }
+        self.write_next()
+    }
+
+    fn write_next(&mut self) -> io::Result<()> {
         match self.behind.writing {
             Some(_) => self.write_some(),
             None => self.begin_behind(),
@@ -177,7 +160,7 @@ impl Writer {
             .writing
             .as_ref()
             .map_or(0, |writing| writing.bytes);
-        let grown = (self.behind.bytes / STEPS).max(all / PACED_STEPS);
+        let grown = (self.behind.backlog.bytes / STEPS).max(all / PACED_STEPS);
         let most = self.behind.limits.step.max(grown);
         let mut bytes = 0;
         let mut ops: Vec<StateOp> = Vec::new();
@@ -185,7 +168,8 @@ impl Writer {
             && let Some(writing) = &mut self.behind.writing
             && let Some((key, entry)) = writing.rest.next()
         {
-            bytes += cost(&entry).max(self.backend.erased_bytes(self.generation, &key));
+            bytes +=
+                (key.len() + cost(&entry)).max(self.backend.erased_bytes(self.generation, &key));
             ops.push(self.object(key, entry));
         }
         if !ops.is_empty() {
@@ -200,35 +184,33 @@ impl Writer {
         }
     }
 
-    /// All of it, now, if the disk has room: the log has it, too.
-    pub(super) fn write_behind(&mut self) -> io::Result<()> {
+    /// Writes the checkpoints that are begun or due, if the disk has room. The others are left to the next start's replay.
+    pub(super) fn finish_behind(&mut self) -> io::Result<()> {
         if self.backend.room() != DiskSpace::Enough {
             return Ok(());
         }
-        while self.behind.writing.is_some() {
-            self.write_some()?;
+        while self.behind.writing.is_some() || self.behind.objects_in() == Some(Duration::ZERO) {
+            self.write_next()?;
         }
-        self.begin_behind()?;
-        while self.behind.writing.is_some() {
-            self.write_some()?;
-        }
-        Ok(())
+        self.write_committed()
     }
 
-    /// What gathered until now is what is written from now on.
+    /// Begins to write the oldest checkpoint.
     fn begin_behind(&mut self) -> io::Result<()> {
-        let behind = &mut self.behind;
-        (behind.since, behind.changes) = (None, 0);
-        let (bytes, changed) = (take(&mut behind.bytes), take(&mut behind.changed));
-        let skipped = take(&mut behind.skipped);
-        let applied = behind.applied.take();
-        let limit = LITTLE * behind.limits.step;
+        let Some(Checkpoint {
+            changed,
+            skipped,
+            applied,
+            bytes,
+            ..
+        }) = self.behind.backlog.take_oldest()
+        else {
+            return Ok(());
+        };
+        let limit = LITTLE * self.behind.limits.step;
         let erased = |key| self.backend.erased_bytes(self.generation, key);
         let little = bytes <= limit && changed.keys().map(erased).sum::<usize>() <= limit;
         self.write_committed()?;
-        let Some(applied) = applied else {
-            return Ok(());
-        };
         let redo = Redo {
             generation: self.generation,
             until: applied,
@@ -317,19 +299,6 @@ mod tests {
     use crate::disk::encryption::{Encryptor, KeyRing};
     use crate::disk::io::Resume;
 
-    #[tokio::test(start_paused = true)]
-    async fn only_a_few_small_changes_wait_longer() {
-        let (mut behind, key) = (Behind::default(), Key::from("/registry/lease".to_owned()));
-        for (count, seconds) in [(QUIET_CHANGES, 60), (1, 5)] {
-            behind.add(
-                vec![(key.clone(), None); count],
-                Vec::new(),
-                Applied::default(),
-            );
-            assert_eq!(behind.wait(), Some(Duration::from_secs(seconds)));
-        }
-    }
-
     #[test]
     fn long_objects_are_removed_one_in_a_step() {
         let dir = tempfile::tempdir().unwrap();
@@ -339,7 +308,7 @@ mod tests {
         backend.state(0, objects.collect(), None).unwrap();
         let encryptor = Arc::new(Encryptor::new(KeyRing::fixed()));
         let mut writer = Writer::new(Box::new(backend), encryptor, None, Resume::default());
-        let removals = keys().map(|key| (key, None)).collect();
+        let removals = keys().map(|key| (key, None));
         writer.behind.add(removals, Vec::new(), Applied::default());
         writer.begin_behind().unwrap();
         for left in (0..=5).rev() {

@@ -21,6 +21,7 @@ use crate::state::redo::Skipped;
 
 /// Jobs taken in one turn.
 const TURN: usize = 4096;
+const WAITING_BYTES: usize = 256 << 10;
 
 pub(crate) type Reply<T> = oneshot::Sender<io::Result<T>>;
 
@@ -70,9 +71,15 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    /// Nobody waits for it, and what comes after it brings it along.
+    /// Whether nobody waits for the job, and it holds little memory. The next job then brings it along.
     pub fn can_wait(&self) -> bool {
-        matches!(self, Job::Committed(_) | Job::State { .. })
+        match self {
+            Job::State { changed, .. } => {
+                let entries = changed.iter().filter_map(|(_, entry)| entry.as_ref());
+                entries.map(|entry| entry.json.len()).sum::<usize>() < WAITING_BYTES
+            }
+            other => matches!(other, Job::Committed(_)),
+        }
     }
 }
 

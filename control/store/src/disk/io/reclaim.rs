@@ -13,6 +13,12 @@ const PACE: Duration = Duration::from_millis(2);
 
 impl Writer {
     pub(super) fn check_waste(&mut self, in_use: InUse, min_waste: u64) {
+        // A defragmentation would copy the objects whose deletions are not written yet.
+        if in_use.objects + min_waste / 2 < self.peak_objects {
+            self.behind.hurry();
+            self.peak_objects = 0;
+        }
+        self.peak_objects = self.peak_objects.max(in_use.objects);
         let usage = self.backend.reclaim(in_use, min_waste);
         if let Some(alarm) = &self.alarm {
             alarm.set_usage(usage);

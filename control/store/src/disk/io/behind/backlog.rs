@@ -1,0 +1,165 @@
+//! The changes that the log has and the objects on disk lack, and when they are due.
+//!
+//! A *checkpoint* collects the newest version of each object that changes within [`WriteBehind::span`]. It is written once its last
+//! change is [`WriteBehind::lag`] old. A start replays the log from the last written checkpoint, and so rebuilds the watch history of at
+//! least that time. Under heavy writes the oldest checkpoint is written early, and the history after a restart is shorter.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use caravel_api::Key;
+use tokio::time::Instant;
+
+use crate::config::WriteBehind;
+use crate::disk::record::Applied;
+use crate::entry::Entry;
+use crate::raft::LogId;
+use crate::state::redo::Skipped;
+
+/// A checkpoint with at most this many changes, which fit one step, spans twice the time. An idle cluster then spares its SD card syncs.
+const QUIET_CHANGES: usize = 64;
+/// A checkpoint is closed at this many changes without effect, since its redo record lists them.
+const MAX_SKIPPED: usize = 1024;
+/// A replay makes every version of an object again, however small the log entries are. Their bytes are limited to this many times
+/// [`WriteBehind::bytes`], which bounds the time of a start.
+const REPLAY_FACTOR: usize = 8;
+
+pub(super) struct Checkpoint {
+    pub changed: BTreeMap<Key, Option<Arc<Entry>>>,
+    pub skipped: Vec<Skipped>,
+    pub applied: Applied,
+    pub bytes: usize,
+    /// These two include the changes that a later one has replaced.
+    changes: usize,
+    replay_bytes: usize,
+    first_change: Instant,
+    last_change: Instant,
+}
+
+impl Checkpoint {
+    fn closes_at(&self, limits: &WriteBehind) -> Instant {
+        if self.skipped.len() > MAX_SKIPPED {
+            return self.last_change;
+        }
+        let is_quiet = self.changes <= QUIET_CHANGES && self.bytes <= limits.step;
+        self.first_change + limits.span * if is_quiet { 2 } else { 1 }
+    }
+}
+
+/// The unwritten checkpoints, oldest first.
+#[derive(Default)]
+pub(super) struct Backlog {
+    checkpoints: VecDeque<Checkpoint>,
+    pub bytes: usize,
+}
+
+impl Backlog {
+    pub fn add(
+        &mut self,
+        changed: impl IntoIterator<Item = (Key, Option<Arc<Entry>>)>,
+        skipped: Vec<Skipped>,
+        applied: Applied,
+        limits: &WriteBehind,
+    ) {
+        let now = Instant::now();
+        let open = self
+            .checkpoints
+            .pop_back_if(|it| now < it.closes_at(limits));
+        let mut open = open.unwrap_or_else(|| Checkpoint {
+            changed: BTreeMap::new(),
+            skipped: Vec::new(),
+            applied: Applied::default(),
+            bytes: 0,
+            changes: 0,
+            replay_bytes: 0,
+            first_change: now,
+            last_change: now,
+        });
+        self.bytes -= open.bytes;
+        for (key, entry) in changed {
+            open.changes += 1;
+            let key_bytes = key.len();
+            open.bytes += key_bytes + cost(&entry);
+            open.replay_bytes += cost(&entry);
+            if let Some(older) = open.changed.insert(key, entry) {
+                open.bytes -= key_bytes + cost(&older);
+            }
+        }
+        open.changes += skipped.len();
+        open.bytes += size_of_val(&skipped[..]);
+        open.skipped.extend(skipped);
+        (open.applied, open.last_change) = (applied, now);
+        self.bytes += open.bytes;
+        self.checkpoints.push_back(open);
+    }
+
+    /// The time until the oldest checkpoint is due, if there is one.
+    pub fn due_in(&self, limits: &WriteBehind) -> Option<Duration> {
+        let oldest = self.checkpoints.front()?;
+        let replay_bytes: usize = self.checkpoints.iter().map(|it| it.replay_bytes).sum();
+        if replay_bytes > REPLAY_FACTOR * limits.bytes {
+            return Some(Duration::ZERO);
+        }
+        let due = oldest
+            .closes_at(limits)
+            .max(oldest.last_change + limits.lag);
+        Some(due.saturating_duration_since(Instant::now()))
+    }
+
+    pub fn take_oldest(&mut self) -> Option<Checkpoint> {
+        let oldest = self.checkpoints.pop_front()?;
+        self.bytes -= oldest.bytes;
+        Some(oldest)
+    }
+
+    /// The last entry whose changes are in the backlog.
+    pub fn end(&self) -> Option<LogId> {
+        self.checkpoints.back()?.applied.log_id
+    }
+}
+
+pub(super) fn cost(entry: &Option<Arc<Entry>>) -> usize {
+    entry.as_ref().map_or(0, |entry| entry.json.len()) + 32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_api::{Encoded, Revision};
+
+    #[test]
+    fn the_versions_that_a_replay_makes_are_bounded() {
+        let (mut backlog, limits) = (Backlog::default(), WriteBehind::default());
+        let json = format!(r#"{{"metadata":{{}},"x":"{}"}}"#, "x".repeat(1 << 20));
+        let key = Key::from("/registry/large");
+        let entry = Entry::new(key.clone(), Revision(1), &Encoded::new(json).unwrap());
+        let change = (key, Some(Arc::new(entry)));
+        let versions = (1..1000).find(|_| {
+            backlog.add([change.clone()], Vec::new(), Applied::default(), &limits);
+            backlog.due_in(&limits) == Some(Duration::ZERO)
+        });
+        assert_eq!(versions, Some(128));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_checkpoint_is_written_once_its_last_change_has_left_the_history() {
+        // The changes in every tenth second, and the seconds at which checkpoints are written.
+        for (changes, expected) in [(1, &[125, 185][..]), (100, &[95, 125, 155, 185])] {
+            let (mut backlog, limits) = (Backlog::default(), WriteBehind::default());
+            let mut written = Vec::new();
+            for second in 0..200 {
+                if second % 10 == 0 {
+                    let changed = vec![(Key::from("/registry/lease"), None); changes];
+                    backlog.add(changed, Vec::new(), Applied::default(), &limits);
+                }
+                if backlog.due_in(&limits) == Some(Duration::ZERO) {
+                    assert_eq!(backlog.take_oldest().unwrap().changed.len(), 1);
+                    written.push(second);
+                }
+                tokio::time::advance(Duration::from_secs(1)).await;
+            }
+            assert_eq!(written, expected, "{changes} changes");
+        }
+    }
+}
