@@ -323,6 +323,7 @@ impl Store {
             inner: Arc::new(inner),
         };
         store.begin().await?;
+        store.inner.served.hub.end_replay();
         Ok(store)
     }
 

@@ -20,6 +20,7 @@ use crate::latency::{Counted, Durations};
 use crate::sabotage::{self, Sabotage};
 
 mod cursor;
+mod demand;
 mod dispatcher;
 mod filter;
 mod history;
@@ -27,8 +28,9 @@ mod ring;
 mod router;
 
 pub use cursor::Watch;
+use demand::{Demand, Round, WideCursors};
 pub use filter::WatchFilter;
-use ring::Ring;
+use ring::{Ring, RingState};
 
 /// Watchers spread their delays over this many histograms, so that cores do not contend for one.
 const DELAY_SHARDS: usize = 16;
@@ -66,7 +68,7 @@ pub enum WatchItem {
 pub struct RingLimits {
     /// Bytes of past events kept per kind.
     pub bytes: usize,
-    /// Younger events are kept beyond `bytes`, as far as the server's memory allows.
+    /// Younger events are kept beyond `bytes` if their kind was watched or listed within this time, as far as the memory allows.
     pub burst: Duration,
     /// Events older than this may go although there is room.
     pub age: Duration,
@@ -95,6 +97,7 @@ pub(crate) struct Hub {
     /// Bytes of events since the last [`Hub::trim`].
     untrimmed: AtomicUsize,
     watchers: AtomicU64,
+    wide_cursors: WideCursors,
     /// From when an event was applied here until a watcher took it.
     delays: [Durations; DELAY_SHARDS],
 }
@@ -103,6 +106,8 @@ struct Rings {
     by_kind: BTreeMap<Arc<str>, Arc<Ring>>,
     /// Nothing up to here is in any ring.
     floor: Revision,
+    /// While the log is replayed at a start, each kind that has changed counts as used: its clients are about to resume.
+    is_replaying: bool,
 }
 
 fn total_limit() -> usize {
@@ -117,10 +122,31 @@ impl Hub {
             rings: RwLock::new(Rings {
                 by_kind: BTreeMap::new(),
                 floor,
+                is_replaying: true,
             }),
             untrimmed: AtomicUsize::new(0),
             watchers: AtomicU64::new(0),
+            wide_cursors: WideCursors::default(),
             delays: Default::default(),
+        }
+    }
+
+    pub fn end_replay(&self) {
+        let mut rings = self.rings.write();
+        rings.is_replaying = false;
+        rings.by_kind.values().for_each(|ring| ring.record_use());
+    }
+
+    /// A client has listed the kind, and may watch it from that revision.
+    pub fn record_list(&self, prefix: &str) {
+        self.ring(prefix).record_use();
+    }
+
+    fn round(&self, now: Instant) -> Round {
+        Round {
+            now,
+            burst: self.limits.burst,
+            read_by_all: self.wide_cursors.slowest(),
         }
     }
 
@@ -157,13 +183,14 @@ impl Hub {
             "no event is ahead of the state that readers see"
         );
         let mut touched: Vec<Arc<Ring>> = Vec::new();
+        let round = self.round(Instant::now());
         for event in events {
             if sabotage::on(Sabotage::DropEvent) && event.revision.0 % 50 == 7 {
                 continue;
             }
             let ring = self.ring(event.entry.key.kind_prefix());
             self.untrimmed.fetch_add(event.cost(), Ordering::Relaxed);
-            ring.push(event, &self.limits);
+            ring.push(event, self.limits.bytes, round);
             if !touched.iter().any(|seen| Arc::ptr_eq(seen, &ring)) {
                 touched.push(ring);
             }
@@ -236,12 +263,15 @@ impl Hub {
 
     /// Evicts the events of past bursts, and frees the frames that were sent. Call it each second.
     pub fn shrink(&self, now: Instant) {
-        let RingLimits { bytes, burst, .. } = self.limits;
+        let round = self.round(now);
         let rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
         let mut evicted = Vec::new();
         for ring in rings {
-            let history = &mut ring.state.write().history;
-            evicted.append(&mut history.trim(bytes, usize::MAX, |event| now - event.seen < burst));
+            let RingState {
+                history, demand, ..
+            } = &mut *ring.state.write();
+            let is_spared = |event: &Event| round.spares(demand, event);
+            evicted.append(&mut history.trim(self.limits.bytes, usize::MAX, is_spared));
             history.release_frames(now);
         }
         self.trim(total_limit());
@@ -276,8 +306,13 @@ impl Hub {
         }
         let mut rings = self.rings.write();
         let floor = rings.floor;
+        let demand = Demand {
+            watches: 0,
+            last_use: rings.is_replaying.then(Instant::now),
+        };
         let ring = rings.by_kind.entry(Arc::from(prefix));
-        ring.or_insert_with(|| Arc::new(Ring::new(floor))).clone()
+        ring.or_insert_with(|| Arc::new(Ring::new(floor, demand)))
+            .clone()
     }
 
     /// The rings whose keys may lie in `range`, unless all of them were emptied past `position`.

@@ -13,6 +13,11 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 impl Store {
+    /// Keeps the next changes of `kind` for a client that has just listed it, and may go on to watch it or read further pages.
+    pub fn record_list(&self, kind: &str) {
+        self.inner.served.hub.record_list(kind);
+    }
+
     /// The objects under `kind` (`/registry/<group>/<resource>/`) at exactly `revision`, which this replica has reached. Costs as
     /// much as has changed there since. Other kinds are as they are now: ask for nothing else.
     ///

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use caravel_api::{KeyRange, Revision};
 use tokio::sync::watch;
@@ -19,16 +19,25 @@ use crate::state::single_kind;
 enum Source {
     Topics(Subscription),
     Kind(Arc<Ring>, watch::Receiver<()>),
-    SeveralKinds(watch::Receiver<Revision>),
+    /// With the position that the hub sees.
+    SeveralKinds(watch::Receiver<Revision>, Arc<AtomicU64>),
 }
 
 impl Source {
+    fn ring(&self) -> Option<&Ring> {
+        match self {
+            Source::Topics(subscription) => Some(&subscription.ring),
+            Source::Kind(ring, _) => Some(ring),
+            Source::SeveralKinds(..) => None,
+        }
+    }
+
     async fn changed(&mut self) {
         // The senders live in the hub, which the watch holds.
         match self {
             Source::Topics(subscription) => subscription.woken.notified().await,
             Source::Kind(_, changed) => changed.changed().await.unwrap_or_default(),
-            Source::SeveralKinds(published) => published.changed().await.unwrap_or_default(),
+            Source::SeveralKinds(published, _) => published.changed().await.unwrap_or_default(),
         }
     }
 }
@@ -49,6 +58,11 @@ pub struct Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         self.hub.watchers.fetch_sub(1, Ordering::Relaxed);
+        if let Some(ring) = self.source.ring() {
+            let demand = &mut ring.state.write().demand;
+            demand.watches -= 1;
+            demand.last_use = Some(Instant::now());
+        }
     }
 }
 
@@ -60,7 +74,7 @@ impl Watch {
         after: Revision,
     ) -> Result<Self, Gone> {
         let source = match single_kind(&range).map(|prefix| hub.ring(prefix)) {
-            None => Source::SeveralKinds(hub.published()),
+            None => Source::SeveralKinds(hub.published(), hub.wide_cursors.open(after)),
             Some(ring) => match ring.subscribe(hub, filter.within(&range), |router| {
                 start_dispatcher(&ring, router, hub.published())
             }) {
@@ -68,6 +82,9 @@ impl Watch {
                 None => Source::Kind(ring.clone(), ring.changed.subscribe()),
             },
         };
+        if let Some(ring) = source.ring() {
+            ring.state.write().demand.watches += 1;
+        }
         let number = hub.watchers.fetch_add(1, Ordering::Relaxed);
         let mut watch = Watch {
             hub: hub.clone(),
@@ -130,7 +147,7 @@ impl Watch {
         match &mut self.source {
             Source::Topics(_) => {}
             Source::Kind(_, changed) => changed.mark_unchanged(),
-            Source::SeveralKinds(published) => published.mark_unchanged(),
+            Source::SeveralKinds(published, _) => published.mark_unchanged(),
         }
         // Read before the rings: whatever is published is in them already.
         let until = *self.hub.published.borrow();
@@ -165,8 +182,8 @@ impl Watch {
                     .history
                     .read(range, *position, until, READ_AHEAD, queue)
             }
-            Source::SeveralKinds(_) if *position >= until => Ok(*position),
-            Source::SeveralKinds(_) => {
+            Source::SeveralKinds(..) if *position >= until => Ok(*position),
+            Source::SeveralKinds(_, cursor) => {
                 let mut events: Vec<Arc<Event>> = Vec::new();
                 for ring in self.hub.rings_of(range, *position)? {
                     let state = ring.state.read();
@@ -176,6 +193,7 @@ impl Watch {
                 }
                 events.sort_by_key(|event| event.revision);
                 queue.extend(events);
+                cursor.store(until.0, Ordering::Relaxed);
                 Ok(until)
             }
         }

@@ -47,7 +47,9 @@ async fn run(
 fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
     let mut events = Vec::new();
     let (attributes, read) = {
-        let RingState { history, routers } = &*ring.state.read();
+        let RingState {
+            history, routers, ..
+        } = &*ring.state.read();
         let router = routers.get(&id)?;
         let read = history.read(
             &KeyRange::all(),
@@ -67,7 +69,9 @@ fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
         .collect();
     let mut woken = Vec::new();
     {
-        let RingState { history, routers } = &mut *ring.state.write();
+        let RingState {
+            history, routers, ..
+        } = &mut *ring.state.write();
         // A router of the same attributes may have taken its place, with a task of its own.
         let router = routers
             .get_mut(&id)

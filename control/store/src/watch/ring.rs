@@ -9,10 +9,11 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::demand::{Demand, Round};
 use super::filter::{Attribute, TopicId, WatchFilter, topics_of};
 use super::history::History;
 use super::router::{Dispatcher, Router};
-use super::{Gone, Hub, RingLimits};
+use super::{Gone, Hub};
 use crate::event::Event;
 
 /// Each router costs every event a little. Beyond this many, new watches are routed by namespace, name and node only.
@@ -31,6 +32,7 @@ pub(super) struct Ring {
 pub(super) struct RingState {
     pub history: History,
     pub routers: HashMap<u64, Router>,
+    pub demand: Demand,
 }
 
 /// A watcher's topics in a router.
@@ -42,18 +44,27 @@ pub(super) struct Subscription {
 }
 
 impl Ring {
-    pub fn new(floor: Revision) -> Self {
+    pub fn new(floor: Revision, demand: Demand) -> Self {
         Ring {
             changed: watch::Sender::new(()),
             state: RwLock::new(RingState {
                 history: History::new(floor),
                 routers: HashMap::new(),
+                demand,
             }),
         }
     }
 
-    pub fn push(&self, event: Arc<Event>, limits: &RingLimits) {
-        let RingState { history, routers } = &mut *self.state.write();
+    pub fn record_use(&self) {
+        self.state.write().demand.last_use = Some(Instant::now());
+    }
+
+    pub fn push(&self, event: Arc<Event>, limit: usize, round: Round) {
+        let RingState {
+            history,
+            routers,
+            demand,
+        } = &mut *self.state.write();
         for router in routers
             .values_mut()
             .filter(|router| router.dispatcher.is_none())
@@ -61,10 +72,10 @@ impl Ring {
             let topics = topics_of(&router.attributes, &event);
             router.route(event.revision, topics, history.floor);
         }
-        let (now, newest) = (event.seen, event.revision);
+        let newest = event.revision;
         history.push(event);
-        history.trim(limits.bytes, EVICTIONS_PER_PUSH, |event| {
-            event.revision == newest || now - event.seen < limits.burst
+        history.trim(limit, EVICTIONS_PER_PUSH, |event| {
+            event.revision == newest || round.spares(demand, event)
         });
     }
 
@@ -89,7 +100,9 @@ impl Ring {
     }
 
     pub fn expire(&self, now: Instant, age: Duration) {
-        let RingState { history, routers } = &mut *self.state.write();
+        let RingState {
+            history, routers, ..
+        } = &mut *self.state.write();
         history.expire(now, age);
         routers.retain(|_, router| {
             router.expire(now, history.floor);
@@ -107,7 +120,9 @@ impl Ring {
         if filter.is_empty() {
             return None;
         }
-        let RingState { history, routers } = &mut *self.state.write();
+        let RingState {
+            history, routers, ..
+        } = &mut *self.state.write();
         if routers.len() >= MAX_ROUTERS && !routers.contains_key(&filter.router_id()) {
             filter = Some(filter.coarse()).filter(|coarse| !coarse.is_empty())?;
         }
@@ -141,7 +156,9 @@ impl Subscription {
         until: Revision,
         into: &mut VecDeque<Arc<Event>>,
     ) -> Result<Revision, Gone> {
-        let RingState { history, routers } = &*self.ring.state.read();
+        let RingState {
+            history, routers, ..
+        } = &*self.ring.state.read();
         let router = routers.get(&self.router).ok_or(Gone)?;
         let floor = router.floor(&self.topics);
         if after < floor {

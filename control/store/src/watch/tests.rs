@@ -362,3 +362,65 @@ async fn replaced_objects_count_towards_the_total_and_a_watchs_read_ahead() {
     hub.trim(1 << 20);
     assert!(hub.retained() <= 1 << 20, "{}", hub.retained());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
+    type Use = fn(&Arc<Hub>) -> Option<Watch>;
+    fn watch(hub: &Arc<Hub>, prefix: &str) -> Option<Watch> {
+        let range = KeyRange::prefix(prefix);
+        hub.watch(range, WatchFilter::default(), Revision(0)).ok()
+    }
+    fn list(hub: &Arc<Hub>) -> Option<Watch> {
+        hub.record_list(PODS);
+        None
+    }
+    // What a client does, the seconds until the burst, whether its watch reads along, and whether the burst is kept.
+    let cases: [(&str, Use, u64, bool, bool); 9] = [
+        ("nothing", |_| None, 0, false, false),
+        ("a list", list, 74, false, true),
+        ("an old list", list, 75, false, false),
+        ("a watch", |hub| watch(hub, PODS), 1000, true, true),
+        (
+            "an ended watch",
+            |hub| watch(hub, PODS).and(None),
+            74,
+            false,
+            true,
+        ),
+        (
+            "an old watch",
+            |hub| watch(hub, PODS).and(None),
+            75,
+            false,
+            false,
+        ),
+        (
+            "another kind",
+            |hub| watch(hub, "/registry/core/nodes/"),
+            0,
+            false,
+            false,
+        ),
+        ("all kinds, current", |hub| watch(hub, "/"), 0, true, false),
+        ("all kinds, behind", |hub| watch(hub, "/"), 0, false, true),
+    ];
+    for (name, uses, seconds, reads, is_kept) in cases {
+        let limits = RingLimits {
+            bytes: 7_000,
+            ..RingLimits::default()
+        };
+        let hub = Arc::new(Hub::new(limits, Revision(0)));
+        hub.end_replay();
+        let mut open = uses(&hub);
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        for revision in 1..=100 {
+            change(&hub, revision, 1);
+            if reads {
+                assert_eq!(next_revision(open.as_mut().unwrap()), Ok(Some(revision)));
+            }
+        }
+        hub.shrink(Instant::now());
+        let kept = hub.changes(PODS, Revision(0), Revision(100));
+        assert_eq!(kept.is_ok(), is_kept, "{name}");
+    }
+}

@@ -93,6 +93,7 @@ pub(crate) async fn list(
         range,
         remaining,
     } = start(api, context, resource_type, &whole).await?;
+    api.store.record_list(whole.start.kind_prefix());
     let mut found = selection
         .find(&snapshot, &range, limit.saturating_add(1))
         .await;
