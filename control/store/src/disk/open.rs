@@ -32,6 +32,7 @@ use crate::state::State;
 use objects::{load_applied, load_state};
 
 mod objects;
+mod spawn;
 
 /// The database, inside the data directory.
 const DATABASE: &str = "sled";

@@ -5,15 +5,19 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
+use caravel_api::{Key, Revision};
 use openraft::EntryPayload;
+use parking_lot::Mutex;
 
 use super::invalid;
+use super::spawn::process_in_parallel;
 use crate::config::StoreConfig;
 use crate::disk::backend::Backend;
 use crate::disk::encryption::Encryptor;
 use crate::disk::io::reencrypt::OldRecords;
 use crate::disk::io::{Redone, open_log_entry};
 use crate::disk::record::{self, Redo};
+use crate::entry::Entry;
 use crate::raft::{Command, LogId};
 use crate::replication::level;
 use crate::state::State;
@@ -53,21 +57,22 @@ pub(super) fn load_state(
     let mut state = State::default();
     state.set_stubs(config.stubs.clone());
     state.raise(end.level);
-    backend.scan_state(generation, &mut |key, encrypted| {
-        let name = key.clone();
-        let bad = |error: &dyn std::fmt::Display| invalid(format!("its object {name}: {error}"));
-        old.see(encryptor.is_old(&encrypted));
-        let opened = encryptor
-            .open("state", key.as_bytes(), encrypted)
-            .map_err(|error| bad(&error))?;
-        let entry = record::read_object(key, &opened)
-            .map_err(|error| io::Error::new(error.kind(), format!("its object {name}: {error}")))?;
-        if entry.revision > end.revision {
-            return Err(bad(&"it is newer than the state it belongs to"));
-        }
-        state.load(Arc::new(entry));
+    let state = Mutex::new(state);
+    let scan = |sink: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>| {
+        backend.scan_state(generation, &mut |key, encrypted| {
+            old.see(encryptor.is_old(&encrypted));
+            sink(key, encrypted)
+        })
+    };
+    process_in_parallel(scan, |batch| {
+        let records = batch.into_iter();
+        let entries = records.map(|(key, record)| decode(encryptor, key, record, end.revision));
+        let entries = entries.collect::<io::Result<Vec<_>>>()?;
+        let mut state = state.lock();
+        entries.into_iter().for_each(|entry| state.load(entry));
         Ok(())
     })?;
+    let mut state = state.into_inner();
     state.set_revision(applied.revision);
     let redone = match redo {
         Some(redo) => redo_log(backend, encryptor, &mut state, applied.log_id, redo)?,
@@ -84,6 +89,25 @@ pub(super) fn load_state(
         )));
     }
     Ok((state, redone))
+}
+
+fn decode(
+    encryptor: &Encryptor,
+    key: Key,
+    encrypted: Vec<u8>,
+    newest: Revision,
+) -> io::Result<Arc<Entry>> {
+    let name = key.clone();
+    let bad = |error: &dyn std::fmt::Display| invalid(format!("its object {name}: {error}"));
+    let opened = encryptor
+        .open("state", key.as_bytes(), encrypted)
+        .map_err(|error| bad(&error))?;
+    let entry = record::read_object(key, &opened)
+        .map_err(|error| io::Error::new(error.kind(), format!("its object {name}: {error}")))?;
+    if entry.revision > newest {
+        return Err(bad(&"it is newer than the state it belongs to"));
+    }
+    Ok(Arc::new(entry))
 }
 
 /// Does again what the entries after `from` did, up to where objects were being written.
