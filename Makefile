@@ -34,7 +34,7 @@ else
 help:
 	@echo "make up     build, start a cluster on this machine, run nginx on it, show its answer; LAB_FLAGS=--isolated for no outside access"
 	@echo "make down   stop that cluster and remove every trace of it"
-	@echo "make test   the crates' tests, the simulations and each feature's main path on real clusters; ONLY=network for some scripts, LABS=N at a time"
+	@echo "make test   the crates' tests, the simulations and each feature's main path on real clusters; ONLY=network for some scripts, LABS=N at a time; more in tests/run-all"
 	@echo "make test-all  also the lints, the long scripts, twin and differential; it resumes after an interruption"
 	@echo "make check  lints and the tests that need no root; tests that passed and have not changed do not run again"
 	@echo "make fresh  make up and make test as a user with sudo, in a new minimal Debian; GOALS=up for one, more in tests/fresh-machine"
