@@ -1,41 +1,60 @@
 //! Replaces a stopped server's datastore with that of a new cluster, atomically (ADR 50).
 //!
-//! The new store is written to `db.part`. Renaming that to `db.committed` commits the replacement. The remaining steps can be repeated, and
-//! whoever locks the directory next completes them. The old store is never deleted. If `db` is an empty mount point or symlink, the new
-//! store is written to `db/restore.part` instead, committed as `db/restore.committed`, and its files are then moved into `db`.
+//! The new store is written to `db.part` and opened. Renaming that to `db.committed` commits the replacement: after a crash, whoever locks
+//! the directory next completes the remaining steps. After an error, all steps are undone instead. The old store is never deleted. If `db`
+//! is an empty mount point or symlink, the new store is written to `db/restore.part`, committed as `db/restore.committed`, and its files
+//! are then moved into `db`.
 
+mod keys;
 mod revision;
+mod saved_files;
+#[cfg(test)]
+mod tests;
 
 use crate::config::ServerConfig;
 use crate::enrollment::{self, Enrollment};
 use crate::rotation;
 use crate::settings::cache::Cache;
 use anyhow::{Context as _, Result, bail, ensure};
+use caravel_api::KeyRange;
+use caravel_client::describe;
 use caravel_store::StoreConfig;
-use caravel_store::backup::{self, Backup};
+use caravel_store::backup::{self, Backup, BackupError};
+use saved_files::SavedFiles;
+use std::cell::RefCell;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const CURRENT: &str = "db";
 const PARTIAL: &str = "db.part";
 const COMMITTED: &str = "db.committed";
 const PARTIAL_INSIDE: &str = "db/restore.part";
 const COMMITTED_INSIDE: &str = "db/restore.committed";
+/// The entries of a store's directory. Without the guard, the others do not open, so it is moved first.
+const STORE_FILES: [&str; 3] = ["guard", "sled", "settings.json"];
+
+/// The records that a new cluster does not inherit: the old one's members, and its pending key rotation.
+pub(crate) fn left_out() -> [KeyRange; 2] {
+    [caravel_peers::roster::range(), rotation::range()]
+}
 
 /// A lock on the data directory. A server holds it until its store is open.
 pub(crate) struct Datastore<'a> {
     config: &'a ServerConfig,
     directory: File,
+    /// The old and the new name of each rename since a replacement began.
+    renames: RefCell<Vec<(String, String)>>,
+    #[cfg(test)]
+    steps_before_failure: std::cell::Cell<Option<u32>>,
 }
 
 impl<'a> Datastore<'a> {
     /// Also completes or discards an interrupted replacement.
     pub fn lock(config: &'a ServerConfig) -> Result<Self> {
         let dir = &config.data_dir;
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        let directory = created
+        let directory = create_dir(dir)
             .and_then(|()| File::open(dir))
             .with_context(|| format!("open {}", dir.display()))?;
         match directory.try_lock() {
@@ -48,22 +67,18 @@ impl<'a> Datastore<'a> {
                 tracing::warn!(%error, "the data directory cannot be locked")
             }
         }
-        let locked = Self { config, directory };
-        for partial in [PARTIAL, PARTIAL_INSIDE].map(|name| locked.path(name)) {
-            if partial.exists() {
-                fs::remove_dir_all(&partial)
-                    .with_context(|| format!("remove {}", partial.display()))?;
+        let locked = Self {
+            config,
+            directory,
+            renames: RefCell::default(),
+            #[cfg(test)]
+            steps_before_failure: None.into(),
+        };
+        locked.remove_partial()?;
+        for committed in [COMMITTED_INSIDE, COMMITTED] {
+            if locked.path(committed).exists() {
+                locked.resume(committed)?;
             }
-        }
-        if locked.path(COMMITTED_INSIDE).exists() {
-            tracing::warn!("completing an interrupted restore");
-            locked.ensure_stopped()?;
-            locked.complete_inside()?;
-        }
-        if locked.path(COMMITTED).exists() {
-            tracing::warn!("completing an interrupted restore or reset");
-            locked.ensure_stopped()?;
-            locked.complete()?;
         }
         Ok(locked)
     }
@@ -82,56 +97,154 @@ impl<'a> Datastore<'a> {
         self.store(CURRENT)
     }
 
-    /// Returns the new path of the old store, if there was one. `progress` gets the number of written objects.
+    /// Returns the new path of the old store, if there was one. The keys in `keys` become this machine's. `progress` gets the number of
+    /// written objects.
     pub fn replace(
         &self,
-        backup: Backup,
+        backup: Backup<'_>,
+        keys: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Option<PathBuf>> {
         self.ensure_stopped()?;
         let db = self.path(CURRENT);
-        let device = self.directory.metadata()?.dev();
-        let is_mount = db.symlink_metadata().is_ok_and(|it| it.dev() != device);
+        let is_mount = self.is_mount()?;
         // The administrator has prepared another disk for the store.
-        if (is_mount || db.is_symlink()) && !caravel_store::is_begun(&db) {
-            self.write(PARTIAL_INSIDE, backup, progress)?;
-            self.rename(PARTIAL_INSIDE, COMMITTED_INSIDE)?;
-            return self.complete_inside().map(|()| None);
-        }
+        let is_inside = (is_mount || db.is_symlink()) && !caravel_store::is_begun(&db);
         ensure!(
-            !is_mount,
+            is_inside || !is_mount,
             "{} is a mount point and cannot be replaced: mount its parent instead",
             db.display()
         );
-        self.write(PARTIAL, backup, progress)?;
-        self.rename(PARTIAL, COMMITTED)?;
-        self.complete()
+        let (partial, committed) = if is_inside {
+            (PARTIAL_INSIDE, COMMITTED_INSIDE)
+        } else {
+            (PARTIAL, COMMITTED)
+        };
+        let own_keys = self.current().keys_dir;
+        if let Some(keys) = keys {
+            keys::check(keys, &own_keys)?;
+        }
+        let old_keys = SavedFiles::read(&own_keys)?;
+        let old_enrollment = SavedFiles::read(&self.config.etc_dir.join(enrollment::DIR))?;
+        self.renames.take();
+        let attempt = || {
+            let cluster = self.write(partial, backup, keys, progress)?;
+            self.step(|| keys.map_or(Ok(()), |keys| keys::adopt(keys, &own_keys)))?;
+            self.rename(partial, committed)?;
+            if is_inside {
+                self.move_up()?;
+            }
+            self.complete(committed, cluster)
+        };
+        attempt().map_err(|error| match self.undo(&old_enrollment, &old_keys) {
+            Ok(()) => error.context("nothing was changed"),
+            Err(undo) => error.context(format!(
+                "the changes could not be undone ({}). Correct that, and run the command again",
+                describe(&undo)
+            )),
+        })
     }
 
-    fn write(&self, name: &str, mut backup: Backup, progress: &mut dyn FnMut(u64)) -> Result<()> {
+    /// Writes and opens the new store, and returns its cluster's ID.
+    fn write(
+        &self,
+        name: &str,
+        mut backup: Backup<'_>,
+        keys: Option<&Path>,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<String> {
         // Orders two restores of the same snapshot.
         backup.min_generation = u64::try_from(caravel_api::time::now().as_second()).unwrap_or(0);
         backup.first_revision = Some(revision::first(
             backup.head.revision,
             caravel_api::clock::system(),
         ));
-        // The old cluster's members, and its pending key rotation.
-        let left_out = [caravel_peers::roster::range(), rotation::range()];
-        let store = self.store(name);
-        let settings = Cache::of_backup(&backup, self.config);
-        backup::restore(&store, backup, &left_out, progress)
-            .with_context(|| format!("write {}", store.dir.display()))?;
-        settings.map_or(Ok(()), |cache| cache.save(&store.dir))
+        backup.capture.push(Cache::source());
+        let mut store = self.store(name);
+        if let Some(keys) = keys {
+            keys.clone_into(&mut store.keys_dir);
+        }
+        let restored = backup::restore(&store, backup, &left_out(), progress).map_err(|error| {
+            let operation = match error {
+                BackupError::Write(_) => format!("write {}", store.dir.display()),
+                BackupError::Open(_) | BackupError::Unopenable(_) => "restore the objects".into(),
+                _ => "read the snapshot".into(),
+            };
+            anyhow::Error::new(error).context(operation)
+        })?;
+        let settings = Cache::of_restored(&restored, self.config);
+        self.step(|| settings.map_or(Ok(()), |cache| cache.save(&store.dir)))?;
+        Ok(restored.cluster)
     }
 
-    fn complete(&self) -> Result<Option<PathBuf>> {
-        self.enroll(COMMITTED)?;
+    /// Completes a replacement that was interrupted. Release 0.5.0 committed a store before it opened it, so that may fail.
+    fn resume(&self, committed: &str) -> Result<()> {
+        self.ensure_stopped()?;
+        let is_inside = committed == COMMITTED_INSIDE;
+        if is_inside {
+            self.move_up()?;
+        }
+        let new = self.store(if is_inside { CURRENT } else { committed });
+        let error = match backup::open_restored(&new) {
+            Ok(cluster) => {
+                tracing::warn!("completing an interrupted restore or reset");
+                return self.complete(committed, cluster).map(drop);
+            }
+            Err(error) => error,
+        };
+        if is_inside {
+            self.move_down(committed)?;
+        }
+        let failed = self.free_name(&committed.replace("committed", "failed"))?;
+        self.rename(committed, &failed)?;
+        tracing::warn!(%error, path = %self.path(&failed).display(), "an unfinished restore or reset was set aside, because its result cannot be opened");
+        Ok(())
+    }
+
+    fn complete(&self, committed: &str, cluster: String) -> Result<Option<PathBuf>> {
+        self.enroll(cluster)?;
+        if committed == COMMITTED_INSIDE {
+            let committed = self.path(committed);
+            self.step(|| {
+                fs::remove_dir(&committed)
+                    .and_then(|()| File::open(self.path(CURRENT))?.sync_all())
+                    .with_context(|| format!("remove {}", committed.display()))
+            })?;
+            return Ok(None);
+        }
         let old = self.move_aside()?;
         self.rename(COMMITTED, CURRENT)?;
         Ok(old)
     }
 
-    fn complete_inside(&self) -> Result<()> {
+    /// Takes the steps back in reverse order, so that a crash meanwhile leaves a state that they passed through.
+    fn undo(&self, enrollment: &SavedFiles, keys: &SavedFiles) -> Result<()> {
+        let renames = self.renames.take();
+        if let Some(((partial, committed), later)) = renames.split_first() {
+            for (from, to) in later.iter().rev() {
+                create_dir(&self.path(from).with_file_name(""))?;
+                self.rename(to, from)?;
+            }
+            enrollment.put_back()?;
+            self.rename(committed, partial)?;
+        }
+        // This first frees the space that the keys may need.
+        self.remove_partial()?;
+        keys.put_back()
+    }
+
+    fn remove_partial(&self) -> Result<()> {
+        for partial in [PARTIAL, PARTIAL_INSIDE].map(|name| self.path(name)) {
+            if partial.exists() {
+                fs::remove_dir_all(&partial)
+                    .with_context(|| format!("remove {}", partial.display()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the files of `db/restore.committed` into `db`.
+    fn move_up(&self) -> Result<()> {
         let committed = self.path(COMMITTED_INSIDE);
         let names = fs::read_dir(&committed)
             .and_then(|entries| entries.map(|it| Ok(it?.file_name())).collect());
@@ -140,7 +253,7 @@ impl<'a> Datastore<'a> {
         let taken = names
             .iter()
             .map(|name| self.path(CURRENT).join(name))
-            .find(|it| it.exists());
+            .find(|it| it.exists() && !it.ends_with("settings.json"));
         if let Some(taken) = taken {
             bail!(
                 "an interrupted restore would replace {}: remove either that store or {}",
@@ -154,24 +267,33 @@ impl<'a> Datastore<'a> {
                 &format!("{CURRENT}/{name}"),
             )?;
         }
-        self.enroll(CURRENT)?;
-        fs::remove_dir(&committed)
-            .and_then(|()| File::open(self.path(CURRENT))?.sync_all())
-            .with_context(|| format!("remove {}", committed.display()))
+        Ok(())
     }
 
-    fn enroll(&self, name: &str) -> Result<()> {
-        let store = self.store(name);
+    /// Moves the store's files from `db` into a directory inside it.
+    fn move_down(&self, dir: &str) -> Result<()> {
+        let path = self.path(dir);
+        create_dir(&path).with_context(|| format!("create {}", path.display()))?;
+        for name in STORE_FILES {
+            let from = format!("{CURRENT}/{name}");
+            if self.path(&from).exists() {
+                self.rename(&from, &format!("{dir}/{name}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn enroll(&self, cluster: String) -> Result<()> {
         let founder = Enrollment {
-            cluster: caravel_store::cluster_of(&store)?,
-            id: store.node_id,
+            cluster,
+            id: self.current().node_id,
             founder: true,
             admitted: true,
             peers: Vec::new(),
         };
         let etc = &self.config.etc_dir;
-        enrollment::forget(etc)?;
-        founder.save(etc)?;
+        self.step(|| enrollment::forget(etc))?;
+        self.step(|| founder.save(etc))?;
         File::open(etc)
             .and_then(|dir| dir.sync_all())
             .with_context(|| format!("sync {}", etc.display()))
@@ -181,19 +303,46 @@ impl<'a> Datastore<'a> {
         if !self.path(CURRENT).exists() {
             return Ok(None);
         }
-        let seconds = caravel_api::time::now().as_second()..i64::MAX;
-        let mut names = seconds.map(|second| format!("db.before-{second}"));
-        let name = names
-            .find(|name| !self.path(name).exists())
-            .context("no name is free for the old datastore")?;
+        let name = self.free_name("db.before")?;
         self.rename(CURRENT, &name)?;
         Ok(Some(self.path(&name)))
     }
 
+    /// Returns `PREFIX-TIME`.
+    fn free_name(&self, prefix: &str) -> Result<String> {
+        let seconds = caravel_api::time::now().as_second()..i64::MAX;
+        let mut names = seconds.map(|second| format!("{prefix}-{second}"));
+        names
+            .find(|name| !self.path(name).exists())
+            .context("no name is free for the old datastore")
+    }
+
     fn rename(&self, from: &str, to: &str) -> Result<()> {
-        caravel_host::files::rename(self.path(from), self.path(to))
-            .and_then(|()| File::open(self.path(to).with_file_name("."))?.sync_all())
-            .with_context(|| format!("rename {} to {to}", self.path(from).display()))
+        let renaming = || format!("rename {} to {to}", self.path(from).display());
+        caravel_host::files::rename(self.path(from), self.path(to)).with_context(renaming)?;
+        self.renames.borrow_mut().push((from.into(), to.into()));
+        self.step(|| {
+            File::open(self.path(to).with_file_name("."))
+                .and_then(|dir| dir.sync_all())
+                .with_context(renaming)
+        })
+    }
+
+    /// Makes one change. A test can make it fail afterwards.
+    fn step(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
+        change()?;
+        #[cfg(test)]
+        if let Some(steps) = self.steps_before_failure.take() {
+            self.steps_before_failure.set(steps.checked_sub(1));
+            ensure!(steps > 0, "an injected failure");
+        }
+        Ok(())
+    }
+
+    fn is_mount(&self) -> Result<bool> {
+        let device = self.directory.metadata()?.dev();
+        let db = self.path(CURRENT).symlink_metadata();
+        Ok(db.is_ok_and(|db| db.dev() != device))
     }
 
     fn store(&self, name: &str) -> StoreConfig {
@@ -208,109 +357,6 @@ impl<'a> Datastore<'a> {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use caravel_api::{Encoded, Key};
-    use caravel_store::backup::Survivor;
-    use caravel_store::{Store, Txn};
-
-    type Step = fn(&Datastore<'_>) -> Result<()>;
-
-    const STEPS: [Step; 6] = [
-        |it| it.write(PARTIAL, Survivor::read(&it.current())?.backup, &mut |_| ()),
-        |it| it.rename(PARTIAL, COMMITTED),
-        |it| enrollment::forget(&it.config.etc_dir),
-        |it| it.enroll(COMMITTED),
-        |it| it.move_aside().map(drop),
-        |it| it.rename(COMMITTED, CURRENT),
-    ];
-
-    #[tokio::test]
-    async fn a_crash_after_any_step_leaves_the_old_cluster_or_the_new_one() {
-        for done in 1..=STEPS.len() {
-            let dir = tempfile::tempdir().unwrap();
-            let config = ServerConfig {
-                data_dir: dir.path().join("data"),
-                etc_dir: dir.path().join("etc"),
-                ..ServerConfig::default()
-            };
-            let locked = Datastore::lock(&config).unwrap();
-            assert!(Datastore::lock(&config).is_err());
-            let old = Store::open(locked.current()).await.unwrap();
-            let key = Key::from("/registry/core/secrets/kept");
-            let object = Encoded::new(r#"{"metadata":{"name":"kept"}}"#).unwrap();
-            old.commit(Txn::create(key.clone(), object)).await.unwrap();
-            assert!(locked.ensure_stopped().is_err());
-            old.shutdown().await;
-            locked.enroll(CURRENT).unwrap();
-            for step in &STEPS[..done] {
-                step(&locked).unwrap();
-            }
-            drop(locked);
-
-            let locked = Datastore::lock(&config).unwrap();
-            let store = Store::open(locked.current()).await.unwrap();
-            let enrolled = Enrollment::load(&config.etc_dir).unwrap().unwrap();
-            let is_committed = done > 1;
-            assert!(store.snapshot().entry(&key).is_some(), "step {done}");
-            assert_eq!(enrolled.cluster().unwrap(), store.identity().cluster);
-            assert_eq!(store.identity() != old.identity(), is_committed);
-            assert_eq!(store.generation() > 0, is_committed);
-            let stores = fs::read_dir(&config.data_dir).unwrap().count();
-            assert_eq!(stores, 1 + usize::from(is_committed), "step {done}");
-            store.shutdown().await;
-        }
-    }
-
-    #[tokio::test]
-    async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
-        let steps: [Step; 4] = [
-            |it| {
-                it.write(
-                    PARTIAL_INSIDE,
-                    Survivor::read(&it.store("source"))?.backup,
-                    &mut |_| (),
-                )
-            },
-            |it| it.rename(PARTIAL_INSIDE, COMMITTED_INSIDE),
-            |it| it.rename("db/restore.committed/guard", "db/guard"),
-            |it| it.rename("db/restore.committed/sled", "db/sled"),
-        ];
-        for done in 1..=steps.len() {
-            let (dir, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-            let config = ServerConfig {
-                data_dir: dir.path().join("data"),
-                etc_dir: dir.path().join("etc"),
-                ..ServerConfig::default()
-            };
-            let locked = Datastore::lock(&config).unwrap();
-            std::os::unix::fs::symlink(disk.path(), locked.path(CURRENT)).unwrap();
-            let source = Store::open(locked.store("source")).await.unwrap();
-            let key = Key::from("/registry/core/secrets/kept");
-            let object = Encoded::new(r#"{"metadata":{"name":"kept"}}"#).unwrap();
-            source
-                .commit(Txn::create(key.clone(), object))
-                .await
-                .unwrap();
-            source.shutdown().await;
-            for step in &steps[..done] {
-                step(&locked).unwrap();
-            }
-            drop(locked);
-
-            let locked = Datastore::lock(&config).unwrap();
-            assert_eq!(caravel_store::is_begun(disk.path()), done > 1);
-            if done == 1 {
-                let backup = Survivor::read(&locked.store("source")).unwrap().backup;
-                assert_eq!(locked.replace(backup, &mut |_| ()).unwrap(), None);
-            }
-            let store = Store::open(locked.current()).await.unwrap();
-            let enrolled = Enrollment::load(&config.etc_dir).unwrap().unwrap();
-            assert!(store.snapshot().entry(&key).is_some(), "step {done}");
-            assert_eq!(enrolled.cluster().unwrap(), store.identity().cluster);
-            assert_eq!(fs::read_dir(disk.path()).unwrap().count(), 2, "step {done}");
-            store.shutdown().await;
-        }
-    }
+fn create_dir(dir: &Path) -> std::io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }

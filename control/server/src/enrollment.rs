@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Below `/etc/caravel`.
-const DIR: &str = "peer";
+pub(crate) const DIR: &str = "peer";
 
 /// What this machine knows of its place before it has read its store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! Records each server's last backup in the replicated state, so that every server can report it.
 //!
-//! The record says that a backup was written or downloaded, not that it still exists.
+//! The record says that a scheduled backup was proven or a manual one downloaded, not that it still exists.
 
 use anyhow::Result;
 use caravel_api::{Encoded, Key, KeyRange};

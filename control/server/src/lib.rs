@@ -32,6 +32,7 @@ pub mod preflight;
 mod quorum;
 pub mod reset;
 mod rotation;
+pub mod salvage;
 pub mod settings;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;

@@ -30,6 +30,6 @@ pub fn run(config: &ServerConfig) -> Result<Reset> {
         return Ok(Reset::NotNeeded);
     }
     let kept = survivor.backup.head.clone();
-    let old = datastore.replace(survivor.backup, &mut |_| ())?;
+    let old = datastore.replace(survivor.backup, None, &mut |_| ())?;
     Ok(Reset::Done { kept, old })
 }

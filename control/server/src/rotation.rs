@@ -534,7 +534,7 @@ mod tests {
             keys: None,
             replace: true,
         };
-        crate::backups::restore(&config, asked, &mut |_| ()).unwrap();
+        crate::backups::restore(&config, asked, &mut |_, _| ()).unwrap();
         let store = open().await.unwrap();
         assert!(store.snapshot().entry(&at).is_some());
         assert!(agreed(&store.snapshot()).unwrap().is_none());

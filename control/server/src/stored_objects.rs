@@ -111,7 +111,7 @@ pub fn delete(config: &ServerConfig, selection: &Selection, may_reset: bool) -> 
     Ok(Deleted {
         objects: objects.len(),
         bytes: objects.iter().map(|(_, bytes)| bytes).sum(),
-        old: datastore.replace(survivor.backup, &mut |_| ())?,
+        old: datastore.replace(survivor.backup, None, &mut |_| ())?,
     })
 }
 

@@ -7,34 +7,39 @@
 
 use std::io::{self, Read};
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use caravel_api::{KeyRange, Revision};
-use openraft::impls::leader_id_adv::LeaderId;
+use caravel_api::Key;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use tokio::sync::oneshot;
 
-use crate::config::StoreConfig;
-use crate::disk::encryption::{EncryptionError, Encryptor, key_of};
-use crate::disk::io::Job;
-use crate::disk::open::{OpenError, Recovered, is_begun, open};
-use crate::disk::record::Applied;
-use crate::generation;
-use crate::keys::{KeyError, KeyRing, retired};
-use crate::raft::{LogId, Membership, Vote};
-use crate::replication::level::{self, LevelError};
-use crate::replication::transfer::{Assembly, TransferError};
+use crate::disk::encryption::Encryptor;
+use crate::disk::open::OpenError;
+use crate::entry::Entry;
+use crate::keys::{KeyError, KeyRing};
+use crate::replication::level::{Level, LevelError};
+use crate::replication::transfer::TransferError;
 use crate::state::Image;
 
+mod reader;
+mod restore;
+mod salvage;
 mod survivor;
 
+use reader::Reader;
+#[cfg(any(test, feature = "test-hooks"))]
+pub(crate) use restore::write;
+pub use restore::{Restored, open_restored, rehearse, restore};
+pub use salvage::{Loss, Salvage};
 pub use survivor::Survivor;
 
 const MAGIC: &[u8; 8] = b"CRVBACK\x01";
 const TREE: &str = "backup";
 /// No piece is longer: a frame of a transfer and its encrypt.
 const LONGEST: u32 = 5 << 20;
+/// Objects in memory are handed to a restore in batches of about this many bytes.
+const BATCH: usize = 512 << 10;
 /// How far a restored store's revisions lie above the backup's, unless the caller chooses them.
 pub const REVISIONS_APART: u64 = 1_000_000_000;
 
@@ -74,6 +79,14 @@ pub enum BackupError {
     Begun(std::path::PathBuf),
     #[error("{0} holds no cluster data")]
     Empty(std::path::PathBuf),
+    #[error("writing the datastore: {0}")]
+    Write(io::Error),
+    #[error("the restored datastore cannot be opened: {0}")]
+    Unopenable(String),
+    #[error("the restore was stopped")]
+    Stopped,
+    #[error("more than its log is damaged: {0}. Restore a snapshot")]
+    Unsalvageable(String),
     #[error(transparent)]
     Level(#[from] LevelError),
     #[error(transparent)]
@@ -126,231 +139,95 @@ pub(crate) fn pieces(
 /// # Errors
 /// See [`BackupError`].
 pub fn head(mut from: impl Read) -> Result<BackupHead, BackupError> {
-    read_head(&mut from, &mut Sha256::new())
+    reader::read_head(&mut from, &mut Sha256::new())
 }
 
-fn read_head(from: &mut impl Read, sum: &mut Sha256) -> Result<BackupHead, BackupError> {
-    let mut magic = [0; 8];
-    exact(from, &mut magic, sum)?;
-    if &magic != MAGIC {
-        return Err(BackupError::Foreign);
-    }
-    let length = length(from, sum)?;
-    let mut text = vec![0; length as usize];
-    exact(from, &mut text, sum)?;
-    serde_json::from_slice(&text).map_err(|_| BackupError::Foreign)
-}
-
-fn length(from: &mut impl Read, sum: &mut Sha256) -> Result<u32, BackupError> {
-    let mut length = [0; 4];
-    exact(from, &mut length, sum)?;
-    match u32::from_be_bytes(length) {
-        length if length > LONGEST => Err(BackupError::Damaged("a chunk is too long")),
-        length => Ok(length),
-    }
-}
-
-fn exact(from: &mut impl Read, into: &mut [u8], sum: &mut Sha256) -> Result<(), BackupError> {
-    from.read_exact(into).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => BackupError::Damaged("it is truncated"),
-        _ => BackupError::Io(error),
-    })?;
-    sum.update(&*into);
-    Ok(())
-}
-
-/// A backup that was read whole.
-pub struct Backup {
+/// The objects of a cluster, which can be read once.
+pub struct Backup<'a> {
     pub head: BackupHead,
     /// The lowest generation that the restored cluster may get. It is always above the backup's.
     pub min_generation: u64,
     /// The revision at which the restored cluster starts. It must be above the backup's.
     pub first_revision: Option<u64>,
-    image: Image,
+    /// The keys whose objects a restore returns in [`Restored`].
+    pub capture: Vec<Key>,
+    level: Level,
+    source: Source<'a>,
 }
 
-impl Backup {
-    /// The JSON that is stored at `key`.
-    #[must_use]
-    pub fn json(&self, key: &caravel_api::Key) -> Option<&[u8]> {
-        Some(&self.image.0.get(key)?.json[..])
+enum Source<'a> {
+    File(Box<Reader<'a>>),
+    /// A state, and the last key that was read from it.
+    Memory(Image, Option<Key>),
+    Finished,
+}
+
+impl<'a> Backup<'a> {
+    fn new(head: BackupHead, level: Level, source: Source<'a>) -> Self {
+        Self {
+            head,
+            min_generation: 0,
+            first_revision: None,
+            capture: Vec::new(),
+            level,
+            source,
+        }
+    }
+
+    /// Returns the next batch of objects, or `None` once all were read and found intact.
+    fn next_objects(&mut self) -> Result<Option<Vec<Arc<Entry>>>, BackupError> {
+        let objects = match &mut self.source {
+            Source::File(reader) => reader.next_objects(&self.head)?,
+            Source::Memory(image, last) => {
+                let mut bytes = 0;
+                let fits = |entry: &&Arc<Entry>| {
+                    let fits = bytes < BATCH;
+                    bytes += entry.json.len();
+                    fits
+                };
+                let rest = image.0.after(last.as_ref());
+                let objects = Vec::from_iter(rest.take_while(fits).cloned());
+                *last = objects.last().map(|entry| entry.key.clone());
+                last.is_some().then_some(objects)
+            }
+            Source::Finished => None,
+        };
+        if objects.is_none() {
+            self.source = Source::Finished;
+        }
+        Ok(objects)
+    }
+
+    /// Checks the part that has not been read yet, without restoring it.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub fn read_to_end(mut self) -> Result<(), BackupError> {
+        while self.next_objects()?.is_some() {}
+        Ok(())
     }
 }
 
-/// Reads a backup and believes nothing that does not fit: every encrypt, the count of objects, the checksum at the end.
-/// `keys` is the directory of the key ring.
+/// Reads the start of a backup. Damage in the rest is found when it is restored. `keys` is the directory of the key ring.
 ///
 /// # Errors
 /// See [`BackupError`].
-pub fn read(mut from: impl Read, keys: &Path) -> Result<Backup, BackupError> {
-    let mut encryptor = Encryptor::new(KeyRing::open(keys, false)?);
-    let mut sum = Sha256::new();
-    let head = read_head(&mut from, &mut sum)?;
-    let mut assembly = Assembly::new();
-    for number in 0_u64.. {
-        let length = length(&mut from, &mut sum)?;
-        if length == 0 {
-            break;
-        }
-        let mut encrypted = vec![0; length as usize];
-        exact(&mut from, &mut encrypted, &mut sum)?;
-        if number == 0 {
-            encryptor = encryptor_of(&encrypted, keys)?.unwrap_or(encryptor);
-        }
-        let frame = encryptor
-            .open(TREE, &number.to_be_bytes(), encrypted)
-            .map_err(|error| match error {
-                EncryptionError::NoKey(id) => BackupError::Key(id),
-                EncryptionError::Version(_) => BackupError::Foreign,
-                EncryptionError::Broken => BackupError::Damaged(
-                    "a chunk cannot be decrypted: it was modified, or the key is wrong",
-                ),
-            })?;
-        assembly.push(&frame)?;
-    }
-    let expected = sum.finalize();
-    let mut found = [0; 32];
-    exact(&mut from, &mut found, &mut Sha256::new())?;
-    if expected.as_slice() != found {
-        return Err(BackupError::Damaged("its checksum does not match"));
-    }
-    let image = assembly.finish()?;
-    if image.0.count() as u64 != head.objects || image.0.revision().0 != head.revision {
-        return Err(BackupError::Damaged(
-            "its header does not match its content",
-        ));
-    }
-    Ok(Backup {
-        head,
-        image,
-        min_generation: 0,
-        first_revision: None,
-    })
-}
-
-/// Of the keys with the number that the first chunk names, prefers the one that decrypts it.
-fn encryptor_of(chunk: &[u8], keys: &Path) -> Result<Option<Encryptor>, KeyError> {
-    let decrypts = |encryptor: &Encryptor| {
-        encryptor
-            .open(TREE, &0_u64.to_be_bytes(), chunk.to_vec())
-            .is_ok()
-    };
-    Ok(retired::all(keys)?
-        .into_iter()
-        .filter(|(id, _)| Some(*id) == key_of(chunk))
-        .map(|(id, key)| Encryptor::new(KeyRing::of(id, key)))
-        .max_by_key(decrypts))
-}
-
-/// Begins a new cluster of one server in `config.dir` from a backup, without what lies in `leave_out` (what concerns the
-/// old servers). Blocks for as long as writing everything takes, and tells how many objects are written.
-///
-/// # Errors
-/// See [`BackupError`]; a directory that holds a store is left alone.
-pub fn restore(
-    config: &StoreConfig,
-    backup: Backup,
-    leave_out: &[KeyRange],
-    told: &mut dyn FnMut(u64),
-) -> Result<(), BackupError> {
-    if is_begun(&config.dir) {
-        return Err(BackupError::Begun(config.dir.clone()));
-    }
-    level::holdable(backup.image.0.level(), config.supports)?;
-    write(open(config)?, config, backup, leave_out, told)
-}
-
-/// Fills the empty store `found`.
-pub(crate) fn write(
-    found: Recovered,
-    config: &StoreConfig,
-    backup: Backup,
-    leave_out: &[KeyRange],
-    told: &mut dyn FnMut(u64),
-) -> Result<(), BackupError> {
-    let mut state = (*backup.image.0).clone();
-    let next = generation::of(&state, &backup.head.cluster).saturating_add(1);
-    let cluster = format!("{:032x}", found.identity.cluster);
-    generation::set(&mut state, &cluster, next.max(backup.min_generation));
-    for range in leave_out {
-        state.forget(range);
-    }
-    let default_revision = backup.head.revision + REVISIONS_APART;
-    state.set_revision(Revision(backup.first_revision.unwrap_or(default_revision)));
-    let mut writer = found.writer;
-    let me = found.identity.node;
-    let leader_id = LeaderId {
-        term: 1,
-        node_id: me,
-    };
-    // The log begins after an entry that nobody has: who joins later gets the state, never a log without it.
-    let log_id = LogId {
-        leader_id,
-        index: 1,
-    };
-    let node = openraft::BasicNode {
-        addr: config.address.clone(),
-    };
-    let members = openraft::Membership::new(
-        vec![std::collections::BTreeSet::from([me])],
-        std::collections::BTreeMap::from([(me, node)]),
-    )
-    .expect("one voter that is a node is a membership");
-    let applied = Applied {
-        log_id: Some(log_id),
-        membership: Membership::new(Some(log_id), members),
-        revision: state.revision(),
-        level: state.level(),
-        count: state.count() as u64,
-    };
-    let vote = Vote {
-        leader_id,
-        committed: true,
-    };
-    let (installed, mut is_installed) = oneshot::channel();
-    let (voted, mut is_voted) = oneshot::channel();
-    let (purged, mut is_purged) = oneshot::channel();
-    writer.turn(vec![Job::Install {
-        state: std::sync::Arc::new(state),
-        applied,
-        reply: installed,
-    }]);
-    let mut written = 0;
-    while writer.step() {
-        written = writer.installed().unwrap_or(written);
-        told(written);
-    }
-    answered(&mut is_installed)?;
-    writer.turn(vec![
-        Job::Vote(vote, voted),
-        Job::Purge {
-            up_to: log_id,
-            reply: purged,
-        },
-    ]);
-    while writer.step() {}
-    answered(&mut is_voted)?;
-    answered(&mut is_purged)?;
-    let (ended, mut is_ended) = oneshot::channel();
-    writer.turn(vec![Job::Shutdown { reply: ended }]);
-    writer.finish();
-    answered(&mut is_ended)
-}
-
-fn answered(reply: &mut oneshot::Receiver<io::Result<()>>) -> Result<(), BackupError> {
-    reply
-        .try_recv()
-        .map_err(|_| BackupError::Io(io::Error::other("the disk did not respond")))?
-        .map_err(BackupError::Io)
+pub fn read<'a>(from: impl Read + Send + 'a, keys: &Path) -> Result<Backup<'a>, BackupError> {
+    let (head, reader) = Reader::open(Box::new(from), keys)?;
+    let level = reader.level();
+    Ok(Backup::new(head, level, Source::File(Box::new(reader))))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::StoreConfig;
+    use crate::disk::open::is_begun;
+    use crate::keys::retired;
     use crate::store::Store;
     use crate::txn::{Change, Expect, Txn};
     use crate::watch::WatchError;
-    use caravel_api::{Encoded, Key};
+    use caravel_api::{Encoded, KeyRange, Revision};
 
     async fn filled(dir: &Path) -> Store {
         let config = StoreConfig::single(dir.join("data"), dir.join("keys"));
@@ -401,8 +278,7 @@ mod tests {
         let left_out = [servers.clone()];
         let (backup, mut written) = (read(&bytes[..], &keys).unwrap(), Vec::new());
         restore(&config, backup, &left_out, &mut |now| written.push(now)).unwrap();
-        // With the record of the generation.
-        assert_eq!(written.iter().max(), Some(&(expected.len() as u64 + 1)));
+        assert_eq!(written.last(), Some(&60));
         let again = read(&bytes[..], &keys).unwrap();
         assert!(matches!(
             restore(&config, again, &left_out, &mut |_| ()),
@@ -432,6 +308,7 @@ mod tests {
         let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
         store.shutdown().await;
         let keys = dir.path().join("keys");
+        let read = |bytes: &[u8], keys: &Path| read(bytes, keys)?.read_to_end();
         for at in (0..bytes.len()).step_by(bytes.len() / 23) {
             let mut flipped = bytes.clone();
             flipped[at] ^= 4;
@@ -446,6 +323,44 @@ mod tests {
         // Both keys have the number 1.
         retired::add(&other, &retired::all(&keys).unwrap()).unwrap();
         assert!(read(&bytes[..], &other).is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_restore_that_finds_damage_at_the_end_leaves_no_datastore() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = filled(dir.path()).await;
+        let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
+        store.shutdown().await;
+        let config = StoreConfig::single(dir.path().join("again"), dir.path().join("keys"));
+        let truncated = read(&bytes[..bytes.len() - 1], &config.keys_dir).unwrap();
+        let error = restore(&config, truncated, &[], &mut |_| ()).unwrap_err();
+        assert!(matches!(error, BackupError::Damaged(_)), "{error}");
+        assert!(!is_begun(&config.dir));
+    }
+
+    /// The file is intact, but no server would load an object that is newer than its datastore.
+    #[tokio::test]
+    async fn a_backup_that_reads_but_does_not_open_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = filled(dir.path()).await;
+        let mut state = store.snapshot().state().clone();
+        let (mut head, _) = store.backup(7, None).await.unwrap();
+        store.shutdown().await;
+        let key = Key::from("/registry/core/secrets/ahead");
+        let object = Encoded::new(r#"{"metadata":{}}"#).unwrap();
+        state.load(Arc::new(Entry::new(key, Revision(1 << 62), &object)));
+        head.objects += 1;
+        let config = StoreConfig::single(dir.path().join("again"), dir.path().join("keys"));
+        let pieces = pieces(Image(Arc::new(state)), &head, &config.keys_dir).unwrap();
+        let bytes = Vec::from_iter(pieces.flatten());
+        let backup = || read(&bytes[..], &config.keys_dir).unwrap();
+        backup().read_to_end().unwrap();
+        for error in [
+            restore(&config, backup(), &[], &mut |_| ()).unwrap_err(),
+            rehearse(&config.dir, &mut backup(), &[], &mut |_| true).unwrap_err(),
+        ] {
+            assert!(matches!(error, BackupError::Unopenable(_)), "{error}");
+        }
     }
 
     #[test]

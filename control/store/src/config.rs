@@ -43,7 +43,7 @@ pub struct StoreConfig {
     pub supports: Level,
     /// Where to write down each state, in tests.
     pub digests: Option<Digests>,
-    /// The objects that are not loaded. Only `Survivor` can set it.
+    /// The objects that are not loaded. Only this crate can set it.
     pub stubs: Option<Arc<Stubs>>,
 }
 

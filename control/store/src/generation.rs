@@ -8,7 +8,7 @@ use crate::state::State;
 use crate::txn::{Change, Expect, Txn};
 
 /// No kind is stored under this prefix, so no API request reads it.
-const KEY: &str = "/registry/caravel/generation/current";
+pub(crate) const KEY: &str = "/registry/caravel/generation/current";
 
 #[derive(Deserialize)]
 struct Record {

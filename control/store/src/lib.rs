@@ -34,7 +34,7 @@ pub mod wire;
 pub use config::{BackendKind, Limits, Reclaim, StoreConfig, Timing, WriteBehind};
 pub use disk::disk_space::DiskUsage;
 pub use disk::encryption::EncryptionStatus;
-pub use disk::open::{OpenError, cluster_of, is_begun, is_open};
+pub use disk::open::{OpenError, is_begun, is_open};
 pub use disk::record::{Identity, RecordError};
 pub use disk::repair::{Lost, Received};
 pub use entry::cache::{Decoded, Serialization};

@@ -42,8 +42,8 @@ pub struct LogPosition {
 /// As [`Survivor::read`] and [`backup::restore`].
 pub fn reset(config: &StoreConfig, old: &Disk, new: &Disk) -> Result<(), BackupError> {
     let open = |disk: &Disk| open_disk(config, Box::new(disk.powered()), KeyRing::fixed());
-    let survivor = Survivor::of(open(old)?, config)?;
-    backup::write(open(new)?, config, survivor.backup, &[], &mut |_| ())
+    let mut backup = Survivor::of(open(old)?, config)?.backup;
+    backup::write(open(new)?, config, &mut backup, &[], &mut |_| true).map(drop)
 }
 
 impl Store {

@@ -351,11 +351,6 @@ impl State {
         self.insert(entry);
     }
 
-    /// Takes out a whole range, before anybody has seen this state.
-    pub(crate) fn forget(&mut self, range: &KeyRange) {
-        self.forget_where(|entry| range.contains(&entry.key));
-    }
-
     pub(crate) fn forget_where(&mut self, matches: impl Fn(&Entry) -> bool) {
         let keys: Vec<Key> = self
             .after(None)

@@ -1,4 +1,4 @@
-//! Replaces objects with stubs while a stopped server's data is read, which may be larger than the memory.
+//! Replaces objects with stubs while a stopped server's data or a restored datastore is read, which may be larger than the free memory.
 //!
 //! A stub has its object's key and revision, so the log replays with the same conflicts. Stubs are never served or written.
 

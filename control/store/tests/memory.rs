@@ -1,10 +1,12 @@
 //! Measures the heap that a datastore needs. It is a program of its own, because it counts every thread's allocations.
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::fs::File;
+use std::io::Write as _;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use caravel_api::{Encoded, Key, KeyRange, Selector};
-use caravel_store::backup::Survivor;
+use caravel_store::backup::{self, Survivor};
 use caravel_store::{Snapshot, Store, StoreConfig, Txn};
 
 const STORED_MIB: usize = 64;
@@ -33,7 +35,7 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[tokio::test]
-async fn reading_a_datastore_keeps_no_copy_of_its_objects() {
+async fn reading_or_restoring_a_datastore_keeps_no_copy_of_its_objects() {
     let _turn = ONE_AT_A_TIME.lock().await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
@@ -49,6 +51,11 @@ async fn reading_a_datastore_keeps_no_copy_of_its_objects() {
             .await
             .unwrap();
     }
+    let file = dir.path().join("snapshot");
+    let mut out = File::create(&file).unwrap();
+    for piece in store.backup(0, None).await.unwrap().1 {
+        out.write_all(&piece).unwrap();
+    }
     store.shutdown().await;
     // On a slow disk, a shutdown returns before the last objects are written.
     for _ in (0..2400).take_while(|_| caravel_store::is_open(&config.dir)) {
@@ -61,6 +68,13 @@ async fn reading_a_datastore_keeps_no_copy_of_its_objects() {
     let peak_mib = (PEAK.load(Relaxed) - before) >> 20;
     assert_eq!(objects.len(), STORED_MIB);
     assert!(peak_mib < STORED_MIB * 3 / 4, "{peak_mib} MiB");
+
+    let before = ALLOCATED.load(Relaxed);
+    PEAK.store(before, Relaxed);
+    let mut backup = backup::read(File::open(file).unwrap(), &config.keys_dir).unwrap();
+    backup::rehearse(&dir.path().join("scratch"), &mut backup, &[], &mut |_| true).unwrap();
+    let peak_mib = (PEAK.load(Relaxed) - before) >> 20;
+    assert!(peak_mib < STORED_MIB * 3 / 4, "a restore: {peak_mib} MiB");
 }
 
 /// One of the ten replicas of a Deployment.

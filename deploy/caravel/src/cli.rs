@@ -115,7 +115,7 @@ pub enum Command {
     /// Back up, restore and move local volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// List and delete the objects of a stopped server, even if they do not fit in its memory.
+    /// List and delete the objects of a stopped server, even if they do not fit in its memory, or salvage its damaged log.
     #[command(subcommand)]
     Datastore(DatastoreCommand),
     /// Manage the servers of the cluster (Raft members).

@@ -1,7 +1,7 @@
 //! Keeps this server's newest scheduled backup in S3. A failure is retried until it succeeds or there is a newer backup.
 
 use super::s3::{Name, Remote, S3Config};
-use super::{file_name, list};
+use super::{Proof, file_name, list};
 use crate::event::Recorder;
 use anyhow::{Context as _, Result, ensure};
 use caravel_client::describe;
@@ -16,16 +16,28 @@ use tokio::sync::watch;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
-pub(super) type Saved = (BackupHead, PathBuf);
+/// A snapshot on this server's disk.
+#[derive(Clone)]
+pub(super) struct Saved {
+    pub head: BackupHead,
+    pub path: PathBuf,
+    pub proof: Proof,
+}
 
 /// The newest backup of this cluster that an earlier run saved: its upload may have been interrupted.
 pub(super) fn newest(dir: &Path, cluster: u128) -> Option<Saved> {
     let found = list(dir).ok()?.into_iter();
-    let saved = found.filter_map(|found| Some((found.head?, found.path)));
-    let own = saved.filter(|(head, path)| {
+    let saved = found.filter_map(|found| {
+        Some(Saved {
+            head: found.head?,
+            path: found.path,
+            proof: found.proof,
+        })
+    });
+    let own = saved.filter(|Saved { head, path, .. }| {
         u128::from_str_radix(&head.cluster, 16) == Ok(cluster) && path.ends_with(file_name(head))
     });
-    own.max_by_key(|(head, _)| head.revision)
+    own.max_by_key(|saved| (saved.head.revision, saved.head.created))
 }
 
 /// Returns when `saved` is closed.
@@ -66,10 +78,13 @@ async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Re
     // Opened each time, since credentials are rotated.
     let remote = caravel_host::blocking(|| Remote::open(config))?;
     let stored = remote.list().await?;
-    let Some((head, path)) = newest else {
+    let Some(Saved { head, path, proof }) = newest else {
         return Ok(());
     };
-    let name = Name::new(&head, Some(&events.server));
+    let name = Name {
+        is_unproven: proof != Proof::Proven,
+        ..Name::new(&head, Some(&events.server))
+    };
     let bytes = tokio::fs::metadata(&path).await.ok().map(|it| it.len());
     if !stored
         .iter()

@@ -5,7 +5,7 @@
 use super::{Record, Values, merge, record};
 use crate::config::ServerConfig;
 use caravel_api::Key;
-use caravel_store::backup::Backup;
+use caravel_store::backup::Restored;
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
@@ -25,8 +25,14 @@ impl Cache {
         serde_json::from_slice(&std::fs::read(data_dir.join("db").join(FILE)).ok()?).ok()
     }
 
-    pub fn of_backup(backup: &Backup, config: &ServerConfig) -> Option<Self> {
-        let record: Record = serde_json::from_slice(backup.json(&Key::from(record::KEY))?).ok()?;
+    /// The key that a restore must capture for [`Cache::of_restored`].
+    pub fn source() -> Key {
+        Key::from(record::KEY)
+    }
+
+    pub fn of_restored(restored: &Restored, config: &ServerConfig) -> Option<Self> {
+        let record: Record =
+            serde_json::from_slice(restored.captured.get(&Self::source())?).ok()?;
         Some(Self {
             given: record.before_restore(&config.name, &config.settings.given),
             values: record.values?,

@@ -9,18 +9,19 @@ use std::sync::Arc;
 use caravel_api::{Key, KeyRange};
 use openraft::EntryPayload;
 
-use super::{Backup, BackupError, BackupHead};
+use super::{Backup, BackupError, BackupHead, Source};
 use crate::config::StoreConfig;
 use crate::disk::io::open_log_entry;
 use crate::disk::open::{OpenError, Recovered, is_begun, open};
+use crate::disk::record::Identity;
 use crate::entry::Entry;
 use crate::raft::machine::replay;
-use crate::state::Image;
+use crate::state::{Image, State};
 use crate::stubs::Stubs;
 
 /// The contents of one replica's disk.
 pub struct Survivor {
-    pub backup: Backup,
+    pub backup: Backup<'static>,
     /// The IDs of the other members, learners included.
     pub others: BTreeSet<u64>,
 }
@@ -51,22 +52,24 @@ impl Survivor {
             stubs: Some(stubs.clone()),
             ..config.clone()
         })?;
-        let state = Arc::make_mut(&mut survivor.backup.image.0);
-        state.set_stubs(None);
-        let left_out = state
-            .after(None)
-            .filter(|entry| stubs.covers(&entry.key))
-            .map(|stub| (stub.key.clone(), Stubs::footprint(stub)))
-            .collect();
+        let mut left_out = Vec::new();
+        if let Source::Memory(image, _) = &mut survivor.backup.source {
+            let state = Arc::make_mut(&mut image.0);
+            state.set_stubs(None);
+            let covered = state.after(None).filter(|entry| stubs.covers(&entry.key));
+            left_out.extend(covered.map(|stub| (stub.key.clone(), Stubs::footprint(stub))));
+        }
         survivor.remove(|entry| stubs.covers(&entry.key));
         Ok((survivor, left_out))
     }
 
     /// Removes objects from the backup. The disk does not change.
     pub fn remove(&mut self, matches: impl Fn(&Entry) -> bool) {
-        let state = Arc::make_mut(&mut self.backup.image.0);
-        state.forget_where(matches);
-        self.backup.head.objects = state.count() as u64;
+        if let Source::Memory(image, _) = &mut self.backup.source {
+            let state = Arc::make_mut(&mut image.0);
+            state.forget_where(matches);
+            self.backup.head.objects = state.count() as u64;
+        }
     }
 
     pub(crate) fn of(found: Recovered, config: &StoreConfig) -> Result<Self, BackupError> {
@@ -90,25 +93,32 @@ impl Survivor {
             }
             replay(&mut state, &entry, config.supports)
         })?;
+        let members = members.nodes().map(|(id, _)| *id).collect();
+        Self::new(state, found.identity, members, config)
+    }
+
+    pub(super) fn new(
+        state: State,
+        identity: Identity,
+        mut members: BTreeSet<u64>,
+        config: &StoreConfig,
+    ) -> Result<Self, BackupError> {
         if state.count() == 0 {
             return Err(BackupError::Empty(config.dir.clone()));
         }
         let head = BackupHead {
-            cluster: format!("{:032x}", found.identity.cluster),
+            cluster: format!("{:032x}", identity.cluster),
             revision: state.revision().0,
             objects: state.count() as u64,
             created: 0,
             scheduled_by: None,
         };
-        let ids = members.nodes().map(|(id, _)| *id);
+        members.remove(&identity.node);
+        let level = state.level();
+        let source = Source::Memory(Image(Arc::new(state)), None);
         Ok(Survivor {
-            backup: Backup {
-                head,
-                image: Image(Arc::new(state)),
-                min_generation: 0,
-                first_revision: None,
-            },
-            others: ids.filter(|id| *id != found.identity.node).collect(),
+            backup: Backup::new(head, level, source),
+            others: members,
         })
     }
 }

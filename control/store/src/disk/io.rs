@@ -33,6 +33,7 @@ mod install;
 mod queue;
 mod reclaim;
 pub(crate) mod reencrypt;
+mod restore;
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) mod simulated;
 
@@ -181,11 +182,6 @@ impl Writer {
     #[cfg(test)]
     pub fn has_behind(&self) -> bool {
         self.behind.wait().is_some()
-    }
-
-    /// How many objects of a snapshot are written that is being installed.
-    pub fn installed(&self) -> Option<u64> {
-        self.install.as_ref().map(|install| install.written)
     }
 
     #[cfg(any(test, feature = "test-hooks"))]
@@ -374,7 +370,6 @@ impl Writer {
                     state,
                     generation,
                     after: None,
-                    written: 0,
                     applied,
                     reply,
                 });

@@ -23,7 +23,7 @@ use crate::disk::io::reencrypt::OldRecords;
 use crate::disk::io::{Behind, Redone, Resume, Writer, open_log_entry};
 use crate::disk::record::{self, Identity, MetaRecords, RecordError, names};
 use crate::disk::repair::{self, Lost, Received};
-use crate::keys::KeyRing;
+use crate::keys::{KEY, KeyRing};
 use crate::raft::log::Tail;
 use crate::raft::{LogId, Membership, Vote};
 use crate::replication::level;
@@ -35,12 +35,12 @@ mod objects;
 mod spawn;
 
 /// The database, inside the data directory.
-const DATABASE: &str = "sled";
+pub(crate) const DATABASE: &str = "sled";
 /// The guard file, beside it.
-const GUARD: &str = "guard";
+pub(crate) const GUARD: &str = "guard";
 
 const REMEDY: &str = "This server will not serve it. With other servers left: move the data directory away and join again as a new \
-                      server. With none: restore a backup";
+                      server. With none: restore a backup, or keep the readable part of a damaged log with `caravel datastore salvage`";
 
 /// Why a store could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -89,7 +89,7 @@ pub(crate) fn open(config: &StoreConfig) -> Result<Recovered, OpenError> {
             KeyRing::ephemeral(),
             Witness::None,
         ),
-        BackendKind::Sled => open_directory(config),
+        BackendKind::Sled => open_directory(config, None),
     }
 }
 
@@ -149,14 +149,6 @@ pub fn is_open(dir: &Path) -> bool {
     file.is_ok_and(|file| matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock)))
 }
 
-/// The cluster that a store on disk belongs to, 32 hexadecimal digits. The store must not be open.
-///
-/// # Errors
-/// As opening it.
-pub fn cluster_of(config: &StoreConfig) -> Result<String, OpenError> {
-    Ok(format!("{:032x}", open(config)?.identity.cluster))
-}
-
 enum Witness {
     None,
     Known(Guard),
@@ -164,7 +156,7 @@ enum Witness {
     ToMake(PathBuf),
 }
 
-fn open_found(config: &StoreConfig) -> Result<Recovered, OpenError> {
+fn open_found(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered, OpenError> {
     let (database, witness) = (config.dir.join(DATABASE), config.dir.join(GUARD));
     let fail = |file: &Path, cause| OpenError::Io {
         file: file.to_owned(),
@@ -186,7 +178,10 @@ fn open_found(config: &StoreConfig) -> Result<Recovered, OpenError> {
             "it is missing, but this server has stored data here".into(),
         ));
     }
-    let keys = KeyRing::open(&config.keys_dir, !known)?;
+    let keys = match key {
+        Some(key) => KeyRing::of(1, key),
+        None => KeyRing::open(&config.keys_dir, !known)?,
+    };
     let guard = match known {
         true => Witness::Known(Guard::open(&witness).map_err(|cause| match cause.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
@@ -205,15 +200,19 @@ fn open_found(config: &StoreConfig) -> Result<Recovered, OpenError> {
     Ok(found)
 }
 
-fn open_directory(config: &StoreConfig) -> Result<Recovered, OpenError> {
+/// Opens a store on disk. `key` replaces the keys directory, for a store that only this process may ever read.
+pub(crate) fn open_directory(
+    config: &StoreConfig,
+    key: Option<[u8; KEY]>,
+) -> Result<Recovered, OpenError> {
     let refused = |lost: &Lost| damaged(&lost.file, lost.what.clone());
-    let found = open_found(config)?;
+    let found = open_found(config, key)?;
     match &found.lost {
         // The whole log is there: it makes all objects again.
         Some(lost) if lost.since.is_none() => {
             tracing::warn!(what = %lost.what, "repaired: the objects were rebuilt from the log");
             anew(config, found.writer, None)?;
-            let found = open_found(config)?;
+            let found = open_found(config, key)?;
             match &found.lost {
                 Some(lost) => Err(refused(lost)),
                 None => Ok(found),
@@ -232,7 +231,7 @@ fn damaged(file: &Path, what: String) -> OpenError {
     }
 }
 
-fn from_disk(file: &Path, cause: io::Error) -> OpenError {
+pub(crate) fn from_disk(file: &Path, cause: io::Error) -> OpenError {
     match cause.kind() {
         io::ErrorKind::InvalidData => damaged(file, cause.to_string()),
         io::ErrorKind::Unsupported => OpenError::Newer {

@@ -99,6 +99,8 @@ pub struct Assembly {
     state: State,
     known: Arc<State>,
     head: Option<(Revision, u64)>,
+    /// The number of objects that `drain` has returned.
+    drained: u64,
 }
 
 impl Assembly {
@@ -139,6 +141,19 @@ impl Assembly {
         Ok(())
     }
 
+    /// The snapshot's level, which is known after the first frame.
+    pub(crate) fn level(&self) -> Level {
+        self.state.level()
+    }
+
+    /// Removes and returns the objects that have arrived, so that a reader never holds all of them.
+    pub(crate) fn drain(&mut self) -> Vec<Arc<Entry>> {
+        let arrived = std::mem::take(&mut self.state);
+        self.state.raise(arrived.level());
+        self.drained += arrived.count() as u64;
+        arrived.after(None).cloned().collect()
+    }
+
     /// The state, if all of it has come.
     pub fn finish(mut self) -> Result<Image, TransferError> {
         let Some((revision, expected)) = self.head else {
@@ -147,7 +162,7 @@ impl Assembly {
                 expected: 0,
             });
         };
-        let found = self.state.count() as u64;
+        let found = self.drained + self.state.count() as u64;
         if found != expected {
             return Err(TransferError::Short { found, expected });
         }

@@ -39,6 +39,12 @@ pub enum DatastoreCommand {
         #[command(flatten, next_help_heading = SERVER_FLAGS)]
         server: Box<ServerArgs>,
     },
+    /// Keep the readable part of a damaged log or journal, and list the lost writes. With several servers this needs --cluster-reset.
+    #[command(mut_args(hide_server_flag))]
+    Salvage {
+        #[command(flatten, next_help_heading = SERVER_FLAGS)]
+        server: Box<ServerArgs>,
+    },
 }
 
 fn hide_server_flag(arg: clap::Arg) -> clap::Arg {

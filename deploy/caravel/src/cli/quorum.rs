@@ -108,7 +108,7 @@ pub enum SnapshotCommand {
         #[command(flatten)]
         location: Box<Location>,
     },
-    /// Verify a snapshot: decrypt it, read every object and compare the checksum.
+    /// Verify a snapshot: restore it to a temporary directory, in TMPDIR or /var/tmp, and open the result.
     Verify {
         /// Snapshot file; with --s3, its name in the bucket.
         file: PathBuf,

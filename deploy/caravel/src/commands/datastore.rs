@@ -1,10 +1,13 @@
-//! `caravel datastore`: lists and deletes the objects of a stopped server.
+//! `caravel datastore`: lists and deletes the objects of a stopped server, and salvages its damaged log.
 
 use crate::cli::{DatastoreCommand, ServerArgs};
 use caravel_server::ServerConfig;
+use caravel_server::salvage;
 use caravel_server::stored_objects::{self, Selection, StoredObject};
+use caravel_store::backup::Loss;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 pub async fn run(command: DatastoreCommand) -> anyhow::Result<ExitCode> {
@@ -48,17 +51,66 @@ fn execute(command: DatastoreCommand) -> anyhow::Result<()> {
                 selection.resource,
                 deleted.bytes >> 10
             );
-            if let Some(old) = deleted.old {
-                println!("the old datastore is now {}", old.display());
-            }
-            if may_reset {
-                println!(
-                    "start this server. For each other server, move its data directory away and run the command that `caravel member add` prints"
-                );
-            }
+            print_next_steps(deleted.old, may_reset);
+        }
+        DatastoreCommand::Salvage { server } => {
+            let may_reset = server.cluster_reset;
+            let Some(salvaged) = salvage::run(&config(*server)?, may_reset)? else {
+                println!("the datastore is not damaged, so nothing was changed");
+                return Ok(());
+            };
+            println!(
+                "the datastore was damaged: {}",
+                salvaged.damage.replace(char::is_control, " ")
+            );
+            println!(
+                "kept {} objects, with every change up to revision {}",
+                salvaged.objects, salvaged.loss.revision
+            );
+            print_loss(&salvaged.loss);
+            print_next_steps(salvaged.old, may_reset);
         }
     }
     Ok(())
+}
+
+fn print_loss(loss: &Loss) {
+    let first = loss.revision + 1;
+    match loss.entries {
+        0 if loss.is_exact => println!("no write was lost"),
+        0 => {}
+        entries => println!(
+            "lost log entries: {entries}, with the changes from revision {first} on; unreadable among them, so that their keys are unknown: {}",
+            loss.unreadable
+        ),
+    }
+    if !loss.is_exact {
+        println!(
+            "the end of the log is unknown without its guard file, so later entries may be lost"
+        );
+    }
+    for key in &loss.keys {
+        println!("lost a write to {}", key.escape_debug());
+    }
+    if loss.is_partial {
+        println!(
+            "objects were being written, so some of the lost changes, also deletions, may have taken effect"
+        );
+    }
+    for key in &loss.ahead {
+        println!("kept a later version of {}", key.escape_debug());
+    }
+}
+
+fn print_next_steps(old: Option<PathBuf>, is_reset: bool) {
+    if let Some(old) = old {
+        println!("the old datastore is now {}", old.display());
+    }
+    if is_reset {
+        println!(
+            "start this server. For each other server, move its data directory away and run the command that `caravel member add` prints"
+        );
+    }
 }
 
 fn config(mut args: ServerArgs) -> anyhow::Result<ServerConfig> {

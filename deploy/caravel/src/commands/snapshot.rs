@@ -6,7 +6,7 @@ use crate::{commands::member, daemons::server};
 use anyhow::Context as _;
 use caravel_rpc::cluster::v1::{SaveSnapshotRequest, SnapshotInfo};
 use caravel_server::backups::s3::{Name, Remote, Stored};
-use caravel_server::backups::{self, Restore, S3Config, Stage};
+use caravel_server::backups::{self, Proof, Restore, S3Config};
 use caravel_store::backup::BackupHead;
 use serde_json::json;
 use std::io::{IsTerminal as _, Write as _};
@@ -55,14 +55,17 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
             location,
         } => {
             let file = fetch(file, location.into_config()?).await?;
-            let read = caravel_host::spawn_blocking(move || {
-                let mut progress = Progress::begin();
-                backups::read((*file).as_ref(), &keys, &mut |stage| {
-                    said(&mut progress, stage)
-                })
+            let verified = caravel_host::spawn_blocking(move || {
+                backups::verify((*file).as_ref(), &keys, &mut restore_progress())
             });
-            let summary = words(&read.await?.head);
-            eprintln!("The snapshot is valid: {summary}");
+            let verified = verified.await?;
+            let summary = words(&verified.head);
+            match verified.unproven {
+                None => eprintln!("The snapshot is valid: {summary}"),
+                Some(reason) => eprintln!(
+                    "warning: the snapshot is intact ({summary}), but not proven, because {reason}. Set TMPDIR to a writable directory with more space"
+                ),
+            }
             // Scripts match this line.
             if !std::io::stdout().is_terminal() {
                 println!("whole: {summary}");
@@ -84,8 +87,7 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                     keys: keys.as_deref(),
                     replace,
                 };
-                let mut progress = Progress::begin();
-                backups::restore(&config, asked, &mut |stage| said(&mut progress, stage))
+                backups::restore(&config, asked, &mut restore_progress())
             });
             let (head, aside) = restored.await?;
             println!("restored: {}", words(&head));
@@ -176,15 +178,22 @@ fn head(info: &SnapshotInfo) -> BackupHead {
     }
 }
 
-fn said(progress: &mut Progress, stage: Stage) {
-    match stage {
-        Stage::Read { bytes, of } => {
-            progress.at(|| format!("reading and checking: {}", progress::of(bytes, of)));
-        }
-        Stage::Write { objects: 0, of } => progress.turn(&format!("writing {of} objects")),
-        Stage::Write { objects, of } => {
+fn restore_progress() -> impl FnMut(u64, u64) {
+    let mut progress = Progress::begin();
+    move |objects, of| {
+        if objects < of {
             progress.at(|| format!("writing: {objects} of {of} objects"));
+        } else {
+            progress.turn(&format!("opening the {of} restored objects"));
         }
+    }
+}
+
+fn proof(proof: &Proof) -> &'static str {
+    match proof {
+        Proof::Proven => "proven",
+        Proof::Failed(_) => "failed",
+        Proof::Unchecked => "unchecked",
     }
 }
 
@@ -206,18 +215,19 @@ fn when(seconds: u64) -> String {
 
 fn table(found: &[backups::BackupFile]) -> String {
     let mut text = format!(
-        "{:<22} {:<17} {:<10} {:<10} FILE\n",
-        "TAKEN", "REVISION", "OBJECTS", "MIB"
+        "{:<22} {:<17} {:<10} {:<10} {:<10} FILE\n",
+        "TAKEN", "REVISION", "OBJECTS", "MIB", "PROOF"
     );
     for one in found {
         let unknown = || "unreadable".to_owned();
         let head = one.head.as_ref();
         text.push_str(&format!(
-            "{:<22} {:<17} {:<10} {:<10.1} {}\n",
+            "{:<22} {:<17} {:<10} {:<10.1} {:<10} {}\n",
             head.map_or_else(unknown, |head| when(head.created)),
             head.map_or_else(String::new, |head| head.revision.to_string()),
             head.map_or_else(String::new, |head| head.objects.to_string()),
             mib(one.bytes),
+            proof(&one.proof),
             one.path.display()
         ));
     }
@@ -226,10 +236,16 @@ fn table(found: &[backups::BackupFile]) -> String {
 
 fn document(found: &[backups::BackupFile]) -> serde_json::Value {
     let all = found.iter().map(|one| {
+        let failure = match &one.proof {
+            Proof::Failed(reason) => Some(reason),
+            Proof::Proven | Proof::Unchecked => None,
+        };
         json!({
             "path": one.path,
             "bytes": one.bytes,
             "snapshot": one.head,
+            "proof": proof(&one.proof),
+            "proofFailure": failure,
         })
     });
     json!({ "snapshots": all.collect::<Vec<_>>() })

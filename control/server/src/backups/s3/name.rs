@@ -1,6 +1,7 @@
 //! Names of backups in a bucket, and which of them retention deletes. Pure.
 //!
-//! `scheduled-CLUSTER-SERVER-SECONDS-REVISION.snapshot`, or `on-demand-CLUSTER-SECONDS-REVISION.snapshot`.
+//! `scheduled-CLUSTER-SERVER-SECONDS-REVISION.snapshot`, or `on-demand-CLUSTER-SECONDS-REVISION.snapshot`. A scheduled snapshot whose
+//! proof failed begins with `unproven-` instead.
 
 use super::config::is_safe;
 use caravel_store::backup::BackupHead;
@@ -15,6 +16,8 @@ pub struct Name {
     pub cluster: String,
     /// The server whose schedule saved it; `None` for `caravel snapshot save`.
     pub server: Option<String>,
+    /// Whether its server's trial restore failed.
+    pub is_unproven: bool,
 }
 
 impl Name {
@@ -25,6 +28,7 @@ impl Name {
             revision: head.revision,
             cluster: head.cluster.clone(),
             server: server.map(|name| name.replace(|it| !is_safe(it), "_")),
+            is_unproven: false,
         }
     }
 
@@ -34,7 +38,10 @@ impl Name {
         let (cluster, server) = match rest.strip_prefix("on-demand-") {
             Some(cluster) => (cluster, None),
             None => {
-                let (cluster, server) = rest.strip_prefix("scheduled-")?.split_once('-')?;
+                let rest = rest
+                    .strip_prefix("scheduled-")
+                    .or(rest.strip_prefix("unproven-"))?;
+                let (cluster, server) = rest.split_once('-')?;
                 (cluster, Some(server.to_owned()))
             }
         };
@@ -43,6 +50,7 @@ impl Name {
             revision: revision.parse().ok()?,
             cluster: cluster.to_owned(),
             server,
+            is_unproven: text.starts_with("unproven-"),
         };
         (text.chars().all(is_safe) && name.to_string() == text).then_some(name)
     }
@@ -51,6 +59,7 @@ impl Name {
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.server {
+            Some(server) if self.is_unproven => write!(f, "unproven-{}-{server}", self.cluster)?,
             Some(server) => write!(f, "scheduled-{}-{server}", self.cluster)?,
             None => write!(f, "on-demand-{}", self.cluster)?,
         }
@@ -59,14 +68,26 @@ impl fmt::Display for Name {
 }
 
 /// The names to delete so that `keep` of `newest`'s schedule remain. `newest` always does, even if the clock was set back.
+///
+/// An unproven snapshot displaces only other unproven ones. One with a higher revision than `newest` stays too: a server that starts
+/// may have lost the local copy of its newest snapshot.
 pub(super) fn expired(mut names: Vec<Name>, newest: &Name, keep: usize) -> Vec<Name> {
     if keep == 0 || newest.server.is_none() {
         return Vec::new();
     }
     names.retain(|it| it.cluster == newest.cluster && it.server == newest.server && it != newest);
     names.sort_by_key(|name| (name.revision, name.created));
-    names.truncate(names.len().saturating_sub(keep - 1));
-    names
+    let (mut same, others): (Vec<_>, Vec<_>) = names
+        .into_iter()
+        .partition(|name| name.is_unproven == newest.is_unproven);
+    let is_ahead = same.last().is_some_and(|it| it.revision > newest.revision);
+    same.truncate(
+        same.len()
+            .saturating_sub((keep - 1).max(usize::from(is_ahead))),
+    );
+    let is_obsolete = |name: &Name| name.is_unproven && name.revision <= newest.revision;
+    same.extend(others.into_iter().filter(is_obsolete));
+    same
 }
 
 #[cfg(test)]
@@ -94,5 +115,25 @@ mod tests {
         let [ahead, behind, newest] =
             ["900-1", "5-2", "6-3"].map(|it| parse(&format!("scheduled-c-s-{it}")).unwrap());
         assert_eq!(expired(vec![behind, ahead.clone()], &newest, 2), [ahead]);
+    }
+
+    #[test]
+    fn the_newest_proven_snapshot_stays() {
+        let recorded = include_str!("../../../../../tests/upgrade/formats/snapshot-names.txt");
+        let names = Vec::from_iter(recorded.lines().map(|name| Name::parse(name).unwrap()));
+        let unproven = Vec::from_iter(names.iter().map(|name| name.is_unproven));
+        assert_eq!(unproven, [false, false, true, true, false]);
+        for (stored, newest, keep, deleted) in [
+            (4, 3, 1, &[2][..]),
+            (4, 3, 2, &[]),
+            (5, 4, 2, &[0, 2, 3]),
+            (5, 0, 1, &[1]),
+        ] {
+            let expected = Vec::from_iter(deleted.iter().map(|at: &usize| names[*at].clone()));
+            assert_eq!(
+                expired(names[..stored].to_vec(), &names[newest], keep),
+                expected
+            );
+        }
     }
 }

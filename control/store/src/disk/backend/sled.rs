@@ -23,6 +23,7 @@ use crate::disk::disk_space::{self, DiskSpace, DiskUsage, InUse, RUNWAY};
 use crate::disk::durable::make_dir;
 use defragment::Defragmentation;
 use disk::Disk;
+pub(crate) use journal::scavenge;
 use log::Log;
 use pieces::{PIECE, damaged, first, pieces};
 use policy::Policy;

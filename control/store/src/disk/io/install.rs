@@ -16,9 +16,8 @@ const STEP_BYTES: usize = 64 << 10;
 pub(super) struct Install {
     pub state: Arc<State>,
     pub generation: u64,
-    /// The last key written, and how many were.
+    /// The last key written.
     pub after: Option<Key>,
-    pub written: u64,
     pub applied: Applied,
     pub reply: Reply<()>,
 }
@@ -40,10 +39,8 @@ impl Writer {
             last = Some(entry.key.clone());
         }
         if last.is_some() {
-            let count = ops.len() as u64;
             self.backend.state(install.generation, ops, None)?;
             install.after = last;
-            install.written += count;
             self.install = Some(install);
             return Ok(());
         }

@@ -60,9 +60,11 @@ pub(super) const SERVER: &[&str] = &[
     "db/sled.new",
     "db.before-*",
     "db.committed",
+    "db.failed-*",
     "db.part",
     "node-token",
     "snapshots/.caravel-*.part",
+    "snapshots/.caravel-*.snapshot.proof",
     "snapshots/caravel-*.snapshot",
     "snapshots/caravel-*.snapshot.part",
 ];

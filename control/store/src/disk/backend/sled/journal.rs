@@ -18,6 +18,8 @@ const GROW: usize = 256 << 10;
 /// Before each record: its index (8 bytes), its length (4), the checksum of the record before it (4), and its own of all this
 /// and the record (4).
 const HEADER: usize = 20;
+/// No log reaches this index: at 10,000 entries a second, it takes over 50 years.
+const MAX_INDEX: u64 = 1 << 44;
 
 pub struct Journal {
     file: File,
@@ -197,6 +199,41 @@ impl Journal {
         }
         Ok(())
     }
+}
+
+/// Calls `each` with every intact record in the journals of the database `dir`, also with those behind damage. Some may be stale:
+/// from an earlier round, or truncated by a leader. A missing file has no records.
+pub fn scavenge(dir: &Path, each: &mut dyn FnMut(u64, &[u8])) -> io::Result<()> {
+    for name in JOURNALS {
+        let bytes = match std::fs::read(dir.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            bytes => bytes?,
+        };
+        let mut at = 0;
+        while at < bytes.len() {
+            match intact_record(&bytes[at..]) {
+                Some((index, record)) => {
+                    each(index, record);
+                    at += HEADER + record.len();
+                }
+                None => at += 1,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The record at the start of `bytes`, with its index.
+fn intact_record(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (mut fields, rest) = bytes.split_at_checked(HEADER)?;
+    let (index, length) = (fields.get_u64(), fields.get_u32() as usize);
+    // This spares nearly every offset a checksum.
+    if length == 0 || index > MAX_INDEX {
+        return None;
+    }
+    let (before, sum) = (fields.get_u32(), fields.get_u32());
+    let record = rest.get(..length)?;
+    (sum == checksum(index, before, record)).then_some((index, record))
 }
 
 fn size(records: &[(u64, Vec<u8>)]) -> usize {

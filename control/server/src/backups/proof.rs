@@ -1,0 +1,113 @@
+//! Records the outcome of a snapshot's trial restore in the hidden file `.NAME.proof` beside it (ADR 95).
+//!
+//! The record has the snapshot's length and final checksum, so it says nothing about another file that takes the name.
+
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+const SUFFIX: &str = ".proof";
+
+/// Whether a snapshot is known to restore.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Proof {
+    /// It was restored, and the result was opened.
+    Proven,
+    /// The trial failed or could not run, for this reason.
+    Failed(String),
+    /// There is no record, as for a manual snapshot or one of release 0.5.0.
+    Unchecked,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    bytes: u64,
+    /// The last 32 bytes of the snapshot, in hexadecimal.
+    checksum: String,
+    failure: Option<String>,
+}
+
+impl Proof {
+    pub(super) fn load(snapshot: &Path) -> Self {
+        let text = fs::read(path(snapshot)).unwrap_or_default();
+        match (serde_json::from_slice::<Record>(&text), identify(snapshot)) {
+            (Ok(record), Ok((bytes, checksum)))
+                if record.bytes == bytes && record.checksum == checksum =>
+            {
+                record.failure.map_or(Self::Proven, Self::Failed)
+            }
+            _ => Self::Unchecked,
+        }
+    }
+
+    pub(super) fn save(&self, snapshot: &Path) -> io::Result<()> {
+        let failure = match self {
+            Self::Proven => None,
+            Self::Failed(reason) => Some(reason.clone()),
+            Self::Unchecked => return fs::remove_file(path(snapshot)),
+        };
+        let (bytes, checksum) = identify(snapshot)?;
+        let record = Record {
+            bytes,
+            checksum,
+            failure,
+        };
+        caravel_host::files::replace(path(snapshot), serde_json::to_vec(&record)?, 0o600)
+    }
+}
+
+/// Deletes the records of snapshots that were deleted or renamed.
+pub(super) fn remove_orphans(dir: &Path) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let snapshot = name
+            .strip_prefix('.')
+            .and_then(|it| it.strip_suffix(SUFFIX));
+        let snapshot = snapshot.filter(|name| name.ends_with(super::SUFFIX));
+        if snapshot.is_some_and(|name| matches!(dir.join(name).try_exists(), Ok(false))) {
+            // One that stays only takes space.
+            _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+fn path(snapshot: &Path) -> PathBuf {
+    let name = snapshot.file_name().unwrap_or_default().display();
+    snapshot.with_file_name(format!(".{name}{SUFFIX}"))
+}
+
+fn identify(snapshot: &Path) -> io::Result<(u64, String)> {
+    let file = File::open(snapshot)?;
+    let bytes = file.metadata()?.len();
+    let mut checksum = [0; 32];
+    file.read_exact_at(&mut checksum, bytes.saturating_sub(32))?;
+    Ok((bytes, hex::encode(checksum)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recorded_proof_holds_only_for_its_own_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshot = dir.path().join("caravel-1-2.snapshot");
+        let record = dir.path().join(".caravel-1-2.snapshot.proof");
+        let recorded = include_str!("../../../../tests/upgrade/formats/snapshot-proof.json");
+        fs::write(&record, recorded).unwrap();
+        for (content, expected) in [
+            (&[7; 40][..], Proof::Proven),
+            (&[7; 39], Proof::Unchecked),
+            (&[8; 40], Proof::Unchecked),
+        ] {
+            fs::write(&snapshot, content).unwrap();
+            remove_orphans(dir.path());
+            assert_eq!(Proof::load(&snapshot), expected);
+        }
+        fs::remove_file(snapshot).unwrap();
+        remove_orphans(dir.path());
+        assert!(!record.exists());
+    }
+}

@@ -1,0 +1,203 @@
+//! Decides which of a server's local snapshots are deleted, and deletes them.
+//!
+//! Only a proven snapshot displaces others, and it always stays. One whose proof failed displaces only those that failed before it.
+
+use super::{BackupFile, Proof, file_name, list, proof};
+use anyhow::{Context as _, Result};
+use caravel_exporter::warnings::Warning;
+use caravel_store::backup::BackupHead;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Deletes the snapshots in `dir` that the one just saved displaces.
+pub(super) fn apply(dir: &Path, newest: &BackupHead, is_proven: bool, keep: usize) -> Result<()> {
+    for old in surplus(&list(dir)?, newest, is_proven, keep) {
+        tracing::info!(path = %old.display(), "deleting a snapshot beyond snapshot-retention");
+        fs::remove_file(old).with_context(|| format!("remove {}", old.display()))?;
+    }
+    proof::remove_orphans(dir);
+    Ok(())
+}
+
+/// The files to delete so that `keep` of `newest`'s schedule remain, always including `newest`. A renamed file is not the schedule's.
+///
+/// They are ordered by revision, since the clock may have been wrong.
+fn surplus<'a>(
+    found: &'a [BackupFile],
+    newest: &BackupHead,
+    is_proven: bool,
+    keep: usize,
+) -> Vec<&'a Path> {
+    let is_older = |file: &&BackupFile| {
+        file.head.as_ref().is_some_and(|head| {
+            head != newest
+                && head.cluster == newest.cluster
+                && head.scheduled_by == newest.scheduled_by
+                && file.path.ends_with(file_name(head))
+        })
+    };
+    let (mut surplus, mut others): (Vec<_>, Vec<_>) = found
+        .iter()
+        .filter(is_older)
+        .partition(|file| matches!(file.proof, Proof::Failed(_)));
+    if is_proven {
+        others.sort_by_key(|file| file.head.as_ref().map(|head| head.revision));
+        others.truncate((others.len() + 1).saturating_sub(keep));
+        surplus.extend(others);
+    }
+    surplus
+        .into_iter()
+        .map(|file| file.path.as_path())
+        .collect()
+}
+
+/// The sizes of the files that look scheduled, but that no schedule of `cluster` deletes.
+fn unmanaged(found: &[BackupFile], cluster: &str) -> Vec<u64> {
+    let is_unmanaged = |file: &&BackupFile| {
+        file.head.as_ref().is_some_and(|head| {
+            (head.cluster != cluster || head.scheduled_by.is_none())
+                && file.path.ends_with(file_name(head))
+        })
+    };
+    found
+        .iter()
+        .filter(is_unmanaged)
+        .map(|file| file.bytes)
+        .collect()
+}
+
+pub(super) async fn unmanaged_notice(dir: PathBuf, cluster: &str) -> Option<Warning> {
+    let shown = dir.display().to_string();
+    let found = caravel_host::try_spawn_blocking(move || list(&dir)).await;
+    let sizes = unmanaged(&found.ok()?.ok()?, cluster);
+    let (count, mib) = (sizes.len(), sizes.iter().sum::<u64>().div_ceil(1 << 20));
+    let message =
+        format!("snapshot-retention does not apply to {count} snapshots ({mib} MiB) in {shown}");
+    let remedy = "they are manual, or from before an upgrade or a restore: delete or rename them. This is checked at each scheduled snapshot";
+    (count > 0).then(|| Warning::notice(message, remedy))
+}
+
+/// Deletes the files of saves that a crash interrupted. A recent one may be another process's, in a shared directory.
+pub(super) fn remove_partial(dir: &Path) {
+    caravel_host::files::remove_abandoned(dir);
+    // Earlier releases named them differently.
+    for file in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let name = file.file_name().to_string_lossy().into_owned();
+        let modified = file.metadata().and_then(|it| it.modified());
+        let age = modified
+            .ok()
+            .and_then(|at| caravel_host::clock::kernel().duration_since(at).ok());
+        if name.starts_with("caravel-")
+            && name.ends_with(".snapshot.part")
+            && age.is_some_and(|age| age > Duration::from_secs(3600))
+        {
+            drop(fs::remove_file(file.path()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_abandoned_partial_snapshots_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, hours, stays) in [
+            ("caravel-1-2.snapshot.part", 2, false),
+            ("caravel-3-4.snapshot.part", 0, true),
+            ("caravel-1-2.snapshot", 2, true),
+            ("other.snapshot.part", 2, true),
+        ] {
+            let path = dir.path().join(name);
+            let modified = caravel_host::clock::machine() - Duration::from_secs(hours * 3600);
+            let file = fs::File::create(&path).unwrap();
+            file.set_modified(modified).unwrap();
+            remove_partial(dir.path());
+            assert_eq!(path.exists(), stays, "{name}");
+        }
+    }
+
+    #[test]
+    fn retention_deletes_only_its_own_schedule_and_ignores_the_clock() {
+        let heads = [
+            ("c", Some(1), 1, 30),
+            ("c", Some(1), 2, 40),
+            ("c", Some(1), 900, 20),
+            ("c", None, 1, 1),
+            ("c", Some(2), 1, 2),
+            ("other", Some(1), 1, 3),
+        ];
+        let heads = heads.map(|(cluster, scheduled_by, created, revision)| BackupHead {
+            cluster: cluster.into(),
+            revision,
+            objects: 1,
+            created,
+            scheduled_by,
+        });
+        let file = |name: String, head| BackupFile {
+            path: name.into(),
+            bytes: 1,
+            head,
+            proof: Proof::Unchecked,
+        };
+        let mut all = Vec::from(heads.clone().map(|head| file(file_name(&head), Some(head))));
+        all.push(file("caravel-0-0.snapshot".into(), None));
+        assert_eq!(unmanaged(&all, "c").len(), 2);
+        for (newest, keep, deleted) in [
+            (1, 3, &[][..]),
+            (1, 2, &[2]),
+            (1, 1, &[2, 0]),
+            (2, 1, &[0, 1]),
+        ] {
+            let expected = Vec::from_iter(
+                deleted
+                    .iter()
+                    .map(|index: &usize| all[*index].path.as_path()),
+            );
+            assert_eq!(surplus(&all, &heads[newest], true, keep), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_proven_snapshot_displaces_one_that_may_be_good() {
+        // The files from old to new: Proven, Failed or Unchecked.
+        for (files, keep, deleted) in [
+            ("PF", 1, &[][..]),
+            ("UUUF", 1, &[]),
+            ("PPFFF", 1, &[2, 3]),
+            ("PPFP", 3, &[2]),
+            ("UPFP", 2, &[2, 0]),
+            ("UUP", 1, &[0, 1]),
+        ] {
+            let file = |(revision, proof)| {
+                let head = BackupHead {
+                    cluster: "c".into(),
+                    revision,
+                    objects: 1,
+                    created: 1,
+                    scheduled_by: Some(1),
+                };
+                BackupFile {
+                    path: file_name(&head).into(),
+                    bytes: 1,
+                    head: Some(head),
+                    proof: match proof {
+                        'P' => Proof::Proven,
+                        'F' => Proof::Failed(String::new()),
+                        _ => Proof::Unchecked,
+                    },
+                }
+            };
+            let all = Vec::from_iter((0..).zip(files.chars()).map(file));
+            let newest = all.last().unwrap().head.as_ref().unwrap();
+            let expected = Vec::from_iter(deleted.iter().map(|at: &usize| all[*at].path.as_path()));
+            assert_eq!(
+                surplus(&all, newest, files.ends_with('P'), keep),
+                expected,
+                "{files}"
+            );
+        }
+    }
+}

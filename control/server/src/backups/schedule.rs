@@ -1,0 +1,235 @@
+//! Saves a snapshot every `snapshot-interval`, proves it, applies the retention, and reports what failed.
+
+use super::upload::{self, Saved};
+use super::{Proof, S3Config, file_name, open, retention, scratch, verify};
+use crate::config::ServerConfig;
+use crate::event::Recorder;
+use crate::last_backup;
+use anyhow::{Context as _, Result, ensure};
+use caravel_apiserver::ApiServer;
+use caravel_client::describe;
+use caravel_exporter::warnings::Warning;
+use caravel_store::Store;
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The wait after a snapshot could not be saved.
+const RETRY: Duration = Duration::from_secs(300);
+/// The wait after a snapshot could not be proven. Each attempt writes all objects twice, and uploads them.
+const RETRY_UNPROVEN: Duration = Duration::from_secs(3600);
+/// A save that takes longer has stalled. The directory may be on a slow network file system.
+const SAVE_LIMIT: Duration = Duration::from_secs(1800);
+/// A trial restore is stopped if it is still writing after this long.
+const PROOF_LIMIT: Duration = Duration::from_secs(3600);
+
+/// When and where a server saves its backups.
+#[derive(Clone)]
+pub(crate) struct Schedule {
+    server: String,
+    dir: PathBuf,
+    keys: PathBuf,
+    /// The directories for a trial restore, in order of preference. The first is where a real one would be written.
+    scratch: Vec<PathBuf>,
+    interval: Duration,
+    retention: usize,
+    bucket: Option<S3Config>,
+}
+
+/// Saves the scheduled backups, and uploads them if there is a bucket. Never returns.
+pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
+    let parents = schedule.scratch.clone();
+    let clean = move || {
+        parents
+            .iter()
+            .for_each(|dir| scratch::remove_abandoned(dir))
+    };
+    _ = caravel_host::try_spawn_blocking(clean).await;
+    if schedule.interval.is_zero() {
+        if schedule.bucket.is_some() {
+            let message =
+                "snapshot-interval is 0, so this server uploads no snapshots to s3-bucket";
+            Warning::notice(message, "set an interval, or remove the S3 settings").until_restart();
+        }
+        return std::future::pending().await;
+    }
+    let (dir, cluster) = (schedule.dir.clone(), api.store().identity().cluster);
+    let earlier = caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster));
+    let mut earlier = earlier.await.unwrap_or_default();
+    // Its name in the bucket depends on the proof.
+    if let Some(earlier) = &mut earlier
+        && earlier.proof == Proof::Unchecked
+        && schedule.bucket.is_some()
+    {
+        earlier.proof = schedule.prove(&earlier.path).await;
+    }
+    let (newest, saved) = watch::channel(earlier);
+    let events = Recorder {
+        api,
+        server: schedule.server.clone(),
+        kind: "Snapshot",
+    };
+    let saving = Box::pin(schedule.keep_saving(&events, newest));
+    match &schedule.bucket {
+        Some(bucket) => tokio::join!(saving, Box::pin(upload::follow(bucket, &events, saved))).0,
+        None => saving.await,
+    }
+}
+
+impl Schedule {
+    pub fn new(config: &ServerConfig) -> Self {
+        Self {
+            server: config.name.clone(),
+            dir: config.snapshots(),
+            keys: config.etc_dir.join("keys"),
+            scratch: vec![config.data_dir.clone(), config.snapshots()],
+            interval: config.snapshot_interval,
+            retention: config.snapshot_retention.max(1),
+            bucket: config.snapshot_s3.clone(),
+        }
+    }
+
+    /// The first snapshot is saved after a tenth of the interval, so that a server that restarts often has some.
+    async fn keep_saving(&self, events: &Recorder, newest: watch::Sender<Option<Saved>>) {
+        let earlier = newest.borrow().as_ref().and_then(unproven);
+        let mut warnings = Vec::from_iter(earlier.map(unproven_warning));
+        let mut wait = self.interval / 10;
+        loop {
+            tokio::time::sleep(wait).await;
+            let saved = self.save(events.api.store()).await;
+            warnings.clear();
+            let saved = match saved {
+                Ok(saved) => saved,
+                Err(error) => {
+                    let message = format!(
+                        "the last scheduled snapshot was not saved: {}",
+                        describe(&error)
+                    );
+                    let remedy = "check snapshot-dir and its free space, and that the servers have a quorum; the server retries by itself";
+                    tracing::error!("{message}: {remedy}");
+                    warnings.push(Warning::problem(message, remedy));
+                    wait = self.interval.min(RETRY);
+                    continue;
+                }
+            };
+            if let Some(message) = unproven(&saved) {
+                events
+                    .warning(&self.server, "SnapshotNotProven", &message)
+                    .await;
+                warnings.push(unproven_warning(message));
+                wait = self.interval.min(RETRY_UNPROVEN);
+            } else {
+                tracing::info!(path = %saved.path.display(), "saved a snapshot, and proved it by a trial restore");
+                if let Err(error) = last_backup::note(events.api.store(), &saved.head).await {
+                    tracing::warn!(
+                        "the snapshot was saved, but its time was not recorded: {}",
+                        describe(&error)
+                    );
+                }
+                wait = self.interval;
+            }
+            warnings
+                .extend(retention::unmanaged_notice(self.dir.clone(), &saved.head.cluster).await);
+            newest.send_replace(Some(saved));
+        }
+    }
+
+    /// Saves and proves a snapshot now, and deletes those that it displaces.
+    pub(super) async fn save(&self, store: &Store) -> Result<Saved> {
+        let created = caravel_api::time::now().as_second().unsigned_abs();
+        let (head, pieces) = store.backup(created, Some(store.identity().node)).await?;
+        let path = self.dir.join(file_name(&head));
+        let (dir, newest, keep) = (self.dir.clone(), head.clone(), self.retention);
+        let retain = move |is_proven| retention::apply(&dir, &newest, is_proven, keep);
+        let (dir, file, retain_unproven) = (self.dir.clone(), path.clone(), retain.clone());
+        on_disk(move || {
+            fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+            retention::remove_partial(&dir);
+            let write = || {
+                let mut out = caravel_host::files::Replacement::new(&file, 0o600)?;
+                for piece in pieces {
+                    out.write_all(&piece)?;
+                }
+                out.commit()
+            };
+            write().with_context(|| format!("write {}", file.display()))?;
+            // Already now, so that failed snapshots do not accumulate even if no trial ever returns.
+            retain_unproven(false)
+        })
+        .await?;
+        let proof = self.prove(&path).await;
+        if proof == Proof::Proven {
+            on_disk(move || retain(true)).await?;
+        }
+        Ok(Saved { head, path, proof })
+    }
+
+    /// Runs a trial restore, and records its outcome. Dropping the future stops it.
+    async fn prove(&self, file: &Path) -> Proof {
+        let (file, keys, parents) = (file.to_owned(), self.keys.clone(), self.scratch.clone());
+        let stopped = CancellationToken::new();
+        let _stop = stopped.clone().drop_guard();
+        let _round = caravel_supervisor::busy_for(PROOF_LIMIT + SAVE_LIMIT);
+        let proof = caravel_host::try_spawn_blocking(move || {
+            let record = |proof: &Proof| {
+                if let Err(error) = proof.save(&file) {
+                    tracing::warn!(path = %file.display(), %error, "the proof of a snapshot cannot be recorded");
+                }
+            };
+            // If the trial kills the server, the next start must not repeat it.
+            record(&Proof::Failed(
+                "its trial restore has not finished".to_owned(),
+            ));
+            let began = Instant::now();
+            let mut may_continue = |_| {
+                ensure!(
+                    !stopped.is_cancelled(),
+                    "the server stopped during its trial restore"
+                );
+                ensure!(
+                    began.elapsed() < PROOF_LIMIT,
+                    "its trial restore took over an hour"
+                );
+                Ok(())
+            };
+            let verified = open(&file, &keys)
+                .and_then(|backup| verify::rehearse(&file, backup, &parents, &mut may_continue));
+            let proof = match verified {
+                Ok(verified) => verified.unproven.map_or(Proof::Proven, Proof::Failed),
+                Err(_) if stopped.is_cancelled() => Proof::Unchecked,
+                Err(error) => Proof::Failed(describe(&error)),
+            };
+            record(&proof);
+            proof
+        });
+        proof
+            .await
+            .unwrap_or_else(|error| Proof::Failed(error.to_string()))
+    }
+}
+
+async fn on_disk(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
+    let _round = caravel_supervisor::busy_for(SAVE_LIMIT);
+    let done = caravel_host::try_spawn_blocking(work).await;
+    done.context("save a snapshot")?
+}
+
+/// The message about a snapshot whose proof failed.
+fn unproven(saved: &Saved) -> Option<String> {
+    let Proof::Failed(reason) = &saved.proof else {
+        return None;
+    };
+    let file = saved.path.display();
+    Some(format!(
+        "the last scheduled snapshot, {file}, is not proven: {reason}"
+    ))
+}
+
+fn unproven_warning(message: String) -> Warning {
+    let remedy = "free space in server-data-dir or snapshot-dir if it is short, and try `caravel snapshot verify FILE`. Earlier snapshots are kept, and the server retries by itself";
+    Warning::problem(message, remedy)
+}

@@ -1,0 +1,99 @@
+//! A temporary directory for a trial restore, which leaves space on its disk for others.
+//!
+//! Its process holds a lock on it. One that is not locked was left by a crash, and is deleted by the next trial or start.
+
+use anyhow::{Context as _, Result, ensure};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::Path;
+use tempfile::TempDir;
+
+const PREFIX: &str = ".caravel-verify-";
+const SUFFIX: &str = ".part";
+/// A trial stops when less is free. It then allocates up to half of this when it closes its datastore.
+const RESERVE: u64 = 128 << 20;
+/// A datastore that was just restored takes about this many times the size of its snapshot.
+const GROWTH: u64 = 3;
+
+pub(super) struct Scratch {
+    dir: TempDir,
+    /// Released after the directory is deleted.
+    lock: File,
+}
+
+impl Scratch {
+    /// Creates one in `parent`, if that has space to restore a snapshot of `bytes`.
+    pub fn new(parent: &Path, bytes: u64) -> Result<Self> {
+        remove_abandoned(parent);
+        let creating = || format!("create a directory in {}", parent.display());
+        let dir = tempfile::Builder::new()
+            .prefix(PREFIX)
+            .suffix(SUFFIX)
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(parent)
+            .with_context(creating)?;
+        let lock = File::open(dir.path()).with_context(creating)?;
+        lock.lock().with_context(creating)?;
+        let scratch = Self { dir, lock };
+        scratch.ensure_space(bytes.saturating_mul(GROWTH))?;
+        Ok(scratch)
+    }
+
+    pub fn path(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Fails unless `bytes` can be written without touching the reserve.
+    pub fn ensure_space(&self, bytes: u64) -> Result<()> {
+        let disk = nix::sys::statvfs::fstatvfs(&self.lock)?;
+        let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+        let needed = bytes.saturating_add(RESERVE);
+        // Some file systems report no size.
+        ensure!(
+            disk.blocks() == 0 || free >= needed,
+            "{} has {} MiB free, but needs {} MiB",
+            self.path().with_file_name("").display(),
+            free >> 20,
+            needed.div_ceil(1 << 20)
+        );
+        Ok(())
+    }
+}
+
+/// Deletes this user's scratch directories in `parent` whose processes have exited.
+pub(super) fn remove_abandoned(parent: &Path) {
+    let user = nix::unistd::geteuid().as_raw();
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with(PREFIX)
+            && name.ends_with(SUFFIX)
+            && entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == user)
+            && let Ok(lock) = File::open(entry.path())
+            && lock.try_lock().is_ok()
+            // An empty one may be about to be locked.
+            && fs::read_dir(entry.path()).is_ok_and(|mut files| files.next().is_some())
+            && let Err(error) = fs::remove_dir_all(entry.path())
+        {
+            tracing::warn!(path = %entry.path().display(), %error, "an abandoned trial restore cannot be deleted");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_abandoned_directories_are_deleted() {
+        let parent = tempfile::tempdir().unwrap();
+        let live = Scratch::new(parent.path(), 0).unwrap();
+        let abandoned = parent.path().join(".caravel-verify-1.part");
+        for dir in [live.path(), &abandoned, &parent.path().join("db")] {
+            fs::create_dir_all(dir.join("sled")).unwrap();
+        }
+        assert!(Scratch::new(parent.path(), u64::MAX).is_err());
+        assert!(live.path().exists() && !abandoned.exists());
+        drop(live);
+        assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 1);
+    }
+}

@@ -1,0 +1,182 @@
+//! Saves, proves and restores snapshots of a real store.
+
+use super::*;
+use crate::config::ServerConfig;
+use crate::datastore::Datastore;
+use crate::last_backup;
+use crate::simulation::{Nodes, Server};
+use caravel_api::{Encoded, Key, KeyRange};
+use caravel_exporter::warnings;
+use caravel_store::{Change, Expect, Store, Txn};
+use std::time::Duration;
+
+fn config(dir: &Path) -> ServerConfig {
+    ServerConfig {
+        data_dir: dir.join("data"),
+        etc_dir: dir.join("etc"),
+        snapshot_retention: 1,
+        ..ServerConfig::default()
+    }
+}
+
+async fn store(config: &ServerConfig) -> Store {
+    let current = Datastore::lock(config).unwrap().current();
+    Store::open(current).await.unwrap()
+}
+
+/// Saves a snapshot with a new revision, and so with a new name.
+async fn save(config: &ServerConfig, store: &Store) -> upload::Saved {
+    let txn = Txn::new().with(Change::Put {
+        key: Key::from("/registry/core/secrets/a/b"),
+        expect: Expect::Any,
+        object: Encoded::new(r#"{"metadata":{"name":"b"}}"#).unwrap(),
+    });
+    store.commit(txn).await.unwrap();
+    Schedule::new(config).save(store).await.unwrap()
+}
+
+fn paths(config: &ServerConfig) -> Vec<PathBuf> {
+    let found = list(&config.snapshots()).unwrap();
+    found.into_iter().map(|file| file.path).collect()
+}
+
+/// The same server, whose trial restores find no keys.
+fn failing(config: &ServerConfig) -> ServerConfig {
+    ServerConfig {
+        etc_dir: config.etc_dir.join("absent"),
+        ..config.clone()
+    }
+}
+
+#[tokio::test]
+async fn the_newest_proven_snapshot_outlives_failed_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let store = store(&config).await;
+    let proven = save(&config, &store).await;
+    assert_eq!(Proof::load(&proven.path), Proof::Proven);
+    save(&failing(&config), &store).await;
+    let failed = save(&failing(&config), &store).await;
+    assert!(matches!(Proof::load(&failed.path), Proof::Failed(_)));
+    assert_eq!(paths(&config), [proven.path, failed.path.clone()]);
+
+    verify(&failed.path, &config.etc_dir.join("keys"), &mut |_, _| ()).unwrap();
+    assert_eq!(Proof::load(&failed.path), Proof::Proven);
+    let newest = save(&config, &store).await;
+    assert_eq!(paths(&config), [newest.path]);
+    // No scratch directory stays, and no record of a deleted snapshot.
+    for dir in [&config.data_dir, &config.snapshots()] {
+        assert_eq!(fs::read_dir(dir).unwrap().count(), 2);
+    }
+    store.shutdown().await;
+}
+
+#[tokio::test]
+async fn only_a_proven_snapshot_counts_and_another_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path());
+    config.snapshot_interval = Duration::from_millis(50);
+    let store = store(&config).await;
+    let server = Server::start(store.clone(), Nodes::default());
+    let api = server.await.unwrap().api();
+    let run_until = async |config: &ServerConfig, is_done: &dyn Fn() -> bool| {
+        let waiting = tokio::time::timeout(Duration::from_secs(60), async {
+            while !is_done() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        });
+        tokio::select! {
+            () = Box::pin(follow(api.clone(), Schedule::new(config))) => unreachable!(),
+            waited = waiting => waited.unwrap(),
+        }
+    };
+    let is_reported = || {
+        let mut active = warnings::active().into_iter();
+        active.any(|warning| {
+            warning
+                .message
+                .contains("is not proven: no encryption keys")
+        })
+    };
+    run_until(&failing(&config), &is_reported).await;
+    let snapshot = store.snapshot();
+    assert!(last_backup::all(&snapshot).is_empty());
+    let mut events = snapshot.list(&KeyRange::prefix("/registry/"));
+    assert!(events.any(|it| String::from_utf8_lossy(&it.json).contains("SnapshotNotProven")));
+    run_until(&config, &|| !last_backup::all(&store.snapshot()).is_empty()).await;
+    store.shutdown().await;
+}
+
+#[tokio::test]
+async fn without_scratch_space_a_snapshot_is_read_but_not_proven() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let store = store(&config).await;
+    let file = save(&config, &store).await.path;
+    store.shutdown().await;
+    let rehearse = || {
+        let backup = open(&file, &config.etc_dir.join("keys"))?;
+        verify::rehearse(&file, backup, &[dir.path().join("absent")], &mut |_| Ok(()))
+    };
+    assert!(rehearse().unwrap().unproven.is_some());
+    let bytes = fs::read(&file).unwrap();
+    fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
+    assert!(rehearse().is_err());
+}
+
+#[tokio::test]
+async fn retention_spares_renamed_and_manual_snapshots() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    let store = store(&config).await;
+    let of = |name: &str| config.snapshots().join(name);
+    let first = save(&config, &store).await.path;
+    caravel_host::files::rename(first, of("before-upgrade.snapshot")).unwrap();
+    let (manual, pieces) = store.backup(7, None).await.unwrap();
+    fs::write(of(&file_name(&manual)), Vec::from_iter(pieces.flatten())).unwrap();
+    save(&config, &store).await;
+    assert_eq!(paths(&config).len(), 3);
+    store.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_machine_without_the_keys_is_told_where_they_are() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = config(&dir.path().join("old"));
+    let store = store(&old).await;
+    let saved = save(&old, &store).await;
+    store.shutdown().await;
+    let config = config(dir.path());
+    let mut asked = Restore {
+        file: &saved.path,
+        keys: None,
+        replace: false,
+    };
+    let refused = restore(&config, asked, &mut |_, _| ()).unwrap_err();
+    let refused = format!("{refused:#}");
+    assert!(refused.starts_with("no encryption keys in"), "{refused}");
+    assert!(refused.contains("--keys"), "{refused}");
+    assert!(!config.data_dir.exists());
+
+    let (keys, mut progress) = (old.etc_dir.join("keys"), None);
+    asked.keys = Some(&keys);
+    let (restored, aside) =
+        restore(&config, asked, &mut |at, of| progress = Some((at, of))).unwrap();
+    assert_eq!((&restored, aside), (&saved.head, None));
+    assert_eq!(progress, Some((1, 1)));
+    // The old cluster's other backups, too.
+    open(&saved.path, &config.etc_dir.join("keys")).unwrap();
+
+    let revision = || {
+        let store = Datastore::lock(&config).unwrap().current();
+        backup::Survivor::read(&store).unwrap().backup.head.revision
+    };
+    let first = revision();
+    asked.replace = true;
+    restore(&config, asked, &mut |_, _| ()).unwrap();
+    assert_ne!(
+        revision(),
+        first,
+        "a second restore has revisions of its own"
+    );
+}

@@ -1,0 +1,103 @@
+//! Proves a snapshot: restores it into a scratch directory, and opens the result as a starting server does.
+
+use super::scratch::Scratch;
+use super::{Progress, Proof, file_name, open};
+use crate::datastore;
+use anyhow::{Context as _, Result, anyhow};
+use caravel_client::describe;
+use caravel_store::backup::{self, Backup, BackupError, BackupHead};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+/// A snapshot in which no damage was found.
+#[derive(Debug)]
+pub struct Verified {
+    pub head: BackupHead,
+    /// The reason for which it could only be read, and not restored.
+    pub unproven: Option<String>,
+}
+
+/// Verifies a snapshot for a user, on any machine. A scheduled one under its own name gets a record of the outcome.
+///
+/// # Errors
+/// The snapshot is damaged, is encrypted with other keys, or cannot be restored.
+pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verified> {
+    let backup = open(file, keys)?;
+    let is_scheduled =
+        backup.head.scheduled_by.is_some() && file.ends_with(file_name(&backup.head));
+    // `/tmp` is often in memory, so it comes late.
+    let chosen = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty());
+    let usual = ["/var/tmp".into(), file.with_file_name("."), "/tmp".into()];
+    let parents = Vec::from_iter(chosen.map(PathBuf::from).into_iter().chain(usual));
+    let of = backup.head.objects;
+    let verified = rehearse(file, backup, &parents, &mut |objects| {
+        progress(objects, of);
+        Ok(())
+    });
+    let proof = match &verified {
+        Ok(verified) => verified.unproven.is_none().then_some(Proof::Proven),
+        // Retention would delete it as failed, although the fault may be this machine's.
+        Err(_) => (Proof::load(file) == Proof::Proven).then_some(Proof::Unchecked),
+    };
+    if is_scheduled && let Some(proof) = proof {
+        // This user may not be allowed to write there.
+        _ = proof.save(file);
+    }
+    verified
+}
+
+/// Restores `backup` below the first of `parents` that has space. If none has, it is only read. An error of `progress` stops it.
+pub(super) fn rehearse(
+    file: &Path,
+    mut backup: Backup<'_>,
+    parents: &[PathBuf],
+    progress: &mut dyn FnMut(u64) -> Result<()>,
+) -> Result<Verified> {
+    let verifying = || format!("verify {}", file.display());
+    let head = backup.head.clone();
+    let bytes = std::fs::metadata(file).with_context(verifying)?.len();
+    let mut obstacles = Vec::new();
+    let scratch = parents.iter().find_map(|parent| {
+        let scratch = Scratch::new(parent, bytes);
+        scratch
+            .map_err(|error| obstacles.push(describe(&error)))
+            .ok()
+    });
+    if let Some(scratch) = scratch {
+        let (mut space, mut wanted) = (Ok(()), Ok(()));
+        let left_out = datastore::left_out();
+        let result = backup::rehearse(scratch.path(), &mut backup, &left_out, &mut |objects| {
+            space = scratch.ensure_space(0);
+            wanted = progress(objects);
+            space.is_ok() && wanted.is_ok()
+        });
+        wanted?;
+        let obstacle = match (result, space) {
+            (Ok(()), _) => {
+                return Ok(Verified {
+                    head,
+                    unproven: None,
+                });
+            }
+            (_, Err(error)) => error,
+            (Err(BackupError::Write(error)), _) if is_full(error.kind()) => {
+                anyhow!("write {}: {error}", scratch.path().display())
+            }
+            (Err(error), _) => return Err(error).with_context(verifying),
+        };
+        obstacles.push(describe(&obstacle));
+    }
+    backup.read_to_end().with_context(verifying)?;
+    let reason = format!(
+        "there is no space for a trial restore: {}",
+        obstacles.join("; ")
+    );
+    Ok(Verified {
+        head,
+        unproven: Some(reason),
+    })
+}
+
+fn is_full(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}

@@ -1,0 +1,220 @@
+//! Interrupts and fails a replacement of the datastore at each of its steps.
+
+use super::*;
+use caravel_api::{Encoded, Key};
+use caravel_store::backup::Survivor;
+use caravel_store::keys::KeyRing;
+use caravel_store::{Store, Txn};
+use std::collections::BTreeMap;
+
+fn write(datastore: &Datastore<'_>, name: &str, from: &str) -> Result<()> {
+    let backup = Survivor::read(&datastore.store(from))?.backup;
+    datastore.write(name, backup, None, &mut |_| ()).map(drop)
+}
+
+fn enroll(datastore: &Datastore<'_>, name: &str) -> Result<()> {
+    datastore.enroll(backup::open_restored(&datastore.store(name))?)
+}
+
+type Step = fn(&Datastore<'_>) -> Result<()>;
+
+const STEPS: [Step; 6] = [
+    |it| write(it, PARTIAL, CURRENT),
+    |it| it.rename(PARTIAL, COMMITTED),
+    |it| enrollment::forget(&it.config.etc_dir),
+    |it| enroll(it, COMMITTED),
+    |it| it.move_aside().map(drop),
+    |it| it.rename(COMMITTED, CURRENT),
+];
+
+#[tokio::test]
+async fn a_crash_after_any_step_leaves_the_old_cluster_or_the_new_one() {
+    for done in 1..=STEPS.len() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = ServerConfig {
+            data_dir: dir.path().join("data"),
+            etc_dir: dir.path().join("etc"),
+            ..ServerConfig::default()
+        };
+        let locked = Datastore::lock(&config).unwrap();
+        assert!(Datastore::lock(&config).is_err());
+        let old = Store::open(locked.current()).await.unwrap();
+        let key = Key::from("/registry/core/secrets/kept");
+        let object = Encoded::new(r#"{"metadata":{"name":"kept"}}"#).unwrap();
+        old.commit(Txn::create(key.clone(), object)).await.unwrap();
+        assert!(locked.ensure_stopped().is_err());
+        old.shutdown().await;
+        locked
+            .enroll(format!("{:032x}", old.identity().cluster))
+            .unwrap();
+        for step in &STEPS[..done] {
+            step(&locked).unwrap();
+        }
+        drop(locked);
+
+        let locked = Datastore::lock(&config).unwrap();
+        let store = Store::open(locked.current()).await.unwrap();
+        let enrolled = Enrollment::load(&config.etc_dir).unwrap().unwrap();
+        let is_committed = done > 1;
+        assert!(store.snapshot().entry(&key).is_some(), "step {done}");
+        assert_eq!(enrolled.cluster().unwrap(), store.identity().cluster);
+        assert_eq!(store.identity() != old.identity(), is_committed);
+        assert_eq!(store.generation() > 0, is_committed);
+        let stores = fs::read_dir(&config.data_dir).unwrap().count();
+        assert_eq!(stores, 1 + usize::from(is_committed), "step {done}");
+        store.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
+    let steps: [Step; 4] = [
+        |it| write(it, PARTIAL_INSIDE, "source"),
+        |it| it.rename(PARTIAL_INSIDE, COMMITTED_INSIDE),
+        |it| it.rename("db/restore.committed/guard", "db/guard"),
+        |it| it.rename("db/restore.committed/sled", "db/sled"),
+    ];
+    for done in 1..=steps.len() {
+        let (dir, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let config = ServerConfig {
+            data_dir: dir.path().join("data"),
+            etc_dir: dir.path().join("etc"),
+            ..ServerConfig::default()
+        };
+        let locked = Datastore::lock(&config).unwrap();
+        std::os::unix::fs::symlink(disk.path(), locked.path(CURRENT)).unwrap();
+        let source = Store::open(locked.store("source")).await.unwrap();
+        let key = Key::from("/registry/core/secrets/kept");
+        let object = Encoded::new(r#"{"metadata":{"name":"kept"}}"#).unwrap();
+        source
+            .commit(Txn::create(key.clone(), object))
+            .await
+            .unwrap();
+        source.shutdown().await;
+        for step in &steps[..done] {
+            step(&locked).unwrap();
+        }
+        drop(locked);
+
+        let locked = Datastore::lock(&config).unwrap();
+        assert_eq!(caravel_store::is_begun(disk.path()), done > 1);
+        if done == 1 {
+            let backup = Survivor::read(&locked.store("source")).unwrap().backup;
+            assert_eq!(locked.replace(backup, None, &mut |_| ()).unwrap(), None);
+        }
+        let store = Store::open(locked.current()).await.unwrap();
+        let enrolled = Enrollment::load(&config.etc_dir).unwrap().unwrap();
+        assert!(store.snapshot().entry(&key).is_some(), "step {done}");
+        assert_eq!(enrolled.cluster().unwrap(), store.identity().cluster);
+        assert_eq!(fs::read_dir(disk.path()).unwrap().count(), 2, "step {done}");
+        store.shutdown().await;
+    }
+}
+
+fn config(dir: &Path) -> ServerConfig {
+    ServerConfig {
+        data_dir: dir.join("data"),
+        etc_dir: dir.join("etc"),
+        ..ServerConfig::default()
+    }
+}
+
+/// Creates a store with one object, and returns a snapshot of it.
+async fn filled(config: StoreConfig) -> Vec<u8> {
+    let store = Store::open(config).await.unwrap();
+    let object = Encoded::new(r#"{"metadata":{"name":"kept"}}"#).unwrap();
+    let txn = Txn::create(Key::from("/registry/core/secrets/kept"), object);
+    store.commit(txn).await.unwrap();
+    let snapshot = store.backup(7, None).await.unwrap().1.flatten().collect();
+    store.shutdown().await;
+    snapshot
+}
+
+/// Every entry below `dir`, with its mode and the checksum of its content.
+fn tree(dir: &Path) -> BTreeMap<PathBuf, (u32, String)> {
+    use sha2::Digest as _;
+    let mut entries = BTreeMap::new();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        let known = path.symlink_metadata().unwrap();
+        if known.is_dir() {
+            entries.extend(tree(&path));
+        }
+        let sum = sha2::Sha256::digest(fs::read(&path).unwrap_or_default());
+        entries.insert(path, (known.mode(), hex::encode(sum)));
+    }
+    entries
+}
+
+#[tokio::test]
+async fn a_failure_at_any_step_changes_nothing() {
+    let source = tempfile::tempdir().unwrap();
+    let keys = source.path().join("keys");
+    let mut ring = KeyRing::open(&keys, true).unwrap();
+    ring.hold(2, [2; 32]).unwrap();
+    ring.choose(2).unwrap();
+    let snapshot = filled(StoreConfig::single(source.path().join("db"), &keys)).await;
+    for machine in ["used", "new", "another disk"] {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path());
+        let locked = Datastore::lock(&config).unwrap();
+        if machine == "used" {
+            let first = [(1, ring.bytes()[&1])].into();
+            caravel_store::keys::take_over(&config.etc_dir.join("keys"), &first, 1).unwrap();
+            fs::create_dir_all(config.data_dir.join("db/sled")).unwrap();
+            fs::write(config.data_dir.join("db/guard"), "old").unwrap();
+            locked.enroll("1".into()).unwrap();
+            enrollment::write(&config.etc_dir.join("peer/key.pem"), b"key").unwrap();
+        } else if machine == "another disk" {
+            fs::create_dir(dir.path().join("disk")).unwrap();
+            std::os::unix::fs::symlink(dir.path().join("disk"), locked.path(CURRENT)).unwrap();
+        }
+        let before = tree(dir.path());
+        let replace =
+            |bytes: &[u8]| locked.replace(backup::read(bytes, &keys)?, Some(&keys), &mut |_| ());
+        replace(&snapshot[..snapshot.len() - 1]).unwrap_err();
+        assert_eq!(tree(dir.path()), before, "{machine}: a truncated snapshot");
+        for step in 0.. {
+            locked.steps_before_failure.set(Some(step));
+            let Err(error) = replace(&snapshot) else {
+                assert!(step > 4, "{machine}");
+                break;
+            };
+            assert!(format!("{error:#}").contains("injected"), "{error:#}");
+            assert_eq!(tree(dir.path()), before, "{machine}: step {step}");
+        }
+        backup::open_restored(&locked.current()).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_committed_store_that_cannot_be_opened_blocks_nothing() {
+    // The last is what release 0.5.0 left on another disk: it moved the files up before it opened them.
+    for (name, is_written) in [(COMMITTED, true), (COMMITTED, false), (CURRENT, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path());
+        let locked = Datastore::lock(&config).unwrap();
+        let old = if name == CURRENT { "source" } else { CURRENT };
+        let snapshot = filled(locked.store(old)).await;
+        fs::create_dir(locked.path(name)).unwrap();
+        if is_written {
+            write(&locked, name, old).unwrap();
+            fs::write(locked.path(name).join("sled/db"), "").unwrap();
+        }
+        if name == CURRENT {
+            fs::create_dir(locked.path(COMMITTED_INSIDE)).unwrap();
+        }
+        let before = tree(&config.etc_dir);
+        drop(locked);
+
+        let locked = Datastore::lock(&config).unwrap();
+        assert_eq!(tree(&config.etc_dir), before);
+        assert_eq!(
+            caravel_store::is_begun(&locked.path(CURRENT)),
+            name != CURRENT
+        );
+        Survivor::read(&locked.store(old)).unwrap();
+        let backup = backup::read(&snapshot[..], &config.etc_dir.join("keys")).unwrap();
+        locked.replace(backup, None, &mut |_| ()).unwrap();
+    }
+}

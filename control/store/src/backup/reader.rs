@@ -1,0 +1,146 @@
+//! Reads a backup's file one chunk at a time, and checks each chunk, the count of objects and the final checksum.
+
+use std::io::{self, Read};
+use std::mem::take;
+use std::path::Path;
+use std::sync::Arc;
+
+use sha2::{Digest, Sha256};
+
+use super::{BackupError, BackupHead, LONGEST, MAGIC, TREE};
+use crate::disk::encryption::{EncryptionError, Encryptor, key_of};
+use crate::entry::Entry;
+use crate::keys::{KeyError, KeyRing, retired};
+use crate::replication::level::Level;
+use crate::replication::transfer::Assembly;
+
+pub(super) struct Reader<'a> {
+    from: Box<dyn Read + Send + 'a>,
+    sum: Sha256,
+    encryptor: Encryptor,
+    assembly: Assembly,
+    chunks: u64,
+    objects: u64,
+}
+
+impl<'a> Reader<'a> {
+    /// Reads the header and the first chunk, which names the key and the level.
+    pub fn open(
+        mut from: Box<dyn Read + Send + 'a>,
+        keys: &Path,
+    ) -> Result<(BackupHead, Self), BackupError> {
+        let ring = KeyRing::open(keys, false)?;
+        let mut sum = Sha256::new();
+        let head = read_head(&mut from, &mut sum)?;
+        let first = chunk(&mut from, &mut sum)?.ok_or(BackupError::Damaged("it has no chunks"))?;
+        let mut reader = Self {
+            from,
+            sum,
+            encryptor: encryptor_of(&first, keys)?.unwrap_or_else(|| Encryptor::new(ring)),
+            assembly: Assembly::new(),
+            chunks: 0,
+            objects: 0,
+        };
+        reader.push(first)?;
+        Ok((head, reader))
+    }
+
+    pub fn level(&self) -> Level {
+        self.assembly.level()
+    }
+
+    /// Returns the objects of the next chunk, or `None` at the end of an intact file.
+    pub fn next_objects(
+        &mut self,
+        head: &BackupHead,
+    ) -> Result<Option<Vec<Arc<Entry>>>, BackupError> {
+        let Some(encrypted) = chunk(&mut self.from, &mut self.sum)? else {
+            return self.finish(head).map(|()| None);
+        };
+        self.push(encrypted)?;
+        let objects = self.assembly.drain();
+        self.objects += objects.len() as u64;
+        Ok(Some(objects))
+    }
+
+    fn push(&mut self, encrypted: Vec<u8>) -> Result<(), BackupError> {
+        let frame = self
+            .encryptor
+            .open(TREE, &self.chunks.to_be_bytes(), encrypted)
+            .map_err(|error| match error {
+                EncryptionError::NoKey(id) => BackupError::Key(id),
+                EncryptionError::Version(_) => BackupError::Foreign,
+                EncryptionError::Broken => BackupError::Damaged(
+                    "a chunk cannot be decrypted: it was modified, or the key is wrong",
+                ),
+            })?;
+        self.chunks += 1;
+        Ok(self.assembly.push(&frame)?)
+    }
+
+    fn finish(&mut self, head: &BackupHead) -> Result<(), BackupError> {
+        let mut found = [0; 32];
+        exact(&mut self.from, &mut found, &mut Sha256::new())?;
+        if self.sum.finalize_reset().as_slice() != found {
+            return Err(BackupError::Damaged("its checksum does not match"));
+        }
+        let revision = take(&mut self.assembly).finish()?.0.revision();
+        if (self.objects, revision.0) != (head.objects, head.revision) {
+            return Err(BackupError::Damaged(
+                "its header does not match its content",
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Returns `None` at the mark that follows the last chunk.
+fn chunk(from: &mut impl Read, sum: &mut Sha256) -> Result<Option<Vec<u8>>, BackupError> {
+    let mut encrypted = vec![0; length(from, sum)? as usize];
+    exact(from, &mut encrypted, sum)?;
+    Ok((!encrypted.is_empty()).then_some(encrypted))
+}
+
+pub(super) fn read_head(from: &mut impl Read, sum: &mut Sha256) -> Result<BackupHead, BackupError> {
+    let mut magic = [0; 8];
+    exact(from, &mut magic, sum)?;
+    if &magic != MAGIC {
+        return Err(BackupError::Foreign);
+    }
+    let length = length(from, sum)?;
+    let mut text = vec![0; length as usize];
+    exact(from, &mut text, sum)?;
+    serde_json::from_slice(&text).map_err(|_| BackupError::Foreign)
+}
+
+fn length(from: &mut impl Read, sum: &mut Sha256) -> Result<u32, BackupError> {
+    let mut length = [0; 4];
+    exact(from, &mut length, sum)?;
+    match u32::from_be_bytes(length) {
+        length if length > LONGEST => Err(BackupError::Damaged("a chunk is too long")),
+        length => Ok(length),
+    }
+}
+
+fn exact(from: &mut impl Read, into: &mut [u8], sum: &mut Sha256) -> Result<(), BackupError> {
+    from.read_exact(into).map_err(|error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => BackupError::Damaged("it is truncated"),
+        _ => BackupError::Io(error),
+    })?;
+    sum.update(&*into);
+    Ok(())
+}
+
+/// Of the keys with the number that the first chunk names, prefers the one that decrypts it.
+fn encryptor_of(chunk: &[u8], keys: &Path) -> Result<Option<Encryptor>, KeyError> {
+    let decrypts = |encryptor: &Encryptor| {
+        encryptor
+            .open(TREE, &0_u64.to_be_bytes(), chunk.to_vec())
+            .is_ok()
+    };
+    Ok(retired::all(keys)?
+        .into_iter()
+        .filter(|(id, _)| Some(*id) == key_of(chunk))
+        .map(|(id, key)| Encryptor::new(KeyRing::of(id, key)))
+        .max_by_key(decrypts))
+}

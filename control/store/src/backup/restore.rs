@@ -1,0 +1,228 @@
+//! Writes a backup to a new datastore, and opens the result as a starting server does (ADR 95).
+//!
+//! Objects are written as they are read, and are replaced with stubs when the result is opened, so they are never in memory together.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io};
+
+use bytes::Bytes;
+use caravel_api::{Key, KeyRange, Revision};
+use openraft::impls::leader_id_adv::LeaderId;
+use tokio::sync::oneshot;
+
+use super::{Backup, BackupError, REVISIONS_APART};
+use crate::config::StoreConfig;
+use crate::disk::io::{Job, Writer};
+use crate::disk::open::{DATABASE, GUARD, OpenError, Recovered, is_begun, open_directory};
+use crate::disk::record::Applied;
+use crate::generation;
+use crate::keys::{self, KEY};
+use crate::raft::{LogId, Membership, Vote};
+use crate::replication::level;
+use crate::state::State;
+use crate::stubs::Stubs;
+
+/// A rehearsal runs beside a server, and reads each page only once.
+const REHEARSAL_CACHE: u64 = 1 << 20;
+
+/// A datastore that was written from a backup.
+#[derive(Debug)]
+pub struct Restored {
+    /// The new cluster's ID: 32 hexadecimal digits.
+    pub cluster: String,
+    /// The JSON of the objects that [`Backup::capture`] names.
+    pub captured: BTreeMap<Key, Bytes>,
+}
+
+/// Begins a new cluster of one server in `config.dir` from a backup, without the objects in `leave_out`. Blocks until the result has
+/// been opened. `progress` gets the number of objects that were read.
+///
+/// # Errors
+/// See [`BackupError`]. A directory that holds a store is left alone, and any other holds none afterwards.
+pub fn restore(
+    config: &StoreConfig,
+    mut backup: Backup<'_>,
+    leave_out: &[KeyRange],
+    progress: &mut dyn FnMut(u64),
+) -> Result<Restored, BackupError> {
+    write_and_open(config, None, &mut backup, leave_out, &mut |objects| {
+        progress(objects);
+        true
+    })
+}
+
+/// As [`restore`], into the scratch directory `dir`. The datastore is encrypted with a key that is never stored, so nobody can read
+/// what a crash leaves of it. The restore stops if `progress` returns false.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn rehearse(
+    dir: &Path,
+    backup: &mut Backup<'_>,
+    leave_out: &[KeyRange],
+    progress: &mut dyn FnMut(u64) -> bool,
+) -> Result<(), BackupError> {
+    let mut config = StoreConfig::single(dir, "");
+    config.limits.cache_bytes = REHEARSAL_CACHE;
+    write_and_open(&config, Some(keys::random()), backup, leave_out, progress).map(drop)
+}
+
+/// Opens a datastore that an earlier restore has written, and returns its cluster's ID.
+///
+/// # Errors
+/// The datastore is absent or incomplete, or a server would refuse it.
+pub fn open_restored(config: &StoreConfig) -> Result<String, BackupError> {
+    open_result(config, None)
+}
+
+fn write_and_open(
+    config: &StoreConfig,
+    key: Option<[u8; KEY]>,
+    backup: &mut Backup<'_>,
+    leave_out: &[KeyRange],
+    progress: &mut dyn FnMut(u64) -> bool,
+) -> Result<Restored, BackupError> {
+    if is_begun(&config.dir) {
+        return Err(BackupError::Begun(config.dir.clone()));
+    }
+    level::holdable(backup.level, config.supports)?;
+    let attempt = || {
+        let empty = open_directory(config, key)?;
+        let restored = write(empty, config, backup, leave_out, progress)?;
+        open_result(config, key)?;
+        Ok(restored)
+    };
+    // sled panics on some errors of the disk.
+    let result = catch_unwind(AssertUnwindSafe(attempt)).unwrap_or_else(|_| {
+        Err(BackupError::Write(io::Error::other(
+            "the database panicked",
+        )))
+    });
+    if result.is_err() {
+        // A server would take a partial datastore for an empty one.
+        _ = fs::remove_dir_all(config.dir.join(DATABASE));
+        _ = fs::remove_file(config.dir.join(GUARD));
+    }
+    result
+}
+
+fn open_result(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<String, BackupError> {
+    // Opening would create what is missing.
+    if !config.dir.join(GUARD).exists() {
+        return Err(BackupError::Empty(config.dir.clone()));
+    }
+    let found = open_directory(&without_objects(config), key).map_err(|error| match error {
+        OpenError::Damaged { what, .. } => BackupError::Unopenable(what),
+        error => error.into(),
+    })?;
+    if let Some(lost) = found.lost {
+        return Err(BackupError::Unopenable(lost.what));
+    }
+    if found.applied.is_none() {
+        return Err(BackupError::Empty(config.dir.clone()));
+    }
+    Ok(format!("{:032x}", found.identity.cluster))
+}
+
+/// Returns a configuration that loads a stub for every object.
+pub(super) fn without_objects(config: &StoreConfig) -> StoreConfig {
+    StoreConfig {
+        stubs: Some(Arc::new(Stubs::new(vec![KeyRange::all()]))),
+        ..config.clone()
+    }
+}
+
+/// Fills the empty store `found`.
+pub(crate) fn write(
+    found: Recovered,
+    config: &StoreConfig,
+    backup: &mut Backup<'_>,
+    leave_out: &[KeyRange],
+    progress: &mut dyn FnMut(u64) -> bool,
+) -> Result<Restored, BackupError> {
+    let mut writer = found.writer;
+    let mut captured = BTreeMap::new();
+    // This state holds only the record of the generation, which is replaced.
+    let mut replaced = State::default();
+    let (mut read, mut written) = (0, 0);
+    while let Some(mut objects) = backup.next_objects()? {
+        read += objects.len() as u64;
+        objects.retain(|entry| !leave_out.iter().any(|range| range.contains(&entry.key)));
+        for entry in objects.extract_if(.., |entry| entry.key == generation::KEY) {
+            replaced.load(entry);
+        }
+        let wanted = objects.iter().filter(|it| backup.capture.contains(&it.key));
+        captured.extend(wanted.map(|entry| (entry.key.clone(), entry.json.clone())));
+        writer
+            .restore_objects(&objects)
+            .map_err(BackupError::Write)?;
+        written += objects.len() as u64;
+        if !progress(read) {
+            return Err(BackupError::Stopped);
+        }
+    }
+    let cluster = format!("{:032x}", found.identity.cluster);
+    let next = generation::of(&replaced, &backup.head.cluster).saturating_add(1);
+    replaced.set_revision(Revision(backup.head.revision));
+    generation::set(&mut replaced, &cluster, next.max(backup.min_generation));
+    let record = Vec::from_iter(replaced.after(None).cloned());
+    writer
+        .restore_objects(&record)
+        .map_err(BackupError::Write)?;
+
+    let me = found.identity.node;
+    // The log begins after an entry that nobody has, so a server that joins later gets the objects, and never a log without them.
+    let log_id = LogId {
+        leader_id: LeaderId {
+            term: 1,
+            node_id: me,
+        },
+        index: 1,
+    };
+    let node = openraft::BasicNode {
+        addr: config.address.clone(),
+    };
+    let members =
+        openraft::Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, node)]))
+            .expect("one voter that is a node is a membership");
+    let default_revision = backup.head.revision + REVISIONS_APART;
+    let applied = Applied {
+        log_id: Some(log_id),
+        membership: Membership::new(Some(log_id), members),
+        revision: Revision(backup.first_revision.unwrap_or(default_revision)),
+        level: backup.level,
+        count: written + record.len() as u64,
+    };
+    finish(writer, &applied, log_id).map_err(BackupError::Write)?;
+    Ok(Restored { cluster, captured })
+}
+
+/// Writes the records that make the store the leader of its cluster, and closes it.
+fn finish(mut writer: Writer, applied: &Applied, log_id: LogId) -> io::Result<()> {
+    writer.restore_applied(applied)?;
+    let vote = Vote {
+        leader_id: log_id.leader_id,
+        committed: true,
+    };
+    let (voted, has_voted) = oneshot::channel();
+    let (purged, has_purged) = oneshot::channel();
+    let (closed, has_closed) = oneshot::channel();
+    writer.turn(vec![
+        Job::Vote(vote, voted),
+        Job::Purge {
+            up_to: log_id,
+            reply: purged,
+        },
+    ]);
+    while writer.step() {}
+    writer.turn(vec![Job::Shutdown { reply: closed }]);
+    writer.finish();
+    for mut reply in [has_voted, has_purged, has_closed] {
+        let unanswered = |_| io::Error::other("the disk did not respond");
+        reply.try_recv().map_err(unanswered)??;
+    }
+    Ok(())
+}

@@ -1,0 +1,255 @@
+//! Reads a replica whose log is damaged as a backup, and lists what is lost (ADR 95).
+//!
+//! A stopped replica's state is its objects, and the log entries that follow their applied record. Entries are replayed up to the
+//! first one that is unreadable, the *gap*. Later ones are only reported, because their conflicts and revisions depend on the missing one.
+//!
+//! If a write of objects was interrupted, and the gap is within its entries, some objects already have changes from beyond the gap. Their
+//! earlier versions are overwritten, so they are kept, and reported too.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::io;
+use std::sync::Arc;
+
+use caravel_api::Key;
+use openraft::EntryPayload;
+
+use super::restore::without_objects;
+use super::{BackupError, Survivor};
+use crate::config::StoreConfig;
+use crate::disk::backend::Backend;
+use crate::disk::backend::sled::SledBackend;
+use crate::disk::encryption::Encryptor;
+use crate::disk::guard::Guard;
+use crate::disk::open::{DATABASE, GUARD, OpenError, from_disk, is_begun, open};
+use crate::disk::record::{self, Applied, Identity, RecordError, Redo, names};
+use crate::keys::KeyRing;
+use crate::raft::machine::replay;
+use crate::raft::{Command, LogEntry};
+use crate::replication::level;
+use crate::state::State;
+use crate::state::redo::Skipped;
+use crate::txn::Change;
+use entries::Entries;
+
+mod entries;
+#[cfg(test)]
+mod tests;
+
+/// The readable part of a damaged replica.
+pub struct Salvage {
+    /// The reason for which a server refuses the datastore.
+    pub damage: String,
+    pub survivor: Survivor,
+    pub loss: Loss,
+}
+
+/// The writes that a salvage does not keep.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Loss {
+    /// Every change up to this revision is kept.
+    pub revision: u64,
+    /// The number of log entries after that revision. Each holds one or more writes.
+    pub entries: u64,
+    /// How many of those entries are unreadable, so that their keys are unknown.
+    pub unreadable: u64,
+    /// Whether the guard file has confirmed where the log ended. If not, more entries may be lost.
+    pub is_exact: bool,
+    /// The keys that the readable ones would have written or deleted, unless they conflicted.
+    pub keys: BTreeSet<Key>,
+    /// Whether some changes of the lost entries may have reached the objects.
+    pub is_partial: bool,
+    /// The objects that are known to have such a change.
+    pub ahead: BTreeSet<Key>,
+}
+
+impl Salvage {
+    /// Returns `None` if the datastore is not damaged. Blocks while it reads. The store must not be open.
+    ///
+    /// # Errors
+    /// The datastore is absent, its keys are missing, or its objects are damaged too.
+    pub fn read(config: &StoreConfig) -> Result<Option<Self>, BackupError> {
+        if !is_begun(&config.dir) {
+            return Err(BackupError::Empty(config.dir.clone()));
+        }
+        let damage = match open(&without_objects(config)).map(|found| found.lost) {
+            Ok(None) => return Ok(None),
+            Ok(Some(lost)) => lost.what,
+            Err(OpenError::Damaged { what, .. }) => what,
+            Err(error) => return Err(error.into()),
+        };
+        let database = config.dir.join(DATABASE);
+        if !database.join("db").exists() {
+            return Err(BackupError::Unsalvageable(damage));
+        }
+        let encryptor = Encryptor::new(KeyRing::open(&config.keys_dir, false)?);
+        let (state, identity, members, loss) =
+            read(config, &encryptor).map_err(|cause| match cause.kind() {
+                io::ErrorKind::InvalidData => BackupError::Unsalvageable(cause.to_string()),
+                _ => from_disk(&database, cause).into(),
+            })?;
+        Ok(Some(Self {
+            damage,
+            survivor: Survivor::new(state, identity, members, config)?,
+            loss,
+        }))
+    }
+}
+
+/// Returns the state, the replica's identity, the IDs of all members, and the loss.
+fn read(
+    config: &StoreConfig,
+    encryptor: &Encryptor,
+) -> io::Result<(State, Identity, BTreeSet<u64>, Loss)> {
+    let database = config.dir.join(DATABASE);
+    let mut backend = SledBackend::open(&database, config.limits.cache_bytes)?;
+    let records = backend.meta()?;
+    let meta = |name: &str| {
+        let decrypt = |record: &Vec<u8>| encryptor.open("meta", name.as_bytes(), record.clone());
+        let record = records.get(name).map(decrypt).transpose();
+        record.map_err(|error| invalid(format!("its record {name}: {error}")))
+    };
+    let guard = Guard::open(&config.dir.join(GUARD)).ok();
+    let guard = guard.as_ref().map(Guard::testimony);
+    let identity = parse(meta(names::IDENTITY)?, record::read_identity)?
+        .or(guard.map(|guard| guard.identity))
+        .ok_or_else(|| invalid("it does not say which server it belongs to"))?;
+    let guard = guard.filter(|guard| guard.identity == identity);
+    let generation = parse(meta(names::GENERATION)?, record::read_number)?.unwrap_or(0);
+    let committed = parse(meta(names::COMMITTED)?, record::read_log_id)?;
+    let applied = backend.applied(generation)?;
+    let applied = applied.map(|record| encryptor.open("applied", b"", record));
+    let applied = applied.transpose().map_err(invalid)?;
+    let applied = parse(applied, record::read_applied)?.unwrap_or_default();
+    let redo = parse(meta(names::REDO)?, record::read_redo)?
+        .filter(|redo| redo.generation == generation && redo.until.log_id > applied.log_id);
+    let newest = redo.as_ref().map_or(&applied, |redo| &redo.until);
+    level::holdable(newest.level, config.supports)?;
+
+    let known_end = [committed, newest.log_id].into_iter().flatten();
+    let known_end = known_end.map(|id| id.index + 1).max().unwrap_or(0);
+    let known_end = known_end.max(guard.map_or(0, |guard| guard.flushed));
+    let mut entries = Entries::read(
+        &mut backend,
+        &database,
+        encryptor,
+        applied.log_id,
+        known_end,
+    )?;
+    let mut state = load_objects(
+        &mut backend,
+        encryptor,
+        generation,
+        &applied,
+        redo.is_some(),
+    )?;
+    state.raise(newest.level);
+    let mut members = newest.membership.membership().clone();
+    let mut note_members = |entry: &LogEntry| {
+        if let EntryPayload::Membership(newer) = &entry.payload
+            && Some(entry.log_id) > newest.log_id
+        {
+            members = newer.clone();
+        }
+    };
+    while let Some(entry) = entries.next_in_order()? {
+        note_members(&entry);
+        match &redo {
+            Some(redo) if Some(entry.log_id) <= redo.until.log_id => {
+                redo_entry(&mut state, &entry, redo)?
+            }
+            _ => replay(&mut state, &entry, config.supports)?,
+        }
+    }
+
+    let gap = entries.next_index();
+    let beyond = entries.into_rest();
+    beyond.iter().for_each(note_members);
+    let end = beyond.last().map_or(gap, |entry| entry.log_id.index + 1);
+    let lost = end.max(known_end) - gap;
+    let ahead = state
+        .after(None)
+        .filter(|it| it.revision > state.revision());
+    let loss = Loss {
+        revision: state.revision().0,
+        entries: lost,
+        unreadable: lost - beyond.len() as u64,
+        is_exact: guard.is_some(),
+        keys: beyond.iter().flat_map(changed_keys).collect(),
+        is_partial: newest.log_id.is_some_and(|id| id.index >= gap),
+        ahead: ahead.map(|entry| entry.key.clone()).collect(),
+    };
+    state.set_revision(state.revision().max(newest.revision));
+    let members = members.nodes().map(|(id, _)| *id).collect();
+    Ok((state, identity, members, loss))
+}
+
+/// `is_mixed` says that a write of objects was interrupted, so that their number is unknown.
+fn load_objects(
+    backend: &mut dyn Backend,
+    encryptor: &Encryptor,
+    generation: u64,
+    applied: &Applied,
+    is_mixed: bool,
+) -> io::Result<State> {
+    let mut state = State::default();
+    backend.scan_state(generation, &mut |key, encrypted| {
+        let bad = |error: &dyn Display| invalid(format!("its object {key}: {error}"));
+        let record = encryptor.open("state", key.as_bytes(), encrypted);
+        let record = record.map_err(|error| bad(&error))?;
+        let entry = record::read_object(key.clone(), &record).map_err(|error| bad(&error))?;
+        state.load(Arc::new(entry));
+        Ok(())
+    })?;
+    let (found, written) = (state.count() as u64, applied.count);
+    if !is_mixed && found != written {
+        return Err(invalid(format!(
+            "it has {found} objects, but {written} were written"
+        )));
+    }
+    state.set_revision(applied.revision);
+    Ok(state)
+}
+
+/// Applies an entry whose changes some objects already have.
+fn redo_entry(state: &mut State, entry: &LogEntry, redo: &Redo) -> io::Result<()> {
+    let EntryPayload::Normal(Command::Batch(batch)) = &entry.payload else {
+        return Ok(());
+    };
+    for (proposal, number) in batch.0.iter().zip(0..) {
+        let is_skipped = |change| {
+            redo.skipped.contains(&Skipped {
+                index: entry.log_id.index,
+                proposal: number,
+                change,
+            })
+        };
+        if !is_skipped(None) {
+            let skips = |change| is_skipped(Some(change));
+            let redone = state.redo(&proposal.txn, skips, &mut BTreeSet::new());
+            redone.map_err(invalid)?;
+        }
+    }
+    Ok(())
+}
+
+fn changed_keys(entry: &LogEntry) -> Vec<Key> {
+    let EntryPayload::Normal(Command::Batch(batch)) = &entry.payload else {
+        return Vec::new();
+    };
+    let changes = batch.0.iter().flat_map(|proposal| &proposal.txn.changes);
+    let writes = changes.filter(|change| !matches!(change, Change::Check { .. }));
+    writes.map(|change| change.key().clone()).collect()
+}
+
+fn parse<T>(
+    record: Option<Vec<u8>>,
+    read: fn(&[u8]) -> Result<T, RecordError>,
+) -> io::Result<Option<T>> {
+    let parsed = record.map(|record| read(&record)).transpose();
+    parsed.map_err(|error| io::Error::new(error.kind(), error.to_string()))
+}
+
+fn invalid(what: impl Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what.to_string())
+}

@@ -1,0 +1,112 @@
+//! Collects the readable log entries of a damaged replica from its database and its journals, and puts them in order.
+//!
+//! A journal also holds stale entries, which a later leader has truncated. An entry of a later term therefore replaces one with the
+//! same index, and terms never fall along the log.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use openraft::EntryPayload;
+
+use crate::disk::backend::Backend;
+use crate::disk::backend::sled::scavenge;
+use crate::disk::encryption::{Encryptor, key_of};
+use crate::disk::io::open_log_entry;
+use crate::raft::{LogEntry, LogId};
+
+pub(super) struct Entries {
+    /// The last entry that the state has.
+    last: Option<LogId>,
+    readable: BTreeMap<u64, LogEntry>,
+    /// Intact entries that need a missing key or a newer release. They must not be given up as damaged.
+    refused: BTreeMap<u64, io::Error>,
+}
+
+impl Entries {
+    /// Reads the entries after `applied`. The log is known to have had those before the index `end`.
+    pub fn read(
+        backend: &mut dyn Backend,
+        database: &Path,
+        encryptor: &Encryptor,
+        applied: Option<LogId>,
+        end: u64,
+    ) -> io::Result<Self> {
+        let mut entries = Self {
+            last: applied,
+            readable: BTreeMap::new(),
+            refused: BTreeMap::new(),
+        };
+        let scanned = backend.scan_log(&mut |index, record| {
+            entries.add(encryptor, index, &record);
+            Ok(())
+        });
+        if scanned.is_err() {
+            // A scan stops at a damaged page, and intact ones may follow it.
+            for index in entries.next_index()..end {
+                for (index, record) in backend.read_log(index, index + 1).unwrap_or_default() {
+                    entries.add(encryptor, index, &record);
+                }
+            }
+        }
+        scavenge(database, &mut |index, record| {
+            entries.add(encryptor, index, record);
+        })?;
+        Ok(entries)
+    }
+
+    fn add(&mut self, encryptor: &Encryptor, index: u64, record: &[u8]) {
+        if index < self.next_index() {
+            return;
+        }
+        match open_log_entry(encryptor, index, record.to_vec()) {
+            Ok(entry) => {
+                let known = self.readable.get(&index).map(|known| known.log_id);
+                if known < Some(entry.log_id) {
+                    self.readable.insert(index, entry);
+                }
+            }
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                self.refused.insert(index, error);
+            }
+            Err(error) => {
+                if key_of(record).is_some_and(|key| !encryptor.status().holds.contains(&key)) {
+                    let error = io::Error::other(format!("{error}. Restore the keys"));
+                    self.refused.insert(index, error);
+                }
+            }
+        }
+    }
+
+    pub fn next_index(&self) -> u64 {
+        self.last.map_or(0, |last| last.index + 1)
+    }
+
+    /// Returns the entry that continues the log, or `None` at a gap or at the end.
+    pub fn next_in_order(&mut self) -> io::Result<Option<LogEntry>> {
+        let index = self.next_index();
+        let Some(entry) = self.readable.get(&index) else {
+            return self.refused.remove(&index).map_or(Ok(None), Err);
+        };
+        // A leader's first entry is blank. Without that, the last entry was stale, and this one followed another.
+        let continues = self.last.is_none_or(|last| {
+            let is_blank = matches!(entry.payload, EntryPayload::Blank);
+            entry.log_id.leader_id == last.leader_id || (is_blank && entry.log_id > last)
+        });
+        if !continues {
+            return Ok(None);
+        }
+        self.last = Some(entry.log_id);
+        Ok(self.readable.remove(&index))
+    }
+
+    /// Returns the remaining entries in order, without stale ones.
+    pub fn into_rest(self) -> Vec<LogEntry> {
+        let mut last = self.last;
+        let is_current = |entry: &LogEntry| {
+            last = last.max(Some(entry.log_id));
+            last == Some(entry.log_id)
+        };
+        self.readable.into_values().filter(is_current).collect()
+    }
+}

@@ -1,0 +1,249 @@
+//! Damages the journal of a known history, and compares what is salvaged with that history.
+
+use std::fs;
+use std::path::Path;
+
+use caravel_api::{Encoded, Revision};
+use openraft::impls::leader_id_adv::LeaderId;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::backup::{Source, restore};
+use crate::raft::{Batch, LogId, Proposal};
+use crate::store::Store;
+use crate::txn::{Expect, Txn};
+
+const ENTRIES: usize = 30;
+
+/// A log, and the state after each of its entries.
+struct History {
+    log: Vec<LogEntry>,
+    states: Vec<State>,
+}
+
+fn key(number: usize) -> Key {
+    Key::from(format!("/registry/core/configmaps/a/c{number}"))
+}
+
+fn entry(term: u64, index: usize, txn: Option<Txn>) -> LogEntry {
+    let batch = |txn| Batch(Arc::new(vec![Proposal { epoch: None, txn }]));
+    LogEntry {
+        log_id: LogId {
+            leader_id: LeaderId { term, node_id: 1 },
+            index: index as u64,
+        },
+        payload: txn.map_or(EntryPayload::Blank, |txn| {
+            EntryPayload::Normal(Command::Batch(batch(txn)))
+        }),
+    }
+}
+
+impl History {
+    /// Each entry puts, splices or deletes one object. The first object is never deleted.
+    fn new(random: &mut StdRng) -> Self {
+        let mut state = State::default();
+        state.raise(level::Level::SPLICES);
+        let (mut log, mut states) = (Vec::new(), Vec::new());
+        for index in 0..ENTRIES {
+            let key = key(index.min(random.random_range(1..8)));
+            let json = format!(r#"{{"metadata":{{}},"a":"{index:03}","b":"{:300}"}}"#, "");
+            let object = Encoded::new(json).unwrap();
+            let txn = match state.get(&key).map(|old| old.revision) {
+                None => Txn::create(key, object),
+                Some(_) if random.random_bool(0.3) => Txn::new().with(Change::Delete {
+                    key,
+                    expect: Expect::Any,
+                }),
+                Some(revision) => state.splice(Txn::update(key, revision, object)),
+            };
+            state.apply(&txn, &mut Vec::new()).unwrap();
+            log.push(entry(1, index, Some(txn)));
+            states.push(state.clone());
+        }
+        Self { log, states }
+    }
+
+    fn applied(&self, index: usize) -> Applied {
+        let state = &self.states[index];
+        Applied {
+            log_id: Some(self.log[index].log_id),
+            revision: state.revision(),
+            level: state.level(),
+            count: state.count() as u64,
+            ..Applied::default()
+        }
+    }
+
+    /// Writes a replica whose objects are as of the entry `applied`, except that those with an even number are as of `until`.
+    /// Returns the offset at which each entry ends in the journal.
+    fn write(&self, config: &StoreConfig, applied: usize, until: usize) -> Vec<usize> {
+        let (mut backend, encryptor) = open(config).unwrap().writer.into_parts();
+        let ends = append(&mut *backend, &encryptor, &self.log);
+        let objects = (0..8).filter_map(|number| {
+            let index = if number % 2 == 0 { until } else { applied };
+            let entry = self.states[index].get(&key(number))?;
+            let record = encryptor.encrypt("state", entry.key.as_bytes(), &record::object(entry));
+            Some((entry.key.clone(), Some(record)))
+        });
+        let record = encryptor.encrypt("applied", b"", &record::applied(&self.applied(applied)));
+        backend.state(0, objects.collect(), Some(&record)).unwrap();
+        let redo = record::redo(&Redo {
+            generation: 0,
+            until: self.applied(until),
+            skipped: Vec::new(),
+        });
+        let redo = encryptor.encrypt("meta", names::REDO.as_bytes(), &redo);
+        backend.put_meta(names::REDO, &redo).unwrap();
+        backend.flush().unwrap();
+        let mut guard = Guard::open(&config.dir.join(GUARD)).unwrap();
+        guard.advance(ENTRIES as u64, None).unwrap();
+        ends
+    }
+}
+
+fn append(backend: &mut dyn Backend, encryptor: &Encryptor, log: &[LogEntry]) -> Vec<usize> {
+    let (mut records, mut ends) = (Vec::new(), Vec::new());
+    for entry in log {
+        let index = entry.log_id.index;
+        let record = encryptor.encrypt("log", &index.to_be_bytes(), &record::log_entry(entry));
+        ends.push(ends.last().unwrap_or(&0) + 20 + record.len());
+        records.push((index, record));
+    }
+    backend.append(records).unwrap();
+    backend.flush().unwrap();
+    ends
+}
+
+fn config(dir: &Path) -> StoreConfig {
+    StoreConfig::single(dir.join("data"), dir.join("keys"))
+}
+
+fn state(salvage: &Salvage) -> &State {
+    match &salvage.survivor.backup.source {
+        Source::Memory(image, _) => &image.0,
+        _ => panic!("it was read already"),
+    }
+}
+
+#[test]
+fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
+    let mut partial = 0;
+    for seed in 0..24 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let dir = tempfile::tempdir().unwrap();
+        let (config, history) = (config(dir.path()), History::new(&mut random));
+        let applied = random.random_range(0..ENTRIES / 2);
+        let until = applied + random.random_range(0..2) * random.random_range(1..ENTRIES / 2);
+        let ends = history.write(&config, applied, until);
+        let journal = config.dir.join("sled/journal-0");
+        let mut bytes = fs::read(&journal).unwrap();
+        bytes.truncate(ends[ENTRIES - 1]);
+        let at = random.random_range(0..bytes.len());
+        let hit = ends.partition_point(|end| *end <= at);
+        let unreadable = match seed % 4 {
+            0 => {
+                fs::remove_file(&journal).unwrap();
+                0..ENTRIES
+            }
+            1 => {
+                fs::write(&journal, &bytes[..at]).unwrap();
+                hit..ENTRIES
+            }
+            _ => {
+                bytes[at] ^= 1 << random.random_range(0..8);
+                fs::write(&journal, bytes).unwrap();
+                hit..hit + 1
+            }
+        };
+
+        let refusal = open(&config).err().unwrap().to_string();
+        assert!(refusal.contains("caravel datastore salvage"), "{refusal}");
+        let salvage = Salvage::read(&config).unwrap().unwrap();
+        let gap = (applied + 1..ENTRIES).find(|index| unreadable.contains(index));
+        let gap = gap.unwrap_or(ENTRIES);
+        let readable = Vec::from_iter((gap..ENTRIES).filter(|index| !unreadable.contains(index)));
+        let (kept, newer) = (&history.states[gap - 1], &history.states[until]);
+        let is_partial = gap <= until;
+        let mut ahead = BTreeSet::new();
+        for number in 0..8 {
+            let key = key(number);
+            let version = |state: &State| state.get(&key).map(|it| (it.revision, it.json.clone()));
+            let found = version(state(&salvage));
+            let is_newer = is_partial && number % 2 == 0 && found == version(newer);
+            assert!(found == version(kept) || is_newer, "seed {seed}: {key}");
+            if found.is_some() && found != version(kept) {
+                ahead.insert(key);
+            }
+        }
+        partial += ahead.len();
+        let keys = readable
+            .iter()
+            .flat_map(|at| changed_keys(&history.log[*at]));
+        let expected = Loss {
+            revision: kept.revision().0,
+            entries: (ENTRIES - gap) as u64,
+            unreadable: (ENTRIES - gap - readable.len()) as u64,
+            is_exact: true,
+            keys: keys.collect(),
+            is_partial,
+            ahead,
+        };
+        assert_eq!(salvage.loss, expected, "seed {seed}");
+    }
+    assert!(partial > 0, "no seed damaged an interrupted write");
+}
+
+#[tokio::test]
+async fn a_salvaged_store_starts_above_the_lost_revisions() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = config(dir.path());
+    History::new(&mut StdRng::seed_from_u64(1)).write(&config, 5, 20);
+    assert!(Salvage::read(&config).unwrap().is_none());
+    fs::remove_file(config.dir.join("sled/journal-0")).unwrap();
+    fs::write(config.dir.join(GUARD), "").unwrap();
+    let salvage = Salvage::read(&config).unwrap().unwrap();
+    assert_eq!((salvage.loss.entries, salvage.loss.is_exact), (15, false));
+    let new = StoreConfig {
+        dir: dir.path().join("new"),
+        ..config
+    };
+    restore(&new, salvage.survivor.backup, &[], &mut |_| ()).unwrap();
+    let store = Store::open(new).await.unwrap();
+    assert!(store.snapshot().entry(&key(0)).is_some());
+    assert!(store.snapshot().revision() > Revision(ENTRIES as u64));
+    store.shutdown().await;
+}
+
+#[test]
+fn entries_that_a_leader_has_truncated_do_not_return() {
+    let dir = tempfile::tempdir().unwrap();
+    let (config, history) = (
+        config(dir.path()),
+        History::new(&mut StdRng::seed_from_u64(2)),
+    );
+    history.write(&config, 5, 5);
+    let (mut backend, encryptor) = open(&config).unwrap().writer.into_parts();
+    let mut guard = Guard::open(&config.dir.join(GUARD)).unwrap();
+    guard.lower(11).unwrap();
+    backend.truncate(10).unwrap();
+    append(&mut *backend, &encryptor, &[entry(2, 10, None)]);
+    drop(backend);
+    let journal = config.dir.join("sled/journal-0");
+    let mut bytes = fs::read(&journal).unwrap();
+    bytes[30] ^= 1;
+    fs::write(&journal, bytes).unwrap();
+    let salvage = Salvage::read(&config).unwrap().unwrap();
+    assert_eq!(state(&salvage).digest(), history.states[9].digest());
+    assert_eq!(salvage.loss.entries, 0);
+}
+
+#[test]
+fn wrong_keys_are_not_taken_for_a_damaged_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path());
+    History::new(&mut StdRng::seed_from_u64(3)).write(&config, 5, 5);
+    config.keys_dir = dir.path().join("other");
+    KeyRing::open(&config.keys_dir, true).unwrap();
+    assert!(Salvage::read(&config).is_err());
+}

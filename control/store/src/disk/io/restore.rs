@@ -1,0 +1,26 @@
+//! Fills a new, empty store with the objects of a backup, one batch at a time.
+
+use std::io;
+use std::sync::Arc;
+
+use super::Writer;
+use crate::disk::record::{self, Applied};
+use crate::entry::Entry;
+
+impl Writer {
+    pub fn restore_objects(&mut self, objects: &[Arc<Entry>]) -> io::Result<()> {
+        let op = |entry: &Arc<Entry>| (entry.key.clone(), Some(self.encrypt_object(entry)));
+        let ops = objects.iter().map(op).collect();
+        self.backend.state(self.generation, ops, None)
+    }
+
+    /// Marks the objects as complete.
+    pub fn restore_applied(&mut self, applied: &Applied) -> io::Result<()> {
+        let record = record::applied(applied);
+        let encrypted = self.encryptor.encrypt("applied", b"", &record);
+        self.backend
+            .state(self.generation, Vec::new(), Some(&encrypted))?;
+        self.flush()?;
+        self.replace_behind(applied.log_id)
+    }
+}
