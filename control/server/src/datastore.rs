@@ -145,6 +145,21 @@ impl<'a> Datastore<'a> {
         })
     }
 
+    /// Moves the store of a join that was refused away, and forgets the enrollment. Returns the store's new path.
+    pub fn abandon(&self) -> Result<PathBuf> {
+        let old = if self.is_mount()? || self.path(CURRENT).is_symlink() {
+            let name = self.free_name("db/before")?;
+            self.move_down(&name)?;
+            name
+        } else {
+            let name = self.free_name("db.before")?;
+            self.rename(CURRENT, &name)?;
+            name
+        };
+        enrollment::forget(&self.config.etc_dir)?;
+        Ok(self.path(&old))
+    }
+
     /// Writes and opens the new store, and returns its cluster's ID.
     fn write(
         &self,
@@ -290,6 +305,7 @@ impl<'a> Datastore<'a> {
             founder: true,
             admitted: true,
             peers: Vec::new(),
+            token: None,
         };
         let etc = &self.config.etc_dir;
         self.step(|| enrollment::forget(etc))?;

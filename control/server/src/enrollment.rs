@@ -23,12 +23,21 @@ pub(crate) struct Enrollment {
     pub admitted: bool,
     /// Number and address of servers that were there when it joined.
     pub peers: Vec<(u64, String)>,
+    /// The ID of the token that it joins with, until it is admitted. The ID is no secret.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
 }
 
 impl Enrollment {
     /// The cluster's number.
     pub fn cluster(&self) -> Result<u128> {
         u128::from_str_radix(&self.cluster, 16).context("the cluster's ID")
+    }
+
+    /// Whether a refusal of this enrollment leads to a new one with the token whose ID is `token`. The same token never does, or a
+    /// server that was removed would return by itself.
+    pub fn gives_way_to(&self, token: &str) -> bool {
+        !self.admitted && self.token.as_ref().is_some_and(|used| used != token)
     }
 
     /// What is written down in `etc`, if anything.
@@ -111,12 +120,23 @@ mod tests {
             founder: false,
             admitted: true,
             peers: vec![(1, "192.0.2.1:2380".into())],
+            token: None,
         };
         place.save(etc.path()).unwrap();
         assert_eq!(Enrollment::load(etc.path()).unwrap(), Some(place.clone()));
         assert_eq!(place.cluster().unwrap(), 5);
         let mode = fs::metadata(etc.path().join("peer/server.json")).unwrap();
         assert_eq!(mode.permissions().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn only_an_unfinished_join_gives_way_and_only_to_another_token() {
+        let recorded = include_str!("../../../tests/upgrade/formats/enrollment.json");
+        let mut place: Enrollment = serde_json::from_str(recorded).unwrap();
+        assert!(place.gives_way_to("other1"));
+        assert!(!place.gives_way_to("abcdef"));
+        place.admitted = true;
+        assert!(!place.gives_way_to("other1"));
     }
 
     #[test]

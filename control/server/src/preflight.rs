@@ -3,7 +3,7 @@
 use crate::config::ServerConfig;
 use crate::enrollment::{self, Enrollment};
 use crate::node_token;
-use crate::quorum::{self, Start};
+use crate::quorum::{self, Disk, Start};
 use crate::settings::Values;
 use anyhow::{Context as _, Result, ensure};
 use caravel_auth::join::JoinToken;
@@ -102,11 +102,12 @@ pub fn has_datastore(data_dir: &Path) -> bool {
 
 fn next_start(config: &ServerConfig) -> Result<Start> {
     let enrollment = Enrollment::load(&config.etc_dir)?;
-    quorum::decide(
-        has_datastore(&config.data_dir),
-        enrollment,
-        config.join.is_some(),
-    )
+    let disk = if has_datastore(&config.data_dir) {
+        Disk::Begun
+    } else {
+        Disk::of(&config.data_dir)
+    };
+    quorum::decide(disk, enrollment, config.join.is_some())
 }
 
 /// Whether the next start presents the join token.

@@ -23,6 +23,9 @@ use caravel_rpc::cluster::v1::{Settings, SignServerRequest};
 use caravel_store::{Identity, Lost, OpenError, Store, StoreConfig, Target};
 use futures::FutureExt as _;
 use log_throttle::LogThrottle;
+use registration::Refused;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,9 +51,33 @@ pub(crate) enum Start {
     Return(Option<Enrollment>),
 }
 
+/// What the data directory holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disk {
+    Absent,
+    /// The store's directory, but no store. A join creates the directory when it gets its ID.
+    Empty,
+    Begun,
+}
+
+impl Disk {
+    pub fn of(data_dir: &Path) -> Self {
+        let dir = data_dir.join("db");
+        if caravel_store::is_begun(&dir) {
+            Self::Begun
+        } else if dir.exists() {
+            Self::Empty
+        } else {
+            Self::Absent
+        }
+    }
+}
+
 /// What to do, from what the machine remembers.
-pub(crate) fn decide(begun: bool, place: Option<Enrollment>, join: bool) -> Result<Start> {
-    Ok(match (begun, place) {
+pub(crate) fn decide(disk: Disk, place: Option<Enrollment>, join: bool) -> Result<Start> {
+    Ok(match (disk == Disk::Begun, place) {
+        // The data was moved away. The old ID may have been removed, or belong to that disk or to a cluster from before a restore.
+        (false, _) if join && disk == Disk::Absent => Start::Ask,
         (true, place) => Start::Return(place),
         (false, Some(place)) if place.admitted && !join => bail!(
             "this machine is server {} of cluster {}, but its data directory is empty. A server without its disk must not come \
@@ -88,9 +115,8 @@ pub(crate) struct Quorum {
 pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result<Quorum> {
     let etc = &config.etc_dir;
     let datastore = caravel_host::blocking(|| Datastore::lock(config))?;
-    let dir = datastore.current().dir;
     let start = decide(
-        caravel_store::is_begun(&dir),
+        Disk::of(&config.data_dir),
         Enrollment::load(etc)?,
         config.join.is_some(),
     )?;
@@ -124,7 +150,21 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     let peers = peers.unwrap_or_default();
     let join = config.join.as_deref().unwrap_or_default();
     let registration = Box::pin(registration::run(&store, &transport, &me, &peers, join));
-    renewal.during(registration).await?;
+    if let Err(error) = renewal.during(registration).await {
+        let token = config.join.as_ref().and(config.join_token.as_deref());
+        let token = token.and_then(|token| token.parse::<JoinToken>().ok());
+        let has_new_token = place
+            .zip(token)
+            .is_some_and(|(place, token)| place.gives_way_to(&token.id));
+        if !(has_new_token && error.is::<Refused>()) {
+            return Err(error);
+        }
+        store.shutdown().await;
+        served.stop().await;
+        let old = caravel_host::blocking(|| Datastore::lock(config)?.abandon())?;
+        tracing::warn!(old = %old.display(), "the unfinished join was refused: its data was moved away, and the server joins with its new token");
+        return Err(RestartNeeded.into());
+    }
     // Before anything is dated. A server that is off must not delay the start for long.
     Box::pin(renewal.clocks().compare(AGAIN / 2)).await;
     // The replica is current now: the CA may have been rotated while this server was down.
@@ -139,6 +179,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         founder: place.as_ref().is_none_or(|place| place.founder),
         admitted: true,
         peers: place.map(|place| place.peers).unwrap_or_default(),
+        token: None,
     };
     place.save(etc)?;
     Ok(Quorum {
@@ -362,6 +403,7 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<()> {
             .into_iter()
             .map(|peer| (peer.id, peer.address))
             .collect(),
+        token: Some(token.id.clone()),
     };
     ensure!(
         !place.peers.is_empty(),
@@ -380,14 +422,18 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<()> {
     transport.speak_as(joining, tls.clone());
     copy_keys(transport, &place.peers, &config.etc_dir.join("keys")).await?;
     enrollment::save_tls(&config.etc_dir, &tls)?;
+    place.save(&config.etc_dir)?;
+    // Only now: while the directory is absent, a start requests a new ID instead of resuming an older join.
+    let dir = config.data_dir.join("db");
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+    created.with_context(|| format!("create {}", dir.display()))?;
     if let Some(settings) = answer.settings {
         let cache = Cache {
             values: settings.values.into_iter().collect(),
             given: config.settings.given.clone(),
         };
-        cache.save(&config.data_dir.join("db"))?;
+        cache.save(&dir)?;
     }
-    place.save(&config.etc_dir)?;
     tracing::info!(id = place.id, cluster = %place.cluster, "received a server ID from the cluster");
     Ok(())
 }
@@ -427,26 +473,29 @@ mod tests {
             founder,
             admitted,
             peers: Vec::new(),
+            token: None,
         };
-        let is = |begun, place, join| decide(begun, place, join).ok();
-        assert_eq!(is(false, None, false), Some(Start::Found));
-        assert_eq!(is(false, None, true), Some(Start::Ask));
+        let is = |disk, place, join| decide(disk, place, join).ok();
+        assert_eq!(is(Disk::Empty, None, false), Some(Start::Found));
+        assert_eq!(is(Disk::Empty, None, true), Some(Start::Ask));
         // It had its number, and was interrupted before it had a disk.
         let early = place(false, false);
         assert_eq!(
-            is(false, Some(early.clone()), true),
+            is(Disk::Empty, Some(early.clone()), true),
             Some(Start::Join(early.clone()))
         );
+        // Its data was moved away since.
+        assert_eq!(is(Disk::Absent, Some(early), true), Some(Start::Ask));
         // A disk is never left for another cluster by a flag that stayed in a file.
         let member = place(false, true);
         assert_eq!(
-            is(true, Some(member.clone()), true),
+            is(Disk::Begun, Some(member.clone()), true),
             Some(Start::Return(Some(member.clone())))
         );
         // Wiped: refused, unless it is to join as a new one.
-        assert_eq!(is(false, Some(member.clone()), false), None);
-        assert_eq!(is(false, Some(member), true), Some(Start::Ask));
-        assert_eq!(is(false, Some(place(true, true)), false), None);
+        assert_eq!(is(Disk::Empty, Some(member.clone()), false), None);
+        assert_eq!(is(Disk::Empty, Some(member), true), Some(Start::Ask));
+        assert_eq!(is(Disk::Empty, Some(place(true, true)), false), None);
     }
 
     #[tokio::test]
@@ -459,6 +508,7 @@ mod tests {
             founder: true,
             admitted: true,
             peers: Vec::new(),
+            token: None,
         };
         let joined = Enrollment {
             founder: false,

@@ -61,6 +61,7 @@ async fn serve(
 ) -> Result<()> {
     let (store, authority) = (quorum.store.clone(), quorum.authority.clone());
     let inherited = crate::settings::reconcile(&store, config).boxed_local();
+    let inherited = unless_removed(quorum, inherited).boxed_local();
     let Some(inherited) = shutdown.run_until_cancelled(inherited).await else {
         return Ok(());
     };
@@ -79,7 +80,8 @@ async fn serve(
         server.create_built_in_objects().await?;
         retry_temporary(|| node_token::keep(&server.api, config).boxed_local()).await
     };
-    match shutdown.run_until_cancelled(creating.boxed_local()).await {
+    let creating = unless_removed(quorum, creating.boxed_local()).boxed_local();
+    match shutdown.run_until_cancelled(creating).await {
         Some(created) => created?,
         None => return Ok(()),
     }
@@ -96,6 +98,17 @@ async fn serve(
     tracing::info!(listen = %config.listen, took = ?started.elapsed(), "the server is up");
     let _serving = crate::preflight::Serving::begin(&quorum.store, config);
     components::run(list, &config.components, stop).await
+}
+
+/// A step that writes would wait for ever on a server that was removed meanwhile.
+async fn unless_removed<T, E: Into<anyhow::Error>>(
+    quorum: &Quorum,
+    step: impl Future<Output = Result<T, E>>,
+) -> Result<T> {
+    tokio::select! {
+        done = step => done.map_err(Into::into),
+        Err(removed) = quorum::until_removed(quorum.transport()) => Err(removed.into()),
+    }
 }
 
 fn directories(config: &ServerConfig) -> Result<()> {

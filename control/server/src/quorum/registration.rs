@@ -11,6 +11,13 @@ use tokio::time::sleep;
 
 const RETRY: Duration = Duration::from_secs(1);
 
+/// The cluster will never accept this server under its present ID.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the cluster does not admit this server: {0}. To join as a new server, move the data directory away, and start with --join URL --token TOKEN"
+)]
+pub(super) struct Refused(String);
+
 /// Waits for as long as there is no quorum. `peers` are the servers of the time when this one joined, and `join` is the setting.
 pub(super) async fn run(
     store: &Store,
@@ -52,6 +59,9 @@ async fn register(
             Err(RosterError::Commit(error)) if !matches!(error, CommitError::TooLarge) => {
                 tracing::warn!(%error, "this server cannot be registered yet");
                 sleep(RETRY).await;
+            }
+            Err(error @ (RosterError::Removed(_) | RosterError::OtherDisk(_))) => {
+                bail!(Refused(error.to_string()))
             }
             Err(error) => return Err(error).context("register this server"),
         }
@@ -105,7 +115,7 @@ async fn take_part(
                     break;
                 }
                 Err(status) if caravel_peers::refuses(&status) => {
-                    bail!("the cluster does not admit this server: {}", status.message())
+                    bail!(Refused(status.message().to_owned()))
                 }
                 Err(status) => said.now_and_then(|| {
                     tracing::warn!(server = target.id, address = %target.address, reason = %status.message(), "not admitted yet: check that the other servers run, and that the peer port is open in both directions. If their addresses have changed, list the new ones in `join`")
@@ -140,7 +150,7 @@ async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
     while store.fresh_snapshot().await.is_err() {
         ensure!(
             !*removed.borrow(),
-            "this server was removed from the cluster. Move its data directory away and join again as a new one"
+            Refused("it was removed from the cluster".to_owned())
         );
         let status = store.status();
         ensure!(status.healthy, "the store has stopped");

@@ -3,7 +3,7 @@
 use super::table::{self, Kind, shown};
 use super::{Record, Values};
 use crate::enrollment::Enrollment;
-use crate::quorum::{Start, decide};
+use crate::quorum::{Disk, Start, decide};
 use std::path::Path;
 
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +61,7 @@ pub(super) fn difference(name: &str, own: &str, stored: &str) -> String {
 /// Whether a start with `--join` would request an ID, and then end with [`super::RestartNeeded`].
 #[must_use]
 pub fn is_first_join(data_dir: &Path, etc_dir: &Path) -> bool {
-    let is_begun = caravel_store::is_begun(&data_dir.join("db"));
-    let start = Enrollment::load(etc_dir).and_then(|place| decide(is_begun, place, true));
+    let disk = Disk::of(data_dir);
+    let start = Enrollment::load(etc_dir).and_then(|place| decide(disk, place, true));
     matches!(start, Ok(Start::Ask))
 }
