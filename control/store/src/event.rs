@@ -71,8 +71,8 @@ pub struct Event {
     pub entry: Arc<Entry>,
     /// The object before the change.
     pub previous: Option<Arc<Entry>>,
-    /// When this replica saw it; only for letting old events go.
-    pub(crate) seen: Instant,
+    /// When this replica applied it. Events that were applied together have the same time.
+    pub seen: Instant,
     frame: Mutex<Option<CachedFrame>>,
     protobuf_frame: Mutex<Option<CachedFrame>>,
     feed_line: OnceLock<Option<Bytes>>,

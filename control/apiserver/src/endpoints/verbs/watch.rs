@@ -428,6 +428,7 @@ impl Stream {
     async fn take(&mut self, item: Result<WatchItem, caravel_store::Gone>) {
         let cost = match &item {
             Ok(WatchItem::Event(event)) => {
+                self.coalescer.record_event(event.seen);
                 let previous = event
                     .previous
                     .iter()
