@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::world::World;
-use links::{Fate, RETRANSMIT, gets_through, transmit, travel};
+use links::{Fate, RETRANSMIT};
 pub use links::{Network, Weather};
 
 mod links;
@@ -40,8 +40,41 @@ const FORWARD: Duration = Duration::from_secs(3);
 const REFUSED: Duration = Duration::from_millis(20);
 /// A silent stream to a dead peer breaks after this, as gRPC's does when a ping is not answered.
 const KEEPALIVE: Duration = Duration::from_secs(2);
+/// Between two tries of a stalled message.
+const STALL_POLL: Duration = Duration::from_millis(20);
 /// Requests of a stream under way.
 const PIPELINE: usize = 128;
+
+/// The time that one message takes: `delay`, and any stall.
+async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
+    sleep(delay).await;
+    while world.network().is_stalled(from, to) {
+        sleep(STALL_POLL).await;
+    }
+}
+
+/// The time that `bytes` take on a slow link to `to`. The rest goes at once when the link recovers.
+async fn transmit(world: &World, to: u64, mut bytes: u64) {
+    while bytes > 0 {
+        let Some(rate) = world.network().slow.get(&to).copied() else {
+            return;
+        };
+        let part = bytes.min(rate);
+        sleep(Duration::from_millis(1000 * part / rate)).await;
+        bytes -= part;
+    }
+}
+
+/// Whether the link is open, or opens while TCP still retransmits. If not, the sender has heard nothing for that long.
+async fn gets_through(world: &World, from: u64, to: u64, retransmits: bool) -> bool {
+    for backoff in [1, 2, 4, 8, 5] {
+        if !retransmits || world.network().open(from, to) {
+            break;
+        }
+        sleep(RETRANSMIT * backoff).await;
+    }
+    world.network().open(from, to)
+}
 
 /// The receiving end of a stream. Each message comes at its time, and holds up those behind it.
 fn in_order<T: Send + 'static>(messages: mpsc::Receiver<(Instant, T)>) -> BoxStream<'static, T> {

@@ -1,4 +1,4 @@
-//! The state of the links between replicas, and how long a message takes on one.
+//! The state of the links between replicas, and the fate of a message on one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,12 +6,8 @@ use std::time::Duration;
 use caravel_store::Peer;
 use rand::Rng as _;
 use rand::rngs::StdRng;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::world::World;
-
-/// Between two tries of a stalled message.
-const STALL_POLL: Duration = Duration::from_millis(20);
 /// TCP's shortest retransmission timeout.
 pub(super) const RETRANSMIT: Duration = Duration::from_millis(200);
 /// The share of packets that a long link loses.
@@ -92,7 +88,7 @@ impl Network {
         !self.cut.contains(&(from, to))
     }
 
-    fn is_stalled(&self, from: u64, to: u64) -> bool {
+    pub(super) fn is_stalled(&self, from: u64, to: u64) -> bool {
         self.stalled_from.contains(&from) || self.stalled_to.contains(&to)
     }
 
@@ -129,35 +125,4 @@ impl Network {
         let second = doubled.then(|| delay + self.delay() + self.delay() * 20);
         Fate::After(delay, second)
     }
-}
-
-/// The time that one message takes: `delay`, and any stall.
-pub(super) async fn travel(world: &World, from: u64, to: u64, delay: Duration) {
-    sleep(delay).await;
-    while world.network().is_stalled(from, to) {
-        sleep(STALL_POLL).await;
-    }
-}
-
-/// The time that `bytes` take on a slow link to `to`. The rest goes at once when the link recovers.
-pub(super) async fn transmit(world: &World, to: u64, mut bytes: u64) {
-    while bytes > 0 {
-        let Some(rate) = world.network().slow.get(&to).copied() else {
-            return;
-        };
-        let part = bytes.min(rate);
-        sleep(Duration::from_millis(1000 * part / rate)).await;
-        bytes -= part;
-    }
-}
-
-/// Whether the link is open, or opens while TCP still retransmits. If not, the sender has heard nothing for that long.
-pub(super) async fn gets_through(world: &World, from: u64, to: u64, retransmits: bool) -> bool {
-    for backoff in [1, 2, 4, 8, 5] {
-        if !retransmits || world.network().open(from, to) {
-            break;
-        }
-        sleep(RETRANSMIT * backoff).await;
-    }
-    world.network().open(from, to)
 }
