@@ -47,6 +47,7 @@ for release in "${releases[@]}"; do
   ./drive "${release%.tar.xz}"
 done
 if is_long_run; then ./rotating-ca open "$CARAVEL"; fi
-./nul-names open "$CARAVEL"
+./odd-names open "$CARAVEL" nul
+if is_long_run; then ./odd-names open "$CARAVEL" long; fi
 ./restic-repository open "$CARAVEL"
 wait "$nodes"

@@ -48,14 +48,14 @@ pub(crate) trait Backend: Send + 'static {
     }
     /// The record written last with `state`, if any.
     fn applied(&mut self, generation: u64) -> io::Result<Option<Vec<u8>>>;
-    /// Every object of a generation, in key order. A generation that was found on the disk must be scanned before any other use of
+    /// Every object of a generation, in an order that depends only on the keys. A generation that was found on the disk must be scanned before any other use of
     /// its objects: the scan counts their pieces, and migrates those in an earlier release's layout.
     fn scan_state(
         &mut self,
         generation: u64,
         each: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()>;
-    /// Objects of a generation after one of them (or from the first on), in key order, until they are about `bytes` long.
+    /// Objects of a generation after one of them (or from the first on), in that order, until they are about `bytes` long.
     fn some_state(
         &mut self,
         generation: u64,

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use caravel_api::Key;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use rustix::io::Errno;
-use sled::Batch;
+use sled::{Batch, IVec};
 
 use super::{Backend, StateOp};
 use crate::disk::disk_space::{self, DiskSpace, DiskUsage, InUse, RUNWAY};
@@ -77,6 +77,24 @@ struct State {
     tree: Tree,
     /// Objects that have more than one piece, and how many.
     pieces: HashMap<Key, u32>,
+    /// The first rows of objects whose long keys are still in their rows. An upgrade that is rolled back needs them there.
+    unmigrated: HashMap<Key, IVec>,
+}
+
+impl State {
+    fn new(tree: Tree) -> Self {
+        State {
+            tree,
+            pieces: HashMap::new(),
+            unmigrated: HashMap::new(),
+        }
+    }
+
+    fn migrate(&mut self, disk: &mut Disk, key: Key, old_row: &IVec) -> io::Result<()> {
+        let pieces = caught(|| objects::migrate(&mut self.tree, disk, old_row))?;
+        self.pieces.insert(key, pieces);
+        Ok(())
+    }
 }
 
 impl SledBackend {
@@ -93,13 +111,7 @@ impl SledBackend {
                 .and_then(|name| name.strip_prefix("state-")?.parse().ok());
             if let Some(generation) = generation {
                 let tree = tree(&state_name(generation))?;
-                states.insert(
-                    generation,
-                    State {
-                        tree,
-                        pieces: HashMap::new(),
-                    },
-                );
+                states.insert(generation, State::new(tree));
             }
         }
         let backend = SledBackend {
@@ -162,7 +174,13 @@ fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<us
     let mut batch = Batch::default();
     let mut count = 0;
     for key in rows.keys().take(limit) {
-        batch.remove(key.map_err(failed)?);
+        let key = key.map_err(failed)?;
+        // A batch would hold all of an earlier release's long rows in memory.
+        if key.len() > PIECE {
+            tree.remove(key)?;
+        } else {
+            batch.remove(key);
+        }
         count += 1;
     }
     if count > 0 {
@@ -251,16 +269,19 @@ impl Backend for SledBackend {
         let together = applied.is_some() && !ops.is_empty();
         let state = match self.states.entry(generation) {
             btree_map::Entry::Occupied(known) => known.into_mut(),
-            btree_map::Entry::Vacant(new) => new.insert(State {
-                tree: self.disk.open_tree(&state_name(generation))?,
-                pieces: HashMap::new(),
-            }),
+            btree_map::Entry::Vacant(new) => {
+                new.insert(State::new(self.disk.open_tree(&state_name(generation))?))
+            }
         };
         let mut bytes = 0;
         let mut batch = Batch::default();
         for (key, record) in ops {
-            bytes += key.len() + record.as_ref().map_or(0, Vec::len);
+            if let Some(old_row) = state.unmigrated.remove(&key) {
+                state.migrate(&mut self.disk, key.clone(), &old_row)?;
+            }
             let row = objects::first_row(&key);
+            let record = record.map(|record| objects::content(&key, record));
+            bytes += row.len() + record.as_ref().map_or(0, Vec::len);
             let old = state.pieces.remove(&key).unwrap_or(1);
             let new = match &record {
                 Some(record) => pieces(record).len() as u32,
@@ -323,24 +344,31 @@ impl Backend for SledBackend {
         let Some(state) = self.states.get_mut(&generation) else {
             return Ok(());
         };
-        let State { tree, pieces } = state;
         let mut migrations = Vec::new();
         caught(|| {
-            for object in objects::scan(tree, None) {
+            for object in objects::scan(&state.tree, None) {
                 let object = object?;
-                if let Some(batch) = object.migration() {
-                    migrations.push((batch, object.record.len()));
+                let key = object.key;
+                match object.old_row {
+                    // An unescaped row may be needed for another object.
+                    Some(row) if key.contains('\0') || object.record.is_none() => {
+                        migrations.push((key.clone(), row));
+                    }
+                    Some(row) => _ = state.unmigrated.insert(key.clone(), row),
+                    None => {}
                 }
+                let Some(record) = object.record else {
+                    continue;
+                };
                 if object.pieces > 1 {
-                    pieces.insert(object.key.clone(), object.pieces);
+                    state.pieces.insert(key.clone(), object.pieces);
                 }
-                each(object.key, object.record)?;
+                each(key, record)?;
             }
             Ok(())
         })?;
-        for (batch, bytes) in migrations {
-            tree.apply_batch(batch)?;
-            self.disk.gave(bytes)?;
+        for (key, old_row) in migrations {
+            state.migrate(&mut self.disk, key, &old_row)?;
         }
         Ok(())
     }
@@ -351,15 +379,18 @@ impl Backend for SledBackend {
         after: Option<&Key>,
         bytes: usize,
     ) -> io::Result<Vec<(Key, Vec<u8>)>> {
-        let Some(state) = self.states.get(&generation) else {
+        let Some(state) = self.states.get_mut(&generation) else {
             return Ok(Vec::new());
         };
+        for (key, old_row) in take(&mut state.unmigrated) {
+            state.migrate(&mut self.disk, key, &old_row)?;
+        }
         let (mut some, mut size) = (Vec::new(), 0);
         caught(|| {
             for object in objects::scan(&state.tree, after) {
                 let object = object?;
-                size += object.record.len();
-                some.push((object.key, object.record));
+                size += object.key.len() + object.record.as_ref().map_or(0, Vec::len);
+                some.extend(object.record.map(|record| (object.key, record)));
                 if size >= bytes {
                     break;
                 }

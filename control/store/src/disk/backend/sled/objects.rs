@@ -1,53 +1,51 @@
-//! Lays out objects as the rows of a state tree, and reads them back (ADR 93).
+//! Lays out objects as the rows of a state tree, and reads them back (ADR 93 and 94).
 //!
-//! An object's first row is `k` and its key, with `FF` after each NUL. The row of a further piece is that row, a NUL and the piece's
-//! number. UTF-8 has no `FF` and no number begins with it, so two objects never share a row, and rows sort as their keys do.
+//! The first row of an object with a short key is `k` and its key, with `FF` after each NUL. That of a long key is `l` and the key's
+//! SHA-256, and the key is stored before the record. The row of a further piece is the first row, a NUL and the piece's number.
+//! UTF-8 has no `FF` and no number begins with it, so two objects never share a row.
 //!
-//! Releases up to 0.5.0 did not escape NUL, so their first rows can look like pieces, or sort between another object's pieces.
-//! The reader therefore finds pieces by the count in the first row, and never by their names or their order.
+//! Releases up to 0.5.0 put every key in its rows, and did not escape NUL. Their first rows can look like pieces, or sort between
+//! another object's pieces. The reader therefore finds pieces by the count in the first row, and never by their order.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io;
 
 use caravel_api::Key;
+use sha2::{Digest as _, Sha256};
 use sled::{Batch, IVec};
 
+use super::disk::Disk;
 use super::failed;
-use super::pieces::{damaged, first, pieces, split_header};
+use super::pieces::{PIECE, damaged, first, pieces, split_header};
 use super::tree::Tree;
 
-/// Every row of an object begins with this, and sorts after the applied record.
-const PREFIX: u8 = b'k';
+/// Every row of an object begins with one of these, and sorts after the applied record.
+const SHORT: u8 = b'k';
+const LONG: u8 = b'l';
 const ESCAPE: u8 = 0xff;
+/// The longest key in a row, in escaped bytes. An index page of sled has about 256 rows' names, and must stay below 128 KiB.
+const MAX_SHORT_KEY: usize = 400;
 
 /// An object as it was read from a tree.
 pub struct Object {
     pub key: Key,
-    pub record: Vec<u8>,
+    /// `None` for the remains of an interrupted migration: the object is whole in its current rows.
+    pub record: Option<Vec<u8>>,
     pub pieces: u32,
-    row: IVec,
+    /// Its first row, if that belongs to an earlier layout.
+    pub old_row: Option<IVec>,
 }
 
-impl Object {
-    /// Returns the batch that moves the object to its escaped rows, unless it is stored there already.
-    pub fn migration(&self) -> Option<Batch> {
-        let escaped = first_row(&self.key);
-        if self.row == escaped {
-            return None;
-        }
-        let mut batch = Batch::default();
-        batch.remove(&self.row);
-        for at in 1..self.pieces {
-            batch.remove(piece_row(&self.row, at));
-        }
-        insert(&mut batch, &escaped, &self.record);
-        Some(batch)
-    }
+fn is_long(key: &str) -> bool {
+    key.len() > MAX_SHORT_KEY || key.len() + key.matches('\0').count() > MAX_SHORT_KEY
 }
 
 pub fn first_row(key: &str) -> Vec<u8> {
+    if is_long(key) {
+        return [&[LONG], &Sha256::digest(key)[..]].concat();
+    }
     let mut row = Vec::with_capacity(1 + key.len());
-    row.push(PREFIX);
+    row.push(SHORT);
     for byte in key.bytes() {
         row.push(byte);
         if byte == 0 {
@@ -61,48 +59,132 @@ pub fn piece_row(first_row: &[u8], at: u32) -> Vec<u8> {
     [first_row, &[0], &at.to_be_bytes()].concat()
 }
 
-/// Adds every piece of `record` to the batch.
-pub fn insert(batch: &mut Batch, first_row: &[u8], record: &[u8]) {
-    let pieces = pieces(record);
-    batch.insert(first_row, first(pieces.len() as u32, record));
+/// The bytes that are split into an object's pieces.
+pub fn content(key: &str, record: Vec<u8>) -> Vec<u8> {
+    if !is_long(key) {
+        return record;
+    }
+    // The store bounds keys far below 4 GiB.
+    let length = (key.len() as u32).to_be_bytes();
+    [&length, key.as_bytes(), &record].concat()
+}
+
+/// Adds every piece of `content` to the batch.
+pub fn insert(batch: &mut Batch, first_row: &[u8], content: &[u8]) {
+    let pieces = pieces(content);
+    batch.insert(first_row, first(pieces.len() as u32, content));
     for (at, piece) in (0..).zip(pieces).skip(1) {
         batch.insert(piece_row(first_row, at), piece);
     }
 }
 
-/// Reads the objects in key order. A scan can start `after` a key only in a tree whose objects need no migration.
+/// Moves the object at `old_row` to its current rows, and returns their number.
+///
+/// The old rows are removed one by one, because their names can add up to 500 MiB. The first is removed last, so a scan recognizes
+/// what an interruption has left.
+pub fn migrate(tree: &mut Tree, disk: &mut Disk, old_row: &IVec) -> io::Result<u32> {
+    let missing = || damaged("an object's first chunk is missing".into());
+    let value = tree.get(old_row)?.ok_or_else(missing)?;
+    let object = read(tree, old_row.clone(), &value)?;
+    let row = first_row(&object.key);
+    if let Some(record) = object.record {
+        let content = content(&object.key, record);
+        let mut batch = Batch::default();
+        insert(&mut batch, &row, &content);
+        tree.apply_batch(batch)?;
+        disk.gave(content.len())?;
+    }
+    for at in 1..object.pieces {
+        tree.remove(piece_row(old_row, at))?;
+        disk.gave(old_row.len() + PIECE)?;
+    }
+    tree.remove(old_row)?;
+    Ok(split_header(&tree.get(&row)?.ok_or_else(missing)?)?.0)
+}
+
+/// Reads the objects with short keys in key order, and then the others. A scan can start `after` a key only in a tree whose objects
+/// need no migration.
 pub fn scan(tree: &Tree, after: Option<&Key>) -> impl Iterator<Item = io::Result<Object>> {
-    let first_key = after.map(|key| format!("{key}\0")).unwrap_or_default();
-    let mut joined: HashSet<Vec<u8>> = HashSet::new();
-    let rows = tree.scan(first_row(&first_key)..);
-    rows.filter_map(move |row| match row {
-        Ok((row, _)) if joined.remove(&row[..]) => None,
-        Ok((row, value)) => Some(read(tree, row, &value, &mut joined)),
+    let start = match after {
+        Some(key) => [&first_row(key)[..], &[0, ESCAPE]].concat(),
+        None => vec![SHORT],
+    };
+    let mut joined = Joined::default();
+    tree.scan(start..).filter_map(move |row| match row {
+        Ok((row, _)) if joined.passes(&row) => None,
+        Ok((row, value)) => Some(read(tree, row.clone(), &value).inspect(|object| {
+            if object.pieces > 1 {
+                joined.0.insert(row, object.pieces);
+            }
+        })),
         Err(error) => Some(Err(failed(error))),
     })
 }
 
-/// Reads the object that begins at `row`, and adds the rows of its further pieces to `joined`.
-fn read(tree: &Tree, row: IVec, value: &[u8], joined: &mut HashSet<Vec<u8>>) -> io::Result<Object> {
+/// The first rows and the numbers of pieces of objects that were read, until a scan has passed their last piece.
+#[derive(Default)]
+struct Joined(HashMap<IVec, u32>);
+
+impl Joined {
+    /// Whether `row` is a further piece of one of them.
+    fn passes(&mut self, row: &[u8]) -> bool {
+        let Some((first_row, [0, number @ ..])) = row.split_last_chunk::<5>() else {
+            return false;
+        };
+        let at = u32::from_be_bytes(*number);
+        let count = self.0.get(first_row).copied().unwrap_or(0);
+        if at.checked_add(1) == Some(count) {
+            self.0.remove(first_row);
+        }
+        (1..count).contains(&at)
+    }
+}
+
+/// Reads the object that begins at `row`.
+fn read(tree: &Tree, row: IVec, value: &[u8]) -> io::Result<Object> {
+    let (pieces, first_piece) = split_header(value)?;
+    let join = || {
+        let mut content = first_piece.to_vec();
+        for at in 1..pieces {
+            let Some(piece) = tree.get(piece_row(&row, at))? else {
+                let name = row.escape_ascii().to_string();
+                return Err(damaged(format!("the object {name:.400} is missing chunks")));
+            };
+            content.extend_from_slice(&piece);
+        }
+        Ok(content)
+    };
+    if row[0] == LONG {
+        let content = join()?;
+        let (key, record) = split_key(&content)
+            .filter(|(key, _)| row == first_row(key))
+            .ok_or_else(|| damaged("a long key does not match its digest".into()))?;
+        return Ok(Object {
+            key: Key::from(key),
+            record: Some(record.to_vec()),
+            pieces,
+            old_row: None,
+        });
+    }
     let mut key = row[1..].to_vec();
     key.retain(|byte| *byte != ESCAPE);
     let key = std::str::from_utf8(&key).map_err(|_| damaged("a key is not text".into()))?;
-    let (pieces, first_piece) = split_header(value)?;
-    let mut record = first_piece.to_vec();
-    for at in 1..pieces {
-        let further = piece_row(&row, at);
-        let Some(piece) = tree.get(&further)? else {
-            return Err(damaged(format!("the object {key:?} is missing chunks")));
-        };
-        record.extend_from_slice(&piece);
-        joined.insert(further);
-    }
+    let current_row = first_row(key);
+    let is_old = row != current_row;
+    let is_migrated = is_old && tree.get(&current_row)?.is_some();
     Ok(Object {
         key: Key::from(key),
-        record,
+        record: (!is_migrated).then(join).transpose()?,
         pieces,
-        row,
+        old_row: is_old.then_some(row),
     })
+}
+
+/// Splits what [`content`] returned for a long key.
+fn split_key(content: &[u8]) -> Option<(&str, &[u8])> {
+    let (length, rest) = content.split_first_chunk()?;
+    let (key, record) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    Some((std::str::from_utf8(key).ok()?, record))
 }
 
 #[cfg(test)]

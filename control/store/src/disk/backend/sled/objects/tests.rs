@@ -127,3 +127,76 @@ fn a_missing_row_is_damage_and_nothing_is_migrated() {
         assert!(read_rows(&backend) == rows);
     }
 }
+
+fn longest_row(backend: &SledBackend) -> usize {
+    read_rows(backend).keys().map(Vec::len).max().unwrap()
+}
+
+#[test]
+fn long_names_that_0_5_wrote_keep_their_rows_until_they_are_written() {
+    let name = |end: &str| "r".repeat(20_000) + end;
+    let [changed, removed, kept] = ["", "a", "b"].map(|end| object(&name(end), 3));
+    let mut expected = Objects::from([changed.clone(), removed.clone(), kept, object("z", 2)]);
+    let dir = tempfile::tempdir().unwrap();
+    write_rows(dir.path(), rows_of_0_5(&expected));
+    let mut backend = open(dir.path());
+    assert!(load(&mut backend).unwrap() == expected);
+    backend
+        .state(0, vec![(removed.0.clone(), None)], None)
+        .unwrap();
+    expected.remove(&removed.0);
+    assert!(read_rows(&backend) == rows_of_0_5(&expected));
+
+    let ops = vec![(changed.0.clone(), Some(vec![7]))];
+    backend.state(0, ops, Some(b"applied")).unwrap();
+    expected.insert(changed.0, vec![7]);
+    assert!(load(&mut backend).unwrap() == expected);
+    // A key rotation reads the objects in this way.
+    let all = backend.some_state(0, None, usize::MAX).unwrap();
+    assert!(all.len() == 3 && Objects::from_iter(all) == expected);
+    assert!(longest_row(&backend) < 100);
+
+    let removals = expected.into_keys().map(|key| (key, None)).collect();
+    backend.state(0, removals, None).unwrap();
+    assert_eq!(Vec::from_iter(read_rows(&backend).into_keys()), [b"a"]);
+}
+
+#[test]
+fn an_interrupted_migration_is_completed() {
+    for name in ["r".repeat(1000), "\0".repeat(300), "a\0".into()] {
+        let (key, record) = object(&name, 3);
+        let expected = Objects::from([(key.clone(), record.clone())]);
+        let old = Vec::from_iter(rows_of_0_5(&expected));
+        for removed in 0..old.len() {
+            let dir = tempfile::tempdir().unwrap();
+            let mut backend = open(dir.path());
+            let ops = vec![(key.clone(), Some(record.clone()))];
+            backend.state(0, ops, None).unwrap();
+            let migrated = read_rows(&backend);
+            let tree = &mut backend.states.get_mut(&0).unwrap().tree;
+            for (row, value) in old[..1].iter().chain(&old[1 + removed..]) {
+                tree.insert(row, value.clone()).unwrap();
+            }
+            assert!(load(&mut backend).unwrap() == expected);
+            assert!(read_rows(&backend) == migrated);
+        }
+    }
+}
+
+/// sled writes a large page to a file in `blobs`, which it never syncs.
+#[test]
+fn no_length_of_keys_makes_sled_write_a_blob() {
+    for (key_bytes, objects) in [(400, 1500), (401, 100), (700, 1500), (100_000, 5)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut backend = open(dir.path());
+        // Keys that differ at their start share no prefix in a page, and pages are split between their pieces.
+        let key =
+            |number: u32| format!("{:08x}", number.reverse_bits()) + &"k".repeat(key_bytes - 8);
+        let ops = (0..objects).map(|number| (Key::from(key(number)), Some(vec![1; 4097])));
+        backend.state(0, ops.collect(), Some(b"applied")).unwrap();
+        backend.flush().unwrap();
+        assert!(longest_row(&backend) <= 406);
+        let blobs = std::fs::read_dir(dir.path().join("blobs")).unwrap();
+        assert_eq!(blobs.count(), 0, "{key_bytes}");
+    }
+}
