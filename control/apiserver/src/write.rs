@@ -143,7 +143,7 @@ impl Writer<'_> {
                 1,
             )),
             Err(CommitError::Full(why)) => Err(ApiError::insufficient_storage(why)),
-            Err(error @ CommitError::TooLarge) => Err(ApiError::too_large(error)),
+            Err(error @ CommitError::TooLarge(_)) => Err(ApiError::too_large(error)),
             Err(error @ CommitError::Deposed) => Err(ApiError::unavailable(error.to_string())),
         }
     }

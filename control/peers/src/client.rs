@@ -48,6 +48,7 @@ const OBSERVE_WITHIN: Duration = Duration::from_secs(2);
 const CHANGE_WITHIN: Duration = Duration::from_secs(90);
 /// The longest message: the most that may wait to be proposed, with room for its frame.
 pub(crate) const MESSAGE: usize = 72 << 20;
+const _: () = assert!(caravel_store::MAX_TRANSACTION + (8 << 20) <= MESSAGE);
 /// Connections that may break during one snapshot.
 const BREAKS: usize = 5;
 

@@ -167,7 +167,7 @@ pub(crate) async fn reconcile(
 
 fn is_temporary(error: &anyhow::Error) -> bool {
     let commit = error.downcast_ref::<CommitError>();
-    error.is::<NoQuorum>() || commit.is_some_and(|error| *error != CommitError::TooLarge)
+    error.is::<NoQuorum>() || commit.is_some_and(|error| !matches!(error, CommitError::TooLarge(_)))
 }
 
 async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<ServerConfig> {

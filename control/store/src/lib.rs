@@ -58,6 +58,7 @@ pub use snapshot::Snapshot;
 pub use state::{Image, State};
 pub use store::{BackupRefused, NoQuorum, Status, Store, TooNew};
 pub use txn::{
-    Change, CommitError, Committed, Conflict, Epoch, Expect, MAX_CHANGES, MAX_OBJECT, Txn,
+    Change, CommitError, Committed, Conflict, Epoch, Excess, Expect, MAX_CHANGES, MAX_KEY,
+    MAX_OBJECT, MAX_TRANSACTION, Txn,
 };
 pub use watch::{Gone, RingLimits, Watch, WatchError, WatchFilter, WatchItem};

@@ -40,7 +40,7 @@ use crate::replication::peer::Installation;
 use crate::replication::propose::Waiting;
 use crate::snapshot::Snapshot;
 use crate::state::Image;
-use crate::txn::{Change, CommitError, Committed, Conflict, Epoch, MAX_CHANGES, MAX_OBJECT, Txn};
+use crate::txn::{CommitError, Committed, Conflict, Epoch, Excess, Txn};
 use crate::watch::{Watch, WatchError, WatchFilter};
 
 mod history;
@@ -184,10 +184,7 @@ impl Store {
     }
 
     async fn propose(&self, epoch: Option<Epoch>, txn: Txn) -> Result<Committed, CommitError> {
-        let too_large = |change: &Change| matches!(change, Change::Put { object, .. } if object.json.len() > MAX_OBJECT);
-        if txn.changes.len() > MAX_CHANGES || txn.changes.iter().any(too_large) {
-            return Err(CommitError::TooLarge);
-        }
+        txn.check_limits()?;
         let Inner {
             config,
             count,
@@ -206,7 +203,7 @@ impl Store {
         let txn = self.told(txn);
         let _hints = txn.hints.guard();
         let cost = txn.cost() + 64;
-        let share = u32::try_from(cost).map_err(|_| CommitError::TooLarge)?;
+        let share = u32::try_from(cost).map_err(|_| Excess::Transaction)?;
         let _count = count
             .clone()
             .try_acquire_owned()

@@ -10,13 +10,10 @@ use crate::entry::cache::Decoded;
 use crate::replication::splice::Splice;
 
 pub(crate) mod hints;
+mod limits;
 
 use hints::{Hints, SharedHints};
-
-/// The largest object kept, in bytes of JSON (as etcd's default request limit).
-pub const MAX_OBJECT: usize = 3 << 19;
-/// The most changes in one transaction.
-pub const MAX_CHANGES: usize = 1024;
+pub use limits::{Excess, MAX_CHANGES, MAX_KEY, MAX_OBJECT, MAX_TRANSACTION};
 
 /// All of these changes, or none.
 #[derive(Clone, Debug, Default)]
@@ -205,9 +202,9 @@ pub enum CommitError {
     /// The leader's disk is full; the text names it. Nothing was changed.
     #[error("{0}")]
     Full(String),
-    /// The object is larger than the store keeps. Nothing was changed.
-    #[error("the object is larger than {limit} bytes", limit = MAX_OBJECT)]
-    TooLarge,
+    /// The transaction exceeds a limit of the store. Nothing was changed, and trying again does not help.
+    #[error(transparent)]
+    TooLarge(#[from] Excess),
     /// The epoch of `commit_under` is over. Nothing was changed.
     #[error("this server is no longer the leader")]
     Deposed,

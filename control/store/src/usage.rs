@@ -11,6 +11,8 @@ use crate::entry::{Entry, meta_size};
 
 /// An entry, its parsed metadata, and its places in the maps and indexes.
 const OVERHEAD: usize = 1024;
+/// The overhead includes a UID of this length.
+const UUID: usize = 36;
 /// Marking an object as deleted is never refused, so the mark is charged in advance.
 const DELETION_MARK: usize = 256;
 /// A Lease is charged at least this much JSON, so that neither a renewal nor a new holder is growth.
@@ -42,8 +44,15 @@ fn estimate(key: &Key, json: usize, meta: &Meta) -> u64 {
     } else {
         DELETION_MARK
     };
-    (json.max(min_json) + OVERHEAD + mark + 2 * key.len() + meta_size(meta) + copied_text(meta))
-        as u64
+    let text = identity_text(key, meta) + copied_text(meta);
+    (json.max(min_json) + OVERHEAD + mark + meta_size(meta) + text) as u64
+}
+
+/// The key, and the parsed name, namespace and UID. The key also stands for the first two if it is longer, because an index may
+/// have a term for it.
+fn identity_text(key: &Key, meta: &Meta) -> usize {
+    let names = meta.name.len() + meta.namespace.len();
+    key.len() + names.max(key.len()) + meta.uid.len().saturating_sub(UUID)
 }
 
 /// The strings of the parsed metadata. An index has another copy of the labels and of the node's name.
@@ -171,11 +180,15 @@ mod tests {
                 2,
             ),
             (json!({"metadata": {"finalizers": [text]}}), 2),
+            (json!({"metadata": {"name": text}}), 2),
+            (json!({"metadata": {"uid": text}}), 2),
             (json!({"metadata": {"labels": {"a": text}}}), 3),
             (json!({"metadata": {}, "spec": {"nodeName": text}}), 3),
         ] {
             let bytes = footprint(&Key::from(LEASES), &Encoded::new(json.to_string()).unwrap());
             assert_eq!(bytes / 100_000, copies);
         }
+        let named = Encoded::new(json!({"metadata": {"name": text}}).to_string()).unwrap();
+        assert_eq!(footprint(&Key::from(text), &named) / 100_000, 3);
     }
 }

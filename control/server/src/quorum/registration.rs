@@ -56,7 +56,7 @@ async fn register(
             Err(error @ (RosterError::NoQuorum(_) | RosterError::Busy)) => {
                 tracing::warn!(%error, "this server cannot be registered yet");
             }
-            Err(RosterError::Commit(error)) if !matches!(error, CommitError::TooLarge) => {
+            Err(RosterError::Commit(error)) if !matches!(error, CommitError::TooLarge(_)) => {
                 tracing::warn!(%error, "this server cannot be registered yet");
                 sleep(RETRY).await;
             }

@@ -14,6 +14,7 @@ use crate::entry::Entry;
 use crate::replication::level::Level;
 use crate::snapshot::Snapshot;
 use crate::state::{Image, State};
+use crate::txn::{MAX_KEY, MAX_OBJECT};
 
 /// First in the first frame, with the version of the layout.
 const MAGIC: &[u8; 8] = b"CRVSNAP\x01";
@@ -21,8 +22,10 @@ const MAGIC: &[u8; 8] = b"CRVSNAP\x01";
 const MAGIC_2: &[u8; 8] = b"CRVSNAP\x02";
 /// A frame is sent once it has this many bytes.
 const FRAME: usize = 512 << 10;
-/// No frame is longer: one frame's worth and one object of the largest size, with room to spare.
+/// No frame is longer. Earlier releases refuse longer ones too.
 const LONGEST: usize = 4 << 20;
+// An almost full frame takes one more object, with its revision and two lengths.
+const _: () = assert!(FRAME + MAX_KEY + MAX_OBJECT + 64 <= LONGEST);
 /// Length and checksum before a frame's body.
 const HEADER: usize = 8;
 

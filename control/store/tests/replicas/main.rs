@@ -1,6 +1,7 @@
 //! Three replicas in one process: forwarding, barriers, fail-over, and catching up by log and by snapshot.
 #![allow(clippy::disallowed_methods)]
 
+mod any_keys;
 mod late_answers;
 mod recovery;
 

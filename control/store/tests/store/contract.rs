@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use caravel_api::{Encoded, Key, KeyRange, Revision};
 use caravel_store::{
-    BackendKind, Change, CommitError, Epoch, EventKind, Expect, Gone, Limits, MAX_OBJECT,
+    BackendKind, Change, CommitError, Epoch, EventKind, Excess, Expect, Gone, Limits, MAX_OBJECT,
     RingLimits, Store, StoreConfig, Txn, Watch, WatchError, WatchItem,
 };
 use tokio::time::{Instant, timeout};
@@ -161,7 +161,7 @@ async fn a_transaction_happens_whole_or_not_at_all() {
         let too_large = store
             .commit(one(put("big", Expect::Any, &"x".repeat(MAX_OBJECT))))
             .await;
-        assert_eq!(too_large, Err(CommitError::TooLarge));
+        assert_eq!(too_large, Err(CommitError::TooLarge(Excess::Object)));
         // Just below the limit is kept, in pieces.
         store
             .commit(one(put("big", Expect::Any, &"x".repeat(MAX_OBJECT - 200))))

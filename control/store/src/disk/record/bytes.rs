@@ -32,8 +32,8 @@ impl Out {
     }
 
     pub fn u32(&mut self, value: usize) {
-        let value = u32::try_from(value)
-            .expect("lengths are bounded far below 4 GiB by MAX_OBJECT and MAX_CHANGES");
+        let value =
+            u32::try_from(value).expect("lengths are bounded far below 4 GiB by MAX_TRANSACTION");
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
