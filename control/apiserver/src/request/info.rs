@@ -9,6 +9,7 @@ use caravel_api::selector::{BadSelector, FieldRequirement, parse_fields};
 use caravel_api::{Catalog, ResourceTypeRef};
 use caravel_auth::{Attributes, UserInfo};
 use http::Method;
+use std::borrow::Cow;
 
 /// A request's attributes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -127,13 +128,20 @@ impl RequestInfo {
         if !named {
             info.select(query);
         }
+        let is_clear = |(at, part): (usize, &Cow<'_, str>)| {
+            if at == before + 1 {
+                is_name(part)
+            } else {
+                is_segment(part)
+            }
+        };
         info.form = Form {
             below,
             named,
             old_watch,
             deeper: rest.len() > 2,
             reads: matches!(*method, Method::GET | Method::HEAD),
-            unclear: !parts[..used].iter().all(|part| is_segment(part)),
+            unclear: !parts[..used].iter().enumerate().all(is_clear),
         };
         info.place = info.placed(catalog);
         info
@@ -162,7 +170,7 @@ impl RequestInfo {
         let named = |field: &&FieldRequirement| field.equal && field.path == "metadata.name";
         if matches!(self.verb.as_str(), "list" | "watch")
             && let Some(field) = self.fields.iter().find(named)
-            && is_segment(&field.value)
+            && is_name(&field.value)
         {
             self.name.clone_from(&field.value);
         }
@@ -244,10 +252,12 @@ fn verb(method: &Method, named: bool, old_watch: bool, query: &Query) -> &'stati
 
 /// What can be one step of a path: everything else has another meaning to somebody on the way.
 fn is_segment(text: &str) -> bool {
-    !matches!(text, "" | "." | "..")
-        && !text
-            .chars()
-            .any(|character| matches!(character, '/' | '%') || character.is_control())
+    is_name(text) && !text.chars().any(char::is_control)
+}
+
+/// An object's name may also contain control characters, as a Role's can.
+fn is_name(text: &str) -> bool {
+    !matches!(text, "" | "." | "..") && !text.contains(['/', '%'])
 }
 
 #[cfg(test)]
@@ -362,7 +372,7 @@ mod tests {
             ("GET", "/api/v1/namespaces/a/pods/..%2F..%2Fb", "nowhere"),
             ("GET", "/api/v1/namespaces/../pods", "nowhere"),
             ("GET", "/api/v1/namespaces/a/pods/%2e", "nowhere"),
-            ("GET", "/api/v1/namespaces/a/pods/b%0A", "nowhere"),
+            ("GET", "/api/v1/namespaces/a%0A/pods/b", "nowhere"),
         ] {
             let info = RequestInfo::parse(
                 &method.parse().unwrap(),

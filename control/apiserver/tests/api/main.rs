@@ -17,6 +17,7 @@ mod go_keys;
 mod indexes;
 mod kinds;
 mod leases;
+mod loose_names;
 mod metrics;
 mod node_feed;
 mod policies;
@@ -24,6 +25,8 @@ mod protobuf;
 mod requests;
 mod revocation;
 mod rights;
+#[path = "../../../registry/tests/support/samples.rs"]
+mod samples;
 mod served;
 mod server;
 mod shares;

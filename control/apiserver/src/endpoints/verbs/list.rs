@@ -31,13 +31,16 @@ const EXPIRED: &str = "The provided continue parameter is too old to display a c
 
 /// Each page has a token of its own, so a long list goes on as long as its client does.
 const TOKEN_SECONDS: i64 = 300;
+/// The most bytes of a key in a token, which must fit in a URL. Only names without a maximum length, such as a Role's, are longer.
+const MAX_START: usize = 1024;
 
 /// What a continue token says: where to go on, and in which state (-1: whichever is current).
 #[derive(Debug, Serialize, Deserialize, PartialEq, Eq)]
 struct Token {
     v: String,
     rv: i64,
-    start: String,
+    #[serde(flatten)]
+    position: Position,
     /// When the token expires, in Unix seconds. Earlier releases issue tokens without it.
     #[serde(default)]
     expires: Option<i64>,
@@ -46,16 +49,49 @@ struct Token {
     remaining: Option<usize>,
 }
 
+/// The first object of the next page.
+#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+struct Position {
+    /// Its key, without the kind's prefix.
+    start: String,
+    /// Its revision, if `start` is only the beginning of its key. No other object has the same revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    revision: Option<Revision>,
+}
+
+impl Position {
+    fn new(key: &str, revision: Revision) -> Self {
+        Self {
+            start: key[..key.floor_char_boundary(MAX_START)].to_owned(),
+            revision: (key.len() > MAX_START).then_some(revision),
+        }
+    }
+
+    /// Narrows `range`, which begins at `start`, to the object. If that has changed since, a list may repeat objects, but omits none.
+    fn seek(&self, snapshot: &Snapshot, range: KeyRange) -> KeyRange {
+        let found = self.revision.and_then(|revision| {
+            snapshot
+                .list(&range)
+                .take_while(|entry| entry.key.starts_with(range.start.as_str()))
+                .find(|entry| entry.revision == revision)
+        });
+        match found {
+            Some(entry) => range.from_start(entry.key.clone()),
+            None => range,
+        }
+    }
+}
+
 impl Token {
     fn has_expired(&self, now: i64) -> bool {
         self.expires.is_some_and(|expires| now > expires)
     }
 
-    fn write(revision: i64, start: &str, remaining: Option<usize>) -> String {
+    fn write(revision: i64, position: Position, remaining: Option<usize>) -> String {
         let token = Self {
             v: "meta.k8s.io/v1".to_owned(),
             rv: revision,
-            start: start.to_owned(),
+            position,
             expires: Some(caravel_api::time::now().as_second() + TOKEN_SECONDS),
             remaining,
         };
@@ -120,7 +156,7 @@ pub(crate) async fn list(
         let revision = i64::try_from(snapshot.revision().0).unwrap_or(i64::MAX);
         meta.insert(
             "continue".to_owned(),
-            Token::write(revision, start, remaining).into(),
+            Token::write(revision, Position::new(start, next.revision), remaining).into(),
         );
         if let Some(remaining) = remaining {
             meta.insert("remainingItemCount".to_owned(), remaining.into());
@@ -230,7 +266,7 @@ async fn start(
         let start = Key::from(format!(
             "{}{}",
             resource_type.prefix(None).start,
-            token.start
+            token.position.start
         ));
         if !whole.contains(&start) {
             return Err(ApiError::bad_request(
@@ -241,20 +277,20 @@ async fn start(
         if token.rv < 0 {
             let snapshot = freshness::current(&api.store).await?;
             return Ok(Start {
+                range: token.position.seek(&snapshot, range),
                 snapshot,
-                range,
                 remaining: None,
             });
         }
         let revision = Revision(token.rv.unsigned_abs());
-        let gone = || expired(&token.start);
+        let gone = || expired(token.position.clone());
         if token.has_expired(caravel_api::time::now().as_second()) {
             return Err(gone());
         }
         let snapshot = freshness::exactly(api, resource_type, revision, gone).await?;
         return Ok(Start {
+            range: token.position.seek(&snapshot, range),
             snapshot,
-            range,
             remaining: token.remaining,
         });
     }
@@ -330,9 +366,9 @@ fn validate(
 }
 
 /// 410 with a token by which the rest can still be had, inconsistently.
-fn expired(start: &str) -> ApiError {
+fn expired(position: Position) -> ApiError {
     ApiError {
-        continue_at: Some(Token::write(-1, start, None)),
+        continue_at: Some(Token::write(-1, position, None)),
         ..ApiError::gone(EXPIRED)
     }
 }
@@ -358,14 +394,15 @@ mod tests {
 
     #[test]
     fn tokens() {
-        let text = Token::write(7, "default/a", None);
+        let position = Position::new("default/a", Revision(3));
+        let text = Token::write(7, position.clone(), None);
         let (token, now) = (
             Token::read(&text).unwrap(),
             caravel_api::time::now().as_second(),
         );
-        assert_eq!((token.rv, &*token.start), (7, "default/a"));
+        assert_eq!((token.rv, &*token.position.start), (7, "default/a"));
         assert!(!token.has_expired(now) && token.has_expired(now + 301));
-        for bad in ["???", &Token::write(0, "default/a", None)] {
+        for bad in ["???", &Token::write(0, position, None)] {
             assert_eq!(Token::read(bad).unwrap_err().code, 400, "{bad}");
         }
     }
