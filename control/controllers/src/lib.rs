@@ -22,6 +22,7 @@ pub mod flow_control;
 pub mod identity;
 #[cfg(test)]
 mod interference_tests;
+mod names;
 pub mod network;
 pub mod node;
 pub mod policy;

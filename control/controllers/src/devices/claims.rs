@@ -166,11 +166,8 @@ pub fn generated(pod: &Pod, purpose: &str) -> ObjectMeta {
     let mut prefix = format!("{name}-{purpose}-");
     if prefix.len() > PREFIX {
         let cut = |text: &str| {
-            let kept: String = text
-                .chars()
-                .take(text.len() * PREFIX / prefix.len())
-                .collect();
-            kept.trim_end_matches('.').to_owned()
+            let length = (text.len() * PREFIX / prefix.len()).max(1);
+            crate::names::prefix(text, length).to_owned()
         };
         prefix = format!("{}-{}", cut(&name), cut(purpose));
     }
@@ -179,5 +176,23 @@ pub fn generated(pod: &Pod, purpose: &str) -> ObjectMeta {
         namespace: Some(namespace),
         owner_references: Some(vec![controller_reference(pod)]),
         ..ObjectMeta::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_has_a_valid_prefix_for_names_of_any_length() {
+        for (pod, purpose) in [(1, 63), (253, 1), (253, 63)] {
+            let pod = serde_json::json!({"metadata": {"name": "p".repeat(pod)}});
+            let metadata = generated(&serde_json::from_value(pod).unwrap(), &"c".repeat(purpose));
+            let name = metadata.generate_name.unwrap() + "x";
+            assert!(
+                caravel_api::names::dns_subdomain(&name).is_empty(),
+                "{name}"
+            );
+        }
     }
 }

@@ -15,6 +15,7 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, ReconcileContext};
 use crate::engine::events::EventRecord;
+use crate::names;
 use crate::storage::actions::{self, COMPONENT};
 use crate::storage::binding;
 use crate::workload::{adoption, pods};
@@ -32,10 +33,16 @@ const AGAIN: i64 = 60;
 /// The volume that a pod empties.
 pub fn volume_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
-    match meta.name.strip_prefix(PREFIX) {
-        Some(volume) if meta.namespace == NAMESPACE => vec![ObjectName::cluster(volume)],
-        _ => Vec::new(),
-    }
+    let named = meta.name.strip_prefix(PREFIX);
+    let Some(named) = named.filter(|_| meta.namespace == NAMESPACE) else {
+        return Vec::new();
+    };
+    // The pod's name may be shortened.
+    let owner = meta
+        .controller()
+        .filter(|owner| owner.kind == "PersistentVolume" && owner.name != named);
+    let volumes = std::iter::once(named).chain(owner.map(|owner| owner.name.as_str()));
+    volumes.map(ObjectName::cluster).collect()
 }
 
 /// One step towards an empty volume.
@@ -119,7 +126,10 @@ fn pod(volume: &PersistentVolume) -> Option<Pod> {
     });
     Some(Pod {
         metadata: ObjectMeta {
-            name: Some(format!("{PREFIX}{}", volume.metadata.name())),
+            name: Some(names::shortened(
+                &format!("{PREFIX}{}", volume.metadata.name()),
+                names::MAX_NAME,
+            )),
             namespace: Some(NAMESPACE.to_owned()),
             annotations: Some([(CLAIM.to_owned(), claim_uid)].into()),
             owner_references: Some(vec![adoption::controller_reference(volume)]),
@@ -151,4 +161,16 @@ fn pod(volume: &PersistentVolume) -> Option<Pod> {
         }),
         status: None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_volume_name_gives_a_valid_pod_name() {
+        let volume = serde_json::json!({"metadata": {"name": "v".repeat(253)}, "spec": {"hostPath": {"path": "/v"}}});
+        let pod = pod(&serde_json::from_value(volume).unwrap()).unwrap();
+        assert!(caravel_api::names::dns_subdomain(pod.metadata.name()).is_empty());
+    }
 }

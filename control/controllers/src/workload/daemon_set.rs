@@ -130,6 +130,7 @@ fn reconcile(
             .as_ref()
             .and_then(|status| status.collision_count),
         label: revision::HASH,
+        max_name: crate::names::MAX_NAME,
     };
     let revisions = match revision::sync(cluster, &*set, &wanted) {
         SetChange::First(actions) => return Ok(Plan::of(actions)),

@@ -10,6 +10,7 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
+use crate::names;
 use crate::workload::adoption;
 
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -114,12 +115,10 @@ pub fn new_set(deployment: &Deployment, replicas: i32) -> ReplicaSet {
         .match_labels
         .get_or_insert_default()
         .insert(HASH.to_owned(), hash.clone());
-    // A name has 253 characters at most.
-    let base = deployment.metadata.name();
-    let base = &base[..base.floor_char_boundary(252 - hash.len())];
+    let base = names::prefix(deployment.metadata.name(), names::MAX_NAME - 1 - hash.len());
     let mut set = ReplicaSet {
         metadata: ObjectMeta {
-            name: Some(format!("{}-{hash}", base.trim_end_matches('.'))),
+            name: Some(format!("{base}-{hash}")),
             namespace: deployment.metadata.namespace.clone(),
             labels: Some(labels),
             owner_references: Some(vec![adoption::controller_reference(deployment)]),

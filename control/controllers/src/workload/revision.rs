@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::engine::action::Action;
+use crate::names;
 use crate::workload::{adoption, history};
 
 /// The label by which a pod tells its revision.
@@ -45,6 +46,8 @@ pub struct RevisionSpec<'a> {
     pub collisions: Option<i32>,
     /// The label of a revision that holds its hash; each kind of workload has its own.
     pub label: &'static str,
+    /// The longest name of a revision. A StatefulSet's pods have that name in a label.
+    pub max_name: usize,
 }
 
 /// Finds the revisions of `owner`, and makes, renumbers or adopts them where that is due.
@@ -113,7 +116,7 @@ fn new<O: Kind>(owner: &O, wanted: &RevisionSpec<'_>, number: i64) -> Controller
     labels.insert(wanted.label.to_owned(), hash.clone());
     ControllerRevision {
         metadata: ObjectMeta {
-            name: Some(name(metadata.name(), &hash)),
+            name: Some(name(metadata.name(), &hash, wanted.max_name)),
             namespace: metadata.namespace.clone(),
             labels: Some(labels),
             annotations: metadata.annotations.clone(),
@@ -126,8 +129,9 @@ fn new<O: Kind>(owner: &O, wanted: &RevisionSpec<'_>, number: i64) -> Controller
 }
 
 /// Upstream cuts names of more than 223 characters, so that the hash still fits.
-fn name(owner: &str, hash: &str) -> String {
-    format!("{}-{hash}", &owner[..owner.floor_char_boundary(223)])
+fn name(owner: &str, hash: &str, max: usize) -> String {
+    let base = names::prefix(owner, (max - 1 - hash.len()).min(223));
+    format!("{base}-{hash}")
 }
 
 /// Deletes the oldest revisions beyond `limit`, but none that `is_live`: that a pod still has.
@@ -157,6 +161,20 @@ mod tests {
             template: &set.spec.template,
             collisions: None,
             label: HASH,
+            max_name: names::MAX_NAME,
+        }
+    }
+
+    #[test]
+    fn a_revision_has_a_valid_name_under_any_owner() {
+        let hash = "bcdfghjklm";
+        for (owner, max, expected) in [
+            ("a".repeat(52), 63, "a".repeat(52)),
+            ("a".repeat(63), 63, "a".repeat(52)),
+            ("a".repeat(253), 253, "a".repeat(223)),
+            ("a".repeat(222) + ".b", 253, "a".repeat(222)),
+        ] {
+            assert_eq!(name(&owner, hash, max), format!("{expected}-{hash}"));
         }
     }
 

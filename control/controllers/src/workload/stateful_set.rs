@@ -164,6 +164,7 @@ fn reconcile(
         template: &spec.template,
         collisions: before.collision_count,
         label: HASH,
+        max_name: crate::names::MAX_LABEL,
     };
     let Revisions {
         current: update,

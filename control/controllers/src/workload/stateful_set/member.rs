@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume}
 
 use super::{Stateful, claims};
 use crate::engine::action::Action;
+use crate::names;
 use crate::workload::{revision, template};
 
 const NAME: &str = "statefulset.kubernetes.io/pod-name";
@@ -18,6 +19,13 @@ const INDEX: &str = "apps.kubernetes.io/pod-index";
 
 pub fn name(set: &StatefulSet, ordinal: i64) -> String {
     format!("{}-{ordinal}", set.metadata.name())
+}
+
+/// A pod's name as a DNS label, which ends with its ordinal. The set's own name may already have the maximum length.
+fn host_name(pod: &str) -> String {
+    let (set, ordinal) = pod.rsplit_once('-').unwrap_or_default();
+    let set = names::shortened(set, names::MAX_LABEL - 1 - ordinal.len());
+    format!("{set}-{ordinal}")
 }
 
 /// The number of the pod that has this name; `None` if it is none of the set's.
@@ -61,7 +69,7 @@ pub fn pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i64) -> Po
         revision.metadata.name().to_owned(),
     );
     let spec = pod.spec.get_or_insert_default();
-    spec.hostname = Some(name);
+    spec.hostname = Some(host_name(&name));
     spec.subdomain.clone_from(&set.spec.service_name);
     let claims = claims::names(set, ordinal);
     let volumes = spec.volumes.get_or_insert_default();
@@ -81,7 +89,7 @@ pub fn pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i64) -> Po
 /// The labels by which a pod tells who it is.
 fn identity(name: &str, ordinal: i64) -> BTreeMap<String, String> {
     BTreeMap::from([
-        (NAME.to_owned(), name.to_owned()),
+        (NAME.to_owned(), host_name(name)),
         (INDEX.to_owned(), ordinal.to_string()),
     ])
 }
