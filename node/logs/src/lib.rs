@@ -6,6 +6,7 @@
 mod archive;
 mod files;
 mod kept_logs;
+mod paths;
 mod quota;
 mod record;
 mod search;
@@ -14,5 +15,6 @@ mod testing;
 
 pub use archive::{Archive, DIRECTORY, Retention};
 pub use kept_logs::KeptLogs;
+pub use paths::{log_directory, log_link};
 pub use record::PodRecord;
 pub use search::Search;

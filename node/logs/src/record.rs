@@ -57,7 +57,7 @@ impl PodRecord {
 
     /// The name of its directory below `/var/log/pods`.
     pub(crate) fn log_directory(&self) -> String {
-        format!("{}_{}_{}", self.namespace, self.name, self.uid)
+        crate::log_directory(&self.namespace, &self.name, &self.uid)
     }
 }
 

@@ -177,7 +177,7 @@ impl Inventory {
     }
 
     pub(super) fn log_directory(&self, sandbox: &Sandbox) -> PathBuf {
-        let name = format!("{}_{}_{}", sandbox.namespace, sandbox.name, sandbox.uid);
+        let name = caravel_logs::log_directory(&sandbox.namespace, &sandbox.name, &sandbox.uid);
         self.pod_logs.join(name)
     }
 }

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{
     NodeFeatures, NodeStatus, NodeSwapStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use sha2::{Digest as _, Sha256};
 
 use crate::config::NodeConfig;
 
@@ -29,8 +30,9 @@ pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
         "aarch64" => "arm64",
         other => other,
     };
+    let hostname = hostname_label(&config.name);
     let own = [
-        ("kubernetes.io/hostname", config.name.as_str()),
+        ("kubernetes.io/hostname", hostname.as_str()),
         ("kubernetes.io/os", "linux"),
         ("kubernetes.io/arch", arch),
         ("beta.kubernetes.io/os", "linux"),
@@ -40,6 +42,14 @@ pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
         .map(|(k, v)| (k.to_owned(), v.to_owned()))
         .chain(config.labels.clone())
         .collect()
+}
+
+/// A node's name may have 253 characters, but a label's value only 63. A digest keeps shortened names apart.
+fn hostname_label(name: &str) -> String {
+    if name.len() <= 63 {
+        return name.to_owned();
+    }
+    format!("{name:.46}-{:.16}", hex::encode(Sha256::digest(name)))
 }
 
 /// The Node as far as this machine knows it without a server.
@@ -258,6 +268,13 @@ fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeConditio
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_hostname_label_is_valid_for_any_name() {
+        assert_eq!(hostname_label(&"a".repeat(63)), "a".repeat(63));
+        let [one, other] = [64, 253].map(|length| hostname_label(&"a".repeat(length)));
+        assert!(one != other && caravel_api::names::label_value(&one).is_empty());
+    }
 
     #[test]
     fn what_others_made_of_the_conditions_is_noticed() {

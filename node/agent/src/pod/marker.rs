@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::pod::termination::Termination;
 
-/// A pod's namespace and name.
+/// A pod's namespace, and as much of its name as its log directory has.
 pub(crate) type Name = (String, String);
 
 fn directory(data_dir: &Path) -> PathBuf {

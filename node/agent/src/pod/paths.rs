@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::config::NodeConfig;
@@ -50,13 +51,8 @@ impl PodPaths {
 
     pub fn log_directory(&self, pod: &Pod) -> PathBuf {
         let meta = &pod.metadata;
-        let text = |value: &Option<String>| value.clone().unwrap_or_default();
-        self.pod_logs.join(format!(
-            "{}_{}_{}",
-            text(&meta.namespace),
-            text(&meta.name),
-            text(&meta.uid)
-        ))
+        let name = caravel_logs::log_directory(meta.namespace(), meta.name(), meta.uid());
+        self.pod_logs.join(name)
     }
 
     pub fn log_path(&self, pod: &Pod, container: &str, restart: u32) -> PathBuf {

@@ -130,10 +130,10 @@ fn bound(address: SocketAddr) -> io::Result<Socket> {
 }
 
 fn event(node: &str, message: String) -> Event {
-    let now = Some(Time(caravel_host::clock::machine_now()));
+    let now = caravel_host::clock::machine_now();
     Event {
         metadata: ObjectMeta {
-            generate_name: Some(format!("{node}-")),
+            name: Some(caravel_api::generate::event_name(node, now.as_nanosecond())),
             ..ObjectMeta::default()
         },
         // kubectl finds a node's events by its name as the UID.
@@ -151,8 +151,8 @@ fn event(node: &str, message: String) -> Event {
             host: Some(node.into()),
         }),
         count: Some(1),
-        first_timestamp: now.clone(),
-        last_timestamp: now,
+        first_timestamp: Some(Time(now)),
+        last_timestamp: Some(Time(now)),
         ..Event::default()
     }
 }

@@ -155,14 +155,8 @@ impl Containers {
     /// Where log collectors look: `/var/log/containers/<pod>_<namespace>_<container>-<id>.log`.
     fn container_log_link(&self, request: &Start) -> PathBuf {
         let meta = &request.pod.metadata;
-        let name = format!(
-            "{}_{}_{}-{}",
-            meta.name().to_owned(),
-            meta.namespace().to_owned(),
-            request.container.name,
-            request.id
-        );
-        // A file name has at most 255 bytes. The kubelet cuts it the same way.
-        self.paths.log_links().join(format!("{name:.251}.log"))
+        let container = &request.container.name;
+        let name = caravel_logs::log_link(meta.namespace(), meta.name(), container, &request.id);
+        self.paths.log_links().join(name)
     }
 }

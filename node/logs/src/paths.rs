@@ -1,0 +1,66 @@
+//! Names a pod's log directory and its containers' links as the kubelet does, since log collectors parse both.
+//!
+//! A file name has at most 255 bytes. Where the kubelet's name is too long to work, the pod's name in it is shortened.
+
+const MAX_FILE_NAME: usize = 255;
+/// The kubelet cuts a link's name at its end. With fewer digits of the container's ID, two runs could get the same link.
+const MIN_ID: usize = 8;
+const SUFFIX: &str = ".log";
+
+/// The name of a pod's directory in `/var/log/pods`. A pod's name that is read back from it gives the same directory.
+#[must_use]
+pub fn log_directory(namespace: &str, pod: &str, uid: &str) -> String {
+    let pod = fitting(pod, namespace.len() + uid.len() + 2);
+    format!("{namespace}_{pod}_{uid}")
+}
+
+/// The name of a container's link in `/var/log/containers`.
+#[must_use]
+pub fn log_link(namespace: &str, pod: &str, container: &str, id: &str) -> String {
+    let middle = format!("_{namespace}_{container}-");
+    let free = MAX_FILE_NAME.saturating_sub(pod.len() + middle.len() + SUFFIX.len());
+    if free >= MIN_ID {
+        return format!("{pod}{middle}{id:.free$}{SUFFIX}");
+    }
+    let pod = fitting(pod, middle.len() + id.len() + SUFFIX.len());
+    format!("{pod}{middle}{id}{SUFFIX}")
+}
+
+/// As much of a pod's name as fits beside `taken` other bytes. It remains a valid name.
+fn fitting(pod: &str, taken: usize) -> &str {
+    let free = MAX_FILE_NAME.saturating_sub(taken);
+    if pod.len() <= free {
+        return pod;
+    }
+    pod[..pod.floor_char_boundary(free)].trim_end_matches(['-', '.'])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_name_fits_and_the_kubelets_names_are_kept() {
+        let uid = "0f0e0d0c-1111-4222-8333-444444444444";
+        let ids = ["1", "2"].map(|digit| digit.repeat(64));
+        for (label, length) in (1..=253).flat_map(|length| [(1, length), (63, length)]) {
+            let namespace = "n".repeat(label);
+            let container = "c".repeat(label);
+            let pod = "p.".repeat(127)[..length - 1].to_owned() + "p";
+
+            let directory = log_directory(&namespace, &pod, uid);
+            let kubelets = format!("{namespace}_{pod}_{uid}");
+            assert!(directory.len() <= 255 && (directory == kubelets || kubelets.len() > 255));
+            let shortened = directory.split('_').nth(1).unwrap();
+            assert_eq!(log_directory(&namespace, shortened, uid), directory);
+
+            let links = ids
+                .each_ref()
+                .map(|id| log_link(&namespace, &pod, &container, id));
+            assert!(links[0] != links[1] && links[0].len() <= 255);
+            let whole = format!("{pod}_{namespace}_{container}-{}", ids[0]);
+            let kubelets = format!("{whole:.251}.log");
+            assert_eq!(links[0] == kubelets, kubelets.contains("-11111111"));
+        }
+    }
+}
