@@ -115,7 +115,15 @@ fn check(ledger: &Ledger, growth: &Growth, snapshot: &Snapshot) -> Result<(), Ap
     };
     let own = snapshot.usage().of(&growth.namespace);
     let total = snapshot.usage().total();
-    let fits = |own, total| limit.allows(growth.priority, own + growth.bytes, total + growth.bytes);
+    let largest = || snapshot.usage().largest().map_or(0, |(_, bytes)| bytes);
+    let fits = |own, total| {
+        limit.allows(
+            growth.priority,
+            own + growth.bytes,
+            total + growth.bytes,
+            largest,
+        )
+    };
     if !fits(own, total) {
         return Err(ApiError::insufficient_storage(format!(
             "the datastore has no room for more {}: they take {:.1} MiB, and the quota of {} MiB is {} % used. To make room, {REMEDY}",

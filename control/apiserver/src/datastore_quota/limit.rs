@@ -1,6 +1,7 @@
 //! Decides whether a namespace may grow: it may hold a multiple of the space that stays free.
 //!
-//! So the largest namespace is refused first without being searched for, and it always leaves room for smaller ones.
+//! So the largest namespace is refused first, and it always leaves room for smaller ones. Its reserves use up most of the free space,
+//! so the others may hold a larger multiple, for as long as they stay smaller.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
@@ -27,10 +28,10 @@ pub struct Limit {
 }
 
 impl Limit {
-    /// Whether a namespace that holds `own` of `total` bytes can add `bytes` of ordinary objects.
+    /// Whether the largest namespace, which holds `own` of `total` bytes can add `bytes` of ordinary objects.
     #[must_use]
     pub fn has_room(&self, own: u64, total: u64, bytes: u64) -> bool {
-        self.allows(Priority::Ordinary, own + bytes, total + bytes)
+        self.allows(Priority::Ordinary, own + bytes, total + bytes, || own)
     }
 
     #[must_use]
@@ -48,16 +49,26 @@ impl Limit {
         self.bytes.max(self.baseline / 4 * 5)
     }
 
-    /// `own` and `total` include the write.
-    pub(super) fn allows(&self, priority: Priority, own: u64, total: u64) -> bool {
+    /// `own` and `total` include the write. `largest` finds the size of the largest namespace, and is called only near the quota.
+    pub(super) fn allows(
+        &self,
+        priority: Priority,
+        own: u64,
+        total: u64,
+        largest: impl FnOnce() -> u64,
+    ) -> bool {
         let healing = self.with_reserve();
-        let (space, multiple) = match priority {
-            Priority::Ordinary => (self.bytes, 4),
-            Priority::Small => (healing, 5),
-            Priority::Healing => (healing, 9),
-            Priority::Status => (healing, 19),
-            Priority::System => (healing.saturating_add(healing / 20), 19),
+        // A smaller namespace's multiples exceed all of the largest one's. They are close together, so that its own reserves
+        // take little from a third namespace.
+        let (space, multiple, if_smaller) = match priority {
+            Priority::Ordinary => (self.bytes, 4, 20),
+            Priority::Small => (healing, 5, 22),
+            Priority::Healing => (healing, 9, 25),
+            Priority::Status => (healing, 19, 30),
+            Priority::System => (healing.saturating_add(healing / 20), 19, 30),
         };
-        own <= space.saturating_sub(total).saturating_mul(multiple)
+        let free = space.saturating_sub(total);
+        own <= free.saturating_mul(multiple)
+            || (own <= free.saturating_mul(if_smaller) && own < largest())
     }
 }

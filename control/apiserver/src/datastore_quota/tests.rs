@@ -3,6 +3,8 @@
 use super::limit::Priority::{self, Healing, Ordinary, Small, Status, System};
 use super::*;
 use caravel_api::{Encoded, Key};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use serde_json::json;
 
 const MB: usize = 1_000_000;
@@ -74,7 +76,7 @@ fn only_growth_is_judged_and_large_objects_of_clients_get_no_priority() {
 
 #[test]
 fn the_largest_namespace_is_refused_first() {
-    // Percentages of the quota: the namespace, all objects, the baseline.
+    // Percentages of the quota: the largest namespace, all objects, the baseline.
     #[rustfmt::skip]
     let cases: [(u64, u64, u64, &[Priority]); 9] = [
         (80, 80, 0, &[Ordinary, Small, Healing, Status, System]),
@@ -94,8 +96,64 @@ fn the_largest_namespace_is_refused_first() {
             ..LIMIT
         };
         let mut allowed = vec![Ordinary, Small, Healing, Status, System];
-        allowed.retain(|priority| limit.allows(*priority, own, total));
+        allowed.retain(|priority| limit.allows(*priority, own, total, || own));
         assert_eq!(allowed, expected, "{own} {total} {baseline}");
+    }
+}
+
+/// Adds the most that `namespace` may, up to `wanted`, and returns it.
+fn grow(sizes: &mut [u64], namespace: usize, priority: Priority, wanted: u64) -> u64 {
+    let mut added = 0;
+    for step in (0..24).rev().map(|power| 1 << power) {
+        let largest = || sizes.iter().copied().max().unwrap();
+        let total = sizes.iter().sum::<u64>() + step;
+        if added + step <= wanted && LIMIT.allows(priority, sizes[namespace] + step, total, largest)
+        {
+            sizes[namespace] += step;
+            added += step;
+        }
+    }
+    added
+}
+
+#[test]
+fn the_reserves_of_a_namespace_leave_smaller_ones_their_ordinary_space() {
+    const TENANTS: [Priority; 4] = [Ordinary, Small, Healing, Status];
+    for seed in 0..500 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let mut sizes = vec![0; random.random_range(2..6)];
+        for _ in 0..random.random_range(1..20) {
+            let writer = random.random_range(0..sizes.len());
+            let priority = TENANTS[random.random_range(0..TENANTS.len())];
+            let added = grow(
+                &mut sizes,
+                writer,
+                priority,
+                random.random_range(0..LIMIT.bytes / 2),
+            );
+            assert!(sizes.iter().sum::<u64>() < LIMIT.bytes, "{seed}");
+            // Next to a larger namespace, its reserves may take the space of those with more than two thirds of its size.
+            let is_largest = sizes.iter().all(|size| *size <= sizes[writer]);
+            let protected = if is_largest {
+                sizes[writer]
+            } else {
+                sizes[writer] / 3 * 2
+            };
+            for other in (0..sizes.len()).filter(|other| added > 0 && sizes[*other] < protected) {
+                let wanted = (protected - sizes[other]) / 21;
+                let room = grow(&mut sizes.clone(), other, Ordinary, wanted);
+                assert_eq!(room, wanted, "{seed}: {other} after {writer} in {sizes:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_smaller_namespace_keeps_its_own_reserves() {
+    let mut sizes = [0, 0];
+    grow(&mut sizes, 0, Status, u64::MAX);
+    for priority in [Ordinary, Small, Healing, Status, System] {
+        assert!(grow(&mut sizes, 1, priority, u64::MAX) > 0, "{priority:?}");
     }
 }
 
