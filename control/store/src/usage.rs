@@ -9,6 +9,8 @@ use imbl::OrdMap;
 
 use crate::entry::{Entry, meta_size};
 
+mod copies;
+
 /// An entry, its parsed metadata, and its places in the maps and indexes.
 const OVERHEAD: usize = 1024;
 /// The overhead includes a UID of this length.
@@ -23,12 +25,14 @@ pub const LEASES: &str = "/registry/coordination.k8s.io/leases/";
 /// The bytes that `object` is charged when it is stored at `key`.
 pub fn footprint(key: &Key, object: &Encoded) -> u64 {
     estimate(key, object.json.len() - object.slot.len(), &object.meta)
+        + copies::size(key, &object.meta, &object.json)
 }
 
 impl Entry {
     /// The bytes that this object is charged.
     pub fn footprint(&self) -> u64 {
         estimate(&self.key, self.json.len() - self.slot().len(), &self.meta)
+            + copies::size(&self.key, &self.meta, &self.json)
     }
 }
 

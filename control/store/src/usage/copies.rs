@@ -1,0 +1,131 @@
+//! Estimates the copies that the scheduler, indexes and feeds keep of an object's fields for as long as it exists.
+
+use caravel_api::{Key, Meta};
+use caravel_codec::splice;
+use memchr::memmem;
+
+/// The fixed overhead of an object covers this much.
+const INCLUDED: usize = 2 << 10;
+
+/// The memory of a field in all its copies.
+struct Cost {
+    /// For each byte of its JSON.
+    text: usize,
+    /// For each occurrence of a piece of JSON.
+    tokens: &'static [(&'static str, usize)],
+}
+
+const TEXT: Cost = Cost {
+    text: 1,
+    tokens: &[],
+};
+const STRUCTS: Cost = Cost {
+    text: 2,
+    tokens: &[("{", 256), (",", 32)],
+};
+/// Each required label has a set of values, and each value may have a place in an index.
+const SELECTORS: Cost = Cost {
+    text: 3,
+    tokens: &[(",", 192), (r#"":""#, 576)],
+};
+/// Only extended resources and huge pages have entries of their own.
+const AMOUNTS: Cost = Cost {
+    text: 0,
+    tokens: &[("/", 512), ("hugepages-", 512)],
+};
+
+type Fields = &'static [(&'static str, Cost)];
+
+const OF_PENDING_POD: Fields = &[
+    (r#""affinity":"#, SELECTORS),
+    (r#""nodeSelector":"#, SELECTORS),
+    (r#""requests":"#, AMOUNTS),
+    (r#""tolerations":"#, STRUCTS),
+    (r#""topologySpreadConstraints":"#, SELECTORS),
+];
+const OF_BOUND_POD: Fields = &[
+    (r#""podAffinity":"#, SELECTORS),
+    (r#""podAntiAffinity":"#, SELECTORS),
+    (r#""requests":"#, AMOUNTS),
+];
+
+fn kept_fields(key: &Key, meta: &Meta) -> Fields {
+    match key.kind_prefix().strip_prefix("/registry/") {
+        Some("core/pods/") if meta.node.is_none() => OF_PENDING_POD,
+        Some("core/pods/") => OF_BOUND_POD,
+        Some("core/services/") => &[(r#""selector":"#, SELECTORS), (r#""ports":"#, TEXT)],
+        Some(
+            "core/replicationcontrollers/"
+            | "apps/deployments/"
+            | "apps/replicasets/"
+            | "apps/statefulsets/"
+            | "apps/daemonsets/"
+            | "batch/jobs/"
+            | "policy/poddisruptionbudgets/",
+        ) => &[(r#""selector":"#, SELECTORS)],
+        Some("networking.k8s.io/ingresses/") => &[(r#""spec":"#, STRUCTS)],
+        Some("networking.k8s.io/networkpolicies/") => &[(r#""spec":"#, TEXT)],
+        Some("discovery.k8s.io/endpointslices/") => {
+            &[(r#""addresses":"#, TEXT), (r#""ports":"#, TEXT)]
+        }
+        _ => &[],
+    }
+}
+
+/// It searches for the fields' names instead of parsing, since it runs for every write. A label of the same name counts too.
+pub(super) fn size(key: &Key, meta: &Meta, json: &[u8]) -> u64 {
+    let mut size = 0;
+    for (name, cost) in kept_fields(key, meta) {
+        let mut rest = json;
+        while let Some(start) = memmem::find(rest, name.as_bytes()) {
+            rest = &rest[start + name.len()..];
+            let field = splice::find(rest, &[]).unwrap_or(rest);
+            size += field.len() * cost.text;
+            for (token, bytes) in cost.tokens {
+                size += memmem::find_iter(field, token).count() * bytes;
+            }
+            rest = &rest[field.len()..];
+        }
+    }
+    size.saturating_sub(INCLUDED) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use caravel_api::Encoded;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_fields_that_stay_in_memory_are_charged() {
+        let toleration = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300});
+        let many = vec![json!({"operator": "Exists"}); 1000];
+        let labels = BTreeMap::from_iter((1000..2000).map(|key| (key.to_string(), "")));
+        let selector = json!({"matchExpressions": [{"values": vec!["a"; 1000]}]});
+        #[rustfmt::skip]
+        let cases = [
+            ("core/pods", json!({"tolerations": [toleration, toleration], "requests": {"cpu": "1"}}), 0),
+            ("core/pods", json!({"tolerations": many}), 320),
+            ("core/pods", json!({"tolerations": many, "nodeName": "a"}), 0),
+            ("core/pods", json!({"a": {"tolerations": "x"}, "tolerations": many}), 320),
+            ("core/pods", json!({"nodeSelector": labels}), 770),
+            ("core/pods", json!({"volumes": many, "note": r#""tolerations":"#}), 0),
+            ("apps/deployments", json!({"template": {"tolerations": many}}), 0),
+            ("apps/deployments", json!({"selector": selector}), 190),
+            ("networking.k8s.io/networkpolicies", json!({"ingress": many}), 19),
+            ("example.com/pods", json!({"tolerations": many}), 0),
+        ];
+        for (kind, spec, kibibytes) in cases {
+            let key = Key::from(format!("/registry/{kind}/a/b"));
+            let object = Encoded::new(json!({"metadata": {}, "spec": spec}).to_string()).unwrap();
+            let found = size(&key, &object.meta, &object.json) >> 10;
+            assert!(
+                (kibibytes..=kibibytes * 11 / 10).contains(&found),
+                "{kind}: {found}"
+            );
+        }
+    }
+}
